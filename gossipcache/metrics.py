@@ -204,6 +204,9 @@ METRICS = (
         "Deletions that this node heard of and could not carry out.",
     ),
     Metric(
+        "counter", "announcements_forged", "Announcements with an invalid or misused signature."
+    ),
+    Metric(
         "counter",
         "announcement_repairs_failed",
         "Lost records that this holder could not give back to the schedulers.",

@@ -172,6 +172,7 @@ class Assembly:
             env,
             config.schedule,
             identity.node_id,
+            cluster.cluster_id,
             links,
             metrics,
             record_of=self._records.local,
@@ -182,6 +183,8 @@ class Assembly:
         announcer = AnnounceService(
             env,
             config.schedule,
+            identity,
+            cluster.cluster_id,
             links,
             metrics,
             ring=self._membership.ring,

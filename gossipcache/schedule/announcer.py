@@ -17,7 +17,7 @@ from gossipcache.config import ScheduleConfig
 from gossipcache.ids import NodeId, TaskId
 from gossipcache.net.messages.announcements import (
     MAX_BATCH_ENTRIES,
-    Announce,
+    AnnounceBatch,
     AnnounceReply,
     DeletedTask,
     Heartbeat,
@@ -45,7 +45,7 @@ class Send:
     """Send `message` to `replica`. Then call `answered` or `failed`."""
 
     replica: NodeId
-    message: Announce | Heartbeat
+    message: AnnounceBatch | Heartbeat
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +140,7 @@ class Announcer:
         if not line.ends(sent.message):
             return []
         line.succeeded(now + self._config.lease_interval_s * self._jitter())
-        if isinstance(sent.message, Announce) and isinstance(reply, AnnounceReply):
+        if isinstance(sent.message, AnnounceBatch) and isinstance(reply, AnnounceReply):
             return self._batch_answered(line, sent.message, reply, now)
         if isinstance(reply, HeartbeatReply) and reply.resync:
             line.start_afresh()
@@ -149,7 +149,7 @@ class Announcer:
         ]
 
     def _batch_answered(
-        self, line: Line, batch: Announce, reply: AnnounceReply, now: float
+        self, line: Line, batch: AnnounceBatch, reply: AnnounceReply, now: float
     ) -> list[Effect]:
         proofs = {TaskId(proof.task_id): proof for proof in reply.deleted}
         not_taken = dict.fromkeys((*reply.refused, *reply.mismatched, *proofs))
@@ -180,7 +180,7 @@ class Announcer:
         line = self._lines.get(sent.replica, Line())
         if not line.ends(sent.message):
             return
-        if isinstance(sent.message, Announce):
+        if isinstance(sent.message, AnnounceBatch):
             line.requeue(sent.message)
         line.back_off(now, self._jitter())
 
@@ -283,7 +283,7 @@ class Announcer:
             line.under_way = Heartbeat(entries=len(line.told), set_digest=line.told.digest)
         return [] if line.under_way is None else [Send(replica, line.under_way)]
 
-    def _next_batch(self, line: Line) -> Announce | None:
+    def _next_batch(self, line: Line) -> AnnounceBatch | None:
         held: list[Held] = []
         withdrawn: list[TaskId] = []
         while line.ready and len(held) + len(withdrawn) < MAX_BATCH_ENTRIES:
@@ -298,7 +298,7 @@ class Announcer:
         if not held and not withdrawn:
             return None
         fresh, line.fresh = line.fresh, False
-        return Announce(fresh=fresh, held=tuple(held), withdrawn=tuple(withdrawn))
+        return AnnounceBatch(fresh=fresh, held=tuple(held), withdrawn=tuple(withdrawn))
 
     def _jitter(self) -> float:
         return 0.8 + 0.4 * self._rng.random()
@@ -318,7 +318,7 @@ class Line:
     due: dict[TaskId, float] = field(default_factory=dict)
     tries: dict[TaskId, int] = field(default_factory=dict)
     """How often the replica did not accept an entry."""
-    under_way: Announce | Heartbeat | None = None
+    under_way: AnnounceBatch | Heartbeat | None = None
     fresh: bool = True
     failures: int = 0
     retry_at: float = float("-inf")
@@ -338,14 +338,14 @@ class Line:
                 del self.due[task_id]
                 self.ready[task_id] = None
 
-    def ends(self, message: Announce | Heartbeat) -> bool:
+    def ends(self, message: AnnounceBatch | Heartbeat) -> bool:
         """The message was answered, or has failed. Returns False if it was given up before."""
         if self.under_way is not message:
             return False
         self.under_way = None
         return True
 
-    def requeue(self, batch: Announce) -> None:
+    def requeue(self, batch: AnnounceBatch) -> None:
         """Puts the entries of a batch first in the queue again."""
         self.fresh = self.fresh or batch.fresh
         task_ids = (*(held.task_id for held in batch.held), *batch.withdrawn)

@@ -10,7 +10,7 @@ from gossipcache.config import ScheduleConfig
 from gossipcache.ids import NodeId, TaskId
 from gossipcache.net.messages.announcements import (
     MAX_TOMBSTONES,
-    Announce,
+    AnnounceBatch,
     AnnounceReply,
     DeletedTask,
     Heartbeat,
@@ -63,7 +63,7 @@ class Directory:
         self._lost: OrderedDict[TaskId, dict[NodeId, None]] = OrderedDict()
         """For tasks without a complete copy: the nodes that had one when they went offline."""
 
-    def announce(self, batch: Announce, sender: NodeId, now: float) -> AnnounceReply:
+    def announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceReply:
         """Accepts the entries of a batch. Raises `NotReady`."""
         self._view.check_member(sender)
         if batch.fresh:
@@ -184,7 +184,9 @@ class Directory:
         self._announcers.move_to_end(sender)
         return announcer
 
-    def _take_all(self, sender: NodeId, announcer: _Announcer, batch: Announce) -> AnnounceReply:
+    def _take_all(
+        self, sender: NodeId, announcer: _Announcer, batch: AnnounceBatch
+    ) -> AnnounceReply:
         refused: list[TaskId] = []
         unknown: list[TaskId] = []
         mismatched: list[TaskId] = []

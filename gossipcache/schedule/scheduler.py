@@ -23,7 +23,7 @@ from gossipcache.ids import NodeId, TaskId
 from gossipcache.net.messages.activity import MAX_TRANSFERS, RunningTransfer
 from gossipcache.net.messages.announcements import (
     MAX_HOLDERS,
-    Announce,
+    AnnounceBatch,
     AnnounceReply,
     AskRelease,
     Heartbeat,
@@ -98,7 +98,7 @@ class Scheduler:
         self._reviews: list[tuple[float, NodeId, TaskId]] = []
         """A heap. An entry is void if the child's `review_at` has changed."""
 
-    def announce(self, batch: Announce, sender: NodeId, now: float) -> AnnounceReply:
+    def announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceReply:
         """A batch of announcements came in. Children that can use the new holder are reviewed
         soon."""
         reply = self._directory.announce(batch, sender, now)

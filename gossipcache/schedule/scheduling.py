@@ -10,7 +10,7 @@ import trio
 
 from gossipcache.config import ScheduleConfig
 from gossipcache.env import Env
-from gossipcache.errors import GossipcacheError
+from gossipcache.errors import GossipcacheError, IntegrityError
 from gossipcache.ids import NodeId, TaskId
 from gossipcache.metrics import Metrics
 from gossipcache.net.interface import Links, Peer
@@ -28,6 +28,7 @@ from gossipcache.net.messages.announcements import (
 from gossipcache.net.messages.contents import MAX_NAMED_HOLDERS
 from gossipcache.net.messages.sessions import LeaveTask, RegisterPeer, ReportPieces, SessionReply
 from gossipcache.schedule.scheduler import Push, Scheduler
+from gossipcache.schedule.signing import verify_announcement
 from gossipcache.schedule.task import RecordView, RingView, View
 from gossipcache.supervision import Alarm, attempt, keep_running
 
@@ -45,6 +46,7 @@ class SchedulerService:
         env: Env,
         config: ScheduleConfig,
         me: NodeId,
+        cluster_id: bytes,
         links: Links,
         metrics: Metrics,
         *,
@@ -55,6 +57,8 @@ class SchedulerService:
     ) -> None:
         self._zone_of = zone_of
         self._env = env
+        self._me = me
+        self._cluster_id = cluster_id
         self._links = links
         self._metrics = metrics
         view = View(record_of, lambda task_id: ring().replicas(task_id), is_alive, zone_of)
@@ -120,8 +124,15 @@ class SchedulerService:
                 self._metrics.count("assignments_undelivered")
 
     async def _on_announce(self, peer: Peer, message: Announce) -> AnnounceReply:
+        try:
+            batch = verify_announcement(
+                message, peer.node_id, cluster_id=self._cluster_id, replica=self._me
+            )
+        except IntegrityError:
+            self._metrics.count("announcements_forged")
+            raise
         self._alarm.ring()
-        return self._core.announce(message, peer.node_id, trio.current_time())
+        return self._core.announce(batch, peer.node_id, trio.current_time())
 
     async def _on_heartbeat(self, peer: Peer, message: Heartbeat) -> HeartbeatReply:
         self._alarm.ring()

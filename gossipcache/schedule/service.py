@@ -17,7 +17,7 @@ from gossipcache.ids import NodeId, TaskId
 from gossipcache.metrics import Metrics
 from gossipcache.net.interface import Links, Peer
 from gossipcache.net.messages.announcements import (
-    Announce,
+    AnnounceBatch,
     AnnounceReply,
     AskHolders,
     AskRelease,
@@ -36,8 +36,9 @@ from gossipcache.schedule.announcer import (
     Send,
 )
 from gossipcache.schedule.conversation import Ask, Conversation
+from gossipcache.schedule.signing import sign_announcement
 from gossipcache.schedule.task import RingView
-from gossipcache.signed.identity import Signed
+from gossipcache.signed.identity import Identity, Signed
 from gossipcache.signed.manifest import SignedManifest
 from gossipcache.supervision import Alarm, attempt, contained, keep_running
 from gossipcache.swarm import NO_BORDER, Border, PieceReport, Swarm
@@ -88,6 +89,8 @@ class AnnounceService:
         self,
         env: Env,
         config: ScheduleConfig,
+        identity: Identity,
+        cluster_id: bytes,
         links: Links,
         metrics: Metrics,
         *,
@@ -98,6 +101,8 @@ class AnnounceService:
     ) -> None:
         self._env = env
         self._config = config
+        self._identity = identity
+        self._cluster_id = cluster_id
         self._links = links
         self._metrics = metrics
         self._ring = ring
@@ -301,16 +306,23 @@ class AnnounceService:
                     self._drops.add(nursery, TaskId(proof.task_id), drop)
 
     async def _send(self, nursery: trio.Nursery, sent: Send) -> None:
-        is_batch = isinstance(sent.message, Announce)
-        kind: type[AnnounceReply | HeartbeatReply] = AnnounceReply if is_batch else HeartbeatReply
         with contained(self._metrics, "an announcement"), suppress(GossipcacheError):
-            reply = await self._links.request(sent.replica, sent.message, kind, REQUEST_TIMEOUT_S)
+            reply = await self._request(sent)
             self._perform(nursery, self._core.answered(sent, reply, trio.current_time()))
         # Changes nothing after an answer. Without one, nothing else would be sent to this replica.
         self._core.failed(sent, trio.current_time())
         self._alarm.ring()
         self._settled.set()
         self._settled = trio.Event()
+
+    async def _request(self, sent: Send) -> AnnounceReply | HeartbeatReply:
+        replica, message = sent.replica, sent.message
+        if not isinstance(message, AnnounceBatch):
+            return await self._links.request(replica, message, HeartbeatReply, REQUEST_TIMEOUT_S)
+        request = sign_announcement(
+            message, self._identity, cluster_id=self._cluster_id, replica=replica
+        )
+        return await self._links.request(replica, request, AnnounceReply, REQUEST_TIMEOUT_S)
 
     async def _drop_deleted(self, proof: DeletedTask) -> None:
         try:

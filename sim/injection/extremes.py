@@ -15,6 +15,7 @@ import trio
 from gossipcache.env import Env
 from gossipcache.errors import GossipcacheError
 from gossipcache.net.bulk import BulkStream
+from gossipcache.net.messages.announcements import ANNOUNCEMENT_DOMAIN
 from gossipcache.net.messages.gossip import MEMBER_DOMAIN
 from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
 from gossipcache.signed.credentials import Credentials
@@ -31,7 +32,7 @@ from sim.whole.world import World
 SIZE = 100_000
 TIMEOUT_S = 2.0
 HIGHEST_CLAIM = 2**64
-_DOMAINS = (MEMBER_DOMAIN, MANIFEST_DOMAIN, RENEWAL_DOMAIN, TOMBSTONE_DOMAIN)
+_DOMAINS = (MEMBER_DOMAIN, MANIFEST_DOMAIN, RENEWAL_DOMAIN, TOMBSTONE_DOMAIN, ANNOUNCEMENT_DOMAIN)
 _OF_NO_TYPE: tuple[object, ...] = (
     None,
     True,

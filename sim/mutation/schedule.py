@@ -16,6 +16,22 @@ SCHEDULE = (
         scenarios=("wiped-holder",),
     ),
     Mutant(
+        name="announcement-not-verified",
+        breaks="a replica accepts unsigned and altered announcements",
+        module=f"{_SCHEDULE}.signing",
+        old="verify(request.signed, ANNOUNCEMENT_DOMAIN)",
+        new="request.signed.payload",
+        scenarios=("forged-announcements",),
+    ),
+    Mutant(
+        name="relayed-announcement-accepted",
+        breaks="a member replays the announcements of another",
+        module=f"{_SCHEDULE}.signing",
+        old="if request.signed.signer != sender:",
+        new="if False:",
+        scenarios=("forged-announcements",),
+    ),
+    Mutant(
         name="not-announced-to-new-replicas",
         breaks="nobody holds a task any more when its replicas have died",
         module=f"{_SCHEDULE}.announcer",

@@ -6,9 +6,13 @@ from contextlib import AsyncExitStack
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from gossipcache.config import Role
+from gossipcache.errors import IntegrityError
 from gossipcache.ids import NodeId
+from gossipcache.net.messages.announcements import Announce, AnnounceBatch, AnnounceReply
+from gossipcache.schedule.signing import sign_announcement
 from sim.faults import (
     AnyFault,
     BadSignature,
@@ -25,6 +29,7 @@ from sim.faults import (
 )
 from sim.scenarios.seeing import never_dead
 from sim.whole import check
+from sim.whole.caller import CalledNode
 from sim.whole.machine import Machine
 from sim.whole.scenario import Stage, scenario
 from sim.whole.world import PIECE_BYTES, World
@@ -167,3 +172,40 @@ async def forged_records(stage: Stage) -> None:
     await trio.sleep(1.0)
     await world.import_content(victim, CID, SIZE)
     check.only_from(world, await world.export(others[0], CID), (victim,))
+
+
+@scenario("forged-announcements")
+async def forged_announcements(stage: Stage) -> None:
+    """A member sends unsigned, altered, relayed and misdirected announcements: all are rejected."""
+    world = stage.world
+    await world.start_cluster(stage.nodes)
+    holder, attacker, replica, reader, *_ = world.machines.values()
+    await world.import_content(holder.name, CID, SIZE)
+
+    sign = partial(
+        sign_announcement, cluster_id=replica.cluster.cluster_id, replica=replica.identity.node_id
+    )
+    withdraw_all = AnnounceBatch(fresh=True)
+    valid = sign(withdraw_all, attacker.identity).signed
+    other_payload = sign(AnnounceBatch(), attacker.identity).signed.payload
+    forgeries = {
+        "unsigned": Announce(signed=replace(valid, signature=bytes(len(valid.signature)))),
+        "altered": Announce(signed=replace(valid, payload=other_payload)),
+        "relayed": sign(withdraw_all, holder.identity),
+        "for another replica": sign(withdraw_all, attacker.identity, replica=NodeId(bytes(16))),
+        "for another cluster": sign(withdraw_all, attacker.identity, cluster_id=bytes(8)),
+    }
+
+    async def is_accepted(request: Announce, node: CalledNode) -> bool:
+        try:
+            await node.services.links.request(replica.identity.node_id, request, AnnounceReply, 5.0)
+        except IntegrityError:
+            return False
+        return True
+
+    for kind, request in forgeries.items():
+        if await world.on(attacker.name, partial(is_accepted, request)):
+            world.report(f"{replica.name} accepted an announcement that was {kind}")
+    if not await world.on(attacker.name, partial(is_accepted, Announce(signed=valid))):
+        world.report(f"{replica.name} rejected a valid announcement")
+    check.only_from(world, await world.export(reader.name, CID), (holder.name,))

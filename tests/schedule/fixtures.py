@@ -11,7 +11,7 @@ import trio
 from gossipcache.config import ScheduleConfig
 from gossipcache.ids import NodeId, TaskId
 from gossipcache.metrics import Metrics
-from gossipcache.net.messages.announcements import Announce, AnnounceReply, Held
+from gossipcache.net.messages.announcements import AnnounceBatch, AnnounceReply, Held
 from gossipcache.net.messages.records import Revision
 from gossipcache.net.messages.sessions import RegisterPeer, SessionReply
 from gossipcache.pieces import bitmap_of, runs_of
@@ -74,7 +74,7 @@ class Replica:
 
     def announce(self, node: Identity, *held: Held, **changed: Any) -> AnnounceReply:
         """A batch of `node` comes in."""
-        return self.core.announce(Announce(held=held, **changed), node.node_id, self.now)
+        return self.core.announce(AnnounceBatch(held=held, **changed), node.node_id, self.now)
 
     def register(
         self, node: Identity, manifest: SignedManifest, *have: int, **changed: Any
@@ -142,7 +142,7 @@ class Cast:
             self.restored.append((me, task_id))
 
         service = AnnounceService(
-            fake_env(seed=number), CONFIG, links, metrics,
+            fake_env(seed=number), CONFIG, node, LOOPBACK.cluster_id, links, metrics,
             ring=lambda: self.ring, is_alive=self.is_alive,
             on_deleted=on_deleted, restore=restore,
         )  # fmt: skip
@@ -150,7 +150,7 @@ class Cast:
         await nursery.start(service.run)
         if replica:
             scheduler = SchedulerService(
-                fake_env(seed=number), CONFIG, me, links, metrics,
+                fake_env(seed=number), CONFIG, me, LOOPBACK.cluster_id, links, metrics,
                 record_of=lambda task_id: cast(RecordView | None, records.get(task_id)),
                 ring=lambda: self.ring, is_alive=self.is_alive,
             )  # fmt: skip

@@ -10,7 +10,7 @@ import pytest
 
 from gossipcache.ids import NodeId, TaskId
 from gossipcache.net.messages.announcements import (
-    Announce,
+    AnnounceBatch,
     AnnounceReply,
     DeletedTask,
     Heartbeat,
@@ -58,7 +58,7 @@ class Holder:
         """What is sent now."""
         return self.core.handle_timeout(self.now)
 
-    def batches(self) -> dict[NodeId, Announce]:
+    def batches(self) -> dict[NodeId, AnnounceBatch]:
         """The batches sent now."""
         return dict(batches_in(self.due()))
 
@@ -78,25 +78,25 @@ class Holder:
 
     def take(self, sent: Send) -> None:
         """The replica takes all of it."""
-        is_batch = isinstance(sent.message, Announce)
+        is_batch = isinstance(sent.message, AnnounceBatch)
         assert self.answer(sent, AnnounceReply() if is_batch else HeartbeatReply()) == []
 
     def answer(self, sent: Send, reply: AnnounceReply | HeartbeatReply) -> list[Effect]:
         return self.core.answered(sent, reply, self.now)
 
 
-def batches_in(effects: Iterable[Effect]) -> list[tuple[NodeId, Announce]]:
+def batches_in(effects: Iterable[Effect]) -> list[tuple[NodeId, AnnounceBatch]]:
     """The batches among `effects`, each with its replica."""
     return [
         (one.replica, one.message)
         for one in effects
-        if isinstance(one, Send) and isinstance(one.message, Announce)
+        if isinstance(one, Send) and isinstance(one.message, AnnounceBatch)
     ]
 
 
 def the_batch(effects: list[Effect], replica: NodeId = ONE) -> Send:
     (sent,) = [one for one in effects if isinstance(one, Send) and one.replica == replica]
-    assert isinstance(sent.message, Announce)
+    assert isinstance(sent.message, AnnounceBatch)
     return sent
 
 
@@ -265,7 +265,7 @@ def test_a_batch_that_is_not_answered_is_sent_again_with_growing_pauses() -> Non
         holder.now = max(holder.now, due)
         times.append(holder.now)
         sent = the_batch(holder.due())
-        assert sent.message == Announce(fresh=True, held=(held_of(TASK),))
+        assert sent.message == AnnounceBatch(fresh=True, held=(held_of(TASK),))
         holder.core.failed(sent, holder.now)
     pauses = [after - before for before, after in pairwise(times)]
     assert pauses == sorted(pauses)

@@ -8,9 +8,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossipcache.ids import TaskId
-from gossipcache.net.messages.announcements import MAX_BATCH_ENTRIES, Announce, Held
+from gossipcache.net.messages.announcements import MAX_BATCH_ENTRIES, AnnounceBatch, Held
 from gossipcache.schedule.held_set import HeldSet
+from gossipcache.schedule.signing import sign_announcement
 from gossipcache.signed.wire import MAX_MESSAGE_BYTES, encode
+from tests.fakes.identities import identity, node_id
 
 
 def test_the_largest_batch_fits_in_one_message() -> None:
@@ -18,7 +20,10 @@ def test_the_largest_batch_fits_in_one_message() -> None:
         Held(TaskId(number.to_bytes(32, "big")), bytes(32), 2**22, 2**22)
         for number in range(MAX_BATCH_ENTRIES)
     )
-    assert len(encode(Announce(held=held))) <= MAX_MESSAGE_BYTES
+    request = sign_announcement(
+        AnnounceBatch(held=held), identity(1), cluster_id=bytes(8), replica=node_id(2)
+    )
+    assert len(encode(request)) <= MAX_MESSAGE_BYTES
 
 
 entries = st.builds(

@@ -7,17 +7,20 @@ import socket
 import pytest
 import trio
 
-from gossipcache.errors import NotReady
-from gossipcache.ids import Address, task_id_of
+from gossipcache.errors import IntegrityError, NotReady
+from gossipcache.ids import Address, NodeId, task_id_of
 from gossipcache.net.messages.announcements import (
     Announce,
+    AnnounceBatch,
     AnnounceReply,
     Heartbeat,
     HeartbeatReply,
     Held,
 )
 from gossipcache.net.messages.gossip import SyncPush
+from gossipcache.schedule.signing import sign_announcement
 from gossipcache.signed.identity import Identity
+from gossipcache.signed.trust import LOOPBACK
 from tests.processes.cluster import LIMIT_S
 from tests.security.attacker import join, linked, member_record
 from tests.security.conftest import Target
@@ -28,6 +31,11 @@ HOSTS = ["", "\0", "127.0.0.1\0", "..", "x" * 45, "é" * 20, "nonexistent.invali
 
 def key(number: int) -> Identity:
     return Identity(number.to_bytes(32, "big"))
+
+
+def announce(holder: Identity, replica: NodeId, *held: Held) -> Announce:
+    batch = AnnounceBatch(held=held, withdrawn=(TASK,))
+    return sign_announcement(batch, holder, cluster_id=LOOPBACK.cluster_id, replica=replica)
 
 
 @pytest.mark.parametrize("host", HOSTS)
@@ -41,7 +49,7 @@ def test_a_member_at_an_impossible_address_stops_nobody(target: Target, host: st
             await pool.notify(victim, SyncPush(records=(record,), accusations=()))
             # Requests and notices of one link are taken in order.
             with pytest.raises(NotReady):
-                await pool.request(victim, Announce(), AnnounceReply, 5.0)
+                await pool.request(victim, announce(liar, victim), AnnounceReply, 5.0)
 
     trio.run(push)
     assert target.victim.metric("gossip_forged") == before + 1
@@ -58,7 +66,7 @@ def test_a_name_that_drives_a_terminal_is_refused(target: Target) -> None:
         async with linked(liar, target.victim) as (pool, victim):
             await pool.notify(victim, SyncPush(records=records, accusations=()))
             with pytest.raises(NotReady):
-                await pool.request(victim, Announce(), AnnounceReply, 5.0)
+                await pool.request(victim, announce(liar, victim), AnnounceReply, 5.0)
 
     trio.run(push)
     assert target.victim.metric("gossip_forged") == before + 3
@@ -74,7 +82,7 @@ def test_announcements_without_sense_make_no_holder(target: Target) -> None:
             async with linked(liar, target.victim) as (pool, victim):
                 await join(pool, victim, liar, Address(*mute.getsockname()))
                 for held in (Held(TASK, bytes(32), 1, 1), Held(TASK, bytes(32), 9, 1)):
-                    message = Announce(held=(held, held), withdrawn=(TASK,))
+                    message = announce(liar, victim, held, held)
                     await pool.request(victim, message, AnnounceReply, LIMIT_S)
                 beat = Heartbeat(entries=2**62, set_digest=bytes(16))
                 assert (await pool.request(victim, beat, HeartbeatReply, LIMIT_S)).resync
@@ -82,3 +90,16 @@ def test_announcements_without_sense_make_no_holder(target: Target) -> None:
     trio.run(attack)
     holders = {holder["node"] for holder in target.friend.stat("precious")["holders"]}
     assert liar.node_id.hex() not in holders
+
+
+def test_replica_rejects_announcement_when_another_node_signed_it(target: Target) -> None:
+    holder = Identity(target.friend.home.node_seed())
+    before = target.victim.metric("announcements_forged")
+
+    async def relay() -> None:
+        async with linked(key(4), target.victim) as (pool, victim):
+            with pytest.raises(IntegrityError):
+                await pool.request(victim, announce(holder, victim), AnnounceReply, LIMIT_S)
+
+    trio.run(relay)
+    assert target.victim.metric("announcements_forged") == before + 1

@@ -15,7 +15,8 @@
                               <-       ReleaseReply
 
 A holder sends each replica what has changed. Between these messages, a heartbeat with a hash over
-all that it has announced there renews everything. The connection proves who the sender is.
+all that it has announced there renews everything. Batches are signed. Heartbeats claim nothing new,
+and are not.
 """
 
 from __future__ import annotations
@@ -25,9 +26,17 @@ from typing import Annotated
 from msgspec import Meta
 
 from gossipcache.signed.identity import Signed
-from gossipcache.signed.manifest import MAX_PIECES, Count, Digest, NodeIdBytes, TaskIdBytes
+from gossipcache.signed.manifest import (
+    MAX_PIECES,
+    ClusterIdBytes,
+    Count,
+    Digest,
+    NodeIdBytes,
+    TaskIdBytes,
+)
 from gossipcache.signed.wire import CompactRecord, Message, Record
 
+ANNOUNCEMENT_DOMAIN = b"gossipcache/announcement/1"
 MAX_BATCH_ENTRIES = 800
 """Most entries in one batch, so that it fits into a control message."""
 MAX_TOMBSTONES = 32
@@ -66,14 +75,32 @@ class Held(CompactRecord, frozen=True):
         return self.pieces == self.piece_count
 
 
-class Announce(Message, frozen=True, kw_only=True, tag="announce"):
-    """Holder, to each replica of these tasks: changes of what it has. Also sent after a change of
-    the ring."""
+class AnnounceBatch(CompactRecord, frozen=True, kw_only=True):
+    """The changes to what a node holds since its previous batch to the same replica."""
 
     fresh: bool = False
     """Forget all that this node announced to this replica before."""
     held: Annotated[tuple[Held, ...], Meta(max_length=MAX_BATCH_ENTRIES)] = ()
     withdrawn: TaskIds = ()
+
+
+class Announcement(CompactRecord, frozen=True):
+    """The statement that a holder signs: a batch, bound to one replica of one cluster."""
+
+    cluster_id: ClusterIdBytes
+    replica: NodeIdBytes
+    batch: AnnounceBatch
+
+
+class Announce(Message, frozen=True, kw_only=True, tag="announce"):
+    """Holder, to each replica of these tasks, after its holdings or the ring have changed.
+
+    The replica accepts it only on the signer's own connection, and neither stores nor forwards the
+    signature.
+    """
+
+    signed: Signed
+    """An `Announcement`."""
 
 
 class AnnounceReply(Message, frozen=True, kw_only=True, tag="announce_reply"):

@@ -1,0 +1,43 @@
+"""Sign and verify announcement batches.
+
+A signature covers the cluster and the receiving replica, and is accepted only on the signer's own
+connection. Nobody else can replay it, so it needs no timestamp or counter, and a wrong clock cannot
+invalidate it.
+"""
+
+from __future__ import annotations
+
+from gossipcache.errors import IntegrityError
+from gossipcache.ids import NodeId
+from gossipcache.net.messages.announcements import (
+    ANNOUNCEMENT_DOMAIN,
+    Announce,
+    AnnounceBatch,
+    Announcement,
+)
+from gossipcache.signed.identity import Identity, verify
+from gossipcache.signed.wire import decode, encode
+
+
+def sign_announcement(
+    batch: AnnounceBatch, holder: Identity, *, cluster_id: bytes, replica: NodeId
+) -> Announce:
+    """Return the request that announces `batch` to `replica`."""
+    payload = encode(Announcement(cluster_id, replica, batch))
+    return Announce(signed=holder.sign(ANNOUNCEMENT_DOMAIN, payload))
+
+
+def verify_announcement(
+    request: Announce, sender: NodeId, *, cluster_id: bytes, replica: NodeId
+) -> AnnounceBatch:
+    """Return the batch in a request that `replica` received on the connection of `sender`.
+
+    Raises `IntegrityError` unless `sender` signed it for this cluster and this replica, and
+    `ProtocolError` if the signed payload is malformed.
+    """
+    if request.signed.signer != sender:
+        raise IntegrityError("cannot accept announcement: it was signed by another node")
+    announcement = decode(verify(request.signed, ANNOUNCEMENT_DOMAIN), Announcement)
+    if (announcement.cluster_id, announcement.replica) != (cluster_id, replica):
+        raise IntegrityError("cannot accept announcement: it is for another cluster or replica")
+    return announcement.batch
