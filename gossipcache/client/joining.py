@@ -172,7 +172,7 @@ def _ask(address: Address, code: Code, identity: Identity) -> tuple[Credentials,
             "get a new code: run `gossipcache cluster invite` on a scheduler",
         )
     with _connected(address, root) as stream:
-        _, scheduler = read_certificate(stream.getpeercert() or {})
+        _, scheduler = read_certificate(stream.getpeercert(binary_form=True))
         if "scheduler" not in scheduler.roles:
             raise ProtocolError(f"the node at {address} is no scheduler")
         request = AdmissionRequest(code.token, full_hash)

@@ -212,13 +212,18 @@ class LinkPool:
     # --- trust
 
     def reconsider(self) -> None:
-        """Closes the connections of nodes that may not be here any more."""
+        """Close the connections of nodes that were revoked or have lost a role."""
         for scope, connection in list(self._open.items()):
             try:
-                self._trust.judge(connection.admitted)
+                self._check_roles(connection)
             except NotPermitted:
                 self._metrics.count("link_revoked")
                 scope.cancel()
+
+    def _check_roles(self, connection: Connection) -> None:
+        # The roles may come from a certificate that a stolen, since retired, signing key issued.
+        if not connection.peer.roles <= self._trust.judge(connection.admitted):
+            raise NotPermitted("cannot keep connection: the node's roles have changed")
 
     def leave_host(self, host: str) -> None:
         """This machine has lost the address `host`. Closes the connections that use it, since
@@ -241,7 +246,7 @@ class LinkPool:
 
     @contextmanager
     def _revocable(self, connection: Connection) -> Iterator[None]:
-        self._trust.judge(connection.admitted)  # the node may be revoked since the greeting
+        self._check_roles(connection)  # the node may be revoked since the greeting
         if len(self._open) >= self._env.max_connections:
             self._displace()
         with trio.CancelScope() as scope:

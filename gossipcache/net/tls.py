@@ -103,7 +103,7 @@ class Tls(Boxes):
             )
         if purpose == "join":
             return Secured(TlsStream(secure, raw), purpose, b"", None)
-        key, admitted = read_certificate(secure.getpeercert() or {})
+        key, admitted = read_certificate(secure.getpeercert(binary_form=True))
         stream: ByteStream = TlsStream(secure, raw)
         if purpose in ("pieces", "upload"):
             stream = await self._after_tls(secure, raw, side)

@@ -7,10 +7,9 @@ Certificates (X.509 with Ed25519 keys) have three levels:
 
     root key (recovery file)  ->  signing key (on each scheduler)  ->  node key
 
-A node's certificate names its public key (`CN`), its roles (`OU`) and its invite (`O`). The `ssl`
-module shows these fields, so a usual start does not need the X.509 part of `cryptography`, which
-takes 70 ms to load. Certificates do not expire, since a machine may be off for a year or have a
-wrong clock. Revocations take the place of an end.
+A node's certificate names its public key (`CN`), its roles (`OU`) and its invite (`O`).
+Certificates do not expire, because a machine may be off for a year or have a wrong clock; they are
+revoked instead. `cryptography.x509` takes 70 ms to import, so it is imported on first use.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ import base64
 import datetime
 import hashlib
 import ssl
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -376,22 +375,36 @@ def root_key(root_pem: str) -> PublicKey:
     return ssl.PEM_cert_to_DER_cert(root_pem).partition(_ED25519_HEAD)[2][:32]
 
 
-def read_certificate(certificate: Mapping[str, Any]) -> tuple[PublicKey, Admitted]:
-    """The public key of a node and what its certificate says, from the result of
-    `SSLSocket.getpeercert`. Raises `NotPermitted` if it is not a node's certificate."""
-    subject = [field for (field,) in certificate.get("subject", ())]
-    issuer = dict(field for (field,) in certificate.get("issuer", ()))
-    fields = dict(subject)
+def read_certificate(der: bytes | None) -> tuple[PublicKey, Admitted]:
+    """Return the key and the claims of the certificate that a TLS handshake has verified.
+
+    TLS proves possession of the certified key, not of the key in the subject's name, so the two
+    must match. Otherwise the holder of a retired signing key could impersonate any member.
+
+    Raises `NotPermitted` if there is no certificate, or if it is not a node's.
+    """
+    from cryptography import x509
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.asymmetric import ed25519
+    from cryptography.x509.oid import NameOID
+
+    def values(name: x509.Name, oid: x509.ObjectIdentifier) -> list[str]:
+        return [str(attribute.value) for attribute in name.get_attributes_for_oid(oid)]
+
     try:
-        key = _key_of(fields["commonName"])
-        return key, Admitted(
-            node_id_of(key),
-            frozenset(text for name, text in subject if name == "organizationalUnitName"),
-            bytes.fromhex(fields["organizationName"]),
-            _key_of(issuer["commonName"]),
-        )
-    except (KeyError, ValueError) as error:
-        raise NotPermitted("the other side has no certificate of a node") from error
+        certificate = x509.load_der_x509_certificate(der or b"")
+        (subject,) = values(certificate.subject, NameOID.COMMON_NAME)
+        (invite,) = values(certificate.subject, NameOID.ORGANIZATION_NAME)
+        (issuer,) = values(certificate.issuer, NameOID.COMMON_NAME)
+        roles = frozenset(values(certificate.subject, NameOID.ORGANIZATIONAL_UNIT_NAME))
+        key = _key_of(subject)
+        admitted = Admitted(node_id_of(key), roles, bytes.fromhex(invite), _key_of(issuer))
+        is_proven = certificate.public_key() == ed25519.Ed25519PublicKey.from_public_bytes(key)
+    except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm) as error:
+        raise NotPermitted("cannot authenticate node: it has no node certificate") from error
+    if not is_proven:
+        raise NotPermitted("cannot authenticate node: its certificate names another node's key")
+    return key, admitted
 
 
 def _name_of(key: PublicKey) -> str:

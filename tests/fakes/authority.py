@@ -16,6 +16,7 @@ class FakeCluster:
 
     def __init__(self, name: str = "cluster") -> None:
         root, signing = (f"{name} {key}".encode().ljust(32, b".") for key in ("root", "signing"))
+        self.root_seed = root
         self._first = new_cluster(root, signing, Identity(b"founder".ljust(32, b".")))
 
     @property

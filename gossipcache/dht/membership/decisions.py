@@ -295,7 +295,9 @@ class Decisions:
         return True
 
     async def _give_signing_key(self, peer: Peer, _message: AskSigningKey) -> SigningKeyHeld:
-        if "scheduler" not in peer.roles:
+        # Not `peer.roles`: during a recovery those may come from a certificate by the stolen key.
+        admitted = self.trust.newest(peer.node_id)
+        if admitted is not None and "scheduler" not in admitted.roles:
             raise NotPermitted("only schedulers get the signing key")
         if not self.trust.has_renewed(peer.node_id):
             raise NotReady("this scheduler needs a new certificate first")

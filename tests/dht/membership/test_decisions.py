@@ -18,10 +18,15 @@ from gossipcache.errors import Conflict, NoSpace, NotPermitted, NotReady, UsageE
 from gossipcache.ids import NodeId
 from gossipcache.metrics import Metrics
 from gossipcache.net.interface import Peer
-from gossipcache.net.messages.admission import AdmissionGiven, AskCertificate
+from gossipcache.net.messages.admission import (
+    AdmissionGiven,
+    AskCertificate,
+    AskSigningKey,
+    SigningKeyHeld,
+)
 from gossipcache.signed.credentials import Credentials, decode_credentials
 from gossipcache.signed.policy import MAX_POLICY_NUMBER, sign_policy
-from gossipcache.signed.trust import Cluster, NewSigningKey, Trust, replace_signing_key
+from gossipcache.signed.trust import FOUNDER, Cluster, NewSigningKey, Trust, replace_signing_key
 from sim.storage.disk import SimDisk
 from tests.fakes.authority import FakeCluster
 from tests.fakes.env import fake_env
@@ -141,6 +146,14 @@ async def test_after_a_new_signing_key_only_known_members_take_part(
         other = replace_signing_key(b"other root".ljust(32, b"."), bytes(32), keys)
         with pytest.raises(NotPermitted, match="another cluster"):
             await nodes[0].recover(other, without=())
+
+
+async def test_signing_key_is_refused_when_only_connection_claims_scheduler_role() -> None:
+    async with schedulers(Switchboard()) as nodes:
+        _, admission = CLUSTER.authority.admit(identity(1).public_key, ["peer"], FOUNDER)
+        nodes[0].trust.admitted(node_id(1), admission)
+        with pytest.raises(NotPermitted):
+            await nodes[1]._links.request(node_id(0), AskSigningKey(), SigningKeyHeld, 1.0)
 
 
 def new_key(node: Decisions, name: bytes = b"new key") -> NewSigningKey:
