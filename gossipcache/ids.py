@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import re
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import NewType
@@ -29,6 +30,22 @@ _REMEMBERED = 2048
 def node_id_of(public_key: bytes) -> NodeId:
     """The id of the node with this public key (32 bytes)."""
     return NodeId(_blake2b(public_key, NODE_ID_BYTES))
+
+
+def parse_node_id(text: str) -> NodeId | None:
+    """Return the node id that `text` spells in hex, or None if it is not one."""
+    is_id = re.fullmatch(f"[0-9a-fA-F]{{{2 * NODE_ID_BYTES}}}", text)
+    return NodeId(bytes.fromhex(text)) if is_id else None
+
+
+def matches_node(selector: str, node_id_hex: str, *aliases: str) -> bool:
+    """Return whether `selector`, typed by a user, refers to the node with this id and aliases.
+
+    A selector in the form of an id never matches an alias, because nodes choose their own names
+    and could otherwise shadow another node's id.
+    """
+    node_id = parse_node_id(selector)
+    return selector in aliases if node_id is None else node_id.hex() == node_id_hex
 
 
 @lru_cache(_REMEMBERED)

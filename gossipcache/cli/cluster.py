@@ -7,6 +7,7 @@ import shlex
 import socket
 import sys
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -46,7 +47,7 @@ from gossipcache.errors import (
     UsageError,
     from_code,
 )
-from gossipcache.ids import Address, parse_address
+from gossipcache.ids import Address, matches_node, parse_address
 from gossipcache.requests import TaskQuery
 from gossipcache.signed.credentials import Credentials
 from gossipcache.units import counted, parse_lifetime
@@ -241,6 +242,10 @@ def revoke_command(shared: Shared, name: str, with_nodes: bool, yes: bool) -> No
     )
 
 
+def _is_selected(selectors: Iterable[str], node_id_hex: str, name: str) -> bool:
+    return any(matches_node(selector, node_id_hex, name) for selector in selectors)
+
+
 def _tell_losses(shared: Shared, client: ControlClient, leaving: set[str]) -> bool:
     """Warns of tasks that only the nodes `leaving` have, by name or id. Returns whether there are
     any. What cannot be found out in time must not hold up a revocation."""
@@ -249,7 +254,11 @@ def _tell_losses(shared: Shared, client: ControlClient, leaving: set[str]) -> bo
     with suppress(GossipcacheError):
         for page in client.list_pages():
             for task in page["tasks"]:
-                gone = [one for one in task["holders"] if leaving & {one["name"], one["node"]}]
+                gone = [
+                    one
+                    for one in task["holders"]
+                    if _is_selected(leaving, one["node"], one["name"])
+                ]
                 if gone and len(gone) == task["copies"]:
                     lost.append(task)
             if time.monotonic() > deadline:
@@ -280,7 +289,7 @@ def recover_command(shared: Shared, file: str, without: tuple[str, ...], yes: bo
     if without:
         _tell_losses(shared, client, set(without))
     members = client.call("GET", "/v1/members")["members"]
-    kept = [one for one in members if not {one["name"], one["id"]} & set(without)]
+    kept = [one for one in members if not _is_selected(without, one["id"], one["name"])]
     names = ", ".join(one["name"] for one in kept if "scheduler" in one["roles"])
     offline = ", ".join(one["name"] for one in kept if one["state"] != "alive")
     if not yes and sys.stdin.isatty():

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from gossipcache.config import Role
 from gossipcache.errors import NotPermitted, TaskNotFound, UsageError
-from gossipcache.ids import NODE_ID_BYTES, Address, NodeId
+from gossipcache.ids import Address, NodeId, parse_node_id
 from gossipcache.node.audit import note
 from gossipcache.node.services import Services
 from gossipcache.results import ClusterView, InviteView, RecoveryView
@@ -90,10 +90,9 @@ async def recover(services: Services, root_seed: bytes, without: Sequence[str]) 
 def _node(services: Services, name: str) -> NodeId:
     """The node with this name or id. Members that have been away for a day are not listed, and can
     be named by their id. Raises `TaskNotFound`."""
-    known = services.membership.members()
-    nodes = [each.node_id for each in known if name in (each.name, each.node_id.hex())]
-    if not nodes and re.fullmatch(f"[0-9a-f]{{{2 * NODE_ID_BYTES}}}", name):
-        return NodeId(bytes.fromhex(name))
+    if (node_id := parse_node_id(name)) is not None:
+        return node_id
+    nodes = [each.node_id for each in services.membership.members() if each.name == name]
     if len(nodes) != 1:
         why = "several members have this name" if nodes else "no invite and no member"
         raise TaskNotFound(

@@ -9,7 +9,7 @@ import trio
 
 from gossipcache.dht.membership.member import Member
 from gossipcache.errors import UsageError
-from gossipcache.ids import NodeId
+from gossipcache.ids import NodeId, matches_node
 from gossipcache.node.audit import note_task
 from gossipcache.node.causes import is_replaced
 from gossipcache.node.copies import bring
@@ -92,7 +92,7 @@ def _meant(members: list[Member], name: str) -> list[NodeId]:
     exact = [
         one
         for one in members
-        if name in (one.name, one.node_id.hex(), str(one.address), one.address.host)
+        if matches_node(name, one.node_id.hex(), one.name, str(one.address), one.address.host)
     ]
     # A node that was set up anew has a new id, and its old one can still be known.
     matching = [one for one in exact if one.is_live] or exact

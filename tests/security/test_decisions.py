@@ -89,6 +89,25 @@ def test_a_stolen_machine_that_was_off_for_days_is_revoked_by_its_id() -> None:
     governed(test)
 
 
+@pytest.mark.parametrize("is_listed", [True, False])
+def test_revoke_selects_node_by_id_when_another_uses_that_id_as_name(is_listed: bool) -> None:
+    async def test(cluster: Governed) -> None:
+        await cluster.start(1)
+        target = cluster.add_member(("peer",))
+        target_id = target.identity.node_id.hex()
+        decoy = cluster.world.add_machine(admitted=("peer",), name=target_id)
+        running = [decoy.name, target.name] if is_listed else [decoy.name]
+        for name in running:
+            await cluster.world.start(name)
+        await cluster.world.wait_views(1 + len(running))
+
+        view = await cluster.world.on("n0", lambda node: node.revoke(target_id))
+
+        assert view.revoked_nodes == (target_id,)
+
+    governed(test)
+
+
 def test_a_node_with_the_name_of_an_invite_is_revoked_all_the_same() -> None:
     async def test(cluster: Governed) -> None:
         await cluster.start(3)
