@@ -177,3 +177,11 @@ def test_every_linked_file_is_there() -> None:
     links = re.findall(r"\]\((?!https?:)([^)#]+)\)", text)
     assert links
     assert [link for link in links if not (ROOT / link).exists()] == []
+
+
+def test_readme_names_make_targets_for_fresh_clone() -> None:
+    (block,) = blocks("sh")
+    commands = [line.partition("#")[0].split() for line in block.splitlines()]
+    assert commands == [["make", "demo"], ["make", "test"]]
+    for command in commands:
+        subprocess.run([*command, "--dry-run"], cwd=ROOT, check=True, capture_output=True)
