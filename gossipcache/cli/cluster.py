@@ -284,6 +284,9 @@ def recover_command(shared: Shared, file: str, without: tuple[str, ...], yes: bo
 
     Members that are online get new certificates at once, and go on working. Members that are
     offline have to join again by a new code. All older codes are void.
+
+    This does not undo earlier use of the key: members that a thief admitted are renewed too, unless
+    you name them with --without.
     """
     client = ControlClient(shared.home)
     if without:
