@@ -12,13 +12,13 @@ import json
 import math
 import os
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import ExitStack, aclosing, asynccontextmanager, closing, contextmanager
 from functools import cache, partial
 from inspect import isawaitable, signature
 from pathlib import PurePath
 from types import NoneType
-from typing import Any, NamedTuple, TypeVar, cast, get_args, get_type_hints
+from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 from urllib.parse import quote
 
 import msgspec
@@ -375,7 +375,9 @@ class ControlApi:
                 else:
                     kind = ("content-type", _MEDIA_TYPES[reader.kind])
                     told = [kind, _saved_as(task, reader.kind)]
-                    await send_ranged(exchange, reader.size, etag, told, reader.chunks)
+                    await send_ranged(
+                        exchange, reader.size, etag, told, lambda *at: aclosing(reader.chunks(*at))
+                    )
         if limit.cancelled_caught:
             raise TimedOut(f"the content was not whole after {timeout_s:g} s")
 
@@ -488,9 +490,7 @@ async def _send_framed(exchange: Exchange, reader: Reader, *, only_size: bool) -
 
     async def send() -> None:
         nonlocal size
-        async with aclosing(
-            cast("AsyncGenerator[bytes, None]", reader.chunks(start, stop))
-        ) as chunks:
+        async with aclosing(reader.chunks(start, stop)) as chunks:
             async for chunk in chunks:
                 frame = {"bytes": len(chunk), "total": reader.size, "kind": reader.kind}
                 async with writing:

@@ -10,7 +10,6 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import cast
 
 import trio
 
@@ -91,7 +90,7 @@ class Contents:
 
     async def put(
         self,
-        parts: AsyncGenerator[Buffer, None],
+        parts: AsyncIterator[Buffer],
         digest: str | None = None,
         needed_by: Needers = None,
         *,
@@ -252,7 +251,8 @@ class Contents:
 
     async def read(self, content: Content) -> bytes:
         """Content that is small."""
-        return b"".join([part async for part in self.chunks([content], 0, content.size)])
+        async with self.chunks([content], 0, content.size) as parts:
+            return b"".join([part async for part in parts])
 
     async def send(
         self, exchange: Exchange, contents: Sequence[Content], etag: str, headers: Headers
@@ -262,10 +262,15 @@ class Contents:
         size, headers = sum(content.size for content in contents), [SANDBOX, *headers]
         await send_ranged(exchange, size, etag, headers, partial(self.chunks, contents))
 
+    @trio.as_safe_channel
     async def chunks(
         self, contents: Sequence[Content], start: int, stop: int
     ) -> AsyncGenerator[bytes, None]:
-        """The bytes from `start` to before `stop` of these contents. Each piece is verified."""
+        """The bytes from `start` to before `stop` of these contents. Each piece is verified.
+
+        Use it with `async with`. The generator runs in its own task, because it yields inside the
+        cancel scope of a reader.
+        """
         for content in contents:
             is_wanted = max(0, start) < min(stop, content.size)
             is_small = is_wanted and content.size <= MAX_CONTENT_BYTES
@@ -277,7 +282,7 @@ class Contents:
                     await self._room.make(content.size)  # The reader fetches it.
                 async with (
                     self._node.reader(query) as reader,
-                    aclosing(_generator(reader.chunks(max(0, start), stop))) as parts,
+                    aclosing(reader.chunks(max(0, start), stop)) as parts,
                 ):
                     yield await unless_gone(self._node, query, lambda: anext(parts))
                     async for part in parts:
@@ -357,8 +362,3 @@ class Upload:
         """Called when the outcome is there."""
         self._receiving.close()
         self._done.set()
-
-
-def _generator(parts: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-    """`parts`, which are a generator, so that they can be closed."""
-    return cast("AsyncGenerator[bytes, None]", parts)

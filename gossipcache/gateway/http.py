@@ -20,11 +20,11 @@ import socket
 import ssl
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
-from typing import TypeVar, cast
+from typing import TypeVar
 from urllib.parse import parse_qsl, unquote
 
 import h11
@@ -192,7 +192,7 @@ class Exchange:
         if is_plain and (size is not None or headers.get("transfer-encoding") == "chunked"):
             async with aclosing(self._wire.content(size)) as contents:
                 async for content in contents:
-                    yield content
+                    yield content  # noqa: ASYNC119 (no cancel scope)
             if size is not None:
                 self.body_done.set()
         gathered, least_bytes = bytearray(), 1 if is_plain else GATHERED_BYTES
@@ -800,7 +800,7 @@ async def send_ranged(
     size: int,
     etag: str,
     headers: Headers,
-    chunks: Callable[[int, int], AsyncIterator[bytes]],
+    chunks: Callable[[int, int], AbstractAsyncContextManager[AsyncIterator[bytes]]],
 ) -> None:
     """Answers GET or HEAD with content of `size` bytes, or with the range that the client wants.
     `chunks` gives the bytes from one offset to before another.
@@ -817,15 +817,14 @@ async def send_ranged(
         headers.append(("content-range", f"bytes {start}-{stop - 1}/{size}"))
     headers.append(("content-length", str(stop - start)))
     status = 200 if wanted is None else 206
-    if exchange.request.method == "HEAD":
-        await exchange.start(status, headers)
-    else:
-        async with aclosing(cast("AsyncGenerator[bytes, None]", chunks(start, stop))) as parts:
-            first = await anext(parts, b"")
-            await exchange.start(status, headers)
-            await exchange.write(first)
+    if exchange.request.method != "HEAD":
+        async with chunks(start, stop) as parts:
             async for part in parts:
+                if not exchange.started:
+                    await exchange.start(status, headers)
                 await exchange.write(part)
+    if not exchange.started:
+        await exchange.start(status, headers)
     await exchange.finish()
 
 

@@ -461,7 +461,7 @@ class Hub(Dialect):
                 if entry.cid != repository.cid:
                     return
                 if entry.value is not None and entry.value.type != CLAIM:
-                    yield entry.tag, entry.value.metadata
+                    yield entry.tag, entry.value.metadata  # noqa: ASYNC119 (no cancel scope)
 
     async def _send_history(
         self, exchange: Exchange, repository: Repository, revision: str

@@ -278,7 +278,7 @@ class Registry(Dialect):
                 if entry.cid != repository:
                     return  # These repositories have longer names.
                 if entry.value is not None:
-                    yield entry.tag, entry.value.digest
+                    yield entry.tag, entry.value.digest  # noqa: ASYNC119 (no cancel scope)
 
     # Blobs
 

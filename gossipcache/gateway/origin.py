@@ -157,7 +157,7 @@ class Origin:
                         received += len(part)
                         if file.blob:
                             blob.update(part)
-                        yield part
+                        yield part  # noqa: ASYNC119 (no cancel scope)
                 if received < file.size:
                     raise NodeUnreachable(
                         f"{self.address} gives only a part of {path!r}", "try again later"

@@ -417,7 +417,7 @@ class S3(Dialect):
             if (start, stop) == (at, at + content.size):
                 return content
             at += content.size
-        async with aclosing(self.contents.chunks(value.contents, start, stop)) as parts:
+        async with self.contents.chunks(value.contents, start, stop) as parts:
             return await self.contents.put(parts, needed_by=())
 
     async def _complete(self, exchange: Exchange, bucket: str, key: str) -> None:
@@ -481,7 +481,7 @@ class S3(Dialect):
             async for part in parts:
                 data = part if chunks is None else await run(partial(chunks.read, part))
                 await run(partial(checksums.update, data))
-                yield data
+                yield data  # noqa: ASYNC119 (no cancel scope)
         if chunks is not None:
             given |= chunks.end()
         checksums.check(given)

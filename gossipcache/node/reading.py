@@ -117,7 +117,7 @@ class Reader:
         found = [chunk async for chunk in self.chunks(offset, min(offset + count, self.size))]
         return b"".join(found)
 
-    async def chunks(self, start: int = 0, stop: int | None = None) -> AsyncIterator[bytes]:
+    async def chunks(self, start: int = 0, stop: int | None = None) -> AsyncGenerator[bytes, None]:
         """The bytes from `start` to before `stop`, in order.
 
         When all was asked for, the digest of the whole is verified before the last chunk.
@@ -131,7 +131,7 @@ class Reader:
             async with aclosing(self._checked(part)) as chunks:
                 async for chunk in chunks:
                     self._note_first_bytes()
-                    yield chunk
+                    yield chunk  # noqa: ASYNC119 (no cancel scope)
 
     def _note_first_bytes(self) -> None:
         if not self._has_given:
@@ -146,13 +146,13 @@ class Reader:
             async with aclosing(self._content(part.offset, part.end)) as chunks:
                 async for chunk in chunks:
                     await self._check_file(part, part.file)
-                    yield chunk
+                    yield chunk  # noqa: ASYNC119 (no cancel scope)
             return
         state, last = blake3(), b""
         async with aclosing(self._content(part.offset, part.end)) as chunks:
             async for chunk in chunks:
                 if last:
-                    yield last
+                    yield last  # noqa: ASYNC119 (no cancel scope)
                 last = chunk
                 if part.digest is not None:
                     state.update(chunk)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Literal
 
@@ -118,7 +118,7 @@ class FakeReader(Reader):
     async def read(self, offset: int, count: int) -> bytes:
         return self._data[offset : offset + count]
 
-    async def chunks(self, start: int = 0, stop: int | None = None) -> AsyncIterator[bytes]:
+    async def chunks(self, start: int = 0, stop: int | None = None) -> AsyncGenerator[bytes, None]:
         for offset in range(start, self.size if stop is None else stop, CHUNK_BYTES):
             if self._fail_after is not None and offset >= self._fail_after:
                 raise IntegrityError("a piece does not match its digest")

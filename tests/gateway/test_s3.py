@@ -422,6 +422,18 @@ def test_copies(doors: Doors) -> None:
     assert texts(two("PUT", "/s3/copies/x", headers=missing), "Code") == ["NoSuchKey"]
 
 
+def test_upload_part_copy_succeeds_when_range_spans_pieces(doors: Doors) -> None:
+    one, _ = doors
+    data = os.urandom(10 * 2**20)
+    one("PUT", "/s3/copies/large", data)
+    source = {
+        "x-amz-copy-source": "copies/large",
+        "x-amz-copy-source-range": f"bytes=1-{len(data) - 1}",
+    }
+    copied = one("PUT", "/s3/copies/part?partNumber=1&uploadId=x", headers=source)
+    assert texts(copied, "ETag") == [f'"{hashlib.sha256(data[1:]).hexdigest()}"']
+
+
 def test_many_objects_are_deleted_at_once(doors: Doors) -> None:
     one, two = doors
     for key in ("a", "b", "c"):
