@@ -3,7 +3,7 @@ PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: clients console demo deploy docs test lint types determinism check soak soak-cluster clean
+.PHONY: clients console demo deploy docs test test-lowest lint types determinism check soak soak-cluster clean
 
 # Installs and runs the main job: three nodes, import, owner killed, export elsewhere, bytes compared.
 demo: $(VENV)/.installed
@@ -12,6 +12,21 @@ demo: $(VENV)/.installed
 # Installs and passes the tests, a process for each processor.
 test: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -n auto --dist worksteal
+
+# Runs the tests with the lowest version of each dependency that pyproject.toml allows, in an environment
+# of its own. To run only some: make test-lowest PYTEST_ARGS=tests/net
+LOWEST := $(VENV)-lowest
+PYTEST_ARGS ?= -n auto --dist worksteal
+test-lowest: $(LOWEST)/.installed
+	$(LOWEST)/bin/python -m pytest $(PYTEST_ARGS)
+
+# Starts from an empty environment, because uv would keep a newer version that is already installed.
+$(LOWEST)/.installed: pyproject.toml
+	$(PYTHON) -m venv --clear $(LOWEST)
+	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check uv
+	$(LOWEST)/bin/uv pip install --quiet --python $(LOWEST)/bin/python --compile-bytecode \
+		--resolution lowest-direct -e '.[test]'
+	touch $@
 
 # Installs the real clients of the gateways into VENV, and runs them. micromamba brings those that are no
 # Python packages; without it, those of the machine are used, and missing ones skipped. A few always come
@@ -80,7 +95,7 @@ check: $(VENV)/.installed-dev
 	[ $$beside = 0 ] || { echo "FAILED: lint, types or determinism; see above the tests"; exit 1; }
 
 clean:
-	rm -rf $(VENV) build
+	rm -rf $(VENV) $(LOWEST) build
 
 $(BIN)/python:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "gossipcache needs Python 3.11 or newer: make PYTHON=python3.11")'
