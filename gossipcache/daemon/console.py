@@ -47,6 +47,8 @@ _HEADERS = [
 class Console(Dialect):
     """`/ui/`."""
 
+    allows_links = True
+
     def __init__(self, api: ControlApi, is_shared: bool, shared: Shared) -> None:
         """`is_shared`: whether several users have rights of their own on this node."""
         super().__init__(shared)

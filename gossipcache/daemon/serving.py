@@ -22,8 +22,9 @@ from gossipcache.config import GatewayConfig
 from gossipcache.daemon.api import ControlApi
 from gossipcache.errors import NotPermitted, TaskNotFound, UsageError
 from gossipcache.gateway.access import Right, read_tokens
-from gossipcache.gateway.http import Exchange, HttpServer, Request, with_port
-from gossipcache.ids import Address, is_numeric, is_unicast
+from gossipcache.gateway.cross_site import check_host, check_same_origin
+from gossipcache.gateway.http import Exchange, HttpServer, Request
+from gossipcache.ids import Address
 from gossipcache.node.audit import caller
 from gossipcache.node.node import Node
 
@@ -135,6 +136,9 @@ class ControlServer:
         listener, address = await _listen_tcp(address, "--metrics")
 
         async def answer(exchange: Exchange) -> None:
+            if address.is_loopback:  # Elsewhere, Prometheus may use any name of this machine.
+                check_host(exchange.request, address)
+            check_same_origin(exchange.request, allow_links=True)
             if exchange.request.path not in PUBLIC_PATHS:
                 raise TaskNotFound("only /metrics and /health are here", "see docs/metrics.md")
             await self.api.handle(exchange)
@@ -290,26 +294,12 @@ class TokenGate:
 
     def __init__(self, token: str, address: Address) -> None:
         self._token = token.encode()
-        names = (
-            {address.host, "localhost", "127.0.0.1", "::1"}
-            if address.is_loopback
-            else {address.host}
-        )
-        self._hosts = {str(Address(name, address.port)) for name in names}
-        self._is_everywhere = is_numeric(address.host) and not is_unicast(address.host)
-        """Whether it listens on all addresses of the machine, as by 0.0.0.0."""
+        self._address = address
 
     def check(self, request: Request) -> None:
         """Raises `NotPermitted` unless the request may be served."""
-        host = with_port(request.headers.get("host", "").lower(), "http")
-        is_address = is_numeric(host.rpartition(":")[0].strip("[]"))  # Rebinding needs a name.
-        if host not in self._hosts and not (self._is_everywhere and is_address):
-            raise NotPermitted(
-                "the request's Host is not this node", "use the address of `node status`"
-            )
-        origin = with_port(request.headers.get("origin", host).lower(), "http")
-        if origin.removeprefix("http://") not in {*self._hosts, host}:
-            raise NotPermitted("a page of another site sent this request", "open the node's own")
+        check_host(request, self._address)
+        check_same_origin(request)
         scheme, _, given = request.headers.get("authorization", "").partition(" ")
         right = hmac.compare_digest(given.strip().encode(), self._token)
         if request.path != ("health",) and not (scheme.lower() == "bearer" and right):

@@ -18,7 +18,8 @@ from collections.abc import Sequence
 from typing import Literal, get_args
 
 from gossipcache.errors import NotPermitted, TokenWanted, UsageError
-from gossipcache.gateway.http import Request, with_port
+from gossipcache.gateway.cross_site import check_host, check_same_origin
+from gossipcache.gateway.http import Request
 from gossipcache.ids import Address
 
 Right = Literal["read", "write", "admin"]
@@ -51,28 +52,14 @@ class Access:
     def __init__(self, tokens: Sequence[tuple[Right, str]] | None, address: Address) -> None:
         self.tokens = tokens
         """For signatures that are made with a token, as those of S3."""
-        names = (address.host, "localhost", "127.0.0.1", "::1")
-        self._own_hosts = {str(Address(name, address.port)) for name in names}
+        self._address = address
 
-    def check_site(self, request: Request) -> None:
-        """Raises `NotPermitted` if a page of another site may have sent the request.
-
-        Without tokens, the request must name a host of loopback (against DNS rebinding). With
-        tokens, other names are right too, such as that of a proxy."""
-        host = request.headers.get("host", "").lower()
-        if self.tokens is None and with_port(host, request.scheme) not in self._own_hosts:
-            raise NotPermitted(
-                f"without tokens the gateway does not serve the host {host!r}",
-                "use its own address, or start the node with --gateway-tokens FILE",
-            )
-        origin = request.headers.get("origin")
-        is_foreign = origin is not None and origin.lower().partition("://")[2] != host
-        # Browsers name no origin when a page includes an image, a style or a script. A link to a
-        # file may stand on any page.
-        is_included = request.headers.get("sec-fetch-mode", "navigate") != "navigate"
-        site = request.headers.get("sec-fetch-site")
-        if is_foreign or (is_included and site in ("cross-site", "same-site")):
-            raise NotPermitted("a page of another site sent this request", "use another program")
+    def check_site(self, request: Request, *, allow_links: bool = False) -> None:
+        """Raise `NotPermitted` if a page of another site may have sent the request."""
+        # A rebound host name gets no credentials, so with tokens we accept any, such as a proxy's.
+        if self.tokens is None:
+            check_host(request, self._address)
+        check_same_origin(request, allow_links=allow_links)
 
     def right_of(self, request: Request) -> Right | None:
         """What the token in the request allows. None: it has no valid token."""

@@ -56,6 +56,9 @@ class Shared:
 class Dialect:
     """One protocol."""
 
+    allows_links = False
+    """Whether other sites may link here; see `check_same_origin`."""
+
     def __init__(self, shared: Shared) -> None:
         self.node = shared.node
         self.access = shared.access

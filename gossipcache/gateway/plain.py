@@ -26,6 +26,8 @@ _HEX = frozenset("0123456789abcdef")
 class PlainHttp(Dialect):
     """`/cache/`."""
 
+    allows_links = True
+
     async def answer(self, exchange: Exchange) -> None:
         """Answers a request."""
         request = exchange.request

@@ -65,8 +65,8 @@ class Gateway:
     async def answer(self, exchange: Exchange) -> None:
         """Answers one request. Its `GossipcacheError` is then answered by `fail`."""
         request = exchange.request
-        self._access.check_site(request)
         dialect = self._dialect(request)
+        self._access.check_site(request, allow_links=dialect.allows_links)
         check_right(dialect.given_right(request), dialect.needed_right(request))
         await dialect.answer(exchange)
 

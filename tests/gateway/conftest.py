@@ -28,13 +28,13 @@ class Answer:
 class Door:
     """The gateway of a node."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, listener: str = "gateway") -> None:
         self.node = node
         home = Home(node.home)
         wait_until(lambda: home.running() is not None, "the node has told its addresses")
         running = home.running()
         assert running is not None
-        self.address = ready_fields(running.ready)["gateway"]
+        self.address = ready_fields(running.ready)[listener]
 
     def __call__(
         self,

@@ -55,6 +55,29 @@ def test_no_page_of_another_site_gets_in_without_tokens(doors: tuple[Door, Door]
     )
 
 
+def test_every_listener_refuses_cross_site_requests() -> None:
+    settings = dict.fromkeys(("gateway.listen", "metrics", "http"), "127.0.0.1:0")
+    frame = {"Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "iframe"}
+    attacks = [
+        {"Host": "rebound.example"},
+        {"Origin": "http://evil.example"},
+        {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "no-cors"},
+        {"Sec-Fetch-Site": "cross-site"} | frame,
+    ]
+    paths = {
+        "gateway": ["/cache/", "/s3/", "/v2/", "/ui/", "/api/whoami-v2"],
+        "metrics": ["/metrics"],
+        "http": ["/health"],
+    }
+    with cluster(nodes=1, settings=settings) as (node,):
+        for listener, listener_paths in paths.items():
+            door = Door(node, listener)
+            for path in listener_paths:
+                assert door("GET", path).status == 200
+                for headers in attacks:
+                    assert door("GET", path, headers=headers).status == 403, (path, headers)
+
+
 @pytest.mark.parametrize(("port", "scheme"), [(80, "http"), (443, "https")])
 def test_clients_leave_out_the_usual_port(port: int, scheme: str) -> None:
     access = Access(None, Address("::1", port))
@@ -66,7 +89,7 @@ def test_clients_leave_out_the_usual_port(port: int, scheme: str) -> None:
     for host in ("localhost", f"localhost:{port}", "[::1]"):
         come(host)
     for host in ("localhost:8080", "evil.example"):
-        with pytest.raises(NotPermitted, match="host"):
+        with pytest.raises(NotPermitted, match="Host"):
             come(host)
 
 

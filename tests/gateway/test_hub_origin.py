@@ -214,6 +214,25 @@ def test_the_branches_of_a_model_that_nobody_has_used(hub: CountingHub) -> None:
         assert [each["name"] for each in refs["branches"]] == ["main"]
 
 
+def test_origin_receives_nothing_when_request_is_cross_site(hub: CountingHub) -> None:
+    navigation = {"Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "document"}
+    path = "/me/model/resolve/main/config.json"
+    with cluster(nodes=1, settings=settings(hub)) as (node,):
+        door = Door(node)
+        for headers in (
+            navigation | {"Sec-Fetch-Site": "cross-site"},
+            navigation | {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-User": "?1"},
+            navigation | {"Sec-Fetch-Site": "same-site", "Sec-Fetch-Dest": "iframe"},
+            navigation | {"Sec-Fetch-Site": "none", "Sec-Purpose": "prefetch"},
+            {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "no-cors"},
+            {"Origin": "null"},
+            {"Host": "rebound.example"},
+        ):
+            assert door("GET", path, headers=headers).status == 403, headers
+        assert not hub.answers
+        assert door("GET", path, headers=navigation | {"Sec-Fetch-Site": "none"}).status == 200
+
+
 def make_old(node: Node) -> None:
     """Lets the cluster ask the origin again for the branch."""
     branch = "hub/models/me/model", "main"
