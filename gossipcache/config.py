@@ -128,6 +128,9 @@ class StoreConfig:
 
     quota_bytes: int | None = None
     """Default: 80 % of the free room when the store was made."""
+    min_free: str = "5%"
+    """Spare copies are evicted to keep this much of the file system free: a size or a percentage.
+    Last copies stay, and content that fits on the disk is still accepted."""
     idle_ttl_s: float | None = None
     """A task that nobody has used for so long may go."""
     gc_interval_s: float = 60.0

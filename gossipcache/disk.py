@@ -288,6 +288,11 @@ class OsDisk:
         room = os.statvfs(path)
         return room.f_bavail * room.f_frsize
 
+    def total_bytes(self, path: PurePath) -> int:
+        """Return the size of the file system of `path`."""
+        stats = os.statvfs(path)
+        return stats.f_blocks * stats.f_frsize
+
 
 class OsFolder:
     """`gossipcache.filesystem.DiskFolder`: a descriptor, and calls relative to it (openat(2))."""

@@ -262,6 +262,9 @@ class Disk(Protocol):
     def free_bytes(self, path: PurePath) -> int:
         """Room left for this user on the file system of `path`."""
 
+    def total_bytes(self, path: PurePath) -> int:
+        """Return the size of the file system of `path`."""
+
 
 def write_file(disk: Disk, path: PurePath, data: bytes) -> None:
     """Puts `data` at `path`, whole or not at all, durable on return."""

@@ -29,7 +29,13 @@ from gossipcache.config import (
 )
 from gossipcache.errors import NotPermitted, UsageError, VersionUnsupported
 from gossipcache.ids import Address, is_numeric, is_unicast, parse_address
-from gossipcache.units import checked_rate, parse_duration, parse_rate, parse_size
+from gossipcache.units import (
+    checked_rate,
+    parse_duration,
+    parse_rate,
+    parse_size,
+    parse_size_or_percentage,
+)
 
 CONFIG_VERSION = 1
 ENV_PREFIX = "GOSSIPCACHE_"
@@ -450,6 +456,13 @@ def _bytes(value: object) -> int:
     return int(cast(int, value)) if _is_number(value) else parse_size(_text(value))
 
 
+def _size_or_percentage(value: object) -> str:
+    """Validate the value but keep it as text, because only the store knows the size of its disk."""
+    text = str(value) if _is_number(value) else _text(value)
+    parse_size_or_percentage(text, total_bytes=0)
+    return text
+
+
 def _rate(value: object) -> int | None:
     """Bytes a second; None for no limit, which is written `none` or 0."""
     if _is_number(value):
@@ -486,6 +499,8 @@ def _tunable(item: Field[Any]) -> Parser:
         return _address
     if item.name.endswith("_origin"):
         return _origin
+    if item.name == "min_free":
+        return _size_or_percentage
     if "str" in str(item.type):
         return _path
     if item.name.endswith("interval_s"):

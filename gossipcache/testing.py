@@ -106,7 +106,8 @@ def cluster(nodes: int = 2, settings: Mapping[str, object] | None = None) -> Ite
     started: list[Node] = []
     try:
         for number in range(nodes):
-            flags = {"name": f"node-{number + 1}", **(settings or {})}
+            # Without `min_free`, a test does not depend on how full the disk is.
+            flags = {"name": f"node-{number + 1}", "store.min_free": "0", **(settings or {})}
             started.append(Node(folder / f"node-{number + 1}", flags))
             started[-1]._spawn()
         first, *others = started

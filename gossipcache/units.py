@@ -34,6 +34,20 @@ def parse_size(text: str) -> int:
     return int(value)
 
 
+def parse_size_or_percentage(text: str, total_bytes: int) -> int:
+    """Return the bytes in a size (`10GiB`) or in a percentage (`5%`) of `total_bytes`.
+
+    Raises `UsageError`.
+    """
+    number, percent_sign, rest = text.strip().partition("%")
+    value = _quantity(number, {"": 1} if percent_sign else _SIZE_FACTORS)
+    if value is None or rest or value > (100 if percent_sign else 2**63):
+        raise UsageError(
+            f"invalid size or percentage: {text!r}", "write a size such as 10GiB, or 0% to 100%"
+        )
+    return int(total_bytes * value / 100 if percent_sign else value)
+
+
 def parse_rate(text: str) -> int:
     """Bytes a second in `text`, a size with or without `/s`: `100MiB/s`, or bits as networks count
     them: `25Gbit/s`; 0 for `none`, that is for no limit. Raises `UsageError`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import os
 import signal
 from collections.abc import Iterator
 
@@ -16,6 +17,8 @@ settings.register_profile(
 )
 settings.load_profile("steady")
 
+# Real nodes would otherwise evict spare copies whenever the developer's disk is nearly full.
+os.environ["GOSSIPCACHE_STORE_MIN_FREE"] = "0"
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell has programs in the background ignore Ctrl-C, and the programs of tests would too.

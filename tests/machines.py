@@ -99,7 +99,7 @@ class Machine:
         """The environment of the test, without what belongs to the user who runs the test."""
         own = ("GOSSIPCACHE_", "XDG_", "HOME")
         kept = {key: text for key, text in os.environ.items() if not key.startswith(own)}
-        return kept | {"HOME": str(self.folder)}
+        return kept | {"HOME": str(self.folder), "GOSSIPCACHE_STORE_MIN_FREE": "0"}
 
     def _end(self) -> None:
         for process in self._started:

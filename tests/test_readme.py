@@ -74,7 +74,7 @@ def environment(tmp_path: Path) -> dict[str, str]:
     command.chmod(0o755)
     kept = {key: text for key, text in os.environ.items() if not key.startswith("GOSSIPCACHE_")}
     path = f"{command.parent}:{kept.get('PATH', '/usr/bin:/bin')}"
-    return kept | {"PATH": path, "XDG_DATA_HOME": str(tmp_path)}
+    return kept | {"PATH": path, "XDG_DATA_HOME": str(tmp_path), "GOSSIPCACHE_STORE_MIN_FREE": "0"}
 
 
 def run(command: str, folder: Path, environment: dict[str, str]) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossipcache.errors import UsageError
-from gossipcache.units import format_time, format_utc, parse_rate
+from gossipcache.units import format_time, format_utc, parse_rate, parse_size_or_percentage
 
 NOW = 1_800_000_000.0
 
@@ -24,3 +24,14 @@ def test_a_rate_counts_bytes_or_bits_as_networks_do() -> None:
 def test_a_rate_without_its_unit_is_not_taken_for_no_limit() -> None:
     with pytest.raises(UsageError, match="bytes a second is out of range"):
         parse_rate("0.5")
+
+
+@pytest.mark.parametrize(("text", "size"), [("5%", 50), ("0.5 %", 5), ("2KiB", 2048), ("0", 0)])
+def test_parse_size_or_percentage_returns_bytes(text: str, size: int) -> None:
+    assert parse_size_or_percentage(text, total_bytes=1000) == size
+
+
+@pytest.mark.parametrize("text", ["", "%", "101%", "-1%", "5%%", "5GiB%", "much"])
+def test_parse_size_or_percentage_rejects_invalid_text(text: str) -> None:
+    with pytest.raises(UsageError):
+        parse_size_or_percentage(text, total_bytes=1000)

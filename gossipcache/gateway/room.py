@@ -128,7 +128,16 @@ class Room:
         What was used last goes last. Nothing goes for content that is larger than the quota."""
         services = self._node.services
         store, trust = services.store, services.decisions.trust
-        if store.excess_bytes(size) <= 0 or size > store.quota_bytes:
+        free_bytes = await services.env.workers.run(store.budget.free_bytes)
+        # The disk may fill up before the quota does. `min_free` is ignored because it must not
+        # cost a last copy.
+        unusable_bytes = max(0, -store.excess_bytes() - free_bytes)
+        capacity_bytes = store.quota_bytes - unusable_bytes
+
+        def has_space(size_bytes: int) -> bool:
+            return store.excess_bytes(size_bytes + unusable_bytes) <= 0
+
+        if has_space(size) or size > capacity_bytes:
             return
 
         def for_names() -> list[TaskId]:
@@ -143,16 +152,16 @@ class Room:
 
         async with self._freeing:
             held = await services.env.workers.run(for_names)
-            spare = store.quota_bytes // SPARE
-            await self._free(held, lambda: store.excess_bytes(size + spare) <= 0)
+            spare = capacity_bytes // SPARE
+            await self._free(held, lambda: has_space(size + spare))
             await make_room(services, size)  # Evicts what other nodes have too.
-            if store.excess_bytes(size) <= 0:
+            if has_space(size):
                 return
             spare_until = trio.current_time() + MAX_SPARE_S
 
             def is_enough() -> bool:
                 is_late = trio.current_time() >= spare_until
-                return store.excess_bytes(size if is_late else size + spare) <= 0
+                return has_space(size if is_late else size + spare)
 
             await self._free(held, is_enough, of_builds=True)
 

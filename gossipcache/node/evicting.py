@@ -1,5 +1,5 @@
 """Removes copies from this node: those of deleted, expired or replaced tasks, and those that are
-unused or exceed the quota.
+unused, exceed the quota, or leave less than `store.min_free` on the disk.
 
 Replaced content is set aside for a while, under a name that only this node knows. The new content
 often has much in common with it, and this part is then copied and does not travel
@@ -17,6 +17,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
+from functools import partial
+from math import inf
 from typing import TypeVar
 
 import msgspec
@@ -52,19 +54,30 @@ PART_BYTES = 1024
 SPARE_HOLDERS = 7
 """So many more holders than needed are asked."""
 KEPT_S = 3600
+MAX_REFUSED_EVICTIONS = 8
+"""A command whose content already fits stops evicting for `min_free` after this many refusals.
+Each costs a request, and a nearly full disk may hold nothing but last copies. `gc` tries all."""
 R = TypeVar("R")
 
 
 async def make_room(services: Services, size_bytes: int) -> None:
-    """Evicts tasks until `size_bytes` more fit into the quota, if that is possible. Replaced
-    content goes first, also if the disk is full. Nothing goes for content that is larger than the
-    quota."""
+    """Evict until `size_bytes` more fit into the quota and leave `min_free` on the disk.
+
+    Replaced content goes first. Nothing goes for content that could never fit. The caller still
+    has to handle `NoSpace`.
+    """
     store = services.store
+
+    def needs_eviction() -> bool:
+        if store.disk_shortfall_bytes(size_bytes) <= 0:
+            return store.excess_bytes(size_bytes) > 0
+        return size_bytes <= store.used_bytes + store.budget.free_bytes()
+
     if size_bytes > store.quota_bytes:
         return
     await drop_needless(services, size_bytes)
-    if store.excess_bytes(size_bytes) > 0:
-        await _evict_some(services, size_bytes)
+    if await services.env.workers.run(needs_eviction):
+        await _evict_some(services, size_bytes, max_refusals=MAX_REFUSED_EVICTIONS)
 
 
 async def with_room(services: Services, work: Callable[[], Awaitable[R]]) -> R:
@@ -80,17 +93,17 @@ async def with_room(services: Services, work: Callable[[], Awaitable[R]]) -> R:
 
 
 async def gc(services: Services, *, dry_run: bool) -> GcResult:
-    """`gc`: evicts tasks that have expired, were not used for long, or exceed the quota."""
+    """`gc`: evicts tasks that have expired, were not used for long, or take needed space."""
     if not dry_run:
         await drop_needless(services)
     return await _evict_some(services, dry_run=dry_run)
 
 
 async def _evict_some(
-    services: Services, need_bytes: int = 0, *, dry_run: bool = False
+    services: Services, need_bytes: int = 0, *, dry_run: bool = False, max_refusals: float = inf
 ) -> GcResult:
     """Evicts tasks that have expired or were not used for long. Then evicts the least recently used
-    ones, until `need_bytes` fit into the quota.
+    ones, until `need_bytes` fit into the quota and leave `min_free` on the disk.
 
     A complete copy stays unless enough other copies remain, the task has expired, or the publisher
     exceeds a share of the store (`Shares`). If the disk does not remove a task, the next one goes.
@@ -103,11 +116,17 @@ async def _evict_some(
     if not dry_run:
         await _take_renewals(services)
         await _drop_deleted(services)
-    for proposal in services.store.evictable(services.env.wall_time(), need_bytes):
-        would_be_freed = freed_bytes if dry_run else 0
-        excess_bytes = services.store.excess_bytes(need_bytes)
-        if proposal.reason not in ("expired", "idle") and excess_bytes <= would_be_freed:
-            break
+    store, run = services.store, services.env.workers.run
+    measure_shortfall = partial(store.disk_shortfall_bytes, need_bytes)
+    shortfall_bytes = await run(measure_shortfall)
+    now = services.env.wall_time()
+    for proposal in store.evictable(now, need_bytes, is_disk_low=shortfall_bytes > 0):
+        is_over_quota = store.excess_bytes(need_bytes) > (freed_bytes if dry_run else 0)
+        if proposal.reason not in ("expired", "idle") and not is_over_quota:
+            if shortfall_bytes <= 0 or proposal.reason == "share":
+                break
+            if len(kept) >= max_refusals and await run(partial(store.budget.has_room, need_bytes)):
+                break
         stored = services.store.find(proposal.task_id)
         if stored is None or proposal.task_id.hex() in removed:
             continue
@@ -123,6 +142,11 @@ async def _evict_some(
         freed_bytes += proposal.freed_bytes
         removed[proposal.task_id.hex()] = None
         kept.discard(proposal.task_id)
+        if shortfall_bytes > 0:
+            # Neither figure suffices alone: a hard link may keep the blocks allocated, and
+            # copy-on-write file systems report freed blocks late.
+            shortfall_bytes -= 0 if stored.linked else proposal.freed_bytes
+            shortfall_bytes = min(shortfall_bytes, await run(measure_shortfall))
     if not dry_run and services.store.excess_bytes(need_bytes) > 0:
         for task_id in services.store.earlier():  # These are followed.
             await drop_earlier(services, task_id)
@@ -316,7 +340,8 @@ async def drop_needless(services: Services, need_bytes: int = 0) -> None:
     store = services.store
     if not (earlier := store.earlier()):
         return
-    is_full = not await services.env.workers.run(lambda: store.budget.has_room(need_bytes))
+    shortfall_bytes = await services.env.workers.run(lambda: store.disk_shortfall_bytes(need_bytes))
+    is_full = shortfall_bytes > 0 or store.excess_bytes(need_bytes) > 0
     for task_id, stored in earlier.items():
         newest = store.find(task_id)
         is_useless = newest is not None and newest.complete

@@ -39,7 +39,7 @@ from gossipcache.node.copies import (
     spread,
     why_no_more,
 )
-from gossipcache.node.evicting import apply_tombstone, drop_here, with_room
+from gossipcache.node.evicting import apply_tombstone, drop_here, make_room, with_room
 from gossipcache.node.fetching import announce
 from gossipcache.node.services import (
     Meter,
@@ -163,6 +163,7 @@ async def import_file(
         try:
             ingested = await _ingest(services, request, staging, source, meter)
             content = named(services, request, ingested)
+            await make_room(services, 0)  # The content may have used up part of `min_free`.
             result, standing = await _publish(services, content, staging, started)
         finally:
             with trio.CancelScope(shield=True):

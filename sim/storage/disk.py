@@ -387,6 +387,11 @@ class SimDisk(DiskCondition):
         self._folder(path)
         return max(0, self._capacity_bytes - self.used_bytes)
 
+    def total_bytes(self, path: PurePath) -> int:
+        """Return the size of the file system."""
+        self._folder(path)
+        return self._capacity_bytes
+
     @property
     def _capacity_bytes(self) -> int:
         limits = (each.capacity_bytes for each in self.medium.defects)

@@ -62,6 +62,7 @@ class Node:
         serve."""
         self.home.prepare()
         clean = {key: text for key, text in os.environ.items() if "GOSSIPCACHE" not in key}
+        clean["GOSSIPCACHE_STORE_MIN_FREE"] = "0"
         command = [*prefix, sys.executable, "-P", "-m", "gossipcache"]
         command += ["--home", str(self.home.path)]
         command += ["node", "run", "--name", self.name, "--listen", "127.0.0.1:0", *options]

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from gossipcache import testing
 from gossipcache.client.launch import start_background
 from gossipcache.errors import NoSpace, NotPermitted
 from tests.processes.cluster import LIMIT_S, Node, cluster_in, random_file, wait_until
@@ -154,3 +155,18 @@ def test_a_stream_has_the_same_bytes_while_the_store_is_full(
             assert done["warnings"]
         assert full.list() == []
     assert list(temporary.iterdir()) == []
+
+
+def test_gc_evicts_only_spare_copy_when_disk_is_below_min_free(tmp_path: Path) -> None:
+    source = random_file(tmp_path / "source", MIB)
+    # No disk is 100% free, so the threshold applies on every machine.
+    with testing.cluster(nodes=2, settings={"store.min_free": "100%"}) as (one, two):
+        one.import_file(source, "spare")
+        two.import_file(source, "last")
+        two.export("spare", tmp_path / "out")
+
+        def keeps_only_last_copy() -> bool:
+            two.client.call("POST", "/v1/gc", body={}, timeout_s=LIMIT_S)
+            return [task.cid for task in two.tasks()] == ["last"]
+
+        wait_until(keeps_only_last_copy, "the spare copy is evicted")

@@ -358,7 +358,7 @@ class Budget:
             )
             full.wanted_bytes = size_bytes
             raise full
-        free_bytes = max(0, self._disk.free_bytes(self._root) - self._promised_bytes())
+        free_bytes = self.free_bytes()
         if size_bytes > free_bytes:
             full = NoSpace(
                 f"{format_size(size_bytes)} do not fit on the disk of {self._root},"
@@ -366,6 +366,10 @@ class Budget:
             )
             full.wanted_bytes = size_bytes
             raise full
+
+    def free_bytes(self) -> int:
+        """Return the free disk space that is not promised to a download."""
+        return max(0, self._disk.free_bytes(self._root) - self._promised_bytes())
 
     def has_room(self, size_bytes: int) -> bool:
         """Whether `size_bytes` more fit."""

@@ -57,7 +57,7 @@ from gossipcache.transfer.store.scrub import (
     matching_tree,
     tree_of,
 )
-from gossipcache.units import counted
+from gossipcache.units import counted, parse_size_or_percentage
 
 _VERIFY = "run `gossipcache verify`"
 
@@ -780,16 +780,26 @@ class Store(Catalogue):
         fit."""
         return self.budget.excess_bytes(need_bytes)
 
-    def evictable(self, now: float, need_bytes: int = 0) -> tuple[Eviction, ...]:
+    def disk_shortfall_bytes(self, need_bytes: int = 0) -> int:
+        """Return how much to free so that `min_free` remains after writing `need_bytes`.
+
+        The result is not positive if the disk has enough space. Blocks on statvfs(2).
+        """
+        total_bytes = self._disk.total_bytes(self.files.folder)
+        min_free_bytes = parse_size_or_percentage(self._config.min_free, total_bytes)
+        return need_bytes + min_free_bytes - self.budget.free_bytes()
+
+    def evictable(
+        self, now: float, need_bytes: int = 0, *, is_disk_low: bool = False
+    ) -> tuple[Eviction, ...]:
         """Proposes tasks to evict at `now` (seconds since 1970), so that `need_bytes` more fit.
-        The caller asks the cluster, calls `evict`, and stops when `excess_bytes` is no longer
-        positive."""
+        The caller asks the cluster, calls `evict`, and stops when there is enough space."""
         return _evictions(
             self.tasks(),
             now,
             in_use=self.files.in_use(),
             idle_ttl_s=self._config.idle_ttl_s,
-            excess_bytes=self.excess_bytes(need_bytes),
+            needs_space=is_disk_low or self.excess_bytes(need_bytes) > 0,
             exceeds_share=lambda task: self.shares.are_exceeded(task.key, task.invite),
         )
 
@@ -850,10 +860,10 @@ def _evictions(
     *,
     in_use: Collection[TaskId],
     idle_ttl_s: float | None,
-    excess_bytes: int,
+    needs_space: bool,
     exceeds_share: Callable[[StoredTask], bool],
 ) -> tuple[Eviction, ...]:
-    """First expired tasks, then unused ones. If the store is `excess_bytes` too large, all others
+    """First expired tasks, then unused ones. If the store `needs_space`, all others
     follow, the least recently used first.
 
     Copies that exceed the share of their publisher are proposed twice: before all others if another
@@ -875,7 +885,7 @@ def _evictions(
             if exceeds_share(task):
                 spare.append(Eviction(task.task_id, "spare", task.disk_bytes))
                 share.append(Eviction(task.task_id, "share", task.disk_bytes))
-    return (*expired, *idle, *((*spare, *others, *share) if excess_bytes > 0 else ()))
+    return (*expired, *idle, *((*spare, *others, *share) if needs_space else ()))
 
 
 def same_pieces(one: SignedManifest, other: SignedManifest) -> bool:
