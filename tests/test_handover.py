@@ -10,7 +10,8 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -19,7 +20,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from gossipcache.disk import OsDisk, OsFolder
+from gossipcache.disk import OsDisk, OsFile, OsFolder
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -32,17 +33,33 @@ from gossipcache.errors import (
     TimedOut,
     UsageError,
 )
-from gossipcache.handover import receiving
-from gossipcache.handover.meeting import CONNECT_S, ConnectionLost, Session, call, wait
-from gossipcache.handover.receiving import take
+from gossipcache.handover import meeting, receiving, sending
+from gossipcache.handover.meeting import CONNECT_S, ConnectionLost, Partner, Session, call, wait
+from gossipcache.handover.receiving import Pipe, take, take_stream
 from gossipcache.handover.sending import Parcel, give
 from gossipcache.ids import Address
-from gossipcache.net.messages.handover import PART_BYTES
+from gossipcache.net.messages.handover import PART_BYTES, AllSent, Held, Offer, Part
 from gossipcache.signed.codes import HandoverCode, read_handover_code
 from gossipcache.transfer.files.output import OutputOptions
 
 LIMIT_S = 20.0
 Progress = Callable[[dict[str, Any]], None]
+
+
+@pytest.fixture(autouse=True)
+def key_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    directory = tmp_path_factory.mktemp("keys")
+    with pytest.MonkeyPatch.context() as patch:  # Some tests undo their own patches.
+        patch.setenv("TMPDIR", str(directory))
+        yield directory
+
+
+@pytest.fixture
+def idle_timeout_s(monkeypatch: pytest.MonkeyPatch) -> float:
+    monkeypatch.setattr(meeting, "IDLE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(meeting, "HEARTBEAT_INTERVAL_S", 0.05)
+    monkeypatch.setattr(sending, "HEARTBEAT_INTERVAL_S", 0.05)
+    return 1.0
 
 
 def ignore(_event: object) -> None:
@@ -94,11 +111,13 @@ def get(
     progress: Progress = ignore,
     *,
     overwrite: bool = False,
+    merge: bool = False,
+    home: str = "",
 ) -> dict[str, Any]:
     options = OutputOptions(umask=0o022, overwrite=overwrite)
     where = None if output is None else str(output)
-    session = partial(take, output=where, options=options, progress=progress)
-    return call(read_handover_code(str(code)), session, ignore, "")
+    session = partial(take, output=where, options=options, progress=progress, merge=merge)
+    return call(read_handover_code(str(code)), session, ignore, "", home=home)
 
 
 def stop_at(parts: int) -> Progress:
@@ -179,8 +198,9 @@ def test_files_in_the_way_are_told_before_the_rest_comes(tmp_path: Path) -> None
     (target / "photos" / "b").write_text("mine")
     sender = send(photos)
     with pytest.raises(Conflict, match="a exists"):
-        get(sender.code, target, stop_at(3))
-    result = get(sender.code, target, overwrite=True)
+        get(sender.code, target / "photos", stop_at(3), merge=True)
+    assert sorted(os.listdir(target / "photos")) == ["a", "b"]
+    result = get(sender.code, target / "photos", overwrite=True, merge=True)
     assert result["resumed_bytes"] < 3 * PART_BYTES
     assert (target / "photos" / "a").stat().st_size == 4 * PART_BYTES
     assert (target / "photos" / "b").read_text() == "mine"
@@ -219,7 +239,7 @@ def test_another_sender_goes_on_and_replaces_what_has_changed(tmp_path: Path) ->
     data[2 * PART_BYTES] ^= 1
     (tmp_path / "file").write_bytes(data)
     result = get(send(tmp_path / "file").code, tmp_path / "copy")
-    assert result["resumed_bytes"] == 2 * PART_BYTES
+    assert result["resumed_bytes"] == 4 * PART_BYTES
     assert (tmp_path / "copy").read_bytes() == data
     with pytest.raises(SourceChanged):
         get(first.code, tmp_path / "other")
@@ -465,3 +485,257 @@ def test_a_sender_cannot_write_elsewhere(tmp_path: Path, name: bytes) -> None:
     assert os.listdir(tmp_path) == ["file"]
     with pytest.raises(TimedOut):
         sender.result()
+
+
+def interrupt_get(source: Path, output: Path) -> None:
+    """Receive all of `source`, but stop both sides before the output is created."""
+
+    def stop_at_end(event: dict[str, Any]) -> None:
+        if event["phase"] == "get" and event["done_bytes"] == event["total_bytes"]:
+            raise KeyboardInterrupt
+
+    sender = send(source)
+    with pytest.raises(KeyboardInterrupt):
+        get(sender.code, output, stop_at_end)
+    get(sender.code, source.with_name("elsewhere"))
+    sender.result()
+
+
+def test_code_refuses_second_receiver_when_first_is_unfinished(
+    tmp_path: Path, key_directory: Path
+) -> None:
+    data = made_file(tmp_path / "file", 6 * PART_BYTES)
+    sender = send(tmp_path / "file")
+    with pytest.raises(KeyboardInterrupt):
+        get(sender.code, tmp_path / "copy", stop_at(2), home="first")
+    (key,) = key_directory.iterdir()
+    assert key.stat().st_mode & 0o077 == 0
+    with pytest.raises(NotPermitted):
+        get(sender.code, tmp_path / "stolen", home="second")
+    assert any("refused 127.0.0.1" in line for line in sender.said)
+    assert get(sender.code, tmp_path / "copy", home="first")["resumed_bytes"] == 2 * PART_BYTES
+    assert (tmp_path / "copy").read_bytes() == data
+    assert not key.exists()
+
+
+def test_send_fails_when_first_receiver_never_confirms_and_second_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(meeting, "CONFIRM_TIMEOUT_S", 0.1)
+    made_file(tmp_path / "file", 10)
+    sender = send(tmp_path / "file", ttl_s=2 * LIMIT_S)
+
+    async def steal(partner: Partner) -> None:
+        await partner.receive(Offer)
+        await partner.send(Held(parts=0))
+        await partner.receive_bytes((await partner.receive(Part)).size)
+        await partner.receive(AllSent)
+
+    call(sender.code, steal, ignore, "", home="thief")
+    with pytest.raises(NotPermitted):
+        get(sender.code, tmp_path / "copy")
+    with pytest.raises(TimedOut):
+        sender.result()
+
+
+def test_code_refuses_second_sender_when_receiver_listens(tmp_path: Path) -> None:
+    data = made_file(tmp_path / "file", 3 * PART_BYTES)
+    output, options = str(tmp_path / "copy"), OutputOptions(umask=0o022)
+    receiver = Side(partial(take, output=output, options=options, progress=ignore), at_once=1)
+
+    def send_from(home: str, progress: Progress = ignore) -> None:
+        parcel = Parcel(str(tmp_path / "file"), follow_links=False)
+        call(receiver.code, partial(give, parcel=parcel, progress=progress), ignore, "", home=home)
+
+    with pytest.raises(KeyboardInterrupt):
+        send_from("first", stop_at(2))
+    with pytest.raises(NotPermitted):
+        send_from("second")
+    send_from("first")
+    receiver.result()
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+def test_get_succeeds_when_key_cannot_be_saved(tmp_path: Path, key_directory: Path) -> None:
+    key_directory.rmdir()
+    data = made_file(tmp_path / "file", 10)
+    get(send(tmp_path / "file").code, tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+@pytest.mark.parametrize("overwrite", [False, True])
+@pytest.mark.parametrize("output", [None, "."])
+def test_get_refuses_directory_when_sender_names_existing_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, output: str | None, overwrite: bool
+) -> None:
+    source, existing = tmp_path / "project", tmp_path / "work" / "project"
+    source.mkdir()
+    (source / "hook").write_text("of the sender")
+    existing.mkdir(parents=True)
+    monkeypatch.chdir(existing.parent)
+    sender = send(source)
+    with pytest.raises(Conflict):
+        get(sender.code, output, overwrite=overwrite)
+    assert list(existing.parent.rglob("*")) == [existing]
+    get(sender.code, existing, merge=True)
+    assert os.listdir(existing) == ["hook"]
+
+
+def test_get_refuses_directory_when_it_appears_during_transfer(tmp_path: Path) -> None:
+    source, existing = tmp_path / "project", tmp_path / "work" / "project"
+    source.mkdir()
+    (source / "hook").write_text("of the sender")
+    existing.parent.mkdir()
+    sender = send(source)
+    with pytest.raises(Conflict):
+        get(sender.code, existing.parent, lambda _event: existing.mkdir())
+    assert os.listdir(existing) == []
+    get(sender.code, tmp_path / "copy")
+
+
+@pytest.mark.parametrize("frozen", ["process", "disk"])
+@pytest.mark.usefixtures("idle_timeout_s")
+def test_get_times_out_when_sender_freezes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frozen: str
+) -> None:
+    data = made_file(tmp_path / "file", 2 * PART_BYTES)
+    thawed = threading.Event()
+    read_into = OsFile.read_into
+
+    def freeze(_event: object) -> None:
+        if frozen == "process" and not thawed.is_set():
+            monkeypatch.setattr(meeting, "CONNECT_S", 0.1)
+            thawed.wait(LIMIT_S)
+
+    def read_when_thawed(file: OsFile, offset: int, buffer: memoryview) -> int:
+        thawed.wait(LIMIT_S)
+        return read_into(file, offset, buffer)
+
+    if frozen == "disk":
+        monkeypatch.setattr(OsFile, "read_into", read_when_thawed)
+    sender = send(tmp_path / "file", freeze)
+    with pytest.raises(TimedOut) as raised:
+        get(sender.code, tmp_path / "copy")
+    assert raised.value.exit_code == 5
+    monkeypatch.setattr(meeting, "CONNECT_S", CONNECT_S)
+    thawed.set()
+    get(sender.code, tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+@pytest.mark.parametrize("size", [1, 8 * PART_BYTES], ids=["awaiting-ack", "blocked-in-write"])
+@pytest.mark.usefixtures("idle_timeout_s")
+def test_send_times_out_when_receiver_freezes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    made_file(tmp_path / "file", size)
+    thawed = threading.Event()
+
+    async def freeze(partner: Partner) -> None:
+        await partner.receive(Offer)
+        monkeypatch.setattr(meeting, "CONNECT_S", 0.1)
+        await partner.send(Held(parts=0))
+        thawed.wait(LIMIT_S)
+
+    receiver = Side(freeze)
+    parcel = Parcel(str(tmp_path / "file"), follow_links=False)
+    with pytest.raises(TimedOut):
+        call(receiver.code, partial(give, parcel=parcel, progress=ignore), ignore, "")
+    thawed.set()
+    receiver.result()
+
+
+def test_send_keeps_waiting_when_reader_of_pipe_pauses(
+    tmp_path: Path, idle_timeout_s: float
+) -> None:
+    data = made_file(tmp_path / "file", 6 * PART_BYTES)
+    sender = send(tmp_path / "file")
+    read_end, write_end = os.pipe()
+    with open(read_end, "rb") as reader, ThreadPoolExecutor() as pool:
+
+        def read_after_pause() -> bytes:
+            first = reader.read(1)
+            time.sleep(1.5 * idle_timeout_s)
+            return first + reader.read()
+
+        received = pool.submit(read_after_pause)
+        with open(write_end, "wb"):
+            session = partial(take_stream, output=Pipe(write_end, "-"), progress=ignore)
+            call(sender.code, session, ignore, "")
+        assert received.result() == data
+    sender.result()
+    assert sender.said == []
+
+
+@pytest.mark.parametrize(("owner", "step"), [(Parcel, "check"), (receiving, "place")])
+def test_transfer_keeps_connection_when_step_outlasts_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, idle_timeout_s: float, owner: Any, step: str
+) -> None:
+    original = getattr(owner, step)
+
+    def run_slowly(*args: Any, **kwargs: Any) -> None:
+        time.sleep(1.5 * idle_timeout_s)
+        original(*args, **kwargs)
+
+    monkeypatch.setattr(owner, step, run_slowly)
+    made_file(tmp_path / "file", 10)
+    sender = send(tmp_path / "file")
+    assert get(sender.code, tmp_path / "copy")["resumed_bytes"] == 0
+    sender.result()
+    assert sender.said == []
+
+
+@pytest.mark.parametrize(
+    ("name", "size"),
+    [("a.log", 2000), ("a.log", 1000), ("a.log", 1), ("a.log", None), ("c.new", 9), ("z.log", 9)],
+    ids=["grown", "rewritten", "shrunk", "removed", "added-between", "added-last"],
+)
+def test_get_reuses_unchanged_files_when_one_file_changed(
+    tmp_path: Path, name: str, size: int | None
+) -> None:
+    source, output = tmp_path / "run", tmp_path / "in" / "run"
+    source.mkdir()
+    output.parent.mkdir()
+    made_file(source / "a.log", 1000)
+    made_file(source / "b.bin", 2 * PART_BYTES)
+    made_file(source / "d.bin", 2 * PART_BYTES - 2000)
+    interrupt_get(source, output)
+    if size is None:
+        (source / name).unlink()
+    else:
+        made_file(source / name, size)
+    expected = {path.name: path.read_bytes() for path in source.iterdir()}
+    result = get(send(source).code, output)
+    assert sum(map(len, expected.values())) - result["resumed_bytes"] <= PART_BYTES
+    assert {path.name: path.read_bytes() for path in output.iterdir()} == expected
+    assert os.listdir(output.parent) == ["run"]
+
+
+@pytest.mark.parametrize("can_punch", [True, False])
+@pytest.mark.parametrize(
+    "zeros",
+    [slice(0, PART_BYTES), slice(2**20, 2**21), slice(PART_BYTES, PART_BYTES + 100)],
+    ids=["whole-part", "inside-part", "tail"],
+)
+def test_get_erases_old_bytes_when_new_file_has_zeros(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, zeros: slice, can_punch: bool
+) -> None:
+    if not can_punch:
+        monkeypatch.setattr(OsFile, "punch", lambda *_: False)
+    data = bytearray(made_file(tmp_path / "file", PART_BYTES + 100))
+    interrupt_get(tmp_path / "file", tmp_path / "copy")
+    data[zeros] = bytes(len(data[zeros]))
+    (tmp_path / "file").write_bytes(data)
+    get(send(tmp_path / "file").code, tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+@pytest.mark.parametrize("size", [0, PART_BYTES, PART_BYTES + 200])
+def test_get_leaves_no_partial_download_when_file_size_changed(tmp_path: Path, size: int) -> None:
+    data = made_file(tmp_path / "file", PART_BYTES + 100).ljust(size, b"x")[:size]
+    interrupt_get(tmp_path / "file", tmp_path / "copy")
+    (tmp_path / "file").write_bytes(data)
+    result = get(send(tmp_path / "file").code, tmp_path / "copy")
+    assert result["resumed_bytes"] == min(size, PART_BYTES)
+    assert (tmp_path / "copy").read_bytes() == data
+    assert sorted(os.listdir(tmp_path)) == ["copy", "elsewhere", "file"]

@@ -61,7 +61,7 @@ def send_command(
     """Send a file, a folder or stdin (-) to another machine. No node and no cluster is needed.
 
     Prints the line to run there, `gossipcache get CODE`, and waits until the other machine has
-    everything. The code works once. Ctrl-C ends it at once.
+    everything. The code works once, for the first receiver that uses it. Ctrl-C ends it at once.
 
     All that travels is encrypted, and only who has the code can get it. If the connection breaks,
     run the same line there again: it goes on where it stopped.
@@ -85,7 +85,9 @@ def send_command(
         session = partial(give, parcel=parcel, progress=bar)
         if code is not None:
             hint = "leave out --to, and run the line that this command then shows on the other one"
-            taker = call(_handover_code(code), session, shared.say, hint)
+            taker = call(
+                _handover_code(code), session, shared.say, hint, home=str(shared.home.path)
+            )
         else:
             if stdin is not None:
                 shared.say(
@@ -108,6 +110,9 @@ def send_command(
     help="- for stdout. Default: the sender's name, in this folder.",
 )
 @click.option("--overwrite", is_flag=True, help="Replace files of the same name; all others stay.")
+@click.option(
+    "--merge", is_flag=True, help="Write a directory's files into the existing directory PATH."
+)
 @click.option("--times", is_flag=True, help="Files keep their modification times.")
 @listen_option
 @ttl_option
@@ -118,6 +123,7 @@ def get_command(
     code: str | None,
     output: str | None,
     overwrite: bool,
+    merge: bool,
     times: bool,
     listen: str | None,
     ttl: float,
@@ -125,11 +131,13 @@ def get_command(
     """Get what another machine sends by `gossipcache send`.
 
     CODE is what the other machine shows, a file that holds it, or - for stdin. If there is a folder
-    at PATH, the file or folder is put into it. A pipe or device gets a file as it comes; if that
+    at PATH, the file or folder is put into it. A directory is never merged into an existing one,
+    unless you name that with --merge -O PATH. A pipe or device gets a file as it comes; if that
     fails, a part of the file can be there.
 
-    If this is interrupted, run it again: it goes on where it stopped. Exit 3 if the code was used
-    or has ended, 4 if the sender cannot be reached, 8 if the output exists.
+    If this is interrupted, run it again: it goes on where it stopped, even with a new code. Exit 3
+    if the code was used or has ended, 4 if the sender cannot be reached, 5 if it stops responding,
+    8 if the output exists, 10 if another receiver is using the code.
     """
     from gossipcache.client.exports import is_stdout, open_stream, own_umask
     from gossipcache.handover.meeting import call, wait
@@ -141,10 +149,12 @@ def get_command(
             "one code is needed",
             "run `gossipcache send PATH` on the other machine, and here the line that it shows",
         )
+    if merge and output is None:
+        raise UsageError("cannot merge: no directory is named", "add -O PATH")
     options = OutputOptions(umask=own_umask(), overwrite=overwrite, times=times)
     stream = None if output is None else open_stream(output, overwrite=overwrite)
     with ProgressBar("get", enabled=shared.shows_progress, say=shared.say) as bar:
-        session = partial(take, output=output, options=options, progress=bar)
+        session = partial(take, output=output, options=options, progress=bar, merge=merge)
         if output is not None and stream is not None:
             pipe = Pipe(stream, output)
             session = partial(take_stream, output=pipe, progress=bar)
@@ -153,7 +163,9 @@ def get_command(
                 "open its port in the firewall there, or run `gossipcache get --listen` here if the"
                 " other machine can reach this one"
             )
-            result = call(_handover_code(code), session, shared.say, hint)
+            result = call(
+                _handover_code(code), session, shared.say, hint, home=str(shared.home.path)
+            )
         else:
             show = partial(_show, shared, "send --to {} PATH")
             result = wait(listen, session, shared.say, show, ttl, at_once=1)

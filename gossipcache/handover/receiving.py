@@ -12,7 +12,7 @@ import hashlib
 import os
 import shlex
 import time
-from collections.abc import Callable
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from functools import partial
 from itertools import cycle
@@ -25,20 +25,31 @@ from gossipcache.client.control import OnProgress
 from gossipcache.client.exports import NO_TIMES, check_place
 from gossipcache.client.home import absolute_path
 from gossipcache.daemon.machine import ThreadLane
-from gossipcache.disk import OsDisk
+from gossipcache.disk import OsDisk, OsFile
 from gossipcache.errors import Conflict, NoSpace, ProtocolError, SourceChanged, UsageError
 from gossipcache.filesystem import path_bytes, path_text
-from gossipcache.handover.meeting import ConnectionLost, Partner, event
-from gossipcache.net.messages.handover import PART_BYTES, AllSent, Held, Offer, Part, Taken
+from gossipcache.handover.meeting import Partner, event
+from gossipcache.net.messages.handover import (
+    PART_BYTES,
+    AllSent,
+    Held,
+    Offer,
+    Part,
+    PartDigest,
+    Taken,
+)
 from gossipcache.signed.manifest import MAX_LISTING_BYTES
+from gossipcache.supervision import in_thread
 from gossipcache.transfer.digest_tree import piece_digest
 from gossipcache.transfer.files.chunks import write_sparse
 from gossipcache.transfer.files.output import OutputOptions, hidden_name
 from gossipcache.transfer.files.placing import OpenContent, claimed_tree, place
-from gossipcache.transfer.files.tree import decode_listing
+from gossipcache.transfer.files.tree import Listing, decode_listing
 from gossipcache.units import format_size
 
 _STAGED = "staged-content"
+_LISTING = "staged-listing"
+"""The listing that describes the layout of `_STAGED`. Empty for a single file."""
 
 
 class Arrival:
@@ -50,9 +61,8 @@ class Arrival:
         has the name of the hidden folder."""
         self._disk = OsDisk()
         folder = target if os.path.isdir(target) else target.parent
-        # Another sender of the same content can go on with it, after the first one has ended.
-        what = f"{target}\0{offer.size}\0{offer.listing_size}"
-        token = hashlib.sha256(path_bytes(what)).hexdigest()[:16]
+        # The name depends on the output alone, so that any later sender finds the partial download.
+        token = hashlib.sha256(path_bytes(str(target))).hexdigest()[:16]
         self._name = hidden_name(token)
         self._folder = self._disk.open_folder(folder)
         try:
@@ -61,11 +71,11 @@ class Arrival:
             self._hidden = self._folder.open_folder(self._name)
             # Another user who may write to `folder` could give this name to something else, which
             # `remove` would then remove.
-            if not self._hidden.is_own() or {*self._hidden.list_names()} - {_STAGED}:
+            if not self._hidden.is_own() or {*self._hidden.list_names()} - {_STAGED, _LISTING}:
                 raise Conflict(
                     f"{folder / self._name} is in the way", "move it away, or name another output"
                 ) from None
-        self.file = self._hidden.open(_STAGED, "write" if self._hidden.stamp(_STAGED) else "create")
+        self.file = self._open(_STAGED)
         try:
             fcntl.flock(self.file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -73,11 +83,9 @@ class Arrival:
                 raise Conflict(
                     f"another process receives {target}", "wait for it, or name another output"
                 ) from error
-        self.parts = min(self.file.size(), offer.size) // PART_BYTES
-        """How many whole parts are here."""
-        missing = min(offer.size, offer.disk_bytes) - self.parts * PART_BYTES
+        missing = min(offer.size, offer.disk_bytes) - self.file.size()
         if missing > (free := self._disk.free_bytes(folder)):
-            if not self.parts:
+            if not self.file.size():
                 self.remove()
             raise NoSpace(
                 f"{format_size(missing)} do not fit on the disk of {folder}, which has"
@@ -85,9 +93,41 @@ class Arrival:
                 "free space there, or name an output on another disk",
             )
 
-    def digest(self, part: int) -> bytes:
-        """The digest of a part that is here."""
-        return piece_digest(self.file.read_at(part * PART_BYTES, PART_BYTES))
+    def _open(self, name: str) -> OsFile:
+        return self._hidden.open(name, "write" if self._hidden.stamp(name) else "create")
+
+    def adopt_layout(self, listing: bytes, size: int) -> None:
+        """Rearrange the partial download for content of `size` bytes that starts with `listing`.
+
+        A file that grew, shrank, appeared or vanished shifts all files behind it. An interruption
+        is harmless, because every part is compared with the sender's afterwards.
+        """
+        with closing(self._open(_LISTING)) as saved:
+            old_listing = saved.read_at(0, saved.size())
+            if old_listing != listing:
+                moves = _plan_moves(old_listing, listing, self.file.size())
+                for source, destination, count in moves:
+                    trio.from_thread.check_cancelled()
+                    self.write(destination, memoryview(self.file.read_at(source, count)))
+                saved.write_at(0, memoryview(listing))
+                saved.truncate(len(listing))
+        self.file.write_at(0, memoryview(listing))
+        self.file.truncate(min(self.file.size(), size))
+
+    def write(self, offset: int, data: memoryview) -> None:
+        """Write `data` over whatever an earlier attempt left there, keeping zeros sparse."""
+        if offset + len(data) > (size := self.file.size()):
+            self.file.truncate(offset + len(data))
+        write_sparse(
+            self.file.write_at,
+            offset,
+            data,
+            lambda start, count: start >= size or self.file.punch(start, count),
+        )
+
+    def digest(self, offset: int) -> bytes:
+        """Return the digest of the part at `offset`."""
+        return piece_digest(self.file.read_at(offset, PART_BYTES))
 
     def remove(self) -> None:
         """Removes all that has arrived."""
@@ -101,24 +141,61 @@ class Arrival:
             opened.close()
 
 
+def _locate_files(listing: bytes) -> dict[bytes, range]:
+    """Map each path to the offsets of its bytes in the content; empty without a valid listing."""
+    extents, start = {}, len(listing)
+    with suppress(ProtocolError):
+        for entry in decode_listing(listing).files():
+            extents[entry.path] = range(start, start + entry.size)
+            start += entry.size
+    return extents
+
+
+def _plan_moves(
+    old_listing: bytes, new_listing: bytes, held_bytes: int
+) -> Iterator[tuple[int, int, int]]:
+    """Yield the (source, destination, count) copies that turn the old layout into the new one."""
+    old_extents = _locate_files(old_listing)
+    new_extents = _locate_files(new_listing) if old_extents else {}
+    moves = []
+    for path, new in new_extents.items():
+        old = old_extents.get(path, range(0))
+        size = min(len(old), len(new), held_bytes - old.start)
+        moves += [
+            (old.start + at, new.start + at, min(PART_BYTES, size - at))
+            for at in range(0, size, PART_BYTES)
+        ]
+    # Both listings are sorted by path, so as in memmove(3) this order overwrites no source.
+    yield from (move for move in moves if move[1] < move[0])
+    yield from (move for move in reversed(moves) if move[1] > move[0])
+
+
 async def take(
-    partner: Partner, output: str | None, options: OutputOptions, progress: OnProgress
+    partner: Partner,
+    output: str | None,
+    options: OutputOptions,
+    progress: OnProgress,
+    *,
+    merge: bool = False,
 ) -> dict[str, Any]:
-    """Receives a file or folder, and writes it to `output`. Raises `Conflict`, `NoSpace`,
-    `NotPermitted`, `UsageError`, and `SourceChanged` if the sender cannot read it any more."""
+    """Receives a file or folder, and writes it to `output`. With `merge`, a directory is written
+    into the directory `output` itself. Raises `Conflict`, `NoSpace`, `NotPermitted`, `UsageError`,
+    and `SourceChanged` if the sender cannot read it any more."""
     started = time.monotonic()
     offer = await partner.receive(Offer)
     if offer.listing_size > min(offer.size, MAX_LISTING_BYTES):
         raise ProtocolError("a listing that is too long")
-    target = PurePath(_target(offer, output, overwrite=options.overwrite))
+    target = PurePath(_target(offer, output, overwrite=options.overwrite, merge=merge))
+    listing = await partner.receive_bytes(offer.listing_size)
+    # Work that grows with the content runs in threads, so that heartbeats continue.
+    if listing:
+        await in_thread(lambda: _check_tree(decode_listing(listing), target, options))
     with closing(Arrival(target, offer)) as arrival:
-        await partner.send(Held(parts=arrival.parts))
-        for index in range(arrival.parts):
-            await partner.send_bytes(arrival.digest(index))
-            progress(event("compare", (index + 1) * PART_BYTES, arrival.parts * PART_BYTES))
         try:
-            check = partial(_check_tree, arrival, offer, target, options)
-            resumed_bytes = await _receive_parts(partner, offer, arrival, check, progress)
+            await trio.to_thread.run_sync(arrival.adopt_layout, listing, offer.size)
+            resumed_bytes = await _receive_parts(partner, offer, arrival, progress)
+            if not merge:
+                _refuse_directory(str(target))  # One may have appeared during the transfer.
             content = OpenContent(
                 arrival.file,
                 offer.size,
@@ -128,13 +205,12 @@ async def take(
                 executable=offer.executable,
                 times=offer.times,
             )
-            place(OsDisk(), content, target, options, token=os.urandom(8).hex())
+            await trio.to_thread.run_sync(_place_content, content, target, options)
         except NoSpace:
             arrival.remove()  # A full disk would harm other programs.
             raise
-        arrival.remove()
-    with suppress(ConnectionLost):  # The output is in its place all the same.
-        await partner.send(Taken())
+        await in_thread(arrival.remove)
+    await partner.send_last(Taken())  # The output is in its place even if this fails.
     return {
         "path": str(target),
         "size": offer.size,
@@ -143,6 +219,17 @@ async def take(
         "sender": partner.name,
         "warnings": [NO_TIMES] if options.times and not offer.times else [],
     }
+
+
+def _place_content(content: OpenContent, target: PurePath, options: OutputOptions) -> None:
+    place(
+        OsDisk(),
+        content,
+        target,
+        options,
+        token=os.urandom(8).hex(),
+        progress=lambda _done_bytes: trio.from_thread.check_cancelled(),
+    )
 
 
 class Pipe:
@@ -157,11 +244,10 @@ class Pipe:
         self.digests: list[bytes] = []
         """The digests of the parts written so far."""
 
-    def write(self, offset: int, part: memoryview) -> None:
-        """Writes `part`, which begins at `offset`, without the bytes that were written before."""
-        if len(part) == PART_BYTES and offset == len(self.digests) * PART_BYTES:
-            self.digests.append(piece_digest(part))
-        unwritten = part[self.size - offset :]
+    def write(self, part: memoryview) -> None:
+        """Append the next part."""
+        self.digests.append(piece_digest(part))
+        unwritten = part
         while unwritten:
             count = os.write(self._descriptor, unwritten)
             self.size += count
@@ -182,9 +268,9 @@ async def take_stream(partner: Partner, output: Pipe, progress: OnProgress) -> d
     resumed_bytes = output.size
     await partner.send(Held(parts=len(output.digests)))
     for digest in output.digests:
-        await partner.send_bytes(digest)
+        await partner.send(PartDigest(digest=digest))
     buffer = memoryview(bytearray(PART_BYTES))
-    at = len(output.digests) * PART_BYTES
+    at = output.size
     part_or_end: Any = Part | AllSent
     while isinstance(message := await partner.receive(part_or_end), Part):
         if message.offset != at or at + message.size > offer.size:
@@ -195,13 +281,12 @@ async def take_stream(partner: Partner, output: Pipe, progress: OnProgress) -> d
         else:
             await partner.receive_into(part)
         # The reader of a pipe can pause for long.
-        await trio.to_thread.run_sync(output.write, at, part, abandon_on_cancel=True)
+        await trio.to_thread.run_sync(output.write, part, abandon_on_cancel=True)
         at += message.size
         partner.moved_bytes += message.size
         progress(event("get", at, offer.size))
     _check_end(message, at, offer)
-    with suppress(ConnectionLost):
-        await partner.send(Taken())
+    await partner.send_last(Taken())
     return {
         "path": output.name,
         "size": offer.size,
@@ -222,59 +307,64 @@ def _check_end(message: AllSent, at: int, offer: Offer) -> None:
         raise ProtocolError("the content ended early")
 
 
-def _check_tree(arrival: Arrival, offer: Offer, target: PurePath, options: OutputOptions) -> None:
-    """Raises `Conflict` if files are in the way of the folder whose listing has arrived."""
-    if not os.path.isdir(target):
-        return
-    listing = decode_listing(arrival.file.read_at(0, offer.listing_size))
-    token = os.urandom(8).hex()
-    claimed_tree(OsDisk(), listing, target, options, token=token)[0].close()
+def _check_tree(listing: Listing, target: PurePath, options: OutputOptions) -> None:
+    """Raise `Conflict` if files at `target` are in the way of those in `listing`."""
+    if os.path.isdir(target):
+        claimed_tree(OsDisk(), listing, target, options, token=os.urandom(8).hex())[0].close()
 
 
 async def _receive_parts(
-    partner: Partner,
-    offer: Offer,
-    arrival: Arrival,
-    check_tree: Callable[[], None],
-    progress: OnProgress,
+    partner: Partner, offer: Offer, arrival: Arrival, progress: OnProgress
 ) -> int:
-    """Writes what comes, in order. Calls `check_tree` as soon as the listing of a folder is here.
-    Returns how much did not have to come again."""
-    is_checked = not offer.listing_size
-    at = arrival.parts * PART_BYTES
-    resumed_bytes: int | None = None
+    """Report the parts that we hold and receive the others. Return the number of bytes reused."""
+    held_bytes = arrival.file.size()
+    held = range(offer.listing_size, held_bytes, PART_BYTES)
+    await partner.send(Held(parts=len(held)))
+    for index, offset in enumerate(held):
+        await partner.send(PartDigest(digest=arrival.digest(offset)))
+        progress(event("compare", (index + 1) * PART_BYTES, len(held) * PART_BYTES))
+    at, received_bytes = offer.listing_size, 0
     buffers = cycle([memoryview(bytearray(PART_BYTES)) for _ in range(2)])
     part_or_end: Any = Part | AllSent
     with closing(ThreadLane()) as writing:
         while isinstance(message := await partner.receive(part_or_end), Part):
-            if resumed_bytes is None and message.offset <= at:
-                at = resumed_bytes = message.offset
-                arrival.file.truncate(at)
-            if message.offset != at or at + message.size > offer.size:
+            end = message.offset + message.size
+            # The sender may skip only what we hold.
+            if not at <= message.offset <= max(at, held_bytes) or end > offer.size:
                 raise ProtocolError("a part that does not fit")
             if not message.is_hole:
                 buffer = next(buffers)[: message.size]
                 await partner.receive_into(buffer)
-                writing.do(partial(write_sparse, arrival.file.write_at, at, buffer))
-            at += message.size
+                writing.do(partial(arrival.write, message.offset, buffer))
+            elif message.offset < held_bytes:
+                writing.do(partial(arrival.write, message.offset, memoryview(bytes(message.size))))
+            at = end
+            received_bytes += message.size
             partner.moved_bytes += message.size
-            if not is_checked and at >= offer.listing_size:
-                writing.finish()
-                check_tree()
-                is_checked = True
             progress(event("get", at, offer.size))
         writing.finish()
-    _check_end(message, at, offer)
-    arrival.file.truncate(at)  # Zeros at the end were not written.
-    return at if resumed_bytes is None else resumed_bytes
+    _check_end(message, max(at, held_bytes), offer)
+    arrival.file.truncate(offer.size)  # Zeros at the end were not written.
+    return offer.size - offer.listing_size - received_bytes
 
 
-def _target(offer: Offer, output: str | None, *, overwrite: bool) -> str:
+def _refuse_directory(path: str) -> None:
+    """Raise `Conflict` if `path` is a directory, where a sender could plant a git hook, say."""
+    if os.path.isdir(path):
+        raise Conflict(
+            f"cannot create {path}: a directory of that name exists",
+            f"name another output with -O, or write into it with --merge -O {shlex.quote(path)}",
+        )
+
+
+def _target(offer: Offer, output: str | None, *, overwrite: bool, merge: bool) -> str:
     """The path of the output. As with cp(1), a folder at `output` gets the file or folder."""
     name = path_text(offer.name)
     if "/" in name or "\0" in name or name in (".", ".."):
         raise ProtocolError("the sender gives a name that no file can have")
-    if output is None or os.path.isdir(output):
+    if output is not None and merge and offer.listing_size:
+        path = absolute_path(output)
+    elif output is None or os.path.isdir(output):
         folder = output or ""
         path = absolute_path(os.path.join(folder, name))
         if name.startswith((".", "-")):  # such as .bashrc, which the user may not expect
@@ -283,6 +373,8 @@ def _target(offer: Offer, output: str | None, *, overwrite: bool) -> str:
                 f"the sender calls it {name}, {kind}",
                 f"add -O {shlex.quote(os.path.join(folder or '.', name))}",
             )
+        if offer.listing_size:
+            _refuse_directory(path)
         if output is None and os.path.lexists(path) and not overwrite:
             raise Conflict(
                 f"{path} exists", "add --overwrite, or name a folder or another output by -O PATH"

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import errno
 import os
+import time
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Generator, Iterable
 from contextlib import closing
 from functools import partial
-from itertools import accumulate, cycle
+from itertools import accumulate, chain, cycle
 from pathlib import PurePath
 from typing import BinaryIO
 
@@ -22,16 +23,17 @@ from gossipcache.daemon.machine import ThreadLane
 from gossipcache.disk import OsDisk, OsFile
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, SourceChanged, UsageError
 from gossipcache.filesystem import DiskFile, path_bytes
-from gossipcache.handover.meeting import Partner, event
+from gossipcache.handover.meeting import HEARTBEAT_INTERVAL_S, Partner, event
 from gossipcache.net.messages.handover import (
-    DIGEST_BYTES,
     PART_BYTES,
     AllSent,
     Held,
     Offer,
     Part,
+    PartDigest,
     Taken,
 )
+from gossipcache.supervision import in_thread
 from gossipcache.transfer.digest_tree import piece_digest
 from gossipcache.transfer.files.ingest import changed, open_source
 from gossipcache.transfer.files.ingest_tree import find_tree
@@ -128,6 +130,12 @@ class Reader:
         self._parcel = parcel
         self._opened: tuple[int, DiskFile] | None = None
         """The file that was read last."""
+        self._read_started_s: float | None = None
+
+    def is_stalled(self) -> bool:
+        """Return whether a single read is blocked, as on a hung network file system."""
+        started_s = self._read_started_s
+        return started_s is not None and time.monotonic() - started_s > HEARTBEAT_INTERVAL_S
 
     def close(self) -> None:
         """Closes the file that was read last."""
@@ -135,51 +143,46 @@ class Reader:
             self._opened[1].close()
             self._opened = None
 
-    def holds(self, index: int, digest: bytes) -> bool:
-        """Whether the whole part `index` has this digest."""
-        if (index + 1) * PART_BYTES > self._parcel.size:
-            return False
-        buffer = memoryview(bytearray(PART_BYTES))
+    def holds(self, offset: int, digest: bytes) -> bool:
+        """Return whether the part at `offset` has this digest."""
+        buffer = memoryview(bytearray(min(PART_BYTES, self._parcel.size - offset)))
         try:
-            self._read(index * PART_BYTES, buffer)
+            self._read(offset, buffer)
         except GossipcacheError:  # `parts` meets it again.
             return False
         return piece_digest(buffer) == digest
 
-    def parts(self, start: int) -> Iterator[tuple[int, memoryview]]:
-        """Yields the content from `start` on, each part with its offset. A thread reads the next
+    def parts(self, offsets: Iterable[int]) -> Generator[tuple[int, memoryview]]:
+        """Yields the parts at `offsets`, each with its offset. A thread reads the next
         part meanwhile. Raises `SourceChanged`, at the end also for files that have changed since
         they were read."""
-        size = self._parcel.size
         buffers = cycle([memoryview(bytearray(PART_BYTES)) for _ in range(2)])
+        previous: tuple[int, memoryview] | None = None
         with closing(ThreadLane()) as reading:
-
-            def begin(offset: int) -> memoryview:
-                part = next(buffers)[: max(size - offset, 0)]
-                reading.do(partial(self._read, offset, part))
-                return part
-
-            following = begin(start)
-            for offset in range(start, size, PART_BYTES):
-                part = following
-                following = begin(offset + PART_BYTES)  # Waits until `part` is read.
-                yield offset, part
+            for offset in offsets:
+                part = next(buffers)[: self._parcel.size - offset]
+                reading.do(partial(self._read, offset, part))  # Waits until `previous` is read.
+                if previous is not None:
+                    yield previous
+                previous = offset, part
+            reading.finish()
+        if previous is not None:
+            yield previous
         self._parcel.check()
 
     def _read(self, offset: int, buffer: memoryview) -> None:
-        listing, starts = self._parcel.listing, self._parcel.starts
+        starts = self._parcel.starts
         while buffer:
-            if offset < len(listing):
-                part = listing[offset : offset + len(buffer)]
-                count = len(part)
-                buffer[:count] = part
-            else:
-                index = bisect_right(starts, offset) - 1
-                path, stamp = self._parcel.files[index]
-                start = offset - starts[index]
-                count = min(len(buffer), stamp.size - start)
+            index = bisect_right(starts, offset) - 1
+            path, stamp = self._parcel.files[index]
+            start = offset - starts[index]
+            count = min(len(buffer), stamp.size - start)
+            self._read_started_s = time.monotonic()
+            try:
                 if self._file(index).read_into(start, buffer[:count]) != count:
                     raise changed(path)
+            finally:
+                self._read_started_s = None
             offset += count
             buffer = buffer[count:]
 
@@ -193,16 +196,23 @@ class Reader:
 async def give(partner: Partner, parcel: Parcel, progress: OnProgress) -> str:
     """Sends the parcel. Returns the name of the receiver. Raises `SourceChanged`, `NotPermitted`
     and `ConnectionLost`."""
-    await partner.send(parcel.offer)
-    held, same = (await partner.receive(Held)).parts, 0
+    await partner.send(parcel.offer, parcel.listing)
+    held = (await partner.receive(Held)).parts
+    offsets = range(len(parcel.listing), parcel.size, PART_BYTES)
+    missing = []
+    # Reads run in threads, because heartbeats must continue while a part of many files is read.
     with closing(Reader(parcel)) as reader:
+        partner.is_stalled = reader.is_stalled
         for index in range(held):
-            digest = await partner.receive_bytes(DIGEST_BYTES)
-            if index == same and reader.holds(index, digest):
-                same += 1
-                progress(event("compare", same * PART_BYTES, held * PART_BYTES))
+            digest = (await partner.receive(PartDigest)).digest
+            offset = offsets.start + index * PART_BYTES
+            if offset in offsets and not await in_thread(partial(reader.holds, offset, digest)):
+                missing.append(offset)
+            progress(event("compare", (index + 1) * PART_BYTES, held * PART_BYTES))
+        parts = reader.parts(chain(missing, offsets[held:]))
         try:
-            for offset, part in reader.parts(same * PART_BYTES):
+            while item := await in_thread(lambda: next(parts, None)):
+                offset, part = item
                 # Memoryviews are compared item by item: the first byte decides, or else a copy.
                 is_hole = not part[0] and bytes(part) == _ZEROS[: len(part)]
                 message = Part(offset=offset, size=len(part), is_hole=is_hole)
@@ -212,8 +222,11 @@ async def give(partner: Partner, parcel: Parcel, progress: OnProgress) -> str:
         except (SourceChanged, NotPermitted) as error:
             # The message can have the name of a file, which may be no valid text.
             problem = error.message.encode(errors="replace").decode()
-            await partner.send(AllSent(problem=problem))
+            await partner.send_last(AllSent(problem=problem))
             raise
+        finally:
+            parts.close()
+    partner.was_sent_all = True
     await parcel.last_step.acquire()
     try:
         await partner.send(AllSent(problem=""))

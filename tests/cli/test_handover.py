@@ -17,6 +17,7 @@ from tests.cli.conftest import Run
         (("get", "gs1-abc"), "copy the whole line"),
         (("get",), "`gossipcache send PATH` on the other machine"),
         (("get", "gs1-abc", "--listen"), "`gossipcache send PATH` on the other machine"),
+        (("get", "gs1-abc", "--merge"), "-O PATH"),
         (("send", "missing"), "check the path"),
         (("send", "/etc/passwd", "me@build-7:"), "`gossipcache send /etc/passwd`"),
         (("send", "/dev/null"), "name a file or folder"),

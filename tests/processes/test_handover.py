@@ -113,3 +113,19 @@ def test_files_keep_their_times_if_the_receiver_wants_that(tmp_path: Path) -> No
             copy = two.folder / ("src" if is_kept else "again") / "a"
             assert (copy.stat().st_mtime_ns == 10**18) is is_kept
             assert sender.wait(LIMIT_S) == 0
+
+
+def test_code_resumes_in_new_process_and_refuses_other_machine(tmp_path: Path) -> None:
+    with network_of(tmp_path, 3) as network:
+        one, two, three = network.machines
+        content = os.urandom(32 * MIB)
+        (one.folder / "weights").write_bytes(content)
+        sender = one.start(*GOSSIPCACHE, "send", "weights")
+        line = shown_line(sender)
+        two.run("sh", "-c", f"{shlex.join([*map(str, GOSSIPCACHE), *line])} -O - | head -c 1 >one")
+        three.gossipcache(*line, exit_code=10)
+        two.gossipcache(*line)
+        assert (two.folder / "weights").read_bytes() == content
+        assert sender.wait(LIMIT_S) == 0
+        assert sender.stdout is not None
+        assert f"refused {three.address}" in sender.stdout.read()

@@ -94,7 +94,7 @@ def test_a_link_in_the_way_leads_no_import_to_a_private_file(tmp_path: Path) -> 
     with pytest.raises(SourceChanged):
         next(read_tree(disk, shared, found, follow_links=False))
     with closing(Reader(parcel)) as reader, pytest.raises(SourceChanged):
-        next(reader.parts(0))
+        next(reader.parts(parcel.starts))
 
 
 def test_nobody_hands_files_to_a_node_of_another_user_by_mistake(

@@ -3,11 +3,16 @@
 The two make a cluster of their own, whose root key comes from the secret in the code. So TLS proves
 to each side that the other one has the code. They use one connection like those for pieces
 (`gossipcache-pieces/1`), but without `Hello` and WebSocket. The side that was called speaks first:
-one byte with the version of this protocol, 1. Each message has its length before it (4 bytes).
+one byte with the version of this protocol, 1, and one that accepts (1) or refuses (0) the caller.
+It refuses every TLS key but that of its first caller.
 
-The sender begins with `Offer`. The receiver answers with `Held`. The sender compares, and sends all
-parts from the first difference on, then `AllSent`. When the output has its place, the receiver says
-`Taken`. If the connection breaks before that, the receiver comes again, and keeps what it has.
+Each message has its length before it (4 bytes). A length of 0 is a heartbeat, which both sides send
+every 5 seconds. A side that waits for 30 seconds without receiving anything disconnects.
+
+The sender begins with `Offer`. The receiver answers with `Held`. The sender compares, and sends the
+parts that are missing or differ in ascending order, then `AllSent`. When the output has its place,
+the receiver says `Taken`. If the connection breaks before that, the receiver comes again, and keeps
+what it has. Parts are counted from the end of the listing.
 """
 
 from __future__ import annotations
@@ -19,15 +24,17 @@ from msgspec import Meta
 from gossipcache.signed.wire import Message
 
 VERSION = b"\x01"
+ACCEPTED, REFUSED = b"\x01", b"\x00"
 PART_BYTES = 4 * 2**20
 DIGEST_BYTES = 32
 LENGTH_BYTES = 4
+HEARTBEAT = bytes(LENGTH_BYTES)
 
 Size = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
 class Offer(Message, frozen=True, kw_only=True, tag="offer"):
-    """From the sender: what the receiver will get."""
+    """From the sender: what the receiver will get. The listing of a directory follows."""
 
     name: Annotated[bytes, Meta(min_length=1, max_length=255)]
     """The name of the file or folder."""
@@ -43,10 +50,16 @@ class Offer(Message, frozen=True, kw_only=True, tag="offer"):
 
 
 class Held(Message, frozen=True, kw_only=True, tag="held"):
-    """From the receiver: an earlier try has brought so many parts of 4 MiB. Their digests follow
-    (BLAKE3-256)."""
+    """From the receiver: an earlier try has brought so many parts of 4 MiB, the last of which may
+    be shorter. A `PartDigest` follows for each."""
 
     parts: Size
+
+
+class PartDigest(Message, frozen=True, kw_only=True, tag="part-digest"):
+    """From the receiver: the BLAKE3-256 digest of the next part that it holds."""
+
+    digest: Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 
 
 class Part(Message, frozen=True, kw_only=True, tag="part"):
