@@ -332,12 +332,9 @@ async def _publish(
             while (tree := await _tree_of(services, content, staging, published.manifest)) is None:
                 published = await _replace_false(services, content, staging, published)
             standing = published.manifest
-            needed_by = None if content.request.needed_by is None else ()
-            renewed = renew(
-                standing, content.expires_at, content.request.copies, services.identity, needed_by
-            )
+            renewed = await _renew(services, content, standing)
             if renewed is not standing:
-                published = await services.records.renew(renewed, PUBLISH_TIMEOUT_S)
+                published = Published(renewed, services.records.copies, adopted=True)
             if published.adopted:
                 # Somebody else has published this content.
                 content = replace(content, request=content.request._replace(user=None))
@@ -357,6 +354,27 @@ async def _publish(
             others = await other_holders(services, task_id)
             await bring(services, renewed, others, wait=False)  # They learn of the renewal.
     return described(content, published, published.adopted, started), renewed
+
+
+async def _renew(services: Services, content: Content, current: SignedManifest) -> SignedManifest:
+    """Extend the life and the copies of `current` to what the import asks for.
+
+    Returns `current` itself if that suffices. Raises `Conflict` if it was deleted or replaced.
+    """
+    request, records = content.request, services.records
+    needed_by = None if request.needed_by is None else ()
+    while True:
+        renewed = renew(current, content.expires_at, request.copies, services.identity, needed_by)
+        try:
+            if renewed is not current:
+                await records.renew(renewed, PUBLISH_TIMEOUT_S)
+            return renewed
+        except Conflict:
+            # If another renewal came first, ours has to include it.
+            latest = await records.manifest(current.task_id, timeout_s=PUBLISH_TIMEOUT_S)
+            if latest is None or latest.name != current.name or latest.manifest == current.manifest:
+                raise
+            current = latest
 
 
 async def _write_record(

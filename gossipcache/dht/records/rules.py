@@ -155,7 +155,7 @@ class Write:
         version = max(last + 1, int(self.now_s * 1000))
         if change.tombstone is not None:
             return self._deleted(value, version)
-        if change.renewal is not None:
+        if change.renewal is not None and not change.is_restore:
             return self._renewed(value, version)
         if self.manifest is None:
             raise NotPermitted("a change without content")
@@ -173,7 +173,21 @@ class Write:
         if not change.is_restore:
             # A scheduler that was down looks for the latest versions only (`find_missed`).
             version = max(version, int(self.now_s * 1000) - CLOCK_SKEW_MS)
-        return RecordValue(version=max(version, last + 1), manifest=change.manifest)
+        renewal = None
+        if change.renewal is not None:
+            # Without its renewal, a restored task would fall back to its first, shorter life.
+            renewed = open_renewal(self.manifest, change.renewal)
+            if self._may_ask_for_copies(change.renewal.signer, self.manifest, renewed):
+                renewal = change.renewal
+        return RecordValue(
+            version=max(version, last + 1), manifest=change.manifest, renewal=renewal
+        )
+
+    def _may_ask_for_copies(
+        self, node: NodeId, current: SignedManifest, renewed: SignedManifest
+    ) -> bool:
+        limit = max(current.manifest.copies, MAX_COPIES_BY_OTHERS)
+        return renewed.manifest.copies <= limit or self.may_write(node, current.publisher)
 
     def _may_restore(self, value: RecordValue | None, mine: SignedManifest) -> bool:
         """Whether the manifest takes its place again: there is no record, or one from an old disk,
@@ -217,15 +231,16 @@ class Write:
         if renewal.manifest_name != standing.name:
             raise Conflict("the task was replaced by now")
         renewed = open_renewal(standing, self.change.renewal)
-        copies = renewed.manifest.copies
-        if copies > max(standing.manifest.copies, MAX_COPIES_BY_OTHERS) and not self.may_write(
-            self.sender, standing.publisher
-        ):
+        if not self._may_ask_for_copies(self.sender, standing, renewed):
             raise NotPermitted(
                 f"only its publisher may ask for more than {MAX_COPIES_BY_OTHERS} copies of it"
             )
         if renewed.manifest.needed_by != renewal.needed_by:
             raise Conflict("more tasks need this content by now")  # The renewal would forget them.
+        # A record holds one renewal, so the new one must include all that the last one granted.
+        merged = renewed.manifest
+        if (renewal.expires_at, renewal.copies) != (merged.expires_at, merged.copies):
+            raise Conflict("cannot renew the task: it already has a longer life or more copies")
         return replace(value, version=version, renewal=renewed.renewal)
 
     def _deleted(self, value: RecordValue | None, version: int) -> RecordValue | None:

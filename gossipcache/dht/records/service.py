@@ -429,7 +429,7 @@ class RecordService:
 
     async def renew(self, renewed: SignedManifest, timeout_s: float) -> Published:
         """Writes a longer life or more copies for the present manifest. Raises `Conflict` if the
-        task was deleted or replaced."""
+        task was deleted or replaced, or if the renewal would take back part of another one."""
         change = self._change(renewed.task_id, renewal=renewed.renewal)
         await self._write(change, trio.current_time() + timeout_s)
         return Published(renewed, self.copies, adopted=True)
@@ -460,6 +460,7 @@ class RecordService:
         change = self._change(
             manifest.task_id,
             manifest=manifest.signed,
+            renewal=manifest.renewal,
             is_restore=True,
             disproves=None if disproves is None else disproves.name,
         )

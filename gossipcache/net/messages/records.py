@@ -77,7 +77,8 @@ class TaskChange(Record, frozen=True, kw_only=True):
     everything. Otherwise content with this digest. With a tombstone: the version of the record,
     or empty."""
     is_restore: bool = False
-    """A holder gives the record back that its schedulers have lost."""
+    """A holder gives the record back that its schedulers have lost: `manifest`, with its
+    `renewal` if there is one."""
     disproves: Digest | None = None
     """The name of a false manifest. A scheduler sends this with `is_restore`, after it has verified
     that the cid names the content of `manifest`."""

@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
+from operator import lt
 from pathlib import PurePath
 
 import msgspec
@@ -512,11 +513,15 @@ class Catalogue:
         self.update_all(task_ids, lambda task: replace(task, invite=invite), sync=False)
 
     def renew(self, signed: SignedManifest) -> None:
-        """Takes the end and the number of copies from `signed`, if that is the same manifest."""
+        """Takes the end and the number of copies from `signed`, if that is the same manifest.
+
+        Neither is ever lowered, because `signed` may come from an outdated record.
+        """
 
         def taken(task: StoredTask) -> StoredTask:
             is_same = task.manifest_name == signed.name
-            return renewed(task, signed) if is_same else task
+            is_lower = any(map(lt, signed.manifest.reach, task.signed.manifest.reach))
+            return renewed(task, signed) if is_same and not is_lower else task
 
         self.update(signed.task_id, taken)
 

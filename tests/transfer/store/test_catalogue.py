@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from gossipcache.errors import TaskNotFound
 from gossipcache.ids import TaskId, task_id_of
-from gossipcache.signed.manifest import SignedTombstone
+from gossipcache.signed.manifest import SignedTombstone, renew
 from gossipcache.transfer.store.catalogue import Place, Shares, StoredTask, new_task
 from sim.storage.disk import SimDisk
-from tests.fakes.manifests import TASK, manifest_for, tombstone_of
+from tests.fakes.manifests import PUBLISHER, TASK, manifest_for, tombstone_of
 from tests.transfer.samples import Shop
 
 HOME = PurePath("/home")
@@ -272,3 +272,12 @@ def test_a_deletion_that_the_journal_refuses_still_counts(disk: SimDisk, shop: S
     assert shop.store.tombstone(TASK, tombstone.manifest.manifest.cluster_id) == tombstone
     power_cut(shop)
     assert shop.store.dead_generation(TASK) == 1
+
+
+def test_renew_keeps_longer_life_when_manifest_is_outdated(shop: Shop) -> None:
+    shop.keep(b"content", expires_at=2000)
+    original = shop.store.require(TASK).signed
+    shop.store.renew(renew(original, None, 2, PUBLISHER))
+    shop.store.renew(original)
+    stored = shop.store.require(TASK)
+    assert (stored.expires_at, stored.copies) == (None, 2)

@@ -1,0 +1,80 @@
+"""A renewal never shortens a life or lowers the number of copies."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from gossipcache.errors import Conflict
+from gossipcache.ids import task_id_of
+from gossipcache.net.messages.records import RecordsWritten, TaskChange, WriteRecords
+from gossipcache.signed.manifest import RENEWAL_DOMAIN, Manifest, Renewal
+from gossipcache.signed.wire import encode
+from tests.node.cluster import World, in_cluster
+from tests.security.governed import CID, SIZE, Governed, governed
+
+TASK_ID = task_id_of(CID, "")
+
+
+async def read_manifest(world: World) -> Manifest:
+    records = world.node("n0").services.records
+    signed = await world.on("n0", lambda _node: records.manifest(TASK_ID, timeout_s=5.0))
+    assert signed is not None
+    return signed.manifest
+
+
+@pytest.mark.parametrize(("expires_at", "copies"), [(0, 2), (None, 1)])
+def test_scheduler_refuses_renewal_when_it_lowers_life_or_copies(
+    expires_at: int | None, copies: int
+) -> None:
+    async def test(cluster: Governed) -> None:
+        world = cluster.world
+        await cluster.start(3)
+        peer = cluster.add_member(("peer",))
+        await world.start(peer.name)
+        await world.wait_views(4)
+        await world.import_content("n0", CID, SIZE, ttl_s=5.0)
+        await world.import_content("n0", CID, SIZE, copies=2)
+        await trio.sleep(6.0)
+
+        name = world.node("n0").services.store.require(TASK_ID).manifest_name
+        renewal = Renewal(manifest_name=name, expires_at=expires_at, copies=copies)
+        signed = peer.identity.sign(RENEWAL_DOMAIN, encode(renewal))
+        change = TaskChange(task_id=TASK_ID, write_id=bytes(8), renewal=signed)
+        request = WriteRecords(changes=(change,))
+        response = await cluster.ask(peer.name, "n0", request, RecordsWritten)
+
+        assert isinstance(response, RecordsWritten)
+        assert response.results[0].code == Conflict.code
+        manifest = await read_manifest(world)
+        assert (manifest.expires_at, manifest.copies) == (None, 2)
+
+    governed(test)
+
+
+def test_concurrent_imports_keep_longest_life_and_most_copies() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", CID, SIZE, ttl_s=60.0)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: world.import_content("n1", CID, SIZE))
+            nursery.start_soon(lambda: world.import_content("n2", CID, SIZE, ttl_s=60.0, copies=2))
+        manifest = await read_manifest(world)
+        assert (manifest.expires_at, manifest.copies) == (None, 2)
+
+    in_cluster(test)
+
+
+def test_renewal_survives_when_holder_restores_lost_record() -> None:
+    async def test(world: World) -> None:
+        owner, replicas, (holder, *_) = await world.owner_of("n0", CID)
+        await world.import_content(holder, CID, SIZE, ttl_s=60.0)
+        await world.import_content(holder, CID, SIZE)
+        for name in (owner, *replicas):
+            await world.kill(name)
+        for name in (owner, *replicas):
+            world.wipe(name)
+            await world.start(name)
+        await trio.sleep(90.0)
+        await world.export(owner, CID)
+
+    in_cluster(test, nodes=5)
