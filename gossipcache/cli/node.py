@@ -276,6 +276,8 @@ def drain_command(shared: Shared) -> None:
     Each task gets as many copies on other nodes as `import --copies` asked for, or as nodes are
     alive. If other nodes cannot take all tasks, the node stays, and the command names these tasks
     and exits with 9. Ctrl-C ends the work, and the node stays too.
+
+    The last scheduler refuses with exit code 10 while other members depend on it.
     """
     home = shared.home
     home.check_may_end()

@@ -26,6 +26,7 @@ from gossipcache.net.interface import Peer
 from gossipcache.net.messages.causes import AskCause
 from gossipcache.net.messages.checks import AskCallBack, AskClock, CallBack
 from gossipcache.net.messages.contents import GetContents
+from gossipcache.net.messages.draining import SuccessorRequest
 from gossipcache.net.messages.holding import DropTask, ShowCopy
 from gossipcache.net.pool import LinkPool, LoopbackLinks
 from gossipcache.node.causes import handle_ask_cause, judge
@@ -34,6 +35,7 @@ from gossipcache.node.copies import keep_copies
 from gossipcache.node.deciding import entrances
 from gossipcache.node.deleting import accept_tombstone, handle_drop, keep_deletions
 from gossipcache.node.deliveries import Deliveries
+from gossipcache.node.draining import handle_successor_request
 from gossipcache.node.evicting import drop_if_over, handle_show_copy
 from gossipcache.node.fetching import announce, handle_get_contents
 from gossipcache.node.following import Following
@@ -227,6 +229,7 @@ class Assembly:
         )
         links.handle(DropTask, partial(handle_drop, self.services))
         links.handle(ShowCopy, partial(handle_show_copy, self.services))
+        links.handle(SuccessorRequest, partial(handle_successor_request, self.services))
         name_holders = self._scheduler.name_holders
         links.handle(GetContents, partial(handle_get_contents, self.services, name_holders))
         links.handle(AskClock, partial(handle_ask_clock, self.services))

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import trio
 
-from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, NoSpace
+from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, NoSpace, NotPermitted
 from gossipcache.ids import NodeId, TaskId
+from gossipcache.net.interface import Peer
+from gossipcache.net.messages.draining import SuccessorRequest, SuccessorResponse
 from gossipcache.node.copies import (
     able_nodes,
     answering_holders,
@@ -30,6 +32,9 @@ TRIES = 3
 """Each try makes one copy more. If another holder wants to leave too, the replicas may allow
 neither of them."""
 FLUSH_TIMEOUT_S = 5.0
+SUCCESSOR_TIMEOUT_S = 2.0
+SUCCESSOR_RETRY_S = 0.2
+SUCCESSOR_WAIT_S = 10.0
 LOOK_S = 2.0
 """How long `only_here` may take."""
 LOOKS_AT_ONCE = 32
@@ -39,8 +44,9 @@ async def drain(services: Services, meter: Meter) -> DrainResult:
     """Brings each task to as many other nodes as should have it, or as are alive. On return no
     other node counts on this node's copies, and this node takes no further ones. End it then.
 
-    Raises `NoSpace` with the names of the tasks that no other node can take, and `Busy` if this
-    runs already. If it fails or is cancelled, the node goes on as before.
+    Raises `NoSpace` with the names of the tasks that no other node can take, `NotPermitted` if
+    this is the last scheduler of other members, and `Busy` if this runs already. If it fails or is
+    cancelled, the node goes on as before.
     """
     try:
         services.draining.acquire_nowait()
@@ -48,12 +54,55 @@ async def drain(services: Services, meter: Meter) -> DrainResult:
         raise Busy("the node is being drained already") from None
     work = _Drain(services, meter)
     try:
-        return await work.run()
+        await _require_successor(services)
+        result = await work.run()
+        await _require_successor(services)  # It may have died while we were copying.
+        return result
     except BaseException:
         services.draining.release()
         for task_id in work.released:
             announce(services, task_id)
         raise
+
+
+async def _require_successor(services: Services) -> None:
+    """Raise `NotPermitted` if other members would be left without a scheduler.
+
+    The caller already holds `services.draining`. So of two schedulers that drain concurrently, at
+    least one learns that the other is leaving.
+    """
+    membership = services.membership
+    # An offline peer needs a scheduler when it returns; an offline scheduler does not.
+    has_dependents = any(
+        member.is_live or (member.is_dead and not member.is_scheduler)
+        for member in membership.members()
+        if member.node_id != services.me
+    )
+    if not (membership.me.is_scheduler and has_dependents):
+        return
+    # A scheduler that has just joined needs a moment to copy its records.
+    with trio.move_on_after(SUCCESSOR_WAIT_S):
+        while others := [node for node in membership.schedulers() if node != services.me]:
+            responses = await services.ask_all(
+                others, SuccessorRequest(), SuccessorResponse, SUCCESSOR_TIMEOUT_S
+            )
+            if any(response.is_staying for response in responses.values()):
+                return
+            await trio.sleep(SUCCESSOR_RETRY_S)
+    raise NotPermitted(
+        "cannot drain this node: no other scheduler would remain for the other members",
+        "run `gossipcache cluster invite --role scheduler` here and the command that it prints on"
+        " a machine that stays, then drain again; to shut the cluster down, use"
+        " `gossipcache node stop`",
+    )
+
+
+async def handle_successor_request(
+    services: Services, _peer: Peer, _request: SuccessorRequest
+) -> SuccessorResponse:
+    """Report whether this node can take over from a draining scheduler."""
+    is_staying = services.membership.me.owns_keys and not services.draining.locked()
+    return SuccessorResponse(is_staying=is_staying)
 
 
 class _Drain:

@@ -266,3 +266,65 @@ def test_a_node_tells_what_only_it_has() -> None:
         assert found.tasks == (), "nobody is left who could want them"
 
     in_cluster(test)
+
+
+async def add_peer(world: World) -> str:
+    peer = world.add_machine(roles=frozenset(("peer",)))
+    await world.start(peer.name)
+    await world.wait_views(len(world.machines))
+    return peer.name
+
+
+@pytest.mark.parametrize("is_peer_offline", [False, True])
+def test_drain_refuses_on_last_scheduler_until_another_joins(is_peer_offline: bool) -> None:
+    async def test(world: World) -> None:
+        peer = await add_peer(world)
+        if is_peer_offline:
+            await world.kill(peer)
+            await world.wait_views(1)
+        with pytest.raises(NotPermitted):
+            await world.on("n0", drain)
+        await world.start(world.add_machine().name)
+        await world.wait_views(2 if is_peer_offline else 3)
+        await world.on("n0", drain)
+
+    in_cluster(test, nodes=1)
+
+
+def test_drain_leaves_one_scheduler_when_last_two_drain_concurrently() -> None:
+    async def test(world: World) -> None:
+        await add_peer(world)
+        refused = []
+
+        async def try_drain(name: str) -> None:
+            try:
+                await world.on(name, drain)
+            except NotPermitted:
+                refused.append(name)
+
+        async with trio.open_nursery() as nursery:
+            for name in ("n0", "n1"):
+                nursery.start_soon(try_drain, name)
+        assert refused
+        if len(refused) == 2:
+            await world.on("n0", drain)
+
+    in_cluster(test, nodes=2)
+
+
+def test_drain_refuses_when_other_scheduler_dies_meanwhile() -> None:
+    async def test(world: World) -> None:
+        peer = await add_peer(world)
+        await world.import_content("n0", "long", LONG)
+
+        async def kill_successor() -> None:
+            await trio.sleep(2)
+            await world.kill("n1")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(kill_successor)
+            with pytest.raises(NotPermitted):
+                await world.on("n0", drain)
+        await world.import_content(peer, "new", SIZE)
+
+    in_cluster(test, nodes=2, transfer=SLOW)

@@ -59,3 +59,12 @@ def test_a_push_says_for_each_node_whether_it_has_the_content(tmp_path: Path) ->
         assert (done.returncode, json.loads(done.stdout)["copies"][0]["state"]) == (7, "missing")
         assert "model tag v1 is missing on 1 of the 1 chosen node" in done.stderr
         assert run(here, "push", "model", "--to", "nobody").returncode == 2
+
+
+def test_drain_exits_10_on_last_scheduler(tmp_path: Path) -> None:
+    with cluster_in(tmp_path) as cluster:
+        scheduler = cluster.add()
+        cluster.add("--role", "peer")
+        scheduler.expect_members(2)
+        assert run(scheduler, "node", "drain").returncode == 10
+        assert scheduler.is_running

@@ -1,0 +1,15 @@
+"""What a scheduler checks before it is drained."""
+
+from __future__ import annotations
+
+from gossipcache.signed.wire import Message
+
+
+class SuccessorRequest(Message, frozen=True, kw_only=True, tag="successor_request"):
+    """From a draining scheduler to the others: will you stay? Answered by `SuccessorResponse`."""
+
+
+class SuccessorResponse(Message, frozen=True, kw_only=True, tag="successor_response"):
+    """`is_staying`: the responder is on the ring with its records, and is not being drained."""
+
+    is_staying: bool
