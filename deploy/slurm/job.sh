@@ -9,7 +9,9 @@ export code=$1 cid=$2 tag=${3:-}
 
 # Slurm ends all processes of a job with it. So the node runs in the job, on the local disk.
 srun --ntasks-per-node=1 --kill-on-bad-exit=1 bash -euo pipefail -c '
-    export GOSSIPCACHE_HOME=/tmp/gossipcache-$SLURM_JOB_ID
+    # Each machine removes its home at the end, so the name must be unique even on a shared /tmp.
+    GOSSIPCACHE_HOME=$(mktemp -d "/tmp/gossipcache-$SLURM_JOB_ID.XXXXXX")
+    export GOSSIPCACHE_HOME
     trap "gossipcache node stop -q || true; rm -rf $GOSSIPCACHE_HOME" EXIT
     gossipcache -q join "$code"
     gossipcache export -i "$cid" -t "$tag" -O "$GOSSIPCACHE_HOME/data" --link

@@ -9,8 +9,8 @@ import json
 import os
 import shlex
 import sys
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import wraps
 from importlib import import_module
@@ -45,11 +45,28 @@ class Shared:
     format: str | None = None
     quiet: bool = False
     no_progress: bool = False
+    _home: Home | None = None
 
     @property
     def home(self) -> Home:
         """The home folder: `--home`, `GOSSIPCACHE_HOME`, or this user's own."""
-        return home_of(self.home_path)
+        if self._home is None:
+            self._home = home_of(self.home_path)
+        return self._home
+
+    @contextmanager
+    def lock_home(self, lock: Callable[[Home], AbstractContextManager[None]]) -> Iterator[Home]:
+        """Create the home and hold `lock` on it. Raise `HomeInUse` if another host uses it."""
+        while True:
+            home = self.home
+            home.prepare()
+            with lock(home):
+                # Another host may have claimed the default home while we waited for the lock.
+                self._home = home_of(self.home_path)
+                if self._home.path == home.path:
+                    home.check_host()
+                    yield home
+                    return
 
     @property
     def wants_json(self) -> bool:

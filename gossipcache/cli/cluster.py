@@ -129,8 +129,6 @@ def init_command(shared: Shared, listen: str | None, recovery_file: str | None) 
     from gossipcache.signed.trust import new_cluster
 
     home = _own_home(shared, "cluster init")
-    home.prepare()
-    click.get_current_context().with_resource(home.entering_cluster())
     if home.cluster() is not None:
         raise Conflict(
             f"the home {home.path} belongs to a cluster already",
@@ -358,10 +356,8 @@ def join_command(shared: Shared, code: str, listen: str | None) -> None:
     from gossipcache.signed.codes import read_code
     from gossipcache.signed.identity import Identity
 
-    home = _own_home(shared, "join CODE")
     invite = read_code(code_text(code))
-    home.prepare()
-    click.get_current_context().with_resource(home.entering_cluster())
+    home = _own_home(shared, "join CODE")
     present_credentials(home, invite)  # Raises `Conflict` if the home is in another cluster.
     wanted = _flags_to_keep(home)
     credentials, seeds = admitted(home, invite)
@@ -388,8 +384,11 @@ def join_command(shared: Shared, code: str, listen: str | None) -> None:
 
 
 def _own_home(shared: Shared, command: str) -> Home:
-    """The home that `command` puts into a cluster. Raises `NotPermitted` if the commands of this
-    user go to the node of the machine, which would stay outside."""
+    """Return the home that `command` puts into a cluster, locked until the command exits.
+
+    Raises `NotPermitted` if the commands of this user go to the node of the machine, which would
+    stay outside, and `HomeInUse` if another host runs a node on the home.
+    """
     home = shared.home
     if home.is_default and not home.is_held() and not home.cluster_path.exists():
         client = ControlClient(home)
@@ -400,7 +399,7 @@ def _own_home(shared: Shared, command: str) -> Home:
                 "as its administrator see docs/machine.md; for a node of your own run `gossipcache"
                 f" --home DIR {command}`",
             )
-    return home
+    return click.get_current_context().with_resource(shared.lock_home(Home.entering_cluster))
 
 
 def _sees_members(home: Home, running: RunningNode, seeds: list[str]) -> bool:

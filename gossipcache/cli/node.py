@@ -197,13 +197,11 @@ def flags_to_repeat(home: Home) -> dict[str, object]:
 def _start(shared: Shared, wanted: dict[str, object]) -> None:
     from gossipcache.client.launch import read_settings, running_with, start_background
 
-    home = shared.home
-    settings = read_settings(home, wanted)
-    if settings.warning:
-        shared.say(settings.warning)
-    is_newcomer = bool(wanted.get("join")) and not home.knows_members()
-    home.prepare()
-    with home.starting():  # Another command may start this node at the same moment.
+    with shared.lock_home(Home.starting) as home:  # Another command may start it concurrently.
+        settings = read_settings(home, wanted)
+        if settings.warning:
+            shared.say(settings.warning)
+        is_newcomer = bool(wanted.get("join")) and not home.knows_members()
         running = running_with(home, settings)
         ready = running or start_background(home, "background", wanted)
     shared.show(ready_fields(ready), lambda: [ready])
@@ -382,12 +380,16 @@ def _await_end(home: Home) -> None:
 
 
 def _signal(home: Home, number: signal.Signals) -> None:
-    running = home.running()
-    if running is not None and home.is_held():
-        try:
-            os.kill(running.pid, number)
-        except ProcessLookupError:
-            pass
+    """Signal the node on `home`. Raise `HomeInUse` if its pid may mean another process here."""
+    holder = home.find_holder()
+    if holder is not None and holder.is_alive_here():
+        with suppress(ProcessLookupError):
+            os.kill(holder.pid, number)
+    elif not home.wait_free(KILL_WITHIN_S):
+        raise HomeInUse(
+            f"cannot stop the node on {home.path}: its process is not visible from here",
+            "stop it on the host or in the container that started it",
+        )
 
 
 def _status_lines(status: dict[str, Any]) -> list[str]:

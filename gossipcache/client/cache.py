@@ -130,6 +130,9 @@ class Cache:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
+        if self._home.is_default:  # We may be on another host, which has its own default home.
+            self._home = home_of(None)
+            self._outputs = outputs_of(self._home)
         self._connect(Connections(self._home))
 
     if not TYPE_CHECKING:
@@ -593,8 +596,8 @@ class Cache:
         trio = sys.modules.get("trio")
         if trio is None or not trio.lowlevel.in_trio_run():
             return
-        running = self._home.running()
-        if running is not None and running.pid == os.getpid():
+        holder = self._home.find_holder()
+        if holder is not None and holder.pid == os.getpid() and holder.is_alive_here():
             raise UsageError(
                 "this thread runs the node, so it cannot wait for an answer",
                 "await the methods of the cache that `open_node` gives",

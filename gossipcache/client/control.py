@@ -305,6 +305,7 @@ class ControlClient:
         try:
             connection.connect(timeout_s)
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError) as error:
+            self.home.check_host()
             raise NodeUnreachable(f"no node runs on the home {self.home.path}") from error
         except PermissionError as error:
             raise NotPermitted(

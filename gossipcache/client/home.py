@@ -15,12 +15,17 @@ import stat
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from functools import cache
 from pathlib import Path
-from threading import get_native_id
 from typing import Any, Literal
 
+from gossipcache.client.host import (
+    ProcessIdentity,
+    get_host_name,
+    identify_process,
+    is_on_network_file_system,
+)
 from gossipcache.errors import (
     HomeInUse,
     IntegrityError,
@@ -95,6 +100,7 @@ class Home:
         self.last_start_path = self.path / "last_start.json"
         self.members_path = self.path / "members.json"
         """The members of the last run; see `gossipcache.dht.membership.last_members`."""
+        self._hosts_path = self.path / "node.hosts"
         self._version_path = self.path / "version"
         self._lock_path = self.path / "node.lock"
         self._start_lock_path = self.path / "start.lock"
@@ -135,6 +141,8 @@ class Home:
         `NoSpace`, `VersionUnsupported` if a newer program made it, `UsageError` if it is not a
         folder.
         """
+        if self.is_default and self.path.name == _name_per_host_home() and not self.path.exists():
+            warn_once(f"creating the home {self.path} for this host, as other hosts share $HOME")
         try:
             _make_folders(self.path)
         except (FileExistsError, NotADirectoryError) as error:
@@ -280,10 +288,16 @@ class Home:
         """Locks the home for one node process. Raises `HomeInUse`."""
         with FileLock(self._lock_path) as lock:
             if not lock.acquire(PROBE_GRACE_S):
+                self.check_host()
                 running = self.running()
                 who = f"process {running.pid}" if running else "another process"
                 raise HomeInUse(f"{who} runs a node on {self.path}")
             self._forget_running()  # A killed node has left it. Another process may have its id.
+            with suppress(OSError):  # A node also runs on a full or read-only disk.
+                self._record_holder({})
+                if not self.has_run_on_this_host():
+                    hosts = (*self._read_hosts(), get_host_name())
+                    write_private(self._hosts_path, "".join(f"{host}\n" for host in hosts).encode())
             try:
                 yield
             finally:
@@ -339,17 +353,65 @@ class Home:
 
     def write_running(self, node: RunningNode) -> None:
         """Notes which node uses this home. Only the holder of the lock calls this."""
-        write_private(self._running_path, json.dumps(asdict(node)).encode())
+        self._record_holder(asdict(node))
+
+    def _record_holder(self, details: dict[str, Any]) -> None:
+        record = identify_process(os.getpid())._asdict() | details
+        write_private(self._running_path, json.dumps(record).encode())
+
+    def find_holder(self) -> ProcessIdentity | None:
+        """Return the process that holds this home, even if its node is still starting."""
+        record = _read_fields(self._running_path)
+        if not record.keys() >= set(ProcessIdentity._fields) or not self.is_held():
+            return None
+        return ProcessIdentity(*(record[name] for name in ProcessIdentity._fields))
+
+    def find_other_host(self) -> str | None:
+        """Return the name of the host that runs a node on this home, unless it is this host."""
+        holder = self.find_holder()
+        if holder is None or holder.is_on_this_host():
+            return None
+        if holder.host == get_host_name() and os.statvfs(self.path).f_flag & os.ST_RDONLY:
+            return None  # Our node could not replace the record from before the reboot.
+        return holder.host
+
+    def check_host(self) -> None:
+        """Raise `HomeInUse` if another host runs a node on this home."""
+        if (host := self.find_other_host()) is not None:
+            raise HomeInUse(
+                f"cannot use the home {self.path}: another host, {host}, runs a node on it",
+                f"run the command on {host}, or give this host its own directory with --home",
+            )
+
+    def has_run_on_this_host(self) -> bool:
+        """Return whether this host has ever run a node on this home."""
+        return get_host_name() in self._read_hosts()
+
+    def _read_hosts(self) -> list[str]:
+        try:
+            return self._hosts_path.read_text(errors="replace").split()
+        except (FileNotFoundError, NotADirectoryError, PermissionError):
+            return []
+
+    def warn_if_store_is_remote(self) -> None:
+        """Log a warning if the store is on a network file system."""
+        if is_on_network_file_system(self.path / "store"):
+            warn_once(
+                f"the store in {self.path} is on a network file system, so every transfer also"
+                " loads the file server; set GOSSIPCACHE_HOME to a directory on a local disk"
+            )
 
     def running(self) -> RunningNode | None:
         """What the last node noted. It may have ended (see `is_held`)."""
+        record = _read_fields(self._running_path)
         try:
-            return RunningNode(**_read_fields(self._running_path))
-        except TypeError:
+            return RunningNode(*(record[item.name] for item in fields(RunningNode)))
+        except KeyError:
             return None
 
     def check_may_end(self) -> None:
-        """Raises `HomeInUse` if the node runs inside a program, and ends only with this program."""
+        """Raise `HomeInUse` if the node runs on another host, or inside a program."""
+        self.check_host()
         running = self.running()
         if running is not None and running.mode == "embedded" and self.is_held():
             raise HomeInUse(
@@ -367,7 +429,7 @@ class Home:
 
         own = lasting_limits()
         is_lower = any(own.get(name, math.inf) > limit for name, limit in running.limits.items())
-        return is_lower and self.is_held()
+        return is_lower and self.is_held() and self.find_other_host() is None
 
 
 def _read_fields(path: Path) -> dict[str, Any]:
@@ -384,7 +446,28 @@ def home_of(given: str | None) -> Home:
     user's folder: shells leave it in `--home=~/x`."""
     if named := given or os.environ.get("GOSSIPCACHE_HOME"):
         return Home(Path(os.path.expanduser(named)))
-    return Home(Path(_default_folder()), is_default=True)
+    return _choose_default_home()
+
+
+def _choose_default_home() -> Home:
+    """Return the user's usual home, or a per-host one inside it if other hosts share `$HOME`.
+
+    A host stays with the home that it has used, so that its identity does not depend on which other
+    hosts are running. An idle home on a local disk is adopted, because that is what a renamed host
+    or a recreated container finds.
+    """
+    usual = Home(Path(_default_folder()), is_default=True)
+    per_host = Home(usual.path / _name_per_host_home(), is_default=True)
+    if os.path.isdir(per_host.path):
+        return per_host
+    if usual.has_run_on_this_host():
+        return usual
+    is_shared = is_on_network_file_system(usual.path) or usual.find_other_host() is not None
+    return per_host if is_shared else usual
+
+
+def _name_per_host_home() -> str:
+    return f"host-{get_host_name()}"
 
 
 def absolute_path(path: str) -> str:
@@ -487,8 +570,8 @@ def socket_name(path: Path) -> Iterator[str]:
 
 def write_private(path: Path, data: bytes) -> None:
     """Writes a file with mode 0600, durable, and whole or not at all."""
-    staged = path.with_name(f".{path.name}.{get_native_id()}")  # other threads may write it too
-    staged.unlink(missing_ok=True)
+    # The name is random because thread ids repeat across the hosts that share a directory.
+    staged = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
     descriptor = os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as file:

@@ -98,6 +98,7 @@ def join_first(home: Home, invite: Code) -> list[str]:
 
     A home that is in this cluster already needs the code no more. But another code than the last
     one may be there since the signing key was replaced while the node was away. So it is tried."""
+    home.check_host()
     present = present_credentials(home, invite)
     if present is not None and present.code == _name_of(invite):
         return []

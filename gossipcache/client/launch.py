@@ -108,6 +108,7 @@ def start_background(home: Home, mode: RunMode, flags: dict[str, object]) -> str
     import subprocess
 
     home.prepare()
+    home.warn_if_store_is_remote()
     with no_fork:  # a forked child with a copy of `theirs` would hide that the node has ended
         ours, theirs = socket.socketpair()
         close_in_children(ours)
@@ -230,7 +231,8 @@ def _may_start_lone(home: Home) -> bool:
 
 def comes_up(client: ControlClient) -> bool:
     """Waits for a node that holds the home but does not listen yet, and for the node of the machine
-    if it starts again. Returns whether a node listens."""
+    if it starts again. Returns whether a node listens. Raises `HomeInUse` if the node is out of
+    reach on another host."""
     began = time.monotonic()
     while True:
         limit_s = START_TIMEOUT_S if client.home.is_held() else MACHINE_RESTART_S
@@ -239,6 +241,7 @@ def comes_up(client: ControlClient) -> bool:
             return False
         if client.is_listening():
             return True
+        client.home.check_host()
         time.sleep(0.02)
 
 

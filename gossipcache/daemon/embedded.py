@@ -46,6 +46,7 @@ LEAVE_S = 2.0
 def check_home(home: Home, settings: Settings) -> Credentials | None:
     """Makes or checks the home, and checks the settings. Returns the cluster of the home."""
     home.prepare()
+    home.warn_if_store_is_remote()
     cluster = home.cluster()
     check_exposure(settings, in_cluster=cluster is not None)
     return cluster

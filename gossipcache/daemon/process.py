@@ -120,6 +120,7 @@ def run_process(home: Home, settings: Settings, mode: RunMode, on_ready: OnReady
 
 def take_over(home: Home) -> None:
     """Ends the auto-started node on `home`, if one runs."""
+    home.check_host()
     running = home.running()
     if running is None or running.mode != "auto" or not home.is_held():
         return

@@ -1,0 +1,93 @@
+"""Identify hosts, processes and network file systems, for homes that several hosts can see."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+MOUNT_TABLE = Path("/proc/self/mounts")
+# 9p and virtiofs are absent because they back the volumes of desktop containers, whose host name
+# changes with every run.
+NETWORK_FILE_SYSTEMS = frozenset((
+    "afs", "beegfs", "ceph", "ceph-fuse", "cifs", "dvs", "gfs2", "glusterfs", "gpfs", "juicefs",
+    "lustre", "nfs", "nfs4", "ocfs2", "panfs", "pvfs2", "smb3", "sshfs", "wekafs",
+))  # fmt: skip
+
+
+class ProcessIdentity(NamedTuple):
+    """A pid, and what makes it unique across hosts, containers and reboots.
+
+    A field is empty if `/proc` does not provide it.
+    """
+
+    pid: int
+    host: str
+    boot_id: str
+    uts_namespace: str
+    pid_namespace: str
+    start_ticks: str
+
+    def is_on_this_host(self) -> bool:
+        """Return whether the process was started on this host, since its last boot."""
+        own = identify_process(os.getpid())
+        # The namespace still matches if the host was renamed while the process was running.
+        is_renamed = bool(own.uts_namespace) and self.uts_namespace == own.uts_namespace
+        return self.boot_id == own.boot_id and (self.host == own.host or is_renamed)
+
+    def is_alive_here(self) -> bool:
+        """Return whether `pid`, as the caller sees it, is provably this process."""
+        found = identify_process(self.pid)
+        return (
+            self.is_on_this_host()
+            and bool(found.start_ticks)
+            and (self.pid_namespace, self.start_ticks) == (found.pid_namespace, found.start_ticks)
+        )
+
+
+def get_host_name() -> str:
+    """Return the name of this host, in a form that is safe in a file name."""
+    return re.sub(r"[^a-z0-9._-]", "_", os.uname().nodename.lower())
+
+
+def identify_process(pid: int) -> ProcessIdentity:
+    """Return the identity of the process that has `pid` in the caller's namespace."""
+    # The start time is field 22 in proc_pid_stat(5). Field 2, the command, may contain anything.
+    fields = _read_text(Path(f"/proc/{pid}/stat")).rpartition(")")[2].split()
+    return ProcessIdentity(
+        pid=pid,
+        host=get_host_name(),
+        boot_id=_read_text(Path("/proc/sys/kernel/random/boot_id")).strip(),
+        uts_namespace=_read_namespace("uts"),
+        pid_namespace=_read_namespace("pid"),
+        start_ticks=fields[19] if fields else "",
+    )
+
+
+def is_on_network_file_system(path: Path) -> bool:
+    """Return whether `path`, which need not exist yet, is on a network file system."""
+    resolved = Path(os.path.realpath(path))  # First, because this triggers the automounter.
+    types: dict[str, str] = {}
+    for line in _read_text(MOUNT_TABLE).split("\n")[:-1]:
+        _, escaped, kind, *_ = line.split(" ")
+        mount_point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), escaped)
+        types[mount_point] = kind.removeprefix("fuse.")  # A later mount hides an earlier one.
+    for directory in map(str, (resolved, *resolved.parents)):
+        if directory in types:
+            return types[directory] in NETWORK_FILE_SYSTEMS
+    return False
+
+
+def _read_text(path: Path) -> str:
+    try:
+        return os.fsdecode(path.read_bytes())
+    except OSError:
+        return ""
+
+
+def _read_namespace(kind: str) -> str:
+    try:
+        return os.readlink(f"/proc/self/ns/{kind}")
+    except OSError:
+        return ""
