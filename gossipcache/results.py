@@ -174,6 +174,9 @@ class FetchResult(Struct, frozen=True):
     may_link: bool = False
     """Whether the output may be a hard link to the file. The store knows of this link, and has made
     the file read-only."""
+    verified_mtime_ns: int | None = None
+    """The modification time of the open file when the node verified it. A user can write to the
+    file through a hard link, so the caller compares this after copying. None for a private file."""
 
     def exported(self, path: str, seconds: float, method: str = "copy") -> ExportResult:
         """The result of the export that has put this content at `path`."""

@@ -109,6 +109,7 @@ def _write_path(
             is_own=number is None,
             executable=told["executable"],
             times=a2b_base64(told["times"]),
+            verified_mtime_ns=told["verified_mtime_ns"],
         )
         # The owner of a linked file could change the output later.
         is_mine = number is None or os.fstat(number).st_uid == os.geteuid()
@@ -196,12 +197,16 @@ def _write_stream(
     try:
         content = client.content(path, query=_reading(request), on_progress=on_progress)
     except NoSpace:  # of the node's store; nothing has been written yet
+        from gossipcache.disk import OsFile
+        from gossipcache.transfer.files.placing import check_unmodified
+
         told, number = _fetch(client, _plain(request), on_progress)
         size = 0
-        with open(number, "rb", buffering=0) as whole:
+        with closing(OsFile(number, request.path)) as whole:
             for part in _parts(whole, told):
                 file.write(part)
                 size += len(part)
+            check_unmodified(whole, told["verified_mtime_ns"])
         return told | {"size": size}
     with content:
         file.writelines(content)
@@ -219,6 +224,7 @@ def _write_into(
     verifies all of the content."""
     from gossipcache.disk import OsFile
     from gossipcache.transfer.files.output import write_into
+    from gossipcache.transfer.files.placing import check_unmodified
 
     told, number = _fetch(client, _plain(request), on_progress)
     with closing(OsFile(number, PurePath(path))) as content:
@@ -226,6 +232,7 @@ def _write_into(
             raise Conflict(f"{path} is a file, and the task is a folder", "name another output")
         with closing(OsFile(os.dup(file.fileno()), PurePath(path))) as output:
             write_into(content, output, sync=request.sync)
+        check_unmodified(content, told["verified_mtime_ns"])
     return told
 
 
@@ -257,7 +264,7 @@ def spare_file() -> BinaryIO:
     return tempfile.TemporaryFile(dir=os.environ.get("TMPDIR") or "/var/tmp", buffering=0)
 
 
-def _parts(file: BinaryIO, told: dict[str, Any]) -> Iterator[bytes]:
+def _parts(file: DiskFile, told: dict[str, Any]) -> Iterator[bytes]:
     """The content in `file` as a stream."""
     if not told["listing_size"]:
         yield from _read(file, 0, told["size"])
@@ -265,7 +272,7 @@ def _parts(file: BinaryIO, told: dict[str, Any]) -> Iterator[bytes]:
     from gossipcache.transfer.files.archive import Archive
     from gossipcache.transfer.files.tree import decode_listing
 
-    listing = decode_listing(os.pread(file.fileno(), told["listing_size"], 0))
+    listing = decode_listing(file.read_at(0, told["listing_size"]))
     archive = Archive(listing, told["listing_size"])
     for part in archive.parts(0, archive.size):
         if isinstance(part, bytes):
@@ -274,12 +281,10 @@ def _parts(file: BinaryIO, told: dict[str, Any]) -> Iterator[bytes]:
             yield from _read(file, part.offset, part.size)
 
 
-def _read(file: BinaryIO, start: int, size: int) -> Iterator[bytes]:
+def _read(file: DiskFile, start: int, size: int) -> Iterator[bytes]:
     end = start + size
-    while start < end:
-        part = os.pread(file.fileno(), min(COPY_BYTES, end - start), start)
-        start += len(part)
-        yield part
+    for offset in range(start, end, COPY_BYTES):
+        yield file.read_at(offset, min(COPY_BYTES, end - offset))
 
 
 def open_stream(target: str, *, overwrite: bool) -> int | None:

@@ -104,11 +104,14 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         self, path: str, start: int | None = None, end: int | None = None, **_options: Any
     ) -> bytes:
         """The bytes from `start` to before `end`. Negative places count from the end."""
+        if (start or 0) < 0 or (end or 0) < 0:
+            # One open file, so that the size and the bytes belong to the same version.
+            with self._open(self._strip_protocol(path)) as file, _file_errors(path):
+                start, end, _step = slice(start, end).indices(file.seek(0, os.SEEK_END))
+                file.seek(start)
+                return file.read(max(0, end - start))
         whole, tag = _parsed(self._strip_protocol(path))
         task, inner = self._find(whole, tag)
-        if (start or 0) < 0 or (end or 0) < 0:
-            size = self.info(path)["size"]
-            start, end, _step = slice(start, end).indices(size)
         first = start or 0
         count = None if end is None else max(0, end - first)
         with _file_errors(path):

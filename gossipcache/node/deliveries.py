@@ -329,8 +329,9 @@ async def disprove(services: Services, mine: SignedManifest) -> None:
 
 def _is_true(store: Store, manifest: Manifest) -> bool:
     """Whether a manifest describes the content that is stored here."""
-    known = store.require(TaskId(manifest.task_id)).signed.manifest
+    signed = store.require(TaskId(manifest.task_id)).signed
+    known = signed.manifest
     if (known.size, known.listing_size) != (manifest.size, manifest.listing_size):
         return False
-    with closing(store.open_data(TaskId(manifest.task_id))) as file:
+    with closing(store.open_data(signed)) as file:
         return digest_tree_of(file, manifest.piece_size).root == manifest.root

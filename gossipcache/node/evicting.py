@@ -379,7 +379,7 @@ def _is_whole(store: Store, task_id: TaskId) -> bool:
     """Whether the copy of this node is complete. Reads all of the copy if its file was changed from
     outside: a new time alone is such a change, and does no damage."""
     with suppress(IntegrityError, OSError):
-        store.open_data(task_id).close()
+        store.open_data(store.require(task_id).signed).close()
         return True
     store.verify(task_id)
     return store.require(task_id).complete
@@ -439,7 +439,7 @@ def _parts(store: Store, question: ShowCopy) -> bytes:
         raise TaskNotFound("no complete copy is here")
     found = bytearray()
     try:
-        with store.using(task_id), closing(store.open_data(task_id)) as file:
+        with store.using(task_id), closing(store.open_complete(stored.signed)) as file:
             for number in range(PARTS):
                 drawn = hashlib.blake2b(question.nonce + bytes((number,)), digest_size=8).digest()
                 found += file.read_at(int.from_bytes(drawn) % max(1, stored.size), PART_BYTES)

@@ -49,9 +49,8 @@ from gossipcache.supervision import settled
 from gossipcache.transfer.download.outcome import DownloadOutcome
 from gossipcache.transfer.files.placing import OpenContent
 from gossipcache.transfer.store.catalogue import StoredTask
-from gossipcache.transfer.store.content import OpenPacks
+from gossipcache.transfer.store.content import PackedContent
 from gossipcache.transfer.store.scrub import check_pieces, matching_tree, rotten
-from gossipcache.transfer.store.store import Store
 from gossipcache.units import format_size
 
 FIND_TIMEOUT_S = 30.0
@@ -70,7 +69,8 @@ class Provided:
 class _Opened:
     file: DiskFile
     may_link: bool = False
-    """See `FetchResult`."""
+    verified_mtime_ns: int | None = None
+    """For both see `FetchResult`."""
 
 
 ProvidedSmall = tuple[bytes, FetchResult]
@@ -101,8 +101,9 @@ async def provide(
             is_own=opened.file is room,
             executable=manifest.executable,
             times=manifest.times,
+            verified_mtime_ns=opened.verified_mtime_ns,
         )
-        result = _result(services, manifest, outcome, may_link=opened.may_link)
+        result = _result(services, manifest, outcome, opened)
         return Provided(content, result)
     cause = f" (it waited for {meter.waits_for})" if meter.waits_for else ""
     has_pieces = services.store.find(task_id_of(request.task.cid, request.task.tag)) is not None
@@ -113,7 +114,7 @@ async def provide(
 
 
 def _result(
-    services: Services, manifest: Manifest, outcome: DownloadOutcome, *, may_link: bool = False
+    services: Services, manifest: Manifest, outcome: DownloadOutcome, opened: _Opened | None = None
 ) -> FetchResult:
     return FetchResult(
         size=manifest.size,
@@ -124,7 +125,8 @@ def _result(
         listing_size=manifest.listing_size,
         executable=manifest.executable,
         times=manifest.times,
-        may_link=may_link,
+        may_link=opened is not None and opened.may_link,
+        verified_mtime_ns=None if opened is None else opened.verified_mtime_ns,
     )
 
 
@@ -135,7 +137,9 @@ async def _provide(
     if stored is not None and stored.complete and not stored.suspect:
         try:
             opened = await _open(services, request, stored.signed, meter)
-        except (IntegrityError, TaskNotFound):
+        except TaskNotFound:  # It was replaced or removed since we looked it up.
+            return await _provide(services, request, room, meter)
+        except IntegrityError:
             if request.local:
                 raise
             await _forget_bad_pieces(services, stored.task_id)
@@ -215,47 +219,49 @@ async def _past_store(
 async def _open(
     services: Services, request: FetchRequest, signed: SignedManifest, meter: Meter | None
 ) -> _Opened:
-    """The content of a task that is complete here. Verifies each piece; `meter` is None if all were
-    verified just now. Raises `IntegrityError`, `TaskNotFound`."""
-    store, task_id = services.store, signed.task_id
-    opened: _Opened | None = None
+    """Open the stored content of `signed`, and verify it through the file that is returned.
+
+    `meter` is None if all pieces were verified just now. Raises `IntegrityError`, `TaskNotFound`.
+    """
+    store, manifest = services.store, signed.manifest
+    file: DiskFile | None = None
     if meter is not None:
-        meter.begin("verify", signed.manifest.size)
+        meter.begin("verify", manifest.size)
 
     def work(progress: Callable[[int], None]) -> _Opened:
-        nonlocal opened
-        with store.using(task_id):
-            if store.require(task_id).packed:
-                with closing(store.open_packs()) as packs:
-                    return _Opened(BytesFile(read_sound(store, task_id, packs)))
+        nonlocal file
+        with store.using(signed.task_id):
+            file = store.open_complete(signed)
+            if isinstance(file, PackedContent):
+                # The caller gets a copy, because we cannot tell when it closes a descriptor.
+                with closing(file):
+                    return _Opened(BytesFile(_verify_small(manifest, file.read_at(0, file.size()))))
+            mtime_ns, may_link = file.stamp().mtime_ns, False
             if meter is not None:
                 lanes = services.env.workers.lane
-                with closing(store.open_data(task_id)) as file:
-                    check_pieces(file, signed.manifest, store.tree(task_id), lanes, progress)
-            if request.link and signed.manifest.kind == "file":
-                with suppress(NoSpace, OSError):  # Otherwise the caller makes a copy.
-                    opened = _Opened(store.share(task_id, request.umask), may_link=True)
-            opened = opened or _Opened(store.open_data(task_id))
-            return opened
+                check_pieces(file, manifest, store.tree(signed), lanes, progress)
+            if request.link and manifest.kind == "file":
+                with suppress(NoSpace, TaskNotFound, OSError):  # Otherwise the caller makes a copy.
+                    store.share(signed, file, request.umask)
+                    may_link = True
+            return _Opened(file, may_link, mtime_ns)
 
     try:
         return await services.run_abandonable(work, meter)
     except BaseException:
-        if opened is not None:  # The worker had ended before the caller was cancelled.
-            opened.file.close()
+        if file is not None:
+            file.close()
         raise
 
 
 async def _forget_bad_pieces(services: Services, task_id: TaskId) -> None:
-    if services.store.find(task_id) is not None:
+    with suppress(TaskNotFound):
         await services.env.workers.run(lambda: services.store.verify(task_id))
         announce(services, task_id)
 
 
-def read_sound(store: Store, task_id: TaskId, packs: OpenPacks) -> bytes:
-    """The content of a small task, verified. Raises `IntegrityError`, `TaskNotFound`."""
-    with store.using(task_id):
-        manifest, data = store.require(task_id).signed.manifest, store.read_whole(task_id, packs)
+def _verify_small(manifest: Manifest, data: bytes) -> bytes:
+    """Return `data` if it matches `manifest`. Raises `IntegrityError`."""
     if matching_tree(manifest, data) is None:
         raise rotten(f"task {manifest.cid!r}")
     return data
@@ -299,7 +305,8 @@ def _read_small(services: Services, here: dict[int, StoredTask]) -> dict[int, by
     with closing(services.store.open_packs()) as packs:
         for number, stored in here.items():
             try:
-                read[number] = read_sound(services.store, stored.task_id, packs)
+                data = services.store.read_whole(stored.signed, packs)
+                read[number] = _verify_small(stored.signed.manifest, data)
             except (IntegrityError, TaskNotFound, OSError):
                 pass  # Alone it is fetched again, or fails with this error.
     return read

@@ -546,8 +546,7 @@ def _read(services: Services, stored: list[StoredTask]) -> dict[TaskId, bytes]:
     with closing(services.store.open_packs()) as packs:
         for one in stored:
             try:
-                with services.store.using(one.task_id):
-                    found[one.task_id] = services.store.read_whole(one.task_id, packs)
+                found[one.task_id] = services.store.read_whole(one.signed, packs)
             except (GossipcacheError, OSError):
                 services.metrics.count("piece_read_errors")
     return found

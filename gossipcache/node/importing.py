@@ -600,10 +600,10 @@ def _is_as_good(store: Store, content: Content) -> bool:
     if not stored.complete or stored.size > MAX_SMALL_BYTES or is_linked != wants_link:
         return False
     try:
-        store.tree(content.task_id)
+        store.tree(stored.signed)
         with closing(store.open_packs()) as packs:
-            data = store.read_whole(content.task_id, packs)
-    except (IntegrityError, OSError):
+            data = store.read_whole(stored.signed, packs)
+    except (GossipcacheError, OSError):
         return False
     return matching_tree(stored.signed.manifest, data) is not None
 
@@ -743,10 +743,10 @@ def _take_over(store: Store, standing: SignedManifest) -> None:
     """Publishes this node's copy under the manifest in the record. Raises `IntegrityError` if the
     copy is damaged."""
     try:
-        tree = store.tree(standing.task_id)
+        tree = store.tree(standing)
     except IntegrityError:
         store.verify(standing.task_id)  # This restores the tree if the content is good.
-        tree = store.tree(standing.task_id)
+        tree = store.tree(standing)
     store.begin(standing, tree)
     store.mark_published(standing.task_id)
 

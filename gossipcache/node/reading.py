@@ -24,7 +24,6 @@ from gossipcache.transfer.download.downloads import LINGER_S, Joined
 from gossipcache.transfer.files.archive import Archive, ContentRange
 from gossipcache.transfer.files.tree import FileEntry, checked_listing
 from gossipcache.transfer.store.scrub import read_piece
-from gossipcache.transfer.store.store import same_pieces
 
 FIND_TIMEOUT_S = 30.0
 CHUNK_BYTES = 256 * 1024
@@ -183,7 +182,7 @@ class Reader:
     @property
     def _is_whole_checked(self) -> bool:
         """Whether all of the content is here and has the digest that its manifest names."""
-        stored = self._services.store.find(self._signed.task_id)
+        stored = self._services.store.named(self._signed.task_id, self._signed.name)
         return stored is not None and stored.complete and stored.digest_checked
 
     def _parts(self, start: int, end: int) -> Iterable[bytes | ContentRange]:
@@ -226,10 +225,8 @@ class Reader:
     def _open_content(self) -> tuple[DiskFile, DigestTree]:
         """Once open, the file stays readable also if other content takes the place of this one."""
         if self._file is None or self._tree is None:
-            store, task_id = self._services.store, self._signed.task_id
-            self._file, self._tree = store.open_data(task_id), store.tree(task_id)
-            if not same_pieces(store.require(task_id).signed, self._signed):
-                raise TaskNotFound(f"{self._manifest.cid!r} has other content now", "run it again")
+            store = self._services.store
+            self._tree, self._file = store.tree(self._signed), store.open_data(self._signed)
         return self._file, self._tree
 
     async def open(self, path: str | None) -> None:

@@ -351,7 +351,8 @@ async def _read_tree(cid: str, node: CalledNode) -> tuple[bytes, bytes]:
     """The tar of a tree, and what its pieces are cut from."""
     async with node.reader(TaskQuery(cid), local=True) as reader:
         tar = b"".join([chunk async for chunk in reader.chunks()])
-    file = node.services.store.open_data(task_id_of(cid, ""))
+    store = node.services.store
+    file = store.open_data(store.require(task_id_of(cid, "")).signed)
     stored = file.read_at(0, file.size())
     file.close()
     return tar, stored

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from fsspec.implementations.cached import WholeFileCacheFileSystem
 
+from gossipcache.client.control import ControlClient
 from gossipcache.client.fsspec import CacheFileSystem
 from gossipcache.errors import Conflict
 from gossipcache.testing import Node, cluster
@@ -160,3 +161,18 @@ def test_the_file_cache_of_fsspec_sees_new_content(files: Any, node: Node, tmp_p
         files.pipe_file("single", content)
         cached = WholeFileCacheFileSystem(fs=files, cache_storage=copies, check_files=True)
         assert cached.cat_file("set/a") == cached.cat_file("single") == content
+
+
+def test_cat_file_returns_tail_of_one_version_when_file_is_replaced(
+    files: Any, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.import_bytes(b"old-tail", "x")
+    content = ControlClient.content
+
+    def replace_and_read(*args: Any, **options: Any) -> Any:
+        monkeypatch.undo()
+        node.import_bytes(b"a longer version-TAIL", "x", replace=True)
+        return content(*args, **options)
+
+    monkeypatch.setattr(ControlClient, "content", replace_and_read)
+    assert files.cat_file("x", -4) == b"TAIL"

@@ -130,7 +130,7 @@ def test_a_piece_that_rotted_is_fetched_again() -> None:
             await import_all(world, machine, [importing(put(world, machine, 0), "report")])
         store = world.node("n0").services.store
         (task,) = store.tasks()
-        file = store.open_data(task.task_id)
+        file = store.open_data(task.signed)
         data_path = store.data_path(task.task_id)
         file.close()
         disk = world.node("n0").services.env.disk

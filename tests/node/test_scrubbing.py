@@ -140,7 +140,7 @@ def test_a_task_that_cannot_be_read_back_is_tried_again_with_pauses() -> None:
         with closing(world.machines["n0"].disk.open(log, "write")) as file:
             file.write_at(0, b"x")
         with pytest.raises(IntegrityError):
-            store.open_data(task_id_of("log", ""))
+            store.open_data(store.require(task_id_of("log", "")).signed)
         with patch.object(store, "verify", side_effect=OSError(errno.ENOMEM, "busy")) as verify:
             await trio.sleep(100.0)
         assert 3 < verify.call_count < 20

@@ -94,7 +94,7 @@ def test_a_copy_that_was_begun_before_takes_the_same_share() -> None:
         await world.import_content(peer, cid, SIZE)
         source, target = (world.node(name).services.store for name in (peer, small))
         signed = source.require(task_id_of(cid, "")).signed
-        target.begin(signed, source.tree(signed.task_id))
+        target.begin(signed, source.tree(signed))
         await give(cluster, peer, small, 1)
         assert target.require(signed.task_id).complete
         assert target.require(signed.task_id).invite is not None

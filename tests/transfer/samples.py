@@ -9,7 +9,7 @@ from pathlib import PurePath
 from typing import Any
 
 from gossipcache.config import StoreConfig
-from gossipcache.filesystem import Disk
+from gossipcache.filesystem import Disk, DiskFile
 from gossipcache.ids import TaskId
 from gossipcache.signed.manifest import SignedManifest
 from gossipcache.transfer.files.chunks import OnProgress, ignore_progress, inline_lane
@@ -124,10 +124,25 @@ class Shop:
         self.store.adopt(staging, signed, ingested.tree, published=True, linked=ingested.linked)
         return signed.task_id
 
+    def manifest(self, task_id: TaskId = TASK) -> SignedManifest:
+        """Return the manifest that a task has now."""
+        return self.store.require(task_id).signed
+
+    def share(self, task_id: TaskId = TASK, umask: int = 0o077) -> DiskFile:
+        """Open a task for hard links."""
+        signed = self.manifest(task_id)
+        file = self.store.open_complete(signed)
+        try:
+            self.store.share(signed, file, umask)
+        except BaseException:
+            file.close()
+            raise
+        return file
+
     def content(self, task_id: TaskId = TASK) -> bytes:
         """What the store would serve of a task."""
         task = self.store.require(task_id)
-        with closing(self.store.open_data(task_id)) as file:
+        with closing(self.store.open_data(task.signed)) as file:
             return file.read_at(0, task.size if task.packed else file.size())
 
     def download(self, content: bytes, signed: SignedManifest, pieces: list[int]) -> None:
@@ -143,7 +158,7 @@ class Shop:
         """Writes `pieces` of a task that is not complete."""
         if self.store.require(signed.task_id).complete:
             return
-        with closing(self.store.open_data(signed.task_id)) as file:
+        with closing(self.store.open_data(signed)) as file:
             for index in pieces:
                 file.write_at(index * PIECE, content[index * PIECE : (index + 1) * PIECE])
 
@@ -175,10 +190,12 @@ def put_out(
     progress: OnProgress = ignore_progress,
 ) -> Method:
     """Exports `TASK`, which is complete in the store, as a node and its client do together."""
-    store, manifest = shop.store, shop.store.require(TASK).signed.manifest
-    with closing(store.open_data(TASK)) as file:
-        check_pieces(file, manifest, store.tree(TASK), inline_lane, ignore_progress)
-    with closing(store.share(TASK, umask) if link else store.open_data(TASK)) as file:
+    store, signed = shop.store, shop.manifest()
+    manifest = signed.manifest
+    with closing(store.open_complete(signed)) as file:
+        check_pieces(file, manifest, store.tree(signed), inline_lane, ignore_progress)
+        if link:
+            store.share(signed, file, umask)
         is_tree = manifest.kind == "tree"
         content = OpenContent(file, manifest.size, manifest.listing_size, is_tree=is_tree)
         options = OutputOptions(umask, overwrite)

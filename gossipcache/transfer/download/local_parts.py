@@ -19,7 +19,6 @@ from operator import attrgetter
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.filesystem import DiskFile
-from gossipcache.ids import TaskId
 from gossipcache.signed.manifest import SignedManifest
 from gossipcache.transfer.digest_tree import DigestTree
 from gossipcache.transfer.files.tree import read_listing
@@ -35,11 +34,11 @@ MAX_VERSIONS = 8
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """`size` bytes of the download from `start` on. They also stand in `task_id`, at `offset`."""
+    """`size` bytes of the download from `start` on. They also stand in `source`, at `offset`."""
 
     start: int
     size: int
-    task_id: TaskId
+    source: SignedManifest
     offset: int
 
 
@@ -64,7 +63,7 @@ class LocalParts:
         manifest = signed.manifest
         for task in self._others:
             if task.size == manifest.size and _is_same(task.signed, signed):
-                self._parts = [_Part(0, task.size, task.task_id, 0)]
+                self._parts = [_Part(0, task.size, task.signed, 0)]
                 return
         scheme, _, digest = manifest.digest.partition(":")
         if scheme == "blake3":
@@ -84,13 +83,13 @@ class LocalParts:
         versions = (one for one in self._others if one.earlier_of == task_id or cid in one.payload)
         for task in islice(versions, MAX_VERSIONS):
             with suppress(GossipcacheError):
-                known = self._store.tree(task.task_id)
+                known = self._store.tree(task.signed)
                 size = task.signed.manifest.piece_size
                 offsets = {known.piece(index): index * size for index in range(known.piece_count)}
                 for index in range(tree.piece_count):
                     if (offset := offsets.get(tree.piece(index))) is not None:
                         start, length = index * manifest.piece_size, manifest.piece_length(index)
-                        self._pieces[index] = _Part(start, length, task.task_id, offset)
+                        self._pieces[index] = _Part(start, length, task.signed, offset)
 
     def find_files(self, file: DiskFile) -> None:
         """Looks for the files of a folder. Its listing stands at the head of `file`."""
@@ -119,22 +118,22 @@ class LocalParts:
             self._buffer = memoryview(bytearray(manifest.piece_size))
         piece = self._buffer[: manifest.piece_length(index)]
         if (same := self._pieces.get(index)) is not None:
-            return piece if self._read_into(same.task_id, same.offset, piece) else None
+            return piece if self._read_into(same.source, same.offset, piece) else None
         start, done = index * manifest.piece_size, 0
         number = bisect_right(self._parts, start, key=attrgetter("start")) - 1
         while done < len(piece):
             part = self._parts[number]
             skipped = start + done - part.start
             wanted = piece[done : done + part.size - skipped]
-            if not self._read_into(part.task_id, part.offset + skipped, wanted):
+            if not self._read_into(part.source, part.offset + skipped, wanted):
                 return None
             done += len(wanted)
             number += 1
         return piece
 
-    def _read_into(self, task_id: TaskId, offset: int, wanted: memoryview) -> bool:
+    def _read_into(self, source: SignedManifest, offset: int, wanted: memoryview) -> bool:
         try:
-            with self._store.using(task_id), closing(self._store.open_data(task_id)) as file:
+            with closing(self._store.open_complete(source)) as file:
                 return file.read_into(offset, wanted) == len(wanted)
         except (GossipcacheError, OSError):
             return False
@@ -144,14 +143,14 @@ class LocalParts:
         places = self._places({digest: size for digest, size in files if size})
         for digest, size in files:
             if digest in places:
-                task_id, offset = places[digest]
-                self._parts.append(_Part(start, size, task_id, offset))
+                source, offset = places[digest]
+                self._parts.append(_Part(start, size, source, offset))
             start += size
 
-    def _places(self, wanted: Mapping[bytes, int]) -> dict[bytes, tuple[TaskId, int]]:
+    def _places(self, wanted: Mapping[bytes, int]) -> dict[bytes, tuple[SignedManifest, int]]:
         """Where stored tasks have the files `wanted` (sizes by digest): the task and the offset in
         its content."""
-        places: dict[bytes, tuple[TaskId, int]] = {}
+        places: dict[bytes, tuple[SignedManifest, int]] = {}
         sizes, left_bytes = frozenset(wanted.values()), MAX_LISTINGS_BYTES
         for task in self._others:
             # To decode all manifests of a large store would take seconds.
@@ -162,7 +161,7 @@ class LocalParts:
                 left_bytes -= manifest.listing_size
                 for digest, offset in self._files_in(task):
                     if digest in wanted:
-                        places.setdefault(digest, (task.task_id, offset))
+                        places.setdefault(digest, (task.signed, offset))
         return places
 
     def _files_in(self, task: StoredTask) -> Iterator[tuple[bytes, int]]:
@@ -174,7 +173,7 @@ class LocalParts:
         if manifest.kind != "tree":
             return
         with suppress(GossipcacheError, OSError), self._store.using(task.task_id):
-            with closing(self._store.open_data(task.task_id)) as file:
+            with closing(self._store.open_complete(task.signed)) as file:
                 listing = read_listing(file, manifest)
             offset = manifest.listing_size
             for entry in listing.files():

@@ -83,12 +83,11 @@ class PieceWriter:
 
     async def known_tree(self) -> DigestTree | None:
         """The digest tree of an earlier download, if it belongs to this manifest."""
-        store, task_id = self._store, self._signed.task_id
-        stored = store.find(task_id)
+        stored = self._store.find(self._signed.task_id)
         if stored is None or stored.signed.manifest.root != self._signed.manifest.root:
             return None
         try:
-            return await self._workers.run(lambda: store.tree(task_id))
+            return await self._workers.run(lambda: self._store.tree(self._signed))
         except (IntegrityError, TaskNotFound):
             return None
 
@@ -113,7 +112,7 @@ class PieceWriter:
             if stored is None:
                 raise TaskNotFound("the task was deleted")
             resumed, is_complete = stored.have, stored.complete
-        self._file = self._into or self._store.open_data(signed.task_id)
+        self._file = self._into or self._store.open_data(signed)
         if not is_complete:
             resumed = self._with_holes(resumed)
         if self._checks_digest and not is_complete and WholeDigest.supports(manifest):

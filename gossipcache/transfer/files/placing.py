@@ -14,7 +14,7 @@ from itertools import repeat
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Literal
 
-from gossipcache.errors import NoSpace
+from gossipcache.errors import IntegrityError, NoSpace
 from gossipcache.filesystem import Disk, DiskFile, path_text
 from gossipcache.transfer.files.chunks import OnProgress, ignore_progress
 from gossipcache.transfer.files.output import (
@@ -59,11 +59,22 @@ class OpenContent:
     """Of a file: whether it is a program."""
     times: bytes = b""
     """The modification times of the files, packed."""
+    verified_mtime_ns: int | None = None
+    """See `FetchResult`."""
 
     def mtimes_ns(self, options: OutputOptions, count: int) -> Iterator[int | None]:
         """The time for each of `count` files. None: the time of the export."""
         known = unpack_times(self.times, count) if options.times else []
         return iter(known) if known else repeat(None, count)
+
+
+def check_unmodified(file: DiskFile, verified_mtime_ns: int | None) -> None:
+    """Raise `IntegrityError` if `file` was written to since the node verified it."""
+    if verified_mtime_ns is not None and file.stamp().mtime_ns != verified_mtime_ns:
+        raise IntegrityError(
+            "cannot export the content: the cached file was modified during the export",
+            "do not write to files that were imported or exported with --link, and try again",
+        )
 
 
 def place(
@@ -105,6 +116,7 @@ def _place_file(
         output.claim([(parts, "file")])
         attributes = Attributes(content.executable, next(content.mtimes_ns(options, 1)))
         method = _fill(output, parts, content, attributes, link=link, progress=progress)
+        check_unmodified(content.file, content.verified_mtime_ns)
         output.seal()
         output.put()
         return method
@@ -192,6 +204,7 @@ def _place_tree(
         for entry in entries:
             if isinstance(entry, LinkEntry):
                 output.symlink(path_text(entry.target), parts_of(entry.path))
+        check_unmodified(content.file, content.verified_mtime_ns)
         output.seal()
         output.put()
 

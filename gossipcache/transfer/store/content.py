@@ -10,7 +10,8 @@ A new file has its final name at once. It belongs to the store as soon as an ent
 names its number. Each start removes all other files. No number is used twice, so an entry never
 leads to other content, whatever a crash has undone.
 
-A removed task leaves a hole in its pack. The file is removed with its last task.
+A removed task leaves a hole in its pack, once nobody has its content open. The file is removed with
+its last task.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import PurePath
 
 import msgspec
@@ -74,6 +76,8 @@ class ContentFiles:
         self._packed: Counter[int] = Counter()
         """The number of tasks in each pack."""
         self._users: dict[TaskId, int] = {}
+        self._readers: dict[Place, set[PackedContent]] = {}
+        """Open content in packs. Unlike unlink(2), punching a hole affects open descriptors."""
         self._removed: list[StoredTask] = []
         """Removed tasks whose room is not free yet."""
         self._can_punch: bool | None = None
@@ -150,7 +154,19 @@ class ContentFiles:
     def open(self, task: StoredTask, mode: OpenMode) -> DiskFile:
         """The content of a task. That of a packed one cannot be written to."""
         file = self._disk.open(self.path(task.place.file), mode)
-        return PackedContent(file, task) if task.packed else file
+        if not task.packed:
+            return file
+        content = PackedContent(file, task, partial(self._release, task.place))
+        with self._lock:
+            self._readers.setdefault(task.place, set()).add(content)
+        return content
+
+    def _release(self, place: Place, content: PackedContent) -> None:
+        with self._lock:
+            readers = self._readers.get(place, set())
+            readers.discard(content)
+            if not readers:
+                self._readers.pop(place, None)
 
     def sealed(self, number: int) -> tuple[SealedManifest, ...]:
         """The manifests of the tasks in a file. Raises `IntegrityError`."""
@@ -223,7 +239,7 @@ class ContentFiles:
         """Frees the room of a task that the catalogue does not name any more, or leaves that to
         `tidy` if the task has users. Raises `OSError`."""
         with self._lock:
-            if task.task_id in self._users:
+            if task.task_id in self._users or task.place in self._readers:
                 self._removed.append(task)
                 return
         self._free(task)
@@ -293,11 +309,14 @@ class PackedContent(ReadOnlyFile):
     """The content of one packed task as a read-only file. There is no descriptor, since the offsets
     in the pack differ. Before a download writes to a packed task, the task gets a separate file."""
 
-    def __init__(self, file: DiskFile, task: StoredTask) -> None:
+    def __init__(
+        self, file: DiskFile, task: StoredTask, on_close: Callable[[PackedContent], None]
+    ) -> None:
         self.file = file
         """The pack."""
         self.start = task.start
         self._size = task.size
+        self._on_close = on_close
 
     def read_at(self, offset: int, count: int) -> bytes:
         """As of any file."""
@@ -322,6 +341,7 @@ class PackedContent(ReadOnlyFile):
 
     def close(self) -> None:
         """As of any file."""
+        self._on_close(self)
         self.file.close()
 
 

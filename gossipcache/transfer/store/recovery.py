@@ -228,8 +228,8 @@ def _settle(store: Store, task: StoredTask) -> None:
 def _lost_pieces(store: Store, task: StoredTask) -> Collection[int]:
     waiting = task.durable.missing()
     try:
-        tree = store.tree(task.task_id)
-        with closing(store.open_data(task.task_id)) as file:
+        tree = store.tree(task.signed)
+        with closing(store.open_data(task.signed)) as file:
             return bad_pieces(file, task.signed.manifest, tree, waiting)
     except (GossipcacheError, OSError):
         return waiting

@@ -66,6 +66,9 @@ class Store(Catalogue):
     """The catalogue of the tasks, and their content. `recovery.open_store` makes one.
 
     `using` never blocks either. Most methods raise `TaskNotFound` if the task is not there.
+
+    A task id can get other content at any moment. Content is therefore read by manifest, never by
+    task id, and the methods that read raise `TaskNotFound` if the task has other content.
     """
 
     def __init__(
@@ -109,7 +112,7 @@ class Store(Catalogue):
             for task_id in renamed:
                 try:
                     task = self.require(task_id)
-                    self.files.reseal(task.place, task.signed, self.tree(task_id))
+                    self.files.reseal(task.place, task.signed, self.tree(task.signed))
                 except (NoSpace, OSError):
                     self._renamed.append(task_id)  # The next call tries it again.
                 except (IntegrityError, TaskNotFound):
@@ -125,10 +128,19 @@ class Store(Catalogue):
         """The file with the content of a task, or the pack that contains it (`packed`)."""
         return self.files.path(self.require(task_id).place.file)
 
-    def tree(self, task_id: TaskId) -> DigestTree:
-        """The task's digest tree. Raises `IntegrityError` if it was damaged."""
+    def _require_content(self, signed: SignedManifest) -> StoredTask:
+        task = self.require(signed.task_id)
+        if not same_pieces(task.signed, signed):
+            raise TaskNotFound(
+                f"cannot read {signed.manifest.cid!r}: it has just been replaced", "try again"
+            )
+        return task
+
+    def tree(self, signed: SignedManifest) -> DigestTree:
+        """Return the digest tree of a manifest. Raises `IntegrityError` if it is corrupt."""
+        task_id = signed.task_id
         with self._changing:
-            task = self.require(task_id)
+            task = self._require_content(signed)
             manifest = task.signed.manifest
             tree: DigestTree | None
             if task.packed:
@@ -144,14 +156,18 @@ class Store(Catalogue):
             raise IntegrityError(f"the piece digests of {task_id.hex()} are damaged", _VERIFY)
         return tree
 
-    def open_data(self, task_id: TaskId) -> DiskFile:
-        """The content of a task, to be closed by the caller. Partial tasks can be written to.
+    def open_data(self, signed: SignedManifest) -> DiskFile:
+        """Open the content that `signed` describes. A partial copy is opened for writing.
+
+        The file keeps this content until the caller closes it, even if the task is replaced or
+        removed in the meantime.
 
         Raises `IntegrityError` if the content is suspect: the file is gone, has another length, or
         is linked and was changed from outside. `verify` then finds the pieces that are still good.
         """
+        task_id = signed.task_id
         with self._changing:
-            task = self.require(task_id)
+            task = self._require_content(signed)
             if not task.suspect and not _is_as_left(task, self.files.stamp(task)):
                 task = self.update(task_id, _distrusted)
             if task.suspect:
@@ -161,18 +177,28 @@ class Store(Catalogue):
             is_writable = not (task.complete or task.packed or task.linked)
             return self.files.open(task, "write" if is_writable else "read")
 
+    def open_complete(self, signed: SignedManifest) -> DiskFile:
+        """Open a complete copy like `open_data`. Raises `TaskNotFound` if pieces are missing."""
+        with self._changing:
+            task = self._require_content(signed)
+            if not (task.complete or task.suspect):
+                raise TaskNotFound(f"cannot read {signed.manifest.cid!r}: the copy is incomplete")
+            return self.open_data(signed)
+
     def open_packs(self) -> OpenPacks:
         """For `read_whole`. Close it afterwards."""
         return OpenPacks(self._disk, self.files)
 
-    def read_whole(self, task_id: TaskId, packs: OpenPacks) -> bytes:
-        """The content of a small task. The caller has to verify it. Raises the errors of
-        `open_data`."""
-        task = self.require(task_id)
-        if task.packed and not task.suspect:
+    def read_whole(self, signed: SignedManifest, packs: OpenPacks) -> bytes:
+        """Read small content without verifying it. Raises the errors of `open_complete`."""
+        task = self._require_content(signed)
+        if task.packed and task.complete:
             with suppress(FileNotFoundError):
-                return packs.read(task)
-        with closing(self.open_data(task_id)) as file:
+                data = packs.read(task)
+                # A range is punched out only after its entry is gone, and is never reused.
+                if self.require(task.task_id).place == task.place:
+                    return data
+        with closing(self.open_complete(signed)) as file:
             return file.read_at(0, task.size)
 
     # Complete content
@@ -372,7 +398,8 @@ class Store(Catalogue):
 
     def _rename(self, task_id: TaskId, signed: SignedManifest, **changes: object) -> None:
         with self._changing:
-            task, tree = self.require(task_id), self.tree(task_id)
+            task = self.require(task_id)
+            tree = self.tree(task.signed)
             _check_pieces(task, signed)
             self.files.reseal(task.place, signed, tree)
             self.move(task_id, replace(_with_manifest(task, signed), **changes))
@@ -521,7 +548,8 @@ class Store(Catalogue):
 
     def _sync(self, task_id: TaskId) -> None:
         """Makes the content of a download durable, with its manifest and name."""
-        with closing(self.open_data(task_id)) as file:
+        task = self.require(task_id)
+        with closing(self.open_data(task.signed)) as file:
             file.sync()
         self.files.sync_name(self.require(task_id).place.file)
 
@@ -543,7 +571,7 @@ class Store(Catalogue):
         manifest = task.signed.manifest
         checked = task.digest_checked or digest_checked
         if not checked and (check_digest or manifest.is_content_addressed):
-            with closing(self.open_data(task_id)) as file:
+            with closing(self.open_data(task.signed)) as file:
                 check_whole(file, manifest)
             checked = True
 
@@ -578,7 +606,7 @@ class Store(Catalogue):
         task = self.find(task_id)
         if task is not None and not task.settled:
             with self._copying:
-                self._copy(task, self.tree(task_id))
+                self._copy(task, self.tree(task.signed))
             is_whole = self.require(task_id).durable.complete
             (self.settle if is_whole else self.withdraw)(task_id)
         self.unsettled.remove(task_id)
@@ -669,7 +697,7 @@ class Store(Catalogue):
             stamp = self.files.stamp(task)
             if stamp is None or stamp.size != task.size:
                 # Somebody has added something to the file.
-                self._copy(task, self.tree(task_id))
+                self._copy(task, self.tree(task.signed))
         self.finish(task_id)
 
     def _bad_pieces(
@@ -694,7 +722,7 @@ class Store(Catalogue):
         `IntegrityError` if the content is damaged too, or not complete. `begin` then brings a new
         tree."""
         try:
-            return self.tree(task.task_id)
+            return self.tree(task.signed)
         except IntegrityError:
             tree = tree_of(file, task.signed.manifest)
             if tree.root != task.signed.manifest.root:
@@ -732,30 +760,28 @@ class Store(Catalogue):
 
     # Hard links
 
-    def share(self, task_id: TaskId, umask: int = 0o077) -> DiskFile:
-        """The content of a complete task, for hard links outside of the store. After that the task
-        is linked. Its file is read-only, and closed to all users that `umask` excludes.
+    def share(self, signed: SignedManifest, file: DiskFile, umask: int = 0o077) -> None:
+        """Prepare `file`, from `open_complete`, for hard links outside of the store.
 
-        All links share one mode, so the mode of a linked task does not change. Raises `OSError`:
-        EXDEV for a task in a pack, EPERM if the file is open to more users than `umask` allows.
+        The task then counts as linked. Its file is read-only, and closed to all users that `umask`
+        excludes. All links share one mode, so the mode of a linked task does not change.
+
+        Raises `TaskNotFound` if the task has another file by now, and `OSError`: EXDEV for a task
+        in a pack, EPERM if the file is open to more users than `umask` allows.
         """
         with self._changing:
-            file, task = self.open_data(task_id), self.require(task_id)
-            try:
-                stamp = file.stamp()
-                is_program = task.signed.manifest.executable
-                mode = (0o555 if is_program else 0o444) & ~umask | 0o400
-                if task.packed:
-                    raise OSError(errno.EXDEV, "the file also has other tasks")
-                if task.linked is None:
-                    self._disk.set_mode(self.data_path(task_id), mode)
-                    self._relink(task_id, LinkStamp.of(stamp))
-                elif stamp.mode & 0o444 != mode & 0o444:
-                    raise OSError(errno.EPERM, "other users can read its links")
-            except BaseException:
-                file.close()
-                raise
-        return file
+            task, stamp = self._require_content(signed), file.stamp()
+            if task.packed:
+                raise OSError(errno.EXDEV, "the file also has other tasks")
+            current = self.files.stamp(task)
+            if current is None or current.identity != stamp.identity:
+                raise TaskNotFound(f"cannot link {signed.manifest.cid!r}: its file was replaced")
+            mode = (0o555 if signed.manifest.executable else 0o444) & ~umask | 0o400
+            if task.linked is None:
+                self._disk.set_mode(self.data_path(task.task_id), mode)
+                self._relink(task.task_id, LinkStamp.of(stamp))
+            elif stamp.mode & 0o444 != mode & 0o444:
+                raise OSError(errno.EPERM, "other users can read its links")
 
     def _relink(self, task_id: TaskId, linked: LinkStamp) -> None:
         # A sync would wait until the content of a new task is on the disk. After a power loss the

@@ -100,11 +100,13 @@ class OpenedTask:
     def stored(self) -> StoredTask | None:
         """The task as it is in the store. None if it was deleted.
 
-        If its name has new content, this channel still gives the old one, whose file is open.
+        If it has new content or another file, this channel still serves the file that is open.
         """
         stored = self.store.named(self.task_id, self.manifest_name)
-        if stored is not None or self.store.find(self.task_id) is None:
+        if stored is not None and stored.place == self.opened.place:
             return stored
+        if stored is None and self.store.find(self.task_id) is None:
+            return None
         is_whole = self.opened.have.complete and self.opened.linked is None
         return self.opened if is_whole else None
 
@@ -264,7 +266,7 @@ class Upload:
         if stored.linked is None:
             return True
         try:
-            await self._workers.run(lambda: self._task.store.open_data(stored.task_id).close())
+            await self._workers.run(lambda: self._task.store.open_data(stored.signed).close())
         except (IntegrityError, TaskNotFound):
             return False
         return True

@@ -179,7 +179,7 @@ class PieceServer:
         try:
             store = self._store
             tree, file = await self._env.workers.run(
-                lambda: (store.tree(task_id), store.open_data(task_id))
+                lambda: (store.tree(found.signed), store.open_data(found.signed))
             )
         except TaskNotFound:
             return "not_found"
@@ -195,8 +195,8 @@ class PieceServer:
             return "unreadable"
         stack.callback(file.close)
         stored = self._find(request)
-        if stored is None or stored.task_id != task_id:
-            # It was replaced, perhaps before it was opened. Then the file has the new content.
+        if stored is None or stored.place != found.place:
+            # The entry says which pieces we have, so it must be that of the open file.
             return "not_found"
         manifest, name = stored.signed.manifest, stored.manifest_name
         return OpenedTask(self._store, self._arrivals, manifest, name, tree, file, stored)

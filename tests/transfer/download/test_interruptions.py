@@ -41,7 +41,7 @@ def check_pieces(store: Store) -> int:
     stored = store.find(TASK)
     if stored is None or not stored.have.count:
         return 0
-    with closing(store.open_data(TASK)) as file:
+    with closing(store.open_data(store.require(TASK).signed)) as file:
         for index in stored.have:
             piece = CONTENT[index * PIECE : (index + 1) * PIECE]
             assert file.read_at(index * PIECE, len(piece)) == piece

@@ -36,7 +36,7 @@ def found(here: Shop, elsewhere: Shop, signed: SignedManifest) -> LocalParts:
     """What `here` holds of a folder. Its listing has been fetched."""
     local = LocalParts(here.store, signed)
     if local.has_files:
-        with closing(elsewhere.store.open_data(signed.task_id)) as file:
+        with closing(elsewhere.store.open_data(signed)) as file:
             local.find_files(file)
     return local
 

@@ -192,7 +192,7 @@ def test_an_edited_linked_file_is_never_served(shop: Shop) -> None:
     with closing(shop.disk.open(path, "write")) as file:
         file.write_at(0, b"edited")
     with pytest.raises(IntegrityError, match="changed from outside"):
-        shop.store.open_data(TASK)
+        shop.store.open_data(shop.manifest())
     assert not shop.store.require(TASK).complete
     assert shop.store.require(TASK).have.count == 0
 
@@ -212,10 +212,10 @@ def test_a_touched_but_unchanged_linked_file_counts_again_once_verified(os_shop:
     os_shop.keep_linked(path)
     os.utime(path)
     with pytest.raises(IntegrityError):
-        os_shop.store.open_data(TASK)
+        os_shop.store.open_data(os_shop.manifest())
     assert os_shop.store.verify(TASK) == ()
     assert os_shop.store.require(TASK).complete
-    os_shop.store.open_data(TASK).close()
+    os_shop.store.open_data(os_shop.manifest()).close()
 
 
 def test_a_removed_source_leaves_the_linked_task_its_bytes(shop: Shop) -> None:

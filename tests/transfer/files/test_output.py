@@ -513,7 +513,7 @@ def test_an_export_by_link_shares_one_read_only_file(os_shop: Shop) -> None:
     with target.open("r+b") as file:
         file.write(b"edited")
     with pytest.raises(IntegrityError):
-        os_shop.store.open_data(TASK)
+        os_shop.store.open_data(os_shop.manifest())
     assert os_shop.store.verify(TASK) == (0,)
 
 
@@ -533,7 +533,7 @@ def test_a_link_is_open_to_nobody_whom_the_umask_forbids(os_shop: Shop) -> None:
         put_out(os_shop, root / name, umask=0o077, link=True)
         assert stat.S_IMODE((root / name).stat().st_mode) == 0o400
     with pytest.raises(PermissionError):  # The node then gives the file for a copy.
-        os_shop.store.share(TASK, 0o022)
+        os_shop.share(TASK, 0o022)
 
 
 def test_a_link_to_a_file_of_the_user_leaves_its_mode_alone(os_shop: Shop) -> None:

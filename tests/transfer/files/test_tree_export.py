@@ -87,7 +87,7 @@ def test_a_tree_comes_back_as_it_was(os_shop: Shop, tree_path: Path) -> None:
     assert (target / "sub").stat().st_mode & 0o777 == 0o757
     assert (target / "sub" / "run.sh").stat().st_mode & 0o777 == 0o757
     assert (target / "sub" / "nothing").stat().st_mode & 0o777 == 0o646
-    with closing(os_shop.store.open_data(task_id)) as file:
+    with closing(os_shop.store.open_data(os_shop.manifest(task_id))) as file:
         check_whole(file, os_shop.store.require(task_id).signed.manifest)
 
 
@@ -305,7 +305,7 @@ def test_a_tar_is_the_same_everywhere_and_unpacks_to_the_tree(
     deep.mkdir(parents=True)
     (deep / "file").write_bytes(b"deep")
     task_id, ingested = keep_tree(os_shop, tree_path)
-    with closing(os_shop.store.open_data(task_id)) as file:
+    with closing(os_shop.store.open_data(os_shop.manifest(task_id))) as file:
         listing = read_listing(file, os_shop.store.require(task_id).signed.manifest)
         tar_of = Archive(listing, ingested.listing_size)
 

@@ -11,9 +11,10 @@ import pytest
 
 from gossipcache.config import StoreConfig
 from gossipcache.disk import OsDisk, OsFile
-from gossipcache.errors import IntegrityError, NoSpace
+from gossipcache.errors import IntegrityError, NoSpace, TaskNotFound
 from gossipcache.ids import task_id_of
-from gossipcache.transfer.store.content import MAX_OPEN
+from gossipcache.transfer.store.catalogue import StoredTask
+from gossipcache.transfer.store.content import MAX_OPEN, OpenPacks
 from sim.storage.disk import SimDisk, SimFile
 from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for, tombstone_of, tree_of
 from tests.transfer.samples import Shop, put_out
@@ -44,7 +45,7 @@ def test_a_packed_task_reads_as_any_other(shop: Shop, size: int) -> None:
         task = shop.store.require(TASK)
         assert task.complete
         assert task.published
-        assert shop.store.tree(TASK).root == task.signed.manifest.root
+        assert shop.store.tree(shop.manifest()).root == task.signed.manifest.root
         assert shop.content() == content
         assert shop.store.verify(TASK) == ()
         assert files(shop) == ["1"]
@@ -54,7 +55,7 @@ def test_a_packed_task_reads_as_any_other(shop: Shop, size: int) -> None:
 def test_a_packed_task_ends_before_its_neighbour(shop: Shop) -> None:
     shop.keep_packed(content_of(PIECE), "a cid", "neighbour")
     buffer = memoryview(bytearray(2 * PIECE))
-    with closing(shop.store.open_data(TASK)) as file:
+    with closing(shop.store.open_data(shop.manifest())) as file:
         for offset, left in ((0, PIECE), (PIECE - 1, 1), (PIECE, 0), (PIECE + 1, 0)):
             assert len(file.read_at(offset, 2 * PIECE)) == left
             assert file.read_into(offset, buffer) == left
@@ -117,7 +118,7 @@ def test_what_is_discarded_twice_gives_its_room_back_once() -> None:
 
 def test_it_goes_without_a_trace(shop: Shop) -> None:
     shop.keep_packed(CONTENT, "a cid")
-    with shop.store.using(TASK), closing(shop.store.open_data(TASK)) as file:
+    with shop.store.using(TASK), closing(shop.store.open_data(shop.manifest())) as file:
         assert shop.store.remove(TASK) >= len(CONTENT)
         assert file.read_at(0, len(CONTENT)) == CONTENT
     shop.store.tidy()
@@ -135,7 +136,7 @@ def test_a_file_that_vanished_is_fetched_anew(shop: Shop) -> None:
     shop.keep_packed(CONTENT, "a cid")
     shop.disk.remove(shop.store.data_path(TASK))
     with pytest.raises(IntegrityError):
-        shop.store.open_data(TASK)
+        shop.store.open_data(shop.manifest())
     signed = shop.store.require(TASK).signed
     shop.store.begin(signed, tree_of(CONTENT))
     shop.download(CONTENT, signed, [0, 1, 2])
@@ -182,7 +183,7 @@ def test_what_goes_frees_its_room_at_once_and_the_last_one_the_file() -> None:
 
 def test_a_user_keeps_the_bytes_of_a_task_whose_neighbours_stay(shop: Shop) -> None:
     shop.keep_packed(CONTENT, "a cid", "neighbour")
-    with shop.store.using(TASK), closing(shop.store.open_data(TASK)) as file:
+    with shop.store.using(TASK), closing(shop.store.open_data(shop.manifest())) as file:
         shop.store.remove(TASK)
         shop.store.tidy()
         assert file.read_at(0, len(CONTENT)) == CONTENT
@@ -262,7 +263,7 @@ def test_a_task_that_came_alone_has_a_file_that_can_be_linked(os_shop: Shop) -> 
 def test_a_task_in_a_pack_is_not_linked(os_shop: Shop) -> None:
     os_shop.keep_packed(CONTENT, "a cid", "neighbour")
     with pytest.raises(OSError) as refused:  # The node then gives the content for a copy.
-        os_shop.store.share(TASK)
+        os_shop.share(TASK)
     assert refused.value.errno == errno.EXDEV
 
 
@@ -427,7 +428,42 @@ def test_many_packs_are_not_all_open_at_once(disk: SimDisk) -> None:
         shop.keep_packed(CONTENT, cid, f"beside {cid}")
     open_before, packs = disk.open_files, shop.store.open_packs()
     for cid in cids:
-        assert shop.store.read_whole(task_id_of(cid, ""), packs) == CONTENT
+        assert shop.store.read_whole(shop.manifest(task_id_of(cid, "")), packs) == CONTENT
         assert disk.open_files <= open_before + MAX_OPEN
     packs.close()
     assert disk.open_files == open_before
+
+
+def test_open_file_keeps_content_when_packed_task_is_renamed_and_removed(shop: Shop) -> None:
+    shop.keep_packed(CONTENT, "a cid", "b")
+    earlier, pack = manifest_for(CONTENT, cid="earlier:a"), shop.store.data_path(TASK)
+    with closing(shop.store.open_data(shop.manifest())) as file:
+        shop.store.set_aside(shop.store.require(TASK), earlier)
+        shop.store.remove(earlier.task_id)
+        shop.store.tidy()
+        assert file.read_at(0, len(CONTENT)) == CONTENT
+    shop.store.tidy()
+    assert shop.read(pack)[: len(CONTENT)] == bytes(len(CONTENT)), "the range is freed afterwards"
+
+
+def test_read_whole_fails_when_range_is_punched_out_during_read(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.keep_packed(CONTENT, "a cid", "b")
+    read = OpenPacks.read
+
+    def remove_and_read(packs: OpenPacks, task: StoredTask) -> bytes:
+        shop.store.remove(TASK)
+        return read(packs, task)
+
+    monkeypatch.setattr(OpenPacks, "read", remove_and_read)
+    with closing(shop.store.open_packs()) as packs, pytest.raises(TaskNotFound):
+        shop.store.read_whole(shop.manifest(), packs)
+
+
+def test_open_complete_fails_when_same_content_is_downloaded_again(shop: Shop) -> None:
+    signed = shop.manifest(shop.keep_packed(CONTENT, "a cid", "b")[0])
+    shop.store.remove(TASK)
+    shop.store.begin(signed, tree_of(CONTENT))
+    with pytest.raises(TaskNotFound):
+        shop.store.open_complete(signed)

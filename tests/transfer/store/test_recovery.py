@@ -74,7 +74,7 @@ def link(shop: Shop, task_id: TaskId, name: str) -> None:
     """As an `export --link` does."""
     options = OutputOptions(overwrite=True)
     token = f"{next(TOKENS)}"  # A crash may have left an output.
-    with closing(shop.store.share(task_id)) as file:
+    with closing(shop.share(task_id)) as file:
         content = OpenContent(file, file.size())
         assert place(shop.disk, content, HOME / name, options, token=token, link=True) == "link"
 
@@ -240,7 +240,7 @@ def check_every_claim(shop: Shop) -> None:
             assert data[piece] == right[piece]
         if task.complete:
             assert data == right
-            assert shop.store.tree(task.task_id).digests == tree_of(right).digests
+            assert shop.store.tree(task.signed).digests == tree_of(right).digests
     tasks = shop.store.tasks(unpublished=True)
     numbers = {task.place.file for task in tasks}
     names = {name for number in numbers for name in (f"{number}", f"{number}.manifests")}

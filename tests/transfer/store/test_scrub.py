@@ -22,8 +22,8 @@ def in_two_lanes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def check(shop: Shop, told: list[int]) -> None:
     manifest, lanes = shop.store.require(TASK).signed.manifest, ThreadWorkers().lane
-    with closing(shop.store.open_data(TASK)) as file:
-        scrub.check_pieces(file, manifest, shop.store.tree(TASK), lanes, told.append)
+    with closing(shop.store.open_data(shop.manifest())) as file:
+        scrub.check_pieces(file, manifest, shop.store.tree(shop.manifest()), lanes, told.append)
 
 
 def test_two_lanes_look_at_every_piece_once(os_shop: Shop) -> None:

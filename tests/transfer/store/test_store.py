@@ -43,7 +43,7 @@ def test_an_import_is_complete_and_stays(shop: Shop, size: int) -> None:
     assert task.signed.manifest.size == size
     assert task.manifest_name == task.signed.name
     assert shop.content(task_id) == content
-    assert shop.store.tree(task_id).root == task.signed.manifest.root
+    assert shop.store.tree(shop.manifest(task_id)).root == task.signed.manifest.root
     assert shop.store.verify(task_id) == ()
 
 
@@ -88,7 +88,7 @@ def test_an_empty_task_needs_no_other_node_to_come_back(shop: Shop) -> None:
     shop.keep(b"")
     shop.disk.remove(shop.store.data_path(TASK))
     with pytest.raises(IntegrityError):
-        shop.store.open_data(TASK)
+        shop.store.open_data(shop.manifest())
     assert shop.store.verify(TASK) == ()
     assert shop.store.require(TASK).complete
     assert shop.content() == b""
@@ -102,7 +102,7 @@ def test_a_linked_file_that_has_grown_waits_for_room(disk: SimDisk, is_full: boo
     with closing(disk.open(path, "write")) as file:
         file.write_at(len(content), b"more")
     with pytest.raises(IntegrityError):
-        shop.store.open_data(TASK)
+        shop.store.open_data(shop.manifest())
     capacity_bytes = disk.medium.capacity_bytes
     disk.medium.capacity_bytes -= (disk.free_bytes(shop.root) - 2**19) if is_full else 0
     assert shop.store.verify(TASK) == ()
@@ -132,7 +132,7 @@ def test_replaced_content_is_kept_until_the_next_one_is(shop: Shop) -> None:
     assert shop.store.next_to_verify(shop.now + 1) is None
     shop.disk.remove(shop.store.data_path(earlier.task_id))
     with pytest.raises(IntegrityError):
-        shop.store.open_data(earlier.task_id)
+        shop.store.open_data(earlier.signed)
     assert shop.store.next_to_verify(shop.now + 1) is None, "nobody repairs it"
     shop.store.remove(earlier.task_id)
     assert shop.store.earlier() == {}
@@ -266,7 +266,7 @@ def test_pieces_of_a_replaced_content_are_never_claimed_for_the_new_one(
     """Of two imports at the same time one wins. Then both contents have the same generation."""
     old, new = content_of(2 * PIECE, seed=1), content_of(2 * PIECE, seed=2)
     shop.store.begin(manifest_for(old), tree_of(old))
-    with closing(shop.store.open_data(TASK)) as slow_download:
+    with closing(shop.store.open_data(shop.manifest())) as slow_download:
         shop.store.begin(manifest_for(new, generation=generation), tree_of(new))
         slow_download.write_at(0, old[:PIECE])
         with pytest.raises(TaskNotFound):
@@ -333,7 +333,7 @@ def test_a_file_that_was_changed_is_not_accepted(shop: Shop) -> None:
     with closing(shop.disk.open(shop.store.data_path(TASK), "write")) as file:
         file.truncate(1)
     with pytest.raises(IntegrityError):
-        shop.store.open_data(TASK)
+        shop.store.open_data(shop.manifest())
     with pytest.raises(IntegrityError, match="changed while it was checked"):
         shop.store.accept(TASK)
 
@@ -478,7 +478,7 @@ def test_a_damaged_data_file_is_never_served_and_can_be_mended(shop: Shop, damag
         with closing(shop.disk.open(path, "write")) as file:
             file.truncate(PIECE)
     with pytest.raises(IntegrityError):
-        shop.store.open_data(TASK)
+        shop.store.open_data(shop.manifest())
     assert not shop.store.require(TASK).complete
     signed = shop.store.require(TASK).signed
     shop.store.begin(signed, tree_of(content))
@@ -493,9 +493,9 @@ def test_a_damaged_pack_is_not_read(shop: Shop) -> None:
     with closing(shop.disk.open(shop.store.data_path(task_id), "write")) as file:
         file.truncate(0)
     with pytest.raises(IntegrityError):
-        shop.store.open_data(task_id)
+        shop.store.open_data(shop.manifest(task_id))
     with closing(shop.store.open_packs()) as packs, pytest.raises(IntegrityError):
-        shop.store.read_whole(task_id, packs)
+        shop.store.read_whole(shop.manifest(task_id), packs)
 
 
 def test_damaged_piece_digests_are_computed_from_good_content(shop: Shop) -> None:
@@ -503,7 +503,7 @@ def test_damaged_piece_digests_are_computed_from_good_content(shop: Shop) -> Non
     shop.keep(content)
     _damage_digests(shop)
     assert shop.store.verify(TASK) == ()
-    assert shop.store.tree(TASK).digests == tree_of(content).digests
+    assert shop.store.tree(shop.manifest()).digests == tree_of(content).digests
 
 
 def test_damaged_piece_digests_of_damaged_content_are_replaced_by_a_download(shop: Shop) -> None:
@@ -517,7 +517,7 @@ def test_damaged_piece_digests_of_damaged_content_are_replaced_by_a_download(sho
     shop.store.begin(signed, tree_of(content))
     shop.download(content, signed, [0, 1])
     shop.store.finish(TASK)
-    assert shop.store.tree(TASK).digests == tree_of(content).digests
+    assert shop.store.tree(shop.manifest()).digests == tree_of(content).digests
 
 
 def _damage_digests(shop: Shop) -> None:
@@ -525,7 +525,7 @@ def _damage_digests(shop: Shop) -> None:
     with closing(shop.disk.open(manifests, "write")) as file:
         file.truncate(3)
     with pytest.raises(IntegrityError):
-        shop.store.tree(TASK)
+        shop.store.tree(shop.manifest())
 
 
 def test_a_damaged_index_is_rebuilt_from_the_content(shop: Shop) -> None:
@@ -540,7 +540,7 @@ def test_a_damaged_index_is_rebuilt_from_the_content(shop: Shop) -> None:
     assert not task.complete
     assert shop.store.next_to_verify(shop.now) == TASK
     with pytest.raises(IntegrityError):
-        shop.store.open_data(TASK)
+        shop.store.open_data(shop.manifest())
     assert shop.store.verify(TASK) == ()
     assert shop.store.require(TASK).complete
     assert shop.content() == content
@@ -549,12 +549,13 @@ def test_a_damaged_index_is_rebuilt_from_the_content(shop: Shop) -> None:
 def test_a_removed_task_is_gone_but_open_files_stay_readable(shop: Shop) -> None:
     content = content_of(PIECE)
     shop.keep(content)
-    with shop.store.using(TASK), closing(shop.store.open_data(TASK)) as file:
+    signed = shop.manifest()
+    with shop.store.using(TASK), closing(shop.store.open_data(signed)) as file:
         assert shop.store.remove(TASK) > 0
         assert shop.store.find(TASK) is None
         assert file.read_at(0, PIECE) == content
         with pytest.raises(TaskNotFound):
-            shop.store.open_data(TASK)
+            shop.store.open_data(signed)
     shop.store.tidy()
     assert shop.disk.list_folder(shop.root / "store" / "content") == []
     assert shop.store.used_bytes == 0
@@ -699,7 +700,7 @@ def test_the_room_of_unfinished_downloads_is_promised(
         with pytest.raises(NoSpace, match="on the disk"):
             shop.store.budget.check(4 * PIECE + 1)
         shop.reopen()
-    with closing(shop.store.open_data(signed.task_id)) as file:
+    with closing(shop.store.open_data(signed)) as file:
         file.write_at(0, content[: 2 * PIECE])
     shop.store.budget.check(6 * PIECE)
     shop.store.remove(signed.task_id)
@@ -870,7 +871,7 @@ def test_a_download_writes_only_into_a_file_of_the_store(shop: Shop) -> None:
     with closing(shop.disk.open(path, "write")) as file:
         file.write_at(0, edited)
     with pytest.raises(IntegrityError):
-        shop.store.open_data(TASK)
+        shop.store.open_data(shop.manifest())
     signed = shop.store.require(TASK).signed
     shop.store.begin(signed, tree_of(content))
     assert list(shop.store.require(TASK).have) == [0, 2]
@@ -888,7 +889,7 @@ def test_a_linked_file_that_is_edited_after_its_check_gives_no_bad_piece(shop: S
     with closing(shop.disk.open(path, "write")) as file:
         file.write_at(PIECE, bytes(PIECE))
         with pytest.raises(IntegrityError):
-            shop.store.open_data(TASK)
+            shop.store.open_data(shop.manifest())
         assert shop.store.verify(TASK) == (1,)
         file.write_at(0, bytes(PIECE))
     shop.store.begin(shop.store.require(TASK).signed, tree_of(content))
@@ -917,18 +918,18 @@ def test_a_linked_file_can_be_read_by_those_whom_the_umask_allows(
     shop: Shop, umask: int, mode: int
 ) -> None:
     shop.keep(content_of(PIECE))
-    shop.store.share(TASK, umask).close()
+    shop.share(TASK, umask).close()
     stamp = shop.disk.stamp(shop.store.data_path(TASK))
     assert stamp is not None
     assert stamp.mode & 0o777 == mode
     with pytest.raises(PermissionError) if mode != 0o400 else nullcontext():
-        shop.store.share(TASK, 0o077).close()
+        shop.share(TASK, 0o077).close()
 
 
 def test_a_program_can_be_linked_again_and_stays_one(shop: Shop) -> None:
     shop.keep(content_of(PIECE), executable=True)
     for _ in range(2):
-        shop.store.share(TASK, 0o022).close()
+        shop.share(TASK, 0o022).close()
     stamp = shop.disk.stamp(shop.store.data_path(TASK))
     assert stamp is not None
     assert stamp.mode & 0o777 == 0o555
@@ -938,13 +939,13 @@ def test_a_linked_file_that_was_edited_is_not_trusted(disk: SimDisk) -> None:
     shop = Shop(disk, PurePath("/home"))
     shop.keep(content_of(PIECE))
 
-    shop.store.share(TASK).close()
+    shop.share(TASK).close()
     assert shop.store.verify(TASK) == ()
-    shop.store.open_data(TASK).close()
+    shop.store.open_data(shop.manifest()).close()
     with closing(disk.open(shop.store.data_path(TASK), "write")) as file:
         file.write_at(0, b"edited")
     with pytest.raises(IntegrityError):
-        shop.store.open_data(TASK)
+        shop.store.open_data(shop.manifest())
     assert shop.store.verify(TASK) == (0,)
 
 
@@ -956,7 +957,7 @@ def test_a_linked_file_that_has_grown_still_gives_its_content(shop: Shop, conten
     with closing(shop.disk.open(path, "write")) as file:
         file.write_at(len(content), b"more")
     with pytest.raises(IntegrityError):
-        shop.store.open_data(TASK)
+        shop.store.open_data(shop.manifest())
     assert shop.store.verify(TASK) == ()
     assert shop.store.require(TASK).complete
     assert shop.content() == content
@@ -969,7 +970,7 @@ def test_a_link_that_failed_does_not_stand_in_the_way_of_a_repair(disk: SimDisk)
     shop.keep(content)
     disk.fail("write")
     with pytest.raises(OSError, match="error"):
-        shop.store.share(TASK)
+        shop.share(TASK)
     disk.rot(shop.store.data_path(TASK), 0)
     assert shop.store.verify(TASK) == (0,)
     shop.store.begin(manifest_for(content), tree_of(content))
@@ -1005,5 +1006,5 @@ def test_the_task_that_was_not_verified_for_longest_is_next(shop: Shop) -> None:
     with closing(shop.disk.open(shop.store.data_path(tasks["third"]), "write")) as file:
         file.truncate(1)
     with pytest.raises(IntegrityError):
-        shop.store.open_data(tasks["third"])
+        shop.store.open_data(shop.manifest(tasks["third"]))
     assert shop.store.next_to_verify(0.0) == tasks["third"], "a suspect task comes first"

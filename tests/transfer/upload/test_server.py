@@ -12,7 +12,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from gossipcache.errors import NodeUnreachable
 from gossipcache.filesystem import DiskFile
-from gossipcache.ids import NodeId, TaskId
+from gossipcache.ids import NodeId
 from gossipcache.net.messages.pieces import (
     MAX_PAGES_AT_ONCE,
     MAX_REQUESTS_AT_ONCE,
@@ -299,13 +299,13 @@ async def test_a_task_that_is_replaced_while_it_is_opened_is_not_served_under_it
     name = "tree" if moment == "before its tree is read" else "open_data"
     method = getattr(parent.store, name)
 
-    def replaced(task_id: TaskId) -> object:
+    def replaced(signed: SignedManifest) -> object:
         monkeypatch.undo()
         if is_kept:
             earlier = manifest_for(CONTENT, cid="earlier:a")
             parent.store.set_aside(parent.store.require(TASK), earlier)
         parent.shop.keep(content_of(11 * PIECE, seed=1), generation=2)
-        return method(task_id)
+        return method(signed)
 
     monkeypatch.setattr(parent.store, name, replaced)
     async with serving(parent) as channel:
@@ -367,7 +367,7 @@ async def test_a_task_that_the_disk_cannot_read_is_refused_for_a_while(
 async def test_a_task_whose_file_cannot_be_opened_now_is_refused(
     parent: SwarmNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(_task_id: TaskId) -> DiskFile:
+    def fail(_signed: SignedManifest) -> DiskFile:
         raise OSError(errno.EMFILE, "too many open files")
 
     parent.shop.keep(CONTENT)
@@ -973,3 +973,17 @@ async def test_a_publisher_offers_the_first_pieces_first_and_other_parents_do_no
 def _pieces(message: Message | PieceArrived) -> int:
     assert isinstance(message, Have)
     return to_bitmap(message.bits) << message.first
+
+
+async def test_channel_serves_no_zeros_when_download_restarts_in_another_file(
+    parent: SwarmNode,
+) -> None:
+    parent.store.begin(SIGNED, tree_of(CONTENT))
+    async with serving(parent) as channel:
+        await opened(channel)
+        await wait_all_tasks_blocked()
+        parent.store.remove(TASK)
+        parent.shop.keep(CONTENT)
+        channel.expect(1, memoryview(bytearray(PIECE)))
+        await channel.send(request(1, 4))
+        assert await channel.receive() == TaskRefused(code="not_found")

@@ -1,0 +1,146 @@
+"""A read that overlaps a change of the store returns the version that it reports."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from blake3 import blake3
+from msgspec.structs import replace
+
+from gossipcache import open_node
+from gossipcache.client.control import ControlClient
+from gossipcache.errors import IntegrityError, TaskNotFound
+from gossipcache.ids import task_id_of
+from gossipcache.requests import FetchRequest
+from gossipcache.signed.manifest import sign_manifest
+from gossipcache.transfer.digest_tree import DigestTree
+from sim.whole.caller import CalledNode
+from tests.node.cluster import PIECE_BYTES, World, exporting, importing, in_cluster, query, read
+
+OLD, NEW = b"o" * 2 * PIECE_BYTES, b"n" * 2 * PIECE_BYTES
+STORE_CALLS = ("using", "require", "tree", "open_data", "open_complete", "read_whole", "share")
+
+Read = Callable[[World, str], Awaitable[tuple[bytes | None, str] | None]]
+"""Reads a name on `n0`. Returns the bytes and the reported digest, or None if it declines."""
+
+
+def compute_digest(data: bytes) -> str:
+    return f"blake3:{blake3(data).hexdigest()}"
+
+
+def commit_new_version(node: CalledNode, cid: str) -> None:
+    """Replace the content in the store without a checkpoint, as another worker thread does."""
+    services = node.services
+    old = services.store.require(task_id_of(cid, "")).signed.manifest
+    tree = DigestTree(blake3(NEW[:PIECE_BYTES]).digest() * 2)
+    new = replace(old, root=tree.root, digest=compute_digest(NEW), generation=old.generation + 1)
+    staging = services.store.stage()
+    with closing(services.env.disk.open(staging.data, "create")) as file:
+        file.write_at(0, NEW)
+    services.store.adopt(staging, sign_manifest(new, services.identity), tree, published=True)
+
+
+@contextmanager
+def replace_before_call(node: CalledNode, cid: str, step: int) -> Iterator[list[str]]:
+    """Replace `cid` before the store's call number `step`. Yield the calls made so far."""
+    calls: list[str] = []
+    is_nested = False
+
+    def intercept(method: Callable[..., Any], *args: Any) -> Any:
+        nonlocal is_nested
+        if is_nested:  # The store holds its lock.
+            return method(*args)
+        is_nested = True
+        try:
+            if len(calls) == step:
+                commit_new_version(node, cid)
+            calls.append(method.__name__)
+            return method(*args)
+        finally:
+            is_nested = False
+
+    store = node.services.store
+    with ExitStack() as stack:
+        for name in STORE_CALLS:
+            stack.enter_context(patch.object(store, name, partial(intercept, getattr(store, name))))
+        yield calls
+
+
+async def export_file(world: World, cid: str, **options: object) -> tuple[bytes | None, str]:
+    result = await world.node("n0").export(exporting(cid, cid, **options))
+    return read(world, "n0", cid), result.digest
+
+
+async def export_batch(world: World, cid: str) -> tuple[bytes, str] | None:
+    found = await world.node("n0").provide_small([(0, FetchRequest(query(cid)))])
+    return (found[0][0], found[0][1].digest) if found else None
+
+
+async def read_stream(world: World, cid: str) -> tuple[bytes, str] | None:
+    try:
+        async with world.node("n0").reader(query(cid)) as reader:
+            return await reader.read(0, reader.size), reader.digest
+    except TaskNotFound:
+        return None
+
+
+READS: dict[str, Read] = {
+    "export": export_file,
+    "link": partial(export_file, link=True),
+    "local": partial(export_file, local=True),
+    "batch": export_batch,
+    "stream": read_stream,
+}
+
+
+@pytest.mark.parametrize("is_packed", [False, True], ids=["file", "pack"])
+@pytest.mark.parametrize("how", READS)
+def test_read_returns_reported_version_when_replaced_at_any_step(how: str, is_packed: bool) -> None:
+    async def test(world: World) -> None:
+        node, source = world.node("n0"), world.machines["n0"].put_file("source", OLD)
+        for step in count():
+            cid = f"weights-{step}"
+            if is_packed:
+                requests = [importing(source, cid), importing(source, f"{cid}-neighbour")]
+                await node.import_files(requests, lambda _number, _outcome: None)
+            else:
+                await node.import_file(importing(source, cid))
+            assert node.services.store.require(task_id_of(cid, "")).packed == is_packed
+            with replace_before_call(node, cid, step) as calls:
+                found = await READS[how](world, cid)
+            versions = [(data, compute_digest(data)) for data in (OLD, NEW)]
+            assert found is None or found in versions, calls
+            if len(calls) <= step:
+                assert step > 0
+                assert found == versions[0]
+                break
+
+    in_cluster(test, nodes=1)
+
+
+async def test_export_fails_when_linked_file_is_modified_after_verification(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, fetch = tmp_path / "source", ControlClient.fetch
+    source.write_bytes(b"x" * 2**21)
+
+    def fetch_and_modify(*args: Any) -> Any:
+        response = fetch(*args)
+        source.chmod(0o600)
+        with source.open("r+b") as file:
+            file.write(b"edited")
+        return response
+
+    async with open_node(tmp_path / "home") as cache:
+        await cache.import_file(source, "weights", link=True)
+        monkeypatch.setattr(ControlClient, "fetch", fetch_and_modify)
+        with pytest.raises(IntegrityError):
+            await cache.export("weights", tmp_path / "out")
+    assert not (tmp_path / "out").exists()
