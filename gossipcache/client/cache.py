@@ -286,7 +286,8 @@ class Cache:
             wanted = task._replace(digest=found)
 
             def write(path: Path, wanted: TaskQuery = wanted) -> None:
-                request = export_request(wanted, path, link=True, timeout_s=timeout_s)
+                # Later calls trust the file, so it must be durable before it gets its name.
+                request = export_request(wanted, path, link=True, timeout_s=timeout_s, sync=True)
                 export(client, request, _events(progress))
 
             try:

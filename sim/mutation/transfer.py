@@ -67,7 +67,7 @@ TRANSFER = (
         name="export-renamed-before-sync",
         breaks="a synced export has holes after a power loss",
         module="gossipcache.transfer.files.output",
-        old="                self._sync(staged, self._made[parts])\n",
+        old="                _sync(self._folders, self._staged(parts), kind)\n",
         new="                pass\n",
         scenarios=("child-power-loss",),
     ),

@@ -5,14 +5,15 @@ gets the output. So both are on one file system and have one group, and a rename
 the output in its place. Nobody else may use the hidden folder, and all names are looked up in open
 folders. So a user who may write to the same folder cannot direct a write to another place.
 
-An output survives the death of any process. With the option `sync` it also survives a power cut. A
-killed process leaves its hidden folder, and a later export into the same folder removes that.
+An output survives the death of any process. With the option `sync` it also survives a power cut.
+Without it, a file that replaces another one is still synced first, so that one of the two survives.
+A killed process leaves its hidden folder, and a later export into the same folder removes that.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import PurePath
@@ -40,6 +41,7 @@ _NO_EXCHANGE = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
 _FORBIDDEN = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
 _MAX_OPEN_FOLDERS = 32
 _MAX_NAMES_TOLD = 20
+_MAX_SINGLE_SYNCS = 32
 
 Parts = tuple[str, ...]
 """The names on the way from the output's folder to a file or folder in it."""
@@ -129,6 +131,7 @@ class Output:
 
         Raises `UsageError` if there is no such folder.
         """
+        self._disk = disk
         self._path = folder
         self._options = options
         self._folders = _OpenFolders(_open_folder(disk, folder), folder)
@@ -139,6 +142,8 @@ class Output:
         """The folders of the output that existed before."""
         self._claims: dict[Parts, str] = {}
         """For each part of the output, its highest new or replaced path, with its hidden name."""
+        self._replacing: list[Parts] = []
+        """The claims of existing files, until the first `put`."""
         self._made: dict[Parts, Kind] = {}
         """All files, links and folders that were made. Each folder comes before its content."""
         self._unsealed: dict[Parts, int] = {}
@@ -162,6 +167,7 @@ class Output:
         self._make_hidden([parts for parts in hidden if parts not in self._hidden])
         for parts in (*new, *existing):
             self._claims[parts] = f"{_STAGED}{len(self._claims)}"
+        self._replacing += existing
 
     def _find_place(
         self,
@@ -298,9 +304,9 @@ class Output:
         # The content of a folder comes first: the umask may forbid this user to use the folder.
         unsealed = [(self._staged(parts), parts) for parts in reversed(self._unsealed)]
         if self._options.sync:
-            # After all is written: most files then find that nothing is left to do.
-            for staged, parts in unsealed:
-                self._sync(staged, self._made[parts])
+            self._flush(self._made)
+            for parts, kind in reversed(self._made.items()):
+                _sync(self._folders, self._staged(parts), kind)
             for hidden in self._hidden:
                 self._folders.open(hidden).sync()
         for staged, parts in unsealed:
@@ -310,12 +316,12 @@ class Output:
             mode = folder.mode_of_new(self._unsealed.pop(parts), self._options.umask)
             folder.set_mode(staged[-1], mode)
 
-    def _sync(self, staged: Parts, kind: Kind) -> None:
-        if kind == "directory":
-            self._folders.open(staged).sync()
-        else:
-            with closing(self._folders.open(staged[:-1]).open(staged[-1], "read")) as file:
-                file.sync()
+    def _flush(self, entries: Collection[Parts]) -> None:
+        """Write many staged files to disk together, so that syncing each of them is quick."""
+        if len(entries) > _MAX_SINGLE_SYNCS:
+            files = [self.staged_path(one) for one in entries if self._made.get(one) == "file"]
+            with suppress(OSError):  # The sync of each file reports its error.
+                self._disk.sync_all(files)
 
     def put(self, claims: Iterable[Parts] | None = None) -> None:
         """Gives what was sealed its place: all of it, or only these claims. If the user asked for
@@ -325,6 +331,8 @@ class Output:
         was put before is then taken back.
         """
         wanted = list(self._claims if claims is None else claims)
+        self._flush(self._replacing)
+        self._replacing = []
         moves = _Moves(self._folders, self._path, self._options)
         try:
             for parts in wanted:
@@ -394,6 +402,8 @@ class _Moves:
         elif not self._options.overwrite or not _is_replaceable(ours, theirs):
             raise in_the_way(self._path.joinpath(*target))
         else:
+            # Otherwise a power cut could keep the rename and lose the data: both files are gone.
+            _sync(self._folders, staged, ours.kind)
             self._replace(staged, target)
 
     def _replace(self, staged: Parts, target: Parts) -> None:
@@ -442,6 +452,15 @@ class _Moves:
         """Whether the file at `target` is still the one that this export has written."""
         stamp = folder.stamp(target[-1])
         return stamp is not None and self._ours.get(target, stamp.inode) == stamp.inode
+
+
+def _sync(folders: _OpenFolders, staged: Parts, kind: str) -> None:
+    """Make a staged file or directory durable. A symlink is durable with its name."""
+    if kind == "directory":
+        folders.open(staged).sync()
+    elif kind == "file":
+        with closing(folders.open(staged[:-1]).open(staged[-1], "read")) as file:
+            file.sync()
 
 
 def check_is_no_folder(disk: Disk, target: PurePath) -> None:

@@ -1,0 +1,113 @@
+"""A power cut after an export leaves the old or the new file."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from gossipcache import open_node
+from gossipcache.disk import OsFile
+from gossipcache.filesystem import BytesFile
+from gossipcache.transfer.files.output import OutputOptions
+from gossipcache.transfer.files.placing import OpenContent, place
+from sim.storage.disk import SimDisk
+from tests.node.cluster import DATA, PIECE_BYTES, World, exporting, in_cluster, read
+
+
+async def cut_power(world: World, directory: str = "") -> None:
+    """Lose the unsynced data of `n1` but keep its renames, as ext4 does after a journal commit."""
+    world.machines["n1"].disk.sync_folder(DATA / directory)
+    await world.kill("n1", power_loss=True, lose_all=True)
+
+
+@pytest.mark.parametrize("link", [False, True])
+def test_overwrite_keeps_new_file_when_power_is_cut(link: bool) -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "weights", 100 * PIECE_BYTES)
+        world.machines["n1"].put_file("out", b"old")
+        request = exporting("weights", "out", overwrite=True, link=link)
+        await world.on("n1", lambda node: node.export(request))
+        await cut_power(world)
+        assert read(world, "n1", "out") == world.contents["weights", ""]
+
+    in_cluster(test, nodes=2)
+
+
+@pytest.mark.parametrize("file_count", [2, 40])
+def test_directory_overwrite_keeps_new_files_when_power_is_cut(file_count: int) -> None:
+    async def test(world: World) -> None:
+        files = {f"part-{number}": b"new %d" % number for number in range(file_count)}
+        await world.import_tree("n0", "model", dict(files))
+        for name in files:
+            world.machines["n1"].put_file(f"out/{name}", b"old")
+        world.machines["n1"].disk.sync_folder(DATA)
+        await world.on("n1", lambda node: node.export(exporting("model", "out", overwrite=True)))
+        await cut_power(world, "out")
+        assert {name: read(world, "n1", f"out/{name}") for name in files} == files
+
+    in_cluster(test, nodes=2)
+
+
+def test_batch_syncs_only_files_that_replace_others() -> None:
+    async def test(world: World) -> None:
+        await world.import_many("n0", ["existing", "new"], 100)
+        world.machines["n1"].put_file("existing", b"old")
+        requests = [exporting(cid, cid, overwrite=True) for cid in ("existing", "new")]
+        await world.on("n1", lambda node: node.export_files(requests, lambda *_: None))
+        await cut_power(world)
+        assert read(world, "n1", "existing") == world.contents["existing", ""]
+        assert read(world, "n1", "new") != world.contents["new", ""]
+
+    in_cluster(test, nodes=2)
+
+
+@pytest.mark.parametrize("sync", [False, True], ids=["overwrite", "sync"])
+def test_linked_output_is_durable_when_its_source_was_not(sync: bool) -> None:
+    """A direct transfer links the file that it has received."""
+    disk = SimDisk()
+    disk.put(DATA / ("other" if sync else "out"), b"old")
+    with closing(disk.open(DATA / "received", "create")) as file:
+        file.write_at(0, b"new")
+        content = OpenContent(file, 3, is_own=not sync)
+        options = OutputOptions(overwrite=True, sync=sync)
+        place(disk, content, DATA / "out", options, token="t", link=sync)
+    disk.sync_folder(DATA)
+    assert disk.crash().get(DATA / "out") == b"new"
+
+
+def test_overwrite_syncs_when_target_appears_during_export() -> None:
+    disk = SimDisk()
+    disk.put(DATA / "other", b"")
+    place(
+        disk,
+        OpenContent(BytesFile(b"new"), 3),
+        DATA / "out",
+        OutputOptions(overwrite=True),
+        token="t",
+        progress=lambda _done: disk.put(DATA / "out", b"old"),
+    )
+    disk.sync_folder(DATA)
+    assert disk.crash().get(DATA / "out") == b"new"
+
+
+@pytest.mark.parametrize("cid", ["file", "directory"])
+async def test_get_syncs_output_before_publishing_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cid: str
+) -> None:
+    (tmp_path / "source").mkdir()
+    (tmp_path / "source" / "part").write_bytes(b"weights")
+    synced: set[int] = set()
+    sync = OsFile.sync
+
+    def record_sync(file: OsFile) -> None:
+        sync(file)
+        if not list(tmp_path.glob(f"home/files/**/{cid}")):
+            synced.add(file.stamp().inode)
+
+    async with open_node(tmp_path / "home") as cache:
+        await cache.import_file(tmp_path / ("source/part" if cid == "file" else "source"), cid)
+        monkeypatch.setattr(OsFile, "sync", record_sync)
+        path = await cache.get(cid)
+    assert (path if cid == "file" else path / "part").stat().st_ino in synced
