@@ -42,7 +42,7 @@ from gossipcache.client.control import ControlClient, fields_of, naming, task_pa
 from gossipcache.client.exports import export, is_stdout, own_umask
 from gossipcache.client.home import absolute_path
 from gossipcache.client.http import Piped
-from gossipcache.client.sources import Source
+from gossipcache.client.sources import Source, check_stdin_position
 from gossipcache.errors import (
     GossipcacheError,
     Interrupted,
@@ -121,7 +121,9 @@ def import_command(
         checked_name(wanted.cid, wanted.tag)
     if wanted.if_digest not in (None, "none"):
         check_digest(wanted.if_digest)
-    if len(paths) == 1 and paths[0] != "-":
+    if paths == ("-",):
+        check_stdin_position()
+    elif len(paths) == 1:
         Source.at(absolute_path(paths[0]))  # A wrong path needs no node.
     client = shared.client(may_start=not no_start)
     if len(paths) > 1:

@@ -13,7 +13,7 @@ from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, Union
 from gossipcache.client.exports import own_umask
 from gossipcache.client.home import Home, absolute_path, can_be_made
 from gossipcache.client.home import home_of as chosen_home
-from gossipcache.errors import GossipcacheError, WrongType
+from gossipcache.errors import GossipcacheError, UsageError, WrongType
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
 from gossipcache.results import ExportResult, ImportResult
 
@@ -78,7 +78,7 @@ def content_parts(content: AnyContent) -> Iterator[ReadableBuffer]:
         return iter((whole,))
     read = getattr(content, "read", None)
     if callable(read):
-        return _gathered(_file_parts(read))
+        return _gathered(_file_parts(content, read))
     if isinstance(content, Iterable) and not isinstance(content, Mapping):
         return _gathered(map(_part, content))
     raise WrongType(
@@ -120,7 +120,8 @@ def _part(part: object) -> memoryview:
     return found
 
 
-def _file_parts(read: Callable[[int], object]) -> Iterator[memoryview]:
+def _file_parts(file: Any, read: Callable[[int], object]) -> Iterator[memoryview]:
+    is_first = True
     while True:
         part = read(PART_BYTES)
         if isinstance(part, str):
@@ -129,8 +130,22 @@ def _file_parts(read: Callable[[int], object]) -> Iterator[memoryview]:
             raise WrongType("the file has no bytes yet", "open the file in blocking mode")
         found = _part(part)
         if not found:
+            if is_first:
+                _check_is_empty(file)
             return
+        is_first = False
         yield found
+
+
+def _check_is_empty(file: Any) -> None:
+    """Raise `UsageError` if `file` returned no bytes only because it is positioned at its end."""
+    # We do not seek to find the size, because a compressed stream would be read twice.
+    with suppress(AttributeError, OSError):
+        if file.seekable() and (offset := file.tell()):
+            raise UsageError(
+                f"cannot import the stream: it is positioned at its end (offset {offset})",
+                "call seek(0) on it first",
+            )
 
 
 def _gathered(parts: Iterable[memoryview]) -> Iterator[ReadableBuffer]:

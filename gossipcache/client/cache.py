@@ -220,7 +220,8 @@ class Cache:
                  error, nothing is imported.
 
         All other arguments and errors are those of `import_file`. Also raises `WrongType`, which is
-        a `TypeError`, for text.
+        a `TypeError`, for text, and `UsageError` for a file that is not empty and is positioned at
+        its end, as after writing to it without `seek(0)`.
         """
         parts = content_parts(content)
         request = ImportRequest(

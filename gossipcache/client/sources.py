@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import BinaryIO, NamedTuple
 
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
@@ -94,6 +95,17 @@ class SourceStream(NamedTuple):
     """The modification times of the files in a folder, packed."""
     skipped: Sequence[str] = ()
     """The paths that were left out of a folder."""
+
+
+def check_stdin_position() -> None:
+    """Raise `UsageError` if stdin is a non-empty file that is positioned at its end."""
+    with suppress(OSError):  # A pipe has no position, and the read reports a closed stdin.
+        status = os.fstat(0)
+        if stat.S_ISREG(status.st_mode) and 0 < status.st_size <= os.lseek(0, 0, os.SEEK_CUR):
+            raise UsageError(
+                "cannot read stdin: it is a file that is positioned at its end",
+                "name the file instead of `-`, or rewind it first",
+            )
 
 
 def attributes(found: os.stat_result) -> dict[str, object]:

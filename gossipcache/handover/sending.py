@@ -18,7 +18,7 @@ import trio
 from gossipcache.client.control import OnProgress
 from gossipcache.client.exports import spare_file
 from gossipcache.client.home import absolute_path
-from gossipcache.client.sources import Source
+from gossipcache.client.sources import Source, check_stdin_position
 from gossipcache.daemon.machine import ThreadLane
 from gossipcache.disk import OsDisk, OsFile
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, SourceChanged, UsageError
@@ -47,6 +47,7 @@ _ZEROS = bytes(PART_BYTES)
 def read_stdin(progress: OnProgress) -> BinaryIO:
     """All that comes from stdin, in a temporary file: a connection may break, and the content is
     then sent again. Raises `NoSpace`."""
+    check_stdin_position()
     file, size = spare_file(), 0
     try:
         while part := os.read(0, PART_BYTES):

@@ -114,3 +114,20 @@ def test_what_the_system_refuses_has_its_exit_code() -> None:
     assert isinstance(refused, NotPermitted)
     assert refused.message == "the system refused '/root/x' (denied)"
     assert type(from_os_error(OSError(errno.EIO, "rot"))).exit_code == 1
+
+
+@pytest.mark.parametrize("command", [("import", "-i", "x"), ("send", "--listen", "127.0.0.1:0")])
+def test_command_refuses_stdin_when_positioned_at_end(
+    fake: Served, tmp_path: Path, command: tuple[str, ...]
+) -> None:
+    with (tmp_path / "checkpoint").open("w+b", buffering=0) as file:
+        file.write(b"weights")
+        done = subprocess.run(
+            [sys.executable, "-m", "gossipcache", "--home", fake.home.path, *command, "-"],
+            stdin=file,
+            capture_output=True,
+            timeout=30,
+            check=False,
+        )
+    assert done.returncode == 2
+    assert b"rewind" in done.stderr

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from ctypes import c_uint16
 from pathlib import Path
 from pickle import dumps, loads
+from tempfile import SpooledTemporaryFile, TemporaryFile
 from types import NoneType
 from typing import Any
 
@@ -506,3 +507,21 @@ def test_a_wrong_entry_spoils_no_other_one(cache: Cache, tmp_path: Path) -> None
     too_long = ExportRequest(TaskQuery("a"), tmp_path / "2", timeout_s=1e12)
     exported = list(cache.export_files([("a", tmp_path / "1"), too_long]))
     assert [type(one.error) for one in exported] == [NoneType, UsageError]
+
+
+@pytest.mark.parametrize("create", [io.BytesIO, TemporaryFile, SpooledTemporaryFile])
+def test_import_bytes_refuses_stream_when_positioned_at_end(
+    cache: Cache, create: Callable[[], Any]
+) -> None:
+    cache.import_bytes(b"step 1", "checkpoint")
+    with create() as stream:
+        assert cache.import_bytes(stream, "empty").size == 0
+        stream.write(b"step 2")
+        with pytest.raises(UsageError) as caught:
+            cache.import_bytes(stream, "checkpoint", replace=True)
+        assert "seek(0)" in caught.value.hint
+        with pytest.raises(UsageError):
+            trio.run(AsyncCache(cache._home.path).import_bytes, stream, "other")
+        assert cache.read("checkpoint") == b"step 1"
+        stream.seek(5)
+        assert cache.import_bytes(stream, "tail").size == 1
