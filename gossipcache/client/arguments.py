@@ -105,9 +105,12 @@ def _buffer(value: object) -> memoryview | None:
         )
     if not view.c_contiguous:
         return memoryview(view.tobytes())
+    with suppress(TypeError, ValueError):
+        return view.cast("B")
     from pickle import PickleBuffer  # it knows items of any format, which `cast` does not
 
-    return PickleBuffer(view).raw()
+    # Not from `view`: CPython can crash when it collects an exported memoryview in a cycle.
+    return PickleBuffer(value).raw()  # type: ignore[arg-type]
 
 
 def _part(part: object) -> memoryview:

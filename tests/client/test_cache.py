@@ -525,3 +525,13 @@ def test_import_bytes_refuses_stream_when_positioned_at_end(
         assert cache.read("checkpoint") == b"step 1"
         stream.seek(5)
         assert cache.import_bytes(stream, "tail").size == 1
+
+
+def test_content_parts_do_not_crash_interpreter_when_collected_in_cycle() -> None:
+    code = (
+        "import gc, pickle; from gossipcache.client.arguments import content_parts;"
+        "part = next(content_parts(b'x')); cycle = [part]; cycle.append(cycle);"
+        "del cycle, part; gc.collect()"
+    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, check=False)
+    assert (done.returncode, done.stderr) == (0, b"")
