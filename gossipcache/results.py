@@ -340,6 +340,16 @@ class GcResult(Struct, frozen=True):
     dry_run: bool
 
 
+class StoreLookup(Struct, frozen=True):
+    """Which content the store has of some tasks. Task ids are in hex."""
+
+    digests: dict[str, str]
+    """The digest of each task of which the store has a complete copy."""
+    quota_bytes: int
+    deleted: tuple[str, ...] = ()
+    """The other tasks whose record is known to be a tombstone."""
+
+
 class VerifyResult(Struct, frozen=True):
     """`verify`: the tasks with bad pieces."""
 

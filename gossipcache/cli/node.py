@@ -295,6 +295,9 @@ def _drain_lines(result: dict[str, Any]) -> list[str]:
 @pass_shared
 def status_command(shared: Shared) -> None:
     """Show how the node is, and why this one answers: exit 0 if it serves, 4 if not."""
+    from gossipcache.client.arguments import outputs_of
+    from gossipcache.client.kept import KeptOutputs
+
     client = ControlClient(shared.home)
     try:
         status = client.call("GET", "/v1/status", timeout_s=5.0)
@@ -304,6 +307,13 @@ def status_command(shared: Shared) -> None:
         message = f"{error.message}{why_not_machine(client.home)}"
         raise NodeUnreachable(message, error.hint) from error
     status |= _answering(client)
+    outputs = KeptOutputs(outputs_of(shared.home))
+    sizes = [output.size_bytes for output in outputs.scan() if output.is_complete]
+    status |= {
+        "outputs": len(sizes),
+        "outputs_bytes": sum(sizes),
+        "outputs_path": str(outputs.path),
+    }
     shared.show(status, lambda: _status_lines(status))
 
 
@@ -401,6 +411,8 @@ def _status_lines(status: dict[str, Any]) -> list[str]:
         f"listens  {status['listen'] or 'on no network port'} ({', '.join(status['roles'])})",
         f"members  {status['members_alive']} alive",
         f"store    {counted(status['tasks'], 'task')}, {format_size(status['store_bytes'])}",
+        f"outputs  {status['outputs']} of Cache.get, {format_size(status['outputs_bytes'])}"
+        f" in {status['outputs_path']}",
         f"keeps    {counted(status['records'], 'record')} of tasks",
         f"up       {int(status['uptime_s'] // 86400)} d {since}",
     ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import Any
 
 import click
@@ -18,7 +19,7 @@ from gossipcache.cli import (
     task_name,
 )
 from gossipcache.client.control import naming, task_path
-from gossipcache.errors import IntegrityError, PartlyDone, from_code
+from gossipcache.errors import IntegrityError, NotPermitted, PartlyDone, from_code
 from gossipcache.requests import TaskQuery
 from gossipcache.units import counted, format_age, format_size, format_utc
 
@@ -84,15 +85,36 @@ def unpin_command(shared: Shared, task: TaskQuery) -> None:
 @shared_options
 @pass_shared
 def gc_command(shared: Shared, dry_run: bool) -> None:
-    """Evict what quota and idle time say. The last copy of the cluster stays."""
-    result = shared.client().call("POST", "/v1/gc", body={"dry_run": dry_run})
-    verb = "would remove" if dry_run else "removed"
+    """Evict what quota and idle time say. The last copy of the cluster stays.
+
+    Also removes your outputs of `Cache.get` whose content is no longer in the store, even if a
+    program is using them. On a system-wide node, other users than root can do only this (exit 10).
+    """
+    from gossipcache.client.arguments import outputs_of
+    from gossipcache.client.kept import KeptOutputs, look_up_tasks
+
+    client, verb = shared.client(), "would remove" if dry_run else "removed"
+    outputs, look_up = KeptOutputs(outputs_of(shared.home)), partial(look_up_tasks, client)
+
+    def remove_outputs() -> tuple[dict[str, int], str]:
+        sizes = [output.size_bytes for output in outputs.remove_orphans(look_up, dry_run=dry_run)]
+        line = f"{verb} {counted(len(sizes), 'output')} of Cache.get, {format_size(sum(sizes))}"
+        return {"removed_outputs": len(sizes), "removed_outputs_bytes": sum(sizes)}, line
+
+    try:
+        result = client.call("POST", "/v1/gc", body={"dry_run": dry_run})
+    except NotPermitted:
+        shared.say(remove_outputs()[1])
+        raise
+    totals, outputs_line = remove_outputs()
+    result |= totals
     removed = counted(len(result["removed"]), "task")
     shared.show(
         result,
         lambda: [
             f"{verb} {removed}, {format_size(result['freed_bytes'])}",
             f"kept {counted(result['kept_last_copies'], 'last copy', 'last copies')}",
+            outputs_line,
         ],
     )
 

@@ -258,8 +258,13 @@ def delete_command(
     Says which nodes have dropped their copy. Exit 7 if a node did not confirm this in time, or is
     offline. The task is deleted all the same, and the node drops its copy when it is back.
 
+    The files that `Cache.get` returned for the task are removed too. Exported files stay.
+
     On a terminal the command asks first if another node published the task.
     """
+    from gossipcache.client.arguments import outputs_of
+    from gossipcache.client.kept import KeptOutputs
+
     query = naming(task) | {"local": local, "force": force, "timeout_s": timeout}
     client = shared.client(may_start=not no_start)
     if not (yes or local) and sys.stdin.isatty():
@@ -267,6 +272,7 @@ def delete_command(
     name = task_name({"cid": task.cid, "tag": task.tag})
     wait_s = timeout + timeout if timeout else None
     result = client.call("DELETE", task_path(task.cid), query=query, timeout_s=wait_s)
+    KeptOutputs(outputs_of(shared.home)).remove_task(task)
     shared.show(result, lambda: _delete_lines(name, result["copies"], local=local))
     if pending := [copy for copy in result["copies"] if not copy["dropped"]]:
         nodes = "; ".join(f"{_node(copy)}: {copy['cause']}" for copy in pending)

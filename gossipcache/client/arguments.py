@@ -45,14 +45,15 @@ def home_of(home: AnyPath | None) -> Home:
 def outputs_of(home: Home) -> Path:
     """Where `Cache.get` keeps its outputs. If the user chose the home, they are on the disk of the
     home, so that they can be hard links."""
-    if home.is_default:
+    # Hosts must not share outputs, because each node prunes them according to its own store.
+    if home.is_default and not home.is_per_host:
         import platformdirs
 
         with suppress(RuntimeError):  # neither HOME nor an entry in the list of users
             folder = platformdirs.user_cache_dir("gossipcache", appauthor=False)
             if can_be_made(folder):
                 return Path(folder)
-    return home.path / "files"
+    return home.outputs_path
 
 
 def absolute(path: AnyPath) -> PurePath:

@@ -36,9 +36,9 @@ from gossipcache.client.control import ControlClient, fields_of, naming, task_pa
 from gossipcache.client.control import OnProgress as OnEvent
 from gossipcache.client.exports import export
 from gossipcache.client.http import Connections
-from gossipcache.client.kept import kept_output
+from gossipcache.client.kept import KeptOutputs, look_up_tasks
 from gossipcache.client.launch import find_node
-from gossipcache.client.task_file import NO_PLACE, TaskFile, read_range
+from gossipcache.client.task_file import NO_PLACE, Content, TaskFile, read_range
 from gossipcache.errors import Conflict, GossipcacheError, TaskNotFound, UsageError
 from gossipcache.requests import ImportRequest, TaskQuery
 from gossipcache.results import (
@@ -268,8 +268,10 @@ class Cache:
         path at once, until the task gets other content. If possible, the file shares the disk space
         of the node's own copy. To get a file that is yours to change, use `export`.
 
-        The file stands in `~/.cache/gossipcache`, or in `files` of the home if you chose one. It
-        stays for 30 days after the last `get`, and you may delete it at any time.
+        The file is in `~/.cache/gossipcache`, or in `files` of the home if you chose one. The path
+        is valid while the node stores this content, and for an hour afterwards. It ends earlier
+        after `delete` or `gc`, once `get` has returned two newer versions, or if the outputs exceed
+        the node's quota; docs/python.md has the exact rules. You may delete it at any time.
 
         Raises `TaskNotFound`, `NodeUnreachable` if no node that has the content can be reached,
         `IntegrityError`, `NoSpace`, `TimedOut`.
@@ -277,14 +279,18 @@ class Cache:
         task = TaskQuery(cid, tag, digest, publisher)
         client = self._node()
 
-        def find_digest() -> str:
+        def find_content() -> Content:
             # A range after the end tells the digest, and nothing is fetched for it.
             query = naming(task) | {"sparse": True, "timeout_s": timeout_s}
-            return read_range(client, lambda _part: None, cid, query, NO_PLACE, NO_PLACE + 1).digest
+            return read_range(client, lambda _part: None, cid, query, NO_PLACE, NO_PLACE + 1)
 
-        found, give_up_at = find_digest(), math.inf
+        if self._outputs != self._home.outputs_path:
+            with suppress(OSError):  # It exists already, or this user has no node.
+                self._home.outputs_link_path.symlink_to(self._outputs)
+        outputs, look_up = KeptOutputs(self._outputs), partial(look_up_tasks, client)
+        found, give_up_at = find_content(), math.inf
         while True:
-            wanted = task._replace(digest=found)
+            wanted = task._replace(digest=found.digest)
 
             def write(path: Path, wanted: TaskQuery = wanted) -> None:
                 # Later calls trust the file, so it must be durable before it gets its name.
@@ -292,10 +298,10 @@ class Cache:
                 export(client, request, _events(progress))
 
             try:
-                return kept_output(self._outputs, found, cid, write, timeout_s)
+                return outputs.get_or_create(wanted, found.size, write, look_up, timeout_s)
             except (Conflict, TaskNotFound):
                 # The task got other content meanwhile. Nodes hear of that one after the other.
-                before, found = found, find_digest()
+                before, found = found, find_content()
                 if found == before and time.monotonic() > give_up_at:
                     raise
                 give_up_at = min(give_up_at, time.monotonic() + REPLACED_S)
@@ -537,7 +543,7 @@ class Cache:
         force: bool = False,
         timeout_s: float = 10.0,
     ) -> DeleteResult:
-        """Deletes the task on all nodes. Files that `get` and `export` gave stay.
+        """Delete the task on all nodes, and the outputs of `get`. Exported files stay.
 
         local      Whether to drop only the copy of this node.
         force      Whether `local` may drop the last complete copy of the cluster.
@@ -552,6 +558,7 @@ class Cache:
         query |= {"local": local, "force": force, "timeout_s": timeout_s}
         limit_s = 2 * timeout_s or None
         found = self._node().call("DELETE", task_path(cid), query=query, timeout_s=limit_s)
+        KeptOutputs(self._outputs).remove_task(TaskQuery(cid, tag))
         return _typed(found, DeleteResult)
 
     def pin(self, cid: str, tag: str = "") -> None:

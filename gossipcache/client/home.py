@@ -98,6 +98,9 @@ class Home:
         self.log_path = self.path / "node.log"
         self.token_path = self.path / "http.token"
         self.last_start_path = self.path / "last_start.json"
+        self.outputs_path = self.path / "files"
+        self.outputs_link_path = self.path / "files.link"
+        """A symlink to the outputs of `Cache.get` if they are elsewhere, for the node to prune."""
         self.members_path = self.path / "members.json"
         """The members of the last run; see `gossipcache.dht.membership.last_members`."""
         self._hosts_path = self.path / "node.hosts"
@@ -106,6 +109,11 @@ class Home:
         self._start_lock_path = self.path / "start.lock"
         self._cluster_lock_path = self.path / "cluster.lock"
         self._running_path = self.path / "node.json"
+
+    @property
+    def is_per_host(self) -> bool:
+        """Whether this is the default home of one of several hosts that share `$HOME`."""
+        return self.is_default and self.path.name == _name_per_host_home()
 
     @property
     def control_path(self) -> Path:
@@ -141,7 +149,7 @@ class Home:
         `NoSpace`, `VersionUnsupported` if a newer program made it, `UsageError` if it is not a
         folder.
         """
-        if self.is_default and self.path.name == _name_per_host_home() and not self.path.exists():
+        if self.is_per_host and not self.path.exists():
             warn_once(f"creating the home {self.path} for this host, as other hosts share $HOME")
         try:
             _make_folders(self.path)
@@ -706,6 +714,13 @@ class FileLock:
                 if time.monotonic() >= deadline:
                     return False
                 time.sleep(0.02)
+
+    def is_at(self, path: Path) -> bool:
+        """Return whether `path` still names the lock file."""
+        try:
+            return os.path.samestat(os.fstat(self._descriptor), path.stat())
+        except FileNotFoundError:
+            return False
 
     def detach(self) -> int:
         """Gives up the descriptor, without a change to the lock."""

@@ -70,6 +70,7 @@ from gossipcache.results import (
     InviteView,
     NodeStatus,
     RecoveryView,
+    StoreLookup,
 )
 from gossipcache.supervision import beside
 from gossipcache.transfer.files.times import MAX_TIMES_BYTES
@@ -140,6 +141,7 @@ class ControlApi:
             ("v1", "revocations"): {"POST": _verb(node.revoke)},
             ("v1", "recovery"): {"POST": _verb(self._recover)},
             ("v1", "tasks"): {"GET": _verb(self._list), "POST": self._import},
+            ("v1", "lookup"): {"POST": _verb(self._look_up)},
             ("v1", "transfers"): {"GET": _verb(node.transfers)},
             ("v1", "changes"): {"GET": _verb(node.changes)},
             ("v1", "followed"): {"GET": _verb(node.followed, under="tasks")},
@@ -256,6 +258,12 @@ class ControlApi:
             after = None if after_cid is None else (after_cid, after_tag)
             return await self._node.list_cluster(prefix, after)
         return {"tasks": [one for one in self._node.list_tasks() if one.cid.startswith(prefix)]}
+
+    async def _look_up(self, task_ids: tuple[str, ...]) -> StoreLookup:
+        for task_id in task_ids:
+            if re.fullmatch("[0-9a-f]{64}", task_id) is None:
+                raise UsageError(f"invalid task id: {task_id!r}", "send 64 hexadecimal digits")
+        return await self._node.look_up(task_ids)
 
     async def _unfollow(self, task: TaskQuery) -> dict[str, object]:
         await self._node.unfollow(task)

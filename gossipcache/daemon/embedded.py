@@ -12,12 +12,14 @@ import platform
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
 
 from gossipcache.client.arguments import AnyPath, home_of
 from gossipcache.client.home import Home, RunningNode
+from gossipcache.client.kept import KeptOutputs, list_task_ids
 from gossipcache.client.launch import read_settings
 from gossipcache.daemon.machine import real_env
 from gossipcache.daemon.serving import ControlServer
@@ -29,7 +31,7 @@ from gossipcache.settings import Settings, check_exposure
 from gossipcache.signed.credentials import Credentials
 from gossipcache.signed.identity import Identity
 from gossipcache.signed.policy import unchecked_admission
-from gossipcache.supervision import only_error
+from gossipcache.supervision import keep_running, only_error
 
 if TYPE_CHECKING:
     from gossipcache.client.async_cache import AsyncCache
@@ -39,6 +41,7 @@ _log = logging.getLogger(__name__)
 _ADDRESS_ERRORS = frozenset((errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT))
 
 LAG_INTERVAL_S = 0.5
+PRUNE_OUTPUTS_INTERVAL_S = 60.0
 LEAVE_S = 2.0
 """How long an ending node tries to say goodbye to its members."""
 
@@ -96,6 +99,8 @@ async def running_node(
             except OSError as error:
                 _log.warning("cannot keep this start's settings for the next one (%s)", error)
         nursery.start_soon(_measure_lag, node)
+        prune = partial(_prune_outputs, home, node)
+        nursery.start_soon(keep_running, node.metrics, "pruning the outputs of get", prune)
         try:
             yield node
         finally:
@@ -110,6 +115,17 @@ async def _measure_lag(node: Node) -> None:
         wanted_at = trio.current_time() + LAG_INTERVAL_S
         await trio.sleep_until(wanted_at)
         node.metrics.observe("event_loop_lag_seconds", trio.current_time() - wanted_at)
+
+
+async def _prune_outputs(home: Home, node: Node) -> None:
+    """Prune the `Cache.get` outputs of the node's own user, who may never call again."""
+    while True:
+        await trio.sleep(PRUNE_OUTPUTS_INTERVAL_S)
+        for path in (home.outputs_path, home.outputs_link_path):
+            outputs = KeptOutputs(path)
+            if found := await trio.to_thread.run_sync(outputs.scan, abandon_on_cancel=True):
+                store = await node.look_up(list_task_ids(found))
+                await trio.to_thread.run_sync(outputs.prune, found, store, abandon_on_cancel=True)
 
 
 async def _is_taken(address: Address) -> bool:

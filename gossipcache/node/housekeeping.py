@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from operator import attrgetter
 
@@ -22,7 +22,7 @@ from gossipcache.node.evicting import gc
 from gossipcache.node.fetching import announce, fetch, find_local
 from gossipcache.node.services import SEE_LIST, Services, check_user, not_found
 from gossipcache.requests import TaskQuery
-from gossipcache.results import LocalTask, RottenTask, UncheckedTask, VerifyResult
+from gossipcache.results import LocalTask, RottenTask, StoreLookup, UncheckedTask, VerifyResult
 from gossipcache.supervision import contained, each, settled
 from gossipcache.transfer.store.catalogue import StoredTask
 
@@ -33,6 +33,8 @@ REPAIRS_AT_ONCE = 16
 COMPACTION_INTERVAL_S = 24 * 3600.0
 PROOF_KEPT_S = 30 * 24 * 3600.0
 """After this time only the generation of a deletion is kept, without signatures."""
+LOOKUP_TIMEOUT_S = 2.0
+"""Short, because a `get` waits for the lookup and the next one can find the deletion."""
 DOUBT_INTERVAL_S = 2.0
 """How often the node looks for tasks whose file was changed from outside."""
 
@@ -62,6 +64,20 @@ def _local_task(stored: StoredTask) -> LocalTask:
         last_use=int(stored.last_use),
         expires_at=None if expires_at is None else int(expires_at),
     )
+
+
+async def look_up(services: Services, task_ids: Sequence[TaskId]) -> StoreLookup:
+    """Report which of these tasks are stored, and which others were deleted."""
+    digests, missing = dict[str, str](), list[TaskId]()
+    for task_id in task_ids:
+        stored = services.store.find(task_id)
+        if stored is not None and stored.complete:
+            digests[task_id.hex()] = stored.signed.manifest.digest
+        else:
+            missing.append(task_id)
+    records = await services.records.read_many(missing, LOOKUP_TIMEOUT_S)
+    deleted = (task_id.hex() for task_id, record in records.items() if record and record.tombstone)
+    return StoreLookup(digests, services.store.quota_bytes, tuple(deleted))
 
 
 async def pin(

@@ -82,6 +82,7 @@ from gossipcache.results import (
     RingResult,
     RingShare,
     StatResult,
+    StoreLookup,
     TaskLimits,
     VerifyResult,
 )
@@ -328,6 +329,11 @@ class Node:
     def list_tasks(self) -> tuple[LocalTask, ...]:
         """The tasks in this node's store."""
         return housekeeping.list_tasks(self.services)
+
+    async def look_up(self, task_ids: Sequence[str]) -> StoreLookup:
+        """Report which content the store has of these tasks, given by their ids in hex."""
+        ids = [TaskId(bytes.fromhex(task_id)) for task_id in task_ids]
+        return await housekeeping.look_up(self.services, ids)
 
     async def list_cluster(
         self, prefix: str = "", after: tuple[str, str] | None = None

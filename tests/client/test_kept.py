@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator
-from functools import partial
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
 
 from gossipcache import AsyncCache, open_node
-from gossipcache.client.arguments import outputs_of
+from gossipcache.client.arguments import home_of, outputs_of
+from gossipcache.client.control import ControlClient
 from gossipcache.client.home import FileLock, Home
-from gossipcache.client.kept import KEEP_S, kept_output
+from gossipcache.client.host import get_host_name
+from gossipcache.client.kept import ORPHAN_TTL_S, KeptOutputs
+from gossipcache.daemon import embedded
 from gossipcache.errors import Conflict, TaskNotFound, TimedOut, UsageError
+from gossipcache.ids import task_id_of
+from gossipcache.requests import TaskQuery
+from gossipcache.results import StoreLookup
+from gossipcache.testing import cluster
 
 BIG = os.urandom(2 * 2**20)
 """Large tasks have a file of their own in the store, to which a hard link can be made."""
@@ -107,15 +115,11 @@ def write(path: Path, text: str = "made") -> None:
     path.write_text(text)
 
 
-def test_what_nobody_asked_for_in_a_month_goes(tmp_path: Path) -> None:
-    keep = partial(kept_output, tmp_path, write=write, timeout_s=None)
-    old, used = keep("blake3:01", "old"), keep("blake3:02", "used")
-    long_ago = time.time() - KEEP_S - 1
-    for path in (old, used):
-        os.utime(path.parent, (long_ago, long_ago))
-    assert keep("blake3:02", "used") == used
-    keep("blake3:03", "new")
-    assert (old.exists(), used.exists()) == (False, True)
+def keep(
+    root: Path, cid: str, create: Callable[[Path], None] = write, timeout_s: float | None = None
+) -> Path:
+    task, store = TaskQuery(cid, digest="blake3:01"), StoreLookup({}, 100)
+    return KeptOutputs(root).get_or_create(task, 4, create, lambda _ids: store, timeout_s)
 
 
 def test_the_work_of_a_killed_process_is_done_again(tmp_path: Path) -> None:
@@ -125,15 +129,15 @@ def test_the_work_of_a_killed_process_is_done_again(tmp_path: Path) -> None:
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        kept_output(tmp_path, "blake3:01", "x", fail, None)
-    assert kept_output(tmp_path, "blake3:01", "x", write, None).read_text() == "made"
+        keep(tmp_path, "x", fail)
+    assert keep(tmp_path, "x").read_text() == "made"
 
 
 def test_the_wait_for_another_process_ends(tmp_path: Path) -> None:
-    with FileLock(tmp_path / "01" / ".lock") as lock:
+    with FileLock(keep(tmp_path, "x").with_name(".lock")) as lock:
         assert lock.acquire(0)
-        with pytest.raises(TimedOut, match="another process"):
-            kept_output(tmp_path, "blake3:01", "x", write, 0.01)
+        with pytest.raises(TimedOut):
+            keep(tmp_path, "x", timeout_s=0.01)
 
 
 @pytest.mark.parametrize(
@@ -148,7 +152,7 @@ def test_the_wait_for_another_process_ends(tmp_path: Path) -> None:
     ],
 )
 def test_the_name_is_the_last_part_of_the_cid(tmp_path: Path, cid: str, name: str) -> None:
-    assert kept_output(tmp_path, "blake3:01", cid, write, None).name == name
+    assert keep(tmp_path, cid).name == name
 
 
 def test_without_a_chosen_home_it_is_the_user_s_cache_folder(tmp_path: Path) -> None:
@@ -166,3 +170,118 @@ def test_a_relative_cache_folder_is_not_used(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr("platformdirs.user_cache_dir", lambda *_name, **_how: "none/gossipcache")
     home = Home(Path("/h"), is_default=True)
     assert outputs_of(home) == Path("/h/files")
+
+
+def test_outputs_are_in_home_when_hosts_share_user_directory(tmp_path: Path) -> None:
+    home = Home(tmp_path / f"host-{get_host_name()}", is_default=True)
+    assert outputs_of(home) == home.path / "files"
+
+
+def run_json(home: Path, *arguments: str) -> Any:
+    command = [sys.executable, "-m", "gossipcache", "--home", str(home), "--json", *arguments]
+    return json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
+
+
+@pytest.mark.parametrize("is_directory", [False, True])
+async def test_get_keeps_current_and_previous_version_only(
+    cache: AsyncCache, tmp_path: Path, is_directory: bool
+) -> None:
+    (tmp_path / "source").mkdir()
+    paths = []
+    for version in range(4):
+        (file := tmp_path / "source" / "weights").write_text(str(version))
+        await cache.import_file(file.parent if is_directory else file, "policy", replace=True)
+        paths.append(await cache.get("policy"))
+    assert [path.exists() for path in paths] == [False, False, True, True]
+    await cache.delete("policy")
+    assert not list((tmp_path / "home" / "files").rglob("policy"))
+
+
+def test_outputs_are_reported_and_freed_by_commands() -> None:
+    with cluster(nodes=1) as (node,):
+        node.import_bytes(b"old", "policy")
+        old = node.get("policy")
+        node.import_bytes(b"newer", "policy", replace=True)
+        new = node.get("policy")
+        status = run_json(node.home, "node", "status")
+        assert (status["outputs"], status["outputs_bytes"]) == (2, 8)
+        assert run_json(node.home, "gc", "--dry-run")["removed_outputs"] == 1
+        assert old.exists()
+        assert run_json(node.home, "gc")["removed_outputs_bytes"] == 3
+        assert (old.exists(), new.exists()) == (False, True)
+        run_json(node.home, "delete", "policy")
+        assert not new.exists()
+
+
+@pytest.mark.parametrize("is_default_home", [False, True])
+async def test_node_removes_outputs_when_another_client_deletes_task(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_default_home: bool
+) -> None:
+    monkeypatch.setattr(embedded, "PRUNE_OUTPUTS_INTERVAL_S", 0.05)
+    monkeypatch.delenv("GOSSIPCACHE_HOME", raising=False)
+    for name in ("XDG_DATA_HOME", "XDG_CACHE_HOME"):
+        monkeypatch.setenv(name, str(tmp_path / name))
+    home = home_of(None)
+    async with open_node(home.path) as node:
+        cache = AsyncCache(start=False) if is_default_home else node
+        await cache.import_bytes(b"weights", "policy")
+        path = await cache.get("policy")
+        assert path.is_relative_to(tmp_path / "XDG_CACHE_HOME") == is_default_home
+        await trio.to_thread.run_sync(ControlClient(home).call, "DELETE", "/v1/tasks/policy")
+        for _ in range(1000):
+            if not path.exists():
+                break
+            await trio.sleep(0.02)
+        assert not path.exists()
+
+
+async def test_get_keeps_two_outputs_when_content_exceeds_quota(tmp_path: Path) -> None:
+    async with (
+        open_node(tmp_path / "a", listen="127.0.0.1:0") as publisher,
+        open_node(
+            tmp_path / "b",
+            listen="127.0.0.1:0",
+            join=((await publisher.members())[0].address,),
+            settings={"store.quota_bytes": "1MiB"},
+        ) as worker,
+    ):
+        await trio.to_thread.run_sync(run_json, tmp_path / "b", "members", "--expect", "2")
+        paths = []
+        for step in range(3):
+            await publisher.import_bytes(BIG, f"step-{step}")
+            paths.append(await worker.get(f"step-{step}"))
+        await publisher.import_bytes(b"{}", "config")
+        await worker.get("config")
+        assert [path.exists() for path in paths] == [False, True, True]
+        assert paths[1].read_bytes() == BIG
+
+
+def test_prune_removes_output_an_hour_after_content_left_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outputs, now = KeptOutputs(tmp_path), time.time()
+    stored = StoreLookup({task_id_of("x", "").hex(): "blake3:01"}, 100)
+    evicted, too_large = StoreLookup({}, 100), StoreLookup({}, 1)
+    path = keep(tmp_path, "x")
+
+    def survives(store: StoreLookup, after_s: float) -> bool:
+        nonlocal now
+        now += after_s
+        outputs.prune(outputs.scan(), store)
+        return path.exists()
+
+    monkeypatch.setattr(time, "time", lambda: now)
+    monkeypatch.setattr(time, "time_ns", lambda: int(now * 1e9))
+    assert survives(too_large, 100 * ORPHAN_TTL_S)
+    assert survives(stored, 100 * ORPHAN_TTL_S)
+    assert survives(evicted, 100 * ORPHAN_TTL_S)
+    assert survives(evicted, ORPHAN_TTL_S - 1)
+    assert not survives(evicted, 2)
+
+
+def test_prune_spares_output_when_get_returns_it_after_scan(tmp_path: Path) -> None:
+    outputs, path = KeptOutputs(tmp_path), keep(tmp_path, "x")
+    scanned = outputs.scan()
+    keep(tmp_path, "x")
+    outputs.prune(scanned, StoreLookup({}, 100, deleted=(scanned[0].task_id,)))
+    assert path.exists()

@@ -70,6 +70,7 @@ from gossipcache.results import (
     RottenTask,
     SoleCopy,
     StatResult,
+    StoreLookup,
     TaskLimits,
     UncheckedTask,
     VerifyResult,
@@ -363,6 +364,9 @@ class FakeNode(Node):
         self._data(task)
         change = self.pinned.add if pinned else self.pinned.discard
         change((task.cid, task.tag))
+
+    async def look_up(self, task_ids: Sequence[str]) -> StoreLookup:
+        return StoreLookup({}, 2**30)
 
     async def gc(self, dry_run: bool = False) -> GcResult:
         return GcResult(("00",), 10, 1, dry_run)

@@ -10,7 +10,7 @@ import trio
 
 from gossipcache.config import StoreConfig
 from gossipcache.errors import TaskNotFound, TimedOut
-from gossipcache.ids import TaskId
+from gossipcache.ids import TaskId, task_id_of
 from gossipcache.node import evicting
 from gossipcache.node.housekeeping import repair
 from gossipcache.node.services import Services
@@ -175,3 +175,18 @@ def test_the_ring_names_the_same_replicas_on_every_node() -> None:
         assert len(rings[0].replicas) == 2
 
     in_cluster(test, nodes=4)
+
+
+def test_look_up_reports_deletion_when_issued_on_another_node() -> None:
+    async def test(world: World) -> None:
+        kept = await world.import_content("n0", "kept", 100)
+        for cid in ("deleted", "elsewhere"):
+            await world.import_content("n0", cid, 100)
+        for cid in ("kept", "deleted"):
+            await world.export("n1", cid)
+        await world.delete("n0", "deleted")
+        task_ids = [task_id_of(cid, "").hex() for cid in ("kept", "deleted", "elsewhere")]
+        found = await world.on("n1", lambda node: node.look_up(task_ids))
+        assert (found.digests, found.deleted) == ({task_ids[0]: kept.digest}, (task_ids[1],))
+
+    in_cluster(test)

@@ -144,6 +144,10 @@ def test_a_python_program_gets_a_file_of_its_own_user(shared: Shared) -> None:
     assert path.startswith(f"/home/{BOB}/.cache/gossipcache/")
     assert shared.owner_and_mode(BOB, path) == f"{BOB} 400"
     shared.run(0, "cmp", path, f"/home/{ALICE}/model")
+    assert "outputs  1 " in shared.gossipcache(BOB, "node", "status").stdout
+    shared.gossipcache(ALICE, "delete", "model")
+    shared.refusal(BOB, "gc")
+    shared.run(BOB, "test", "!", "-e", path)
 
 
 def test_files_in_private_mounts_go_in_and_out(shared: Shared) -> None:
