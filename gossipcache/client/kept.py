@@ -3,6 +3,7 @@
 ```
 TASK_ID/DIGEST-SIZE/NAME       the output
 TASK_ID/DIGEST-SIZE/.lock      held while it is written or removed; its mtime is the last `get`
+TASK_ID/DIGEST-SIZE/.mtime     the output's modification time when it was created
 TASK_ID/DIGEST-SIZE/.orphaned  its mtime is when we noticed that the store lacks the content
 ```
 
@@ -81,11 +82,13 @@ class KeptOutputs:
         path, is_new = directory / _file_name(task.cid), False
         try:
             with _lock(directory, math.inf if timeout_s is None else timeout_s):
-                if is_new := not path.exists():
+                if is_new := not _is_intact(path):
                     staged = directory / ".staged"
                     _remove(staged)  # as a killed process leaves it
                     write(staged)
                     _protect(staged)
+                    (directory / ".mtime").write_text(str(staged.stat().st_mtime_ns))
+                    path.unlink(missing_ok=True)  # rename(2) ignores two links to one file.
                     staged.rename(path)
                 with suppress(OSError):
                     _touch(directory / ".lock")
@@ -276,6 +279,14 @@ def _file_name(cid: str) -> str:
     """The last part of `cid` as the name of a file. Programs go by its extension."""
     name = re.sub(r"[^\w.+=@-]", "-", cid.rstrip("/").rpartition("/")[2]).lstrip(".")
     return name.encode()[-200:].decode(errors="ignore") or "content"
+
+
+def _is_intact(path: Path) -> bool:
+    """Return whether the output exists, and was not written to through another hard link."""
+    try:
+        return path.is_dir() or path.with_name(".mtime").read_text() == str(path.stat().st_mtime_ns)
+    except FileNotFoundError:
+        return False
 
 
 def _protect(output: Path) -> None:

@@ -17,6 +17,7 @@ import trio
 from gossipcache import AsyncCache, open_node
 from gossipcache.client.arguments import home_of, outputs_of
 from gossipcache.client.control import ControlClient
+from gossipcache.client.exports import own_umask
 from gossipcache.client.home import FileLock, Home
 from gossipcache.client.host import get_host_name
 from gossipcache.client.kept import ORPHAN_TTL_S, KeptOutputs
@@ -285,3 +286,17 @@ def test_prune_spares_output_when_get_returns_it_after_scan(tmp_path: Path) -> N
     keep(tmp_path, "x")
     outputs.prune(scanned, StoreLookup({}, 100, deleted=(scanned[0].task_id,)))
     assert path.exists()
+
+
+async def test_get_replaces_output_when_linked_source_was_modified(
+    cache: AsyncCache, tmp_path: Path
+) -> None:
+    source = tmp_path / "source"
+    source.write_bytes(BIG)
+    source.chmod(0o666 & ~own_umask())
+    await cache.import_file(source, "weights", link=True)
+    assert (await cache.get("weights")).samefile(source)
+    source.chmod(0o600)
+    source.write_bytes(b"the next checkpoint")
+    await cache.import_bytes(BIG, "weights")
+    assert (await cache.get("weights")).read_bytes() == BIG
