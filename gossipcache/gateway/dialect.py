@@ -25,11 +25,20 @@ know.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
+from email.utils import mktime_tz, parsedate_tz
 
 import trio
 
-from gossipcache.errors import ConditionFailed, GossipcacheError, TaskNotFound, TokenWanted
+from gossipcache.errors import (
+    ConditionFailed,
+    GossipcacheError,
+    TaskNotFound,
+    TokenWanted,
+    UsageError,
+)
 from gossipcache.gateway.access import Access, Right
 from gossipcache.gateway.contents import Contents
 from gossipcache.gateway.http import Exchange, Headers, Request, status_of
@@ -108,15 +117,20 @@ class Dialect:
         await self.names.put(cid, value, tag, instead_of=instead_of)
         return value
 
-    async def condition(self, request: Request, cid: str) -> str | None:
+    async def condition(self, headers: Mapping[str, str], cid: str) -> str | None:
         """What must stand under the name for the request to take effect, as `Names.put` takes it.
-        Raises `ConditionFailed` if `If-Match` or `If-None-Match` does not hold."""
-        wanted, unwanted = (request.headers.get(name) for name in ("if-match", "if-none-match"))
-        if wanted is None and unwanted is None:
+        Raises `ConditionFailed` if one of the conditional `headers` does not hold."""
+        wanted, unwanted = (headers.get(name) for name in ("if-match", "if-none-match"))
+        since = headers.get("if-unmodified-since") if wanted is None else None
+        if wanted is None and unwanted is None and since is None:
             return None
         standing = await self.names.find(cid)
         etag = None if standing is None else standing.value.etag
-        if (wanted is not None and not names_etag(wanted, etag)) or names_etag(unwanted, etag):
+        if (
+            (wanted is not None and not names_etag(wanted, etag))
+            or names_etag(unwanted, etag)
+            or (standing is not None and is_modified_since(since, standing.value))
+        ):
             raise ConditionFailed(f"something else stands at /{cid}")
         return "none" if standing is None else standing.version
 
@@ -130,6 +144,19 @@ def names_etag(header: str | None, etag: str | None) -> bool:
     with an ETag. Some clients leave out the quotes."""
     named = [one.strip().removeprefix("W/").strip('"') for one in (header or "").split(",")]
     return etag is not None and ("*" in named or etag.strip('"') in named)
+
+
+def is_modified_since(header: str | None, value: Value) -> bool | None:
+    """Compare `value` with the HTTP date in `header`; return None if there is no header.
+
+    Raises `UsageError` if the date is invalid, since ignoring it would drop a condition.
+    """
+    if header is None:
+        return None
+    with suppress(ValueError, OverflowError):
+        if (date := parsedate_tz(header)) is not None:
+            return int(value.modified_at) > mktime_tz(date)
+    raise UsageError(f"invalid date: {header!r}", "write it as Sun, 06 Nov 1994 08:49:37 GMT")
 
 
 def challenge(error: GossipcacheError) -> Headers:

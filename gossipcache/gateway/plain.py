@@ -10,7 +10,7 @@ from email.utils import formatdate
 from html import escape
 from urllib.parse import quote
 
-from gossipcache.errors import GossipcacheError, TaskNotFound
+from gossipcache.errors import GossipcacheError, TaskNotFound, UsageError
 from gossipcache.gateway.dialect import Dialect, names_etag
 from gossipcache.gateway.http import Exchange
 from gossipcache.gateway.names import OCTETS, Entry, Value
@@ -47,7 +47,7 @@ class PlainHttp(Dialect):
             case "PUT" if names_file:
                 await self._put(exchange, cid)
             case "DELETE" if digest is None and names_file:
-                version = await self.condition(request, cid)
+                version = await self.condition(request.headers, cid)
                 if not await self.names.delete(cid, version=version):
                     raise _missing(cid)
                 await exchange.respond(204, b"", [])
@@ -82,7 +82,10 @@ class PlainHttp(Dialect):
         await self.contents.send(exchange, value.contents, value.etag, headers)
 
     async def _put(self, exchange: Exchange, cid: str) -> None:
-        instead_of = await self.condition(exchange.request, cid)
+        if "content-range" in exchange.request.headers:
+            # We would replace the file with this fragment (RFC 9110, 14.5).
+            raise UsageError("cannot write part of a file", "send it whole, without Content-Range")
+        instead_of = await self.condition(exchange.request.headers, cid)
         content = await self.contents.receive(exchange, needed_by=(task_id_of(cid, ""),))
         kind = exchange.request.headers.get("content-type", OCTETS)
         value = await self.store(cid, content, kind=kind, instead_of=instead_of)

@@ -10,8 +10,8 @@ from __future__ import annotations
 import hashlib
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import AsyncGenerator, Mapping
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import aclosing, suppress
 from email.utils import formatdate
 from functools import partial
 from urllib.parse import quote, unquote
@@ -22,6 +22,7 @@ import msgspec
 
 from gossipcache.errors import (
     ConditionFailed,
+    Conflict,
     GossipcacheError,
     IntegrityError,
     NotPermitted,
@@ -30,7 +31,7 @@ from gossipcache.errors import (
 )
 from gossipcache.filesystem import Buffer
 from gossipcache.gateway.access import Right
-from gossipcache.gateway.dialect import Dialect, names_etag
+from gossipcache.gateway.dialect import Dialect, is_modified_since, names_etag
 from gossipcache.gateway.http import (
     Exchange,
     Request,
@@ -40,11 +41,19 @@ from gossipcache.gateway.http import (
     status_of,
 )
 from gossipcache.gateway.names import OCTETS, Content, Value
-from gossipcache.gateway.s3_bodies import AwsChunks, Checksums
+from gossipcache.gateway.s3_bodies import CHECKSUM_HEADERS, AwsChunks, Checksums
+from gossipcache.gateway.s3_operations import (
+    STORED_HEADERS,
+    S3Error,
+    check_delete_entry,
+    identify_operation,
+    unsupported_error,
+)
 from gossipcache.gateway.s3_signatures import (
     ChunkSignatures,
     Claim,
     UrlClaim,
+    move_query_headers,
     read_claim,
     read_url_claim,
 )
@@ -66,35 +75,11 @@ MAX_KEYS = 1000
 MAX_PARTS = 10_000
 AT_ONCE = 32
 """So many names or parts of one request are worked on at the same time."""
-KEPT = ("cache-control", "content-disposition", "content-encoding", "content-language", "expires")
-"""Headers that are kept with an object, beside its type and `x-amz-meta-…`."""
-OTHERS = frozenset(
-    {
-        "accelerate", "acl", "analytics", "attributes", "cors", "encryption", "intelligent-tiering",
-        "inventory", "legal-hold", "lifecycle", "logging", "metrics", "notification", "object-lock",
-        "ownershipControls", "policy", "policyStatus", "publicAccessBlock", "replication",
-        "requestPayment", "restore", "retention", "select", "tagging", "torrent", "versioning",
-        "versions", "website",
-    }
-)  # fmt: skip
-"""What S3 has beside buckets, objects and uploads. An empty answer is right for some of them."""
-EMPTY = {
-    "tagging": "<Tagging><TagSet></TagSet></Tagging>",
-    "versioning": "<VersioningConfiguration></VersioningConfiguration>",
-}
+NO_TAGS = b"<Tagging><TagSet></TagSet></Tagging>"
 NAMESPACE = ' xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
 _BUCKET = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 _CONTROLS = {code: f"&#{code};" for code in range(32)}
-
-
-class S3Error(GossipcacheError):
-    """An error with a code that the clients know."""
-
-    def __init__(self, status: int, name: str, message: str, hint: str | None = None) -> None:
-        super().__init__(message, hint)
-        self.status = status
-        self.name = name
 
 
 class UploadHeaders(msgspec.Struct):
@@ -111,45 +96,23 @@ class S3(Dialect):
 
     async def answer(self, exchange: Exchange) -> None:
         """Answers a request."""
-        request = exchange.request
+        request = move_query_headers(exchange.request)
         path = unquote(request.target.partition("?")[0]).lstrip("/")
         bucket, _, key = path.partition("/")[2].partition("/")
-        if others := OTHERS.intersection(request.query):
-            empty = EMPTY.get(min(others))
-            if empty is None or request.method != "GET":
-                raise S3Error(501, "NotImplemented", f"the gateway has no {min(others)}")
-            await exchange.respond(200, empty.encode(), [XML])
-        elif not bucket:
+        if not bucket:
+            identify_operation(request, "service")
             await self._list_buckets(exchange)
         elif not _BUCKET.fullmatch(bucket):
             hint = "use 3 to 63 small letters, digits, dots and dashes"
             raise S3Error(400, "InvalidBucketName", f"{bucket!r} cannot be a bucket", hint)
         elif not key:
-            await self._answer_bucket(exchange, bucket)
-        elif {"uploads", "uploadId"} & request.query.keys():
-            await self._answer_upload(exchange, bucket, key)
+            await self._answer_bucket(exchange, identify_operation(request, "bucket"), bucket)
         else:
-            await self._answer_object(exchange, bucket, key)
+            await self._answer_object(exchange, identify_operation(request, "object"), bucket, key)
 
     async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Answers with an error as a document of XML."""
-        status, name = status_of(error), "InternalError"
-        match error:
-            case S3Error():
-                status, name = error.status, error.name
-            case NotPermitted():
-                status, name = 403, "AccessDenied"
-            case ConditionFailed():
-                name = "PreconditionFailed"
-            case TaskNotFound():
-                name = "NoSuchKey"
-            case IntegrityError():
-                status, name = 400, "BadDigest"
-            case UsageError():
-                name = "InvalidRequest"
-            case _ if status == 503:
-                name = "ServiceUnavailable"
-        fields = _text("Code", name) + _text("Message", str(error))
+        status, fields = _describe_error(error)
         await exchange.respond(status, _document("Error", fields, namespace=""), [XML])
 
     # Signatures
@@ -180,34 +143,38 @@ class S3(Dialect):
 
     # Buckets
 
-    async def _answer_bucket(self, exchange: Exchange, bucket: str) -> None:
-        query = exchange.request.query
-        match exchange.request.method:
-            case "GET" if "location" in query:
+    async def _answer_bucket(self, exchange: Exchange, operation: str, bucket: str) -> None:
+        match operation:
+            case "GetBucketTagging":
+                await exchange.respond(200, NO_TAGS, [XML])
+            case "GetBucketVersioning":
+                await exchange.respond(200, _document("VersioningConfiguration", ""), [XML])
+            case "GetBucketLocation":
                 await self._check_bucket(bucket)
                 await exchange.respond(200, _document("LocationConstraint", ""), [XML])
-            case "GET" if "uploads" in query:
+            case "ListMultipartUploads":
                 await exchange.respond(200, _document("ListMultipartUploadsResult", ""), [XML])
-            case "GET":
+            case "ListObjects":
                 await self._list_objects(exchange, bucket)
-            case "HEAD":
+            case "HeadBucket":
                 await self._check_bucket(bucket)
                 await exchange.respond(200, b"", [])
-            case "PUT":
+            case "CreateBucket":
+                await self._read_document(exchange, _headers(exchange))
                 if await self._made_at(bucket) is None:
                     value = Value(digest="", size=0, modified_at=self.now())
                     await self.names.put(_cid(bucket), value)
                 await exchange.respond(200, b"", [("location", f"/{bucket}")])
-            case "DELETE":
+            case "DeleteBucket":
                 async for _ in self.names.entries(_cid(bucket, "")):
                     raise S3Error(409, "BucketNotEmpty", f"something is in {bucket}")
                 # A bucket that an upload has made has no name, and goes with its last object.
                 await self.names.delete(_cid(bucket))
                 await exchange.respond(204, b"", [])
-            case "POST" if "delete" in query:
+            case "DeleteObjects":
                 await self._delete_objects(exchange, bucket)
             case _:
-                raise _not_allowed(exchange.request)
+                raise AssertionError(operation)
 
     async def _made_at(self, bucket: str) -> float | None:
         """When the bucket was made, or the time of an object in it. None: there is no bucket."""
@@ -225,8 +192,6 @@ class S3(Dialect):
             raise _no_bucket(bucket)
 
     async def _list_buckets(self, exchange: Exchange) -> None:
-        if exchange.request.method != "GET":
-            raise _not_allowed(exchange.request)
         names = [entry.cid async for entry in self.names.entries("s3/", delimiter="/")]
         rows = []
         for name in dict.fromkeys(name.split("/")[1] for name in names):
@@ -297,55 +262,73 @@ class S3(Dialect):
         await exchange.respond(200, _document("ListBucketResult", *fields, *rows), [XML])
 
     async def _delete_objects(self, exchange: Exchange, bucket: str) -> None:
-        objects, options = await self._read_xml(exchange, "Object", "Delete")
+        objects, options = await self._read_xml(exchange, _headers(exchange), "Object", "Delete")
         keys = [one.get("Key", "") for one in objects]
         if not 0 < len(keys) <= MAX_KEYS or "" in keys:
             raise S3Error(400, "MalformedXML", f"the request does not name 1 to {MAX_KEYS} keys")
-        rows: dict[str, str] = {}
-
-        async def delete(key: str) -> None:
-            try:
-                await self.names.delete(_cid(bucket, key))
-                rows[key] = _element("Deleted", _text("Key", key))
-            except GossipcacheError as error:
-                fields = _text("Code", "InternalError") + _text("Message", str(error))
-                rows[key] = _element("Error", _text("Key", key), fields)
-
-        await each(dict.fromkeys(keys), delete, at_once=AT_ONCE)
         is_quiet = any(one.get("Quiet") == "true" for one in options)
-        told = [row for row in rows.values() if not (is_quiet and row.startswith("<Deleted>"))]
-        await exchange.respond(200, _document("DeleteResult", *told), [XML])
+        rows: list[str] = []
+
+        async def delete(entry: dict[str, str]) -> None:
+            key = _text("Key", entry["Key"])
+            try:
+                check_delete_entry(entry)
+                conditions = {"if-match": entry["ETag"]} if "ETag" in entry else {}
+                await self._delete(_cid(bucket, entry["Key"]), conditions)
+            except GossipcacheError as error:
+                rows.append(_element("Error", key, _describe_error(error)[1]))
+            else:
+                if not is_quiet:
+                    rows.append(_element("Deleted", key))
+
+        unique = {tuple(entry.items()): entry for entry in objects}
+        await each(unique.values(), delete, at_once=AT_ONCE)
+        await exchange.respond(200, _document("DeleteResult", *rows), [XML])
 
     # Objects
 
-    async def _answer_object(self, exchange: Exchange, bucket: str, key: str) -> None:
-        request, cid = exchange.request, _cid(bucket, key)
-        match request.method:
-            case "GET" | "HEAD":
+    async def _answer_object(
+        self, exchange: Exchange, operation: str, bucket: str, key: str
+    ) -> None:
+        headers, cid = _headers(exchange), _cid(bucket, key)
+        match operation:
+            case "GetObjectTagging":
+                await exchange.respond(200, NO_TAGS, [XML])
+            case "GetObject" | "HeadObject":
                 await self._send(exchange, await self._value(bucket, key))
-            case "PUT" if "x-amz-copy-source" in request.headers:
-                source = await self._copied(request)
+            case "CopyObject":
+                source = await self._copied(headers)
                 value = msgspec.structs.replace(source, modified_at=self.now())
-                if request.headers.get("x-amz-metadata-directive") == "REPLACE":
-                    kind, metadata = _described(request)
+                if headers.get("x-amz-metadata-directive") == "REPLACE":
+                    kind, metadata = _described(headers)
                     value = msgspec.structs.replace(value, type=kind, metadata=metadata)
-                instead_of = await self.condition(request, cid)
+                instead_of = await self.condition(headers, cid)
                 await self.names.put(cid, value, instead_of=instead_of)
                 fields = _text("LastModified", _date(value.modified_at)), _text("ETag", value.etag)
                 await exchange.respond(200, _document("CopyObjectResult", *fields), [XML])
-            case "PUT":
-                instead_of = await self.condition(request, cid)
+            case "PutObject":
+                instead_of = await self.condition(headers, cid)
                 content = await self._receive(exchange, (task_id_of(cid, ""),))
-                kind, metadata = _described(request)
+                kind, metadata = _described(headers)
                 value = await self.store(
                     cid, content, kind=kind, metadata=metadata, instead_of=instead_of
                 )
                 await exchange.respond(200, b"", [("etag", value.etag)])
-            case "DELETE":
-                await self.names.delete(cid)
+            case "DeleteObject":
+                await self._delete(cid, headers)
                 await exchange.respond(204, b"", [])
             case _:
-                raise _not_allowed(request)
+                await self._answer_upload(exchange, operation, bucket, key)
+
+    async def _delete(self, cid: str, conditions: Mapping[str, str]) -> None:
+        version = await self.condition(conditions, cid)
+        if version is None:
+            await self.names.delete(cid)
+        elif version != "none":
+            with suppress(Conflict):
+                if await self.names.delete(cid, version=version):
+                    return
+            raise ConditionFailed("the object has changed")
 
     async def _value(self, bucket: str, key: str) -> Value:
         found = await self.names.find(_cid(bucket, key))
@@ -355,59 +338,58 @@ class S3(Dialect):
 
     async def _send(self, exchange: Exchange, value: Value) -> None:
         request = exchange.request
-        wanted, known = (request.headers.get(name) for name in ("if-match", "if-none-match"))
-        if wanted is not None and not names_etag(wanted, value.etag):
-            raise ConditionFailed("the object has changed")
-        if known is not None and names_etag(known, value.etag):
+        if "partNumber" in request.query and value.parts:
+            raise unsupported_error("'partNumber'")
+        if not _evaluate_read_conditions(request.headers, value):
             await exchange.respond(304, b"", [("etag", value.etag)])
             return
         headers = {"content-type": value.type, **_kept(value.metadata)}
         headers["last-modified"] = formatdate(value.modified_at, usegmt=True)
-        for name in ("content-type", *KEPT):  # A signed URL can say what a browser should see.
+        # A signed URL can say what a browser should see.
+        for name in ("content-type", *STORED_HEADERS):
             if text := request.query.get(f"response-{name}"):
                 headers[name] = text
         await self.contents.send(exchange, value.contents, value.etag, list(headers.items()))
 
-    async def _copied(self, request: Request) -> Value:
+    async def _copied(self, headers: Mapping[str, str]) -> Value:
         """The object that the request copies."""
-        name = unquote(request.headers["x-amz-copy-source"].partition("?")[0])
+        name = unquote(headers["x-amz-copy-source"].partition("?")[0])
         bucket, _, key = name.lstrip("/").partition("/")
         value = await self._value(bucket, key)
-        wanted = request.headers.get("x-amz-copy-source-if-match", "*")
-        unwanted = request.headers.get("x-amz-copy-source-if-none-match", "")
-        if not names_etag(wanted, value.etag) or names_etag(unwanted, value.etag):
-            raise ConditionFailed("the source has changed")
+        if not _evaluate_read_conditions(headers, value, "x-amz-copy-source-"):
+            raise ConditionFailed("the source has not changed")
         return value
 
     # Multipart uploads
 
-    async def _answer_upload(self, exchange: Exchange, bucket: str, key: str) -> None:
-        request = exchange.request
-        match request.method:
-            case "POST" if "uploads" in request.query:
+    async def _answer_upload(
+        self, exchange: Exchange, operation: str, bucket: str, key: str
+    ) -> None:
+        match operation:
+            case "CreateMultipartUpload":
                 salt = self.node.services.env.entropy(8).hex()
-                headers = msgspec.json.encode(UploadHeaders(*_described(request), salt))
+                headers = msgspec.json.encode(UploadHeaders(*_described(_headers(exchange)), salt))
                 fields = [_text("Bucket", bucket), _text("Key", key)]
                 fields.append(_text("UploadId", _encoded(headers)))
                 document = _document("InitiateMultipartUploadResult", *fields)
                 await exchange.respond(200, document, [XML])
-            case "PUT" if "x-amz-copy-source" in request.headers:
-                part = await self._copy_part(request)
+            case "UploadPartCopy":
+                part = await self._copy_part(_headers(exchange))
                 fields = [_text("LastModified", _date(self.now())), _text("ETag", _part_etag(part))]
                 await exchange.respond(200, _document("CopyPartResult", *fields), [XML])
-            case "PUT":
+            case "UploadPart":
                 part = await self._receive(exchange, ())
                 await exchange.respond(200, b"", [("etag", _part_etag(part))])
-            case "POST":
+            case "CompleteMultipartUpload":
                 await self._complete(exchange, bucket, key)
-            case "DELETE":
+            case "AbortMultipartUpload":
                 await exchange.respond(204, b"", [])
             case _:
-                raise S3Error(501, "NotImplemented", "the gateway does not list parts")
+                raise AssertionError(operation)
 
-    async def _copy_part(self, request: Request) -> Content:
-        value = await self._copied(request)
-        wanted = request.headers.get("x-amz-copy-source-range")
+    async def _copy_part(self, headers: Mapping[str, str]) -> Content:
+        value = await self._copied(headers)
+        wanted = headers.get("x-amz-copy-source-range")
         start, stop = byte_range(wanted, value.size) or (0, value.size)
         if wanted not in (None, f"bytes={start}-{stop - 1}"):  # The source may be shorter by now.
             message = f"the source has {value.size} bytes, and not all of {wanted}"
@@ -424,7 +406,10 @@ class S3(Dialect):
         """Puts the parts together. Copies nothing."""
         request, cid = exchange.request, _cid(bucket, key)
         upload = _read_upload_id(request.query["uploadId"])
-        (records,) = await self._read_xml(exchange, "Part")
+        # Here the x-amz-checksum-* headers describe the object, not the request's body.
+        headers = _headers(exchange)
+        checksums = {name: headers.pop(name) for name in CHECKSUM_HEADERS if name in headers}
+        (records,) = await self._read_xml(exchange, headers, "Part")
         numbers = [read_number(one.get("PartNumber", "").strip()) or 0 for one in records]
         if numbers != sorted(set(numbers)) or not 0 < len(numbers) <= MAX_PARTS:
             raise S3Error(400, "InvalidPartOrder", "the parts are not in order")
@@ -443,7 +428,10 @@ class S3(Dialect):
             metadata=upload.metadata,
             parts=parts if len(parts) > 1 else (),
         )
-        await self.names.put(cid, value, instead_of=await self.condition(request, cid))
+        if headers.get("x-amz-mp-object-size", str(value.size)) != str(value.size):
+            raise UsageError(f"invalid x-amz-mp-object-size: the parts have {value.size} bytes")
+        await self._verify_stored(parts, checksums)
+        await self.names.put(cid, value, instead_of=await self.condition(headers, cid))
         fields = _text("Bucket", bucket), _text("Key", key), _text("ETag", value.etag)
         document = _document("CompleteMultipartUploadResult", _text("Location", request.target),
                              *fields)  # fmt: skip
@@ -454,45 +442,115 @@ class S3(Dialect):
     async def _receive(self, exchange: Exchange, needed_by: tuple[TaskId, ...]) -> Content:
         """Puts the body of a request into the cache, if that is what the client says it is.
         `needed_by`: see `Contents.receive`."""
-        headers = exchange.request.headers
+        headers = _headers(exchange)
         said = headers.get("x-amz-content-sha256", "")
-        if _SHA256.fullmatch(said):
-            digest = f"sha256:{said}"
-            is_large = int(headers.get("content-length", 0)) > MAX_SMALL_BYTES
-            if is_large and "expect" in headers and (kept := await self.contents.kept(digest)):
-                return kept  # The client waits, and need not send it.
-            return await self.contents.receive(exchange, digest, needed_by)
-        async with aclosing(self._checked_body(exchange, said)) as body:
-            return await self.contents.put(body, None, needed_by)
+        digest = f"sha256:{said}" if _SHA256.fullmatch(said) else None
+        is_large = int(headers.get("content-length", 0)) > MAX_SMALL_BYTES
+        is_optional = is_large and "expect" in headers  # The client waits, and need not send it.
+        if digest and is_optional and (kept := await self.contents.kept(digest)):
+            await self._verify_stored([kept], headers)
+            return kept
+        async with aclosing(self._checked_body(exchange, headers)) as body:
+            return await self.contents.put(body, digest, needed_by)
 
-    async def _checked_body(self, exchange: Exchange, said: str) -> AsyncGenerator[Buffer, None]:
-        """The content of a body of which the SHA-256 is not known."""
-        request, run = exchange.request, self.node.services.env.workers.run
-        given = dict(request.headers)
-        checksums = Checksums([*given, given.get("x-amz-trailer", "")])
-        chunks = None
-        if said.startswith("STREAMING-"):
+    async def _verify_stored(self, contents: Sequence[Content], headers: Mapping[str, str]) -> None:
+        """Raise `IntegrityError` unless `contents` match the checksums in `headers`, if any."""
+        checksums = Checksums(headers)
+        if checksums.is_empty:
+            return
+        async with self.contents.chunks(contents, 0, sum(one.size for one in contents)) as parts:
+            async for part in parts:
+                await self.node.services.env.workers.run(partial(checksums.update, part))
+        checksums.check({})
+
+    async def _checked_body(
+        self, exchange: Exchange, headers: Mapping[str, str]
+    ) -> AsyncGenerator[Buffer, None]:
+        """Yield the decoded body, then verify it. The caller verifies x-amz-content-sha256."""
+        run = self.node.services.env.workers.run
+        said = headers.get("x-amz-content-sha256", "")
+        checksums, chunks, size = Checksums(headers), None, 0
+        # Clients that do not sign their requests omit x-amz-content-sha256.
+        is_unsigned_stream = not said and "aws-chunked" in headers.get("content-encoding", "")
+        if said.startswith("STREAMING-") or is_unsigned_stream:
             signatures = None
-            if "UNSIGNED" not in said and (signer := self._signer(request)):
+            if said.startswith("STREAMING-AWS4") and (signer := self._signer(exchange.request)):
                 _, token, claim = signer
                 signatures = ChunkSignatures(claim, token) if isinstance(claim, Claim) else None
             chunks = AwsChunks(signatures)
         async with aclosing(exchange.body()) as parts:
             async for part in parts:
                 data = part if chunks is None else await run(partial(chunks.read, part))
-                await run(partial(checksums.update, data))
+                if not checksums.is_empty:
+                    await run(partial(checksums.update, data))
+                size += len(data)
                 yield data  # noqa: ASYNC119 (no cancel scope)
-        if chunks is not None:
-            given |= chunks.end()
-        checksums.check(given)
+        checksums.check({} if chunks is None else chunks.end())
+        if int(headers.get("x-amz-decoded-content-length", size)) != size:
+            message = f"invalid x-amz-decoded-content-length: the body has {size} bytes"
+            raise S3Error(400, "IncompleteBody", message, "send it again")
 
-    async def _read_xml(self, exchange: Exchange, *names: str) -> list[list[dict[str, str]]]:
-        """The elements with each of these names in a document that the client has sent."""
-        data = await exchange.read_body(MAX_XML_BYTES)
-        said = exchange.request.headers.get("x-amz-content-sha256", "")
+    async def _read_document(self, exchange: Exchange, headers: Mapping[str, str]) -> bytes:
+        data = bytearray()
+        async with aclosing(self._checked_body(exchange, headers)) as parts:
+            async for part in parts:
+                data += part
+                if len(data) > MAX_XML_BYTES:
+                    message = f"cannot read the document: it exceeds {MAX_XML_BYTES} bytes"
+                    raise S3Error(400, "MaxMessageLengthExceeded", message)
+        said = headers.get("x-amz-content-sha256", "")
         if _SHA256.fullmatch(said) and hashlib.sha256(data).hexdigest() != said:
             raise IntegrityError("the document is not what was signed", "send it again")
+        return bytes(data)
+
+    async def _read_xml(
+        self, exchange: Exchange, headers: Mapping[str, str], *names: str
+    ) -> list[list[dict[str, str]]]:
+        """The elements with each of these names in a document that the client has sent."""
+        data = await self._read_document(exchange, headers)
         return await self.node.services.env.workers.run(partial(_records, data, *names))
+
+
+def _describe_error(error: GossipcacheError) -> tuple[int, str]:
+    """Return the HTTP status and the XML elements that report `error`."""
+    status, name = status_of(error), "InternalError"
+    match error:
+        case S3Error():
+            status, name = error.status, error.name
+        case NotPermitted():
+            status, name = 403, "AccessDenied"
+        case ConditionFailed():
+            name = "PreconditionFailed"
+        case TaskNotFound():
+            name = "NoSuchKey"
+        case IntegrityError():
+            status, name = 400, "BadDigest"
+        case UsageError():
+            name = "InvalidRequest"
+        case _ if status == 503:
+            name = "ServiceUnavailable"
+    return status, _text("Code", name) + _text("Message", str(error))
+
+
+def _headers(exchange: Exchange) -> dict[str, str]:
+    """Return the request's headers, including those in the query of a presigned URL."""
+    return move_query_headers(exchange.request).headers
+
+
+def _evaluate_read_conditions(headers: Mapping[str, str], value: Value, prefix: str = "") -> bool:
+    """Return False if the client already has `value` (RFC 9110, 13.2.2).
+
+    Raises `ConditionFailed` if it requires another value. `prefix` precedes each header's name.
+    """
+    if (wanted := headers.get(f"{prefix}if-match")) is not None:
+        has_changed = not names_etag(wanted, value.etag)
+    else:
+        has_changed = bool(is_modified_since(headers.get(f"{prefix}if-unmodified-since"), value))
+    if has_changed:
+        raise ConditionFailed("the object has changed")
+    if (known := headers.get(f"{prefix}if-none-match")) is not None:
+        return not names_etag(known, value.etag)
+    return is_modified_since(headers.get(f"{prefix}if-modified-since"), value) is not False
 
 
 def _kept(headers: Mapping[str, str]) -> dict[str, str]:
@@ -500,13 +558,12 @@ def _kept(headers: Mapping[str, str]) -> dict[str, str]:
     return {
         name: text
         for name, text in headers.items()
-        if name in KEPT or name.startswith("x-amz-meta-")
+        if name in STORED_HEADERS or name.startswith("x-amz-meta-")
     }
 
 
-def _described(request: Request) -> tuple[str, dict[str, str]]:
+def _described(headers: Mapping[str, str]) -> tuple[str, dict[str, str]]:
     """The type of an object, and the other headers that are kept with it."""
-    headers = request.headers
     kept = _kept(headers)
     codings = [one.strip() for one in kept.pop("content-encoding", "").split(",")]
     if coding := ",".join(one for one in codings if one not in ("", "aws-chunked")):
@@ -542,10 +599,6 @@ def _decoded(text: str) -> bytes:
 def _no_bucket(bucket: str) -> S3Error:
     hint = f"`aws s3 mb s3://{bucket}` makes it, and so does the first object"
     return S3Error(404, "NoSuchBucket", f"there is no bucket {bucket!r}", hint)
-
-
-def _not_allowed(request: Request) -> S3Error:
-    return S3Error(405, "MethodNotAllowed", f"{request.method} is not possible here")
 
 
 # XML

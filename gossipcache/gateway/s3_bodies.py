@@ -9,9 +9,9 @@ from __future__ import annotations
 import hashlib
 import re
 from base64 import b64encode
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Protocol
-from zlib import crc32
 
 from gossipcache.errors import IntegrityError, UsageError
 from gossipcache.filesystem import Buffer
@@ -103,39 +103,61 @@ class _Hash(Protocol):
     def digest(self) -> bytes: ...
 
 
-class _Crc32:
-    def __init__(self) -> None:
-        self._value = 0
+class _Crc:
+    """A CRC with the interface of `hashlib`."""
+
+    def __init__(self, model: str, size_bytes: int) -> None:
+        import anycrc  # Only S3 uploads need this extension module.
+
+        self._model = anycrc.Model(model)
+        self._size_bytes = size_bytes
+        self._value: int = self._model.calc(b"")
 
     def update(self, data: Buffer) -> None:
-        self._value = crc32(data, self._value)
+        self._value = self._model.calc(data, self._value)
 
     def digest(self) -> bytes:
-        return self._value.to_bytes(4, "big")
+        return self._value.to_bytes(self._size_bytes, "big")
 
 
 _CHECKSUMS: dict[str, Callable[[], _Hash]] = {
     "content-md5": hashlib.md5,
-    "x-amz-checksum-crc32": _Crc32,
+    "x-amz-checksum-crc32": partial(_Crc, "CRC32-ISO-HDLC", 4),
+    "x-amz-checksum-crc32c": partial(_Crc, "CRC32-ISCSI", 4),
+    "x-amz-checksum-crc64nvme": partial(_Crc, "CRC64-NVME", 8),
+    "x-amz-checksum-md5": hashlib.md5,
     "x-amz-checksum-sha1": hashlib.sha1,
     "x-amz-checksum-sha256": hashlib.sha256,
+    "x-amz-checksum-sha512": hashlib.sha512,
 }
-"""Python has no fast CRC-32C and CRC-64."""
+CHECKSUM_HEADERS = tuple(name for name in _CHECKSUMS if name.startswith("x-amz-"))
 
 
 class Checksums:
-    """Computes the checksums of content that the headers with these `names` give."""
+    """Verifies the checksums that a request's `headers` carry, or announce as a trailer."""
 
-    def __init__(self, names: Iterable[str]) -> None:
-        self._hashes = {name: _CHECKSUMS[name]() for name in names if name in _CHECKSUMS}
+    def __init__(self, headers: Mapping[str, str]) -> None:
+        self._expected = [(name, headers[name]) for name in _CHECKSUMS if name in headers]
+        self._trailers = {headers["x-amz-trailer"]} if "x-amz-trailer" in headers else set()
+        names = self._trailers.union(name for name, _ in self._expected)
+        self._hashes = {name: _CHECKSUMS[name]() for name in names}
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is nothing to verify."""
+        return not self._hashes
 
     def update(self, data: Buffer) -> None:
         """Adds the next bytes."""
         for one in self._hashes.values():
             one.update(data)
 
-    def check(self, headers: Mapping[str, str]) -> None:
-        """Raises `IntegrityError` if one of the headers gives another checksum."""
-        for name, one in self._hashes.items():
-            if b64encode(one.digest()).decode() != headers.get(name):
+    def check(self, trailers: Mapping[str, str]) -> None:
+        """Raise `IntegrityError` on a mismatch, or `UsageError` on unexpected `trailers`."""
+        if trailers.keys() != self._trailers:
+            raise UsageError(
+                "invalid trailers: they differ from x-amz-trailer", "announce the one that you send"
+            )
+        for name, expected in (*self._expected, *trailers.items()):
+            if b64encode(self._hashes[name].digest()).decode() != expected:
                 raise IntegrityError(f"the content has another {name}", "send it again")

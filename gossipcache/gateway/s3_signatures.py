@@ -11,7 +11,7 @@ import re
 from base64 import b64encode
 from calendar import timegm
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from urllib.parse import quote, unquote
 
 from gossipcache.gateway.http import Request
@@ -74,12 +74,23 @@ class UrlClaim:
         return _equal(b64encode(digest).decode(), self.signature)
 
 
+def move_query_headers(request: Request) -> Request:
+    """Return `request` with the headers that a presigned URL carries in its query as headers."""
+    moved, pairs = {}, []
+    for name, value in request.pairs:
+        if name.lower().startswith("x-amz-") or name.lower() in ("content-md5", "content-type"):
+            moved[name.lower()] = value
+        else:
+            pairs.append((name, value))
+    return replace(request, pairs=tuple(pairs), headers=moved | request.headers)
+
+
 def read_url_claim(request: Request) -> UrlClaim | None:
     """The older signature in the URL of a request. None: it has none. Raises `ValueError`."""
-    query, headers = request.query, request.headers
+    query = request.query
     if not {"AWSAccessKeyId", "Signature", "Expires"} <= query.keys():
         return None
-    said = query | headers  # A URL can say what headers the client will send.
+    said = move_query_headers(request).headers
     own = sorted(name for name in said if name.startswith("x-amz-"))
     parts = sorted(name for name in query if name in _SIGNED or name.startswith("response-"))
     path = request.target.partition("?")[0].removeprefix("/s3")

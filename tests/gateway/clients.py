@@ -364,6 +364,25 @@ def test_boto3(signing: Doors, files: Path, tmp_path: Path) -> None:
     same(files / "large", tmp_path / "signed")
 
 
+def test_boto3_copies_presigns_and_reports_refusals(signing: Doors, files: Path) -> None:
+    boto3, config = pytest.importorskip("boto3"), pytest.importorskip("botocore.config")
+    client = boto3.client("s3", endpoint_url=s3(signing[0]))
+    data, source = (files / "large").read_bytes(), {"Bucket": "boto3", "Key": "whole"}
+    client.put_object(**source, Body=data)
+    client.copy(source, "boto3", "copy")
+    assert client.get_object(Bucket="boto3", Key="copy")["Body"].read() == data
+    with pytest.raises(client.exceptions.ClientError, match="NotImplemented"):
+        client.delete_object(**source, VersionId="older")
+    with pytest.raises(client.exceptions.ClientError, match="PreconditionFailed"):
+        client.delete_object(**source, IfMatch='"other"')
+    for version in ("s3", "s3v4"):
+        options = config.Config(signature_version=version)
+        signer = boto3.client("s3", endpoint_url=s3(signing[0]), config=options)
+        url = signer.generate_presigned_url("put_object", Params=source | {"Key": version})
+        run("curl", "-sSfT", files / "large", url)
+        assert client.head_object(Bucket="boto3", Key=version)["ContentLength"] == len(data)
+
+
 def test_s3fs(signing: Doors, files: Path, tmp_path: Path) -> None:
     s3fs = pytest.importorskip("s3fs")
     one, two = (s3fs.S3FileSystem(endpoint_url=s3(door)) for door in signing)

@@ -145,3 +145,12 @@ def test_what_a_path_cannot_be(doors: Doors) -> None:
     refused = one("GET", "/cache/by-hand")
     assert refused.status == 409
     assert b"gossipcache export" in refused.body
+
+
+def test_put_keeps_file_when_partial_or_modified_since(doors: Doors) -> None:
+    one, _ = doors
+    one("PUT", "/cache/resumed", b"first")
+    assert one("PUT", "/cache/resumed", b"rest", {"Content-Range": "bytes 5-8/9"}).status == 400
+    past = {"If-Unmodified-Since": "Sat, 01 Jan 2000 00:00:00 GMT"}
+    assert one("PUT", "/cache/resumed", b"second", past).status == 412
+    assert one("GET", "/cache/resumed").body == b"first"
