@@ -17,7 +17,7 @@ from urllib.parse import parse_qsl
 
 from gossipcache.daemon.api import JSON, ControlApi
 from gossipcache.errors import GossipcacheError, NotPermitted, TaskNotFound, UsageError
-from gossipcache.gateway.access import Right, check_right
+from gossipcache.gateway.access import Right, require_token
 from gossipcache.gateway.dialect import Dialect, Shared
 from gossipcache.gateway.http import Exchange, Request
 
@@ -59,7 +59,7 @@ class Console(Dialect):
             for file in files("gossipcache.daemon").joinpath("page").iterdir()
         }
 
-    def given_right(self, request: Request) -> Right | None:
+    async def authenticate(self, exchange: Exchange) -> Right:
         """Everybody may load the page. The token of a form is in its body. Raises `NotPermitted`
         if the node has several users and no tokens: it cannot know who calls."""
         if self._is_shared and self.access.tokens is None:
@@ -67,7 +67,9 @@ class Console(Dialect):
                 "the console of a node that serves several users needs tokens",
                 "start the node with --gateway-tokens FILE",
             )
-        return super().given_right(request) if request.path[1:2] == ("api",) else "read"
+        if self.access.tokens is None or exchange.request.path[1:2] == ("api",):
+            return await super().authenticate(exchange)
+        return "read"
 
     def needed_right(self, request: Request) -> Right:
         """Saving a file is a POST that reads."""
@@ -109,7 +111,8 @@ class Console(Dialect):
         except ValueError as error:
             raise UsageError("this is no form of the console") from error
         if self.access.tokens is not None:
-            check_right(self.access.right_of_token(fields.get("token", "")), "read")
+            token = fields.get("token", "")
+            await exchange.authenticate(lambda: require_token(self.access.right_of_token(token)))
         path = ("v1", "tasks", fields.get("cid", ""), "content")
         await self._ask_api(
             exchange, method="GET", path=path, pairs=(("tag", fields.get("tag", "")),)

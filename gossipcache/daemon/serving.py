@@ -8,6 +8,7 @@ import os
 import resource
 import socket
 import ssl
+import stat
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,7 +22,7 @@ from gossipcache.client.home import Home, socket_name
 from gossipcache.config import GatewayConfig
 from gossipcache.daemon.api import ControlApi
 from gossipcache.errors import NotPermitted, TaskNotFound, UsageError
-from gossipcache.gateway.access import Right, read_tokens
+from gossipcache.gateway.access import Right, check_token_length, has_credentials, read_tokens
 from gossipcache.gateway.cross_site import check_host, check_same_origin
 from gossipcache.gateway.http import Exchange, HttpServer, Request
 from gossipcache.ids import Address
@@ -149,12 +150,19 @@ class ControlServer:
             task_status.started(address)
 
     async def _start_tcp(self, nursery: trio.Nursery, http: HttpPort) -> None:
+        check_token_length(http.token, str(self._home.token_path))
         listener, address = await _listen_tcp(http.address, "--http")
         self.http_address = address
         gate = TokenGate(http.token, address)
 
         async def guarded(exchange: Exchange) -> None:
-            gate.check(exchange.request)
+            request = exchange.request
+            if request.path == ("health",):  # It needs no token, so it must not take a slot.
+                gate.check(request)
+            else:
+                await exchange.authenticate(
+                    partial(gate.check, request), has_credentials=has_credentials(request)
+                )
             caller.set("http")
             await self.api.handle(exchange)
 
@@ -239,13 +247,21 @@ async def serve_gateway(
 
 def _read_tokens(path: str) -> tuple[tuple[Right, str], ...]:
     try:
-        text = Path(path).read_text()
+        with open(path) as file:
+            mode, text = os.fstat(file.fileno()).st_mode, file.read()
     except (OSError, UnicodeDecodeError) as error:
         cause = error.strerror if isinstance(error, OSError) else "it is no text"
         raise UsageError(
             f"cannot read the tokens in {path} ({cause})",
             "write lines such as `write TOKEN` into it",
         ) from error
+    # The group may have access, because Kubernetes shares a secret with a pod through its fsGroup.
+    if mode & (stat.S_IROTH | stat.S_IWOTH):
+        raise UsageError(
+            f"cannot use the tokens in {path}: every user has access to the file"
+            f" (mode {stat.S_IMODE(mode):o})",
+            f"run `chmod 600 {path}`; a Kubernetes secret needs defaultMode 0440",
+        )
     return read_tokens(text, path)
 
 

@@ -25,6 +25,16 @@ from gossipcache.ids import Address
 Right = Literal["read", "write", "admin"]
 """Each right includes those before it. `admin` is for what changes the node itself."""
 RIGHTS: tuple[Right, ...] = get_args(Right)
+MIN_TOKEN_LENGTH = 16
+
+
+def check_token_length(token: str, source: str) -> None:
+    """Raise `UsageError` if `token`, which was read from `source`, is short enough to guess."""
+    if len(token) < MIN_TOKEN_LENGTH:
+        raise UsageError(
+            f"invalid token in {source}: it has fewer than {MIN_TOKEN_LENGTH} characters",
+            "replace it with the output of `openssl rand -hex 24`",
+        )
 
 
 def read_tokens(text: str, name: str) -> tuple[tuple[Right, str], ...]:
@@ -40,6 +50,7 @@ def read_tokens(text: str, name: str) -> tuple[tuple[Right, str], ...]:
                 f"line {number} of {name} is not a right and a token",
                 "write `read TOKEN`, `write TOKEN` or `admin TOKEN`",
             )
+        check_token_length(words[1], f"line {number} of {name}")
         tokens.append((right, words[1]))
     if not tokens:
         raise UsageError(f"{name} has no token", "write a line such as `write TOKEN`")
@@ -83,10 +94,22 @@ class Access:
         return max(found, key=RIGHTS.index, default=None)
 
 
-def check_right(given: Right | None, needed: Right) -> None:
-    """Raises `TokenWanted` or `NotPermitted` if `given` does not include `needed`."""
+def has_credentials(request: Request) -> bool:
+    """Return whether the request has an Authorization header or a signed URL, valid or not."""
+    return "authorization" in request.headers or any(
+        name.lower().endswith("signature") for name in request.query
+    )
+
+
+def require_token(given: Right | None) -> Right:
+    """Return `given`, or raise `TokenWanted` if the request has no valid token."""
     if given is None:
         raise TokenWanted("the request has no valid token", "give a token as the password")
+    return given
+
+
+def check_right(given: Right, needed: Right) -> None:
+    """Raises `NotPermitted` if `given` does not include `needed`."""
     if RIGHTS.index(given) < RIGHTS.index(needed):
         raise NotPermitted(f"this token is to {given}, not to {needed}", "use another token")
 

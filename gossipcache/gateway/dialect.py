@@ -39,7 +39,7 @@ from gossipcache.errors import (
     TokenWanted,
     UsageError,
 )
-from gossipcache.gateway.access import Access, Right
+from gossipcache.gateway.access import Access, Right, has_credentials, require_token
 from gossipcache.gateway.contents import Contents
 from gossipcache.gateway.http import Exchange, Headers, Request, status_of
 from gossipcache.gateway.names import OCTETS, Content, Names, Value
@@ -86,6 +86,14 @@ class Dialect:
     def given_right(self, request: Request) -> Right | None:
         """What the credentials of the request allow. Replace this if they are more than a token."""
         return self.access.right_of(request)
+
+    async def authenticate(self, exchange: Exchange) -> Right:
+        """Return what the request may do. Raises `TokenWanted`; see `Exchange.authenticate`."""
+        request = exchange.request
+        return await exchange.authenticate(
+            lambda: require_token(self.given_right(request)),
+            has_credentials=has_credentials(request),
+        )
 
     async def answer(self, exchange: Exchange) -> None:
         """Answers a request. Without a dialect of its own, a path leads nowhere."""

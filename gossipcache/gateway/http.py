@@ -19,8 +19,15 @@ import select
 import socket
 import ssl
 import time
+from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    aclosing,
+    contextmanager,
+    suppress,
+)
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
@@ -46,6 +53,9 @@ MAX_JSON_BYTES = 64 * 1024
 MAX_DIGITS = 20
 """Of a number in a request."""
 MAX_CONNECTIONS = 256
+MAX_UNAUTHENTICATED = 256
+"""TCP connections without valid credentials. They do not count against `MAX_CONNECTIONS`."""
+AUTH_FAILURE_DELAY_S = 0.5
 RECEIVE_BYTES = 256 * 1024
 UPLOAD_BYTES = 4 * 2**20
 """What an upload hands over at once, unless this takes longer than `UPLOAD_PART_S`."""
@@ -158,6 +168,24 @@ class Exchange:
         """Closes the files that nobody took."""
         await _close(self._files)
 
+    async def authenticate(self, verify: Callable[[], R], *, has_credentials: bool = True) -> R:
+        """Return the result of `verify`, which raises unless the request's credentials are valid.
+
+        Until this succeeds, a TCP connection can be dropped in favour of newer ones. A failure is
+        logged and delayed if the request `has_credentials`; many clients first try without any.
+        Raises `Busy` if too many authenticated requests are running.
+        """
+        try:
+            result = verify()
+        except GossipcacheError:
+            if has_credentials:
+                _log.warning("authentication failed", extra={"fields": {"client": self._wire.host}})
+                # Delay only this response: blocking the address would lock out its other clients.
+                await trio.sleep(AUTH_FAILURE_DELAY_S)
+            raise
+        await self._wire.acquire_slot()
+        return result
+
     async def read_some(self) -> bytes:
         """The next part of the request's body; b"" at its end."""
         while not self.body_done.is_set():
@@ -267,10 +295,26 @@ class _Slots:
     """The places for connections of one user."""
 
     def __init__(self, limit: int) -> None:
-        self.limiter = trio.CapacityLimiter(limit)
+        self._limiter = trio.CapacityLimiter(limit)
         self._idle: dict[trio.CancelScope, float] = {}
         """Connections that wait for their clients, the longest idle first. Each keeps its place
         until this time (monotonic s)."""
+
+    async def acquire(self, borrower: object) -> None:
+        """Take a slot, from an idle connection if necessary. Raises `Busy`."""
+        limiter = self._limiter
+        with suppress(trio.WouldBlock):
+            limiter.acquire_on_behalf_of_nowait(borrower)
+            return
+        # Each waiting connection takes a descriptor.
+        if self.close_longest_idle() or self.waiting < limiter.total_tokens:
+            with trio.move_on_after(SLOT_TIMEOUT_S):
+                await limiter.acquire_on_behalf_of(borrower)
+                return
+        raise Busy(f"the node works on {limiter.borrowed_tokens} calls already")
+
+    def release(self, borrower: object) -> None:
+        self._limiter.release_on_behalf_of(borrower)
 
     def close_longest_idle(self) -> bool:
         """False if all connections are busy."""
@@ -285,7 +329,7 @@ class _Slots:
     @property
     def waiting(self) -> int:
         """How many connections wait for a place."""
-        return self.limiter.statistics().tasks_waiting
+        return self._limiter.statistics().tasks_waiting
 
     @contextmanager
     def idle(self, limit_s: float, kept_s: float = 0.0) -> Iterator[trio.CancelScope]:
@@ -303,11 +347,35 @@ class _Slots:
             self._idle.pop(waiting, None)
 
 
+class _UnauthenticatedPool:
+    """Connections without a slot. A new one always gets in, so stalled ones keep nobody out."""
+
+    def __init__(self) -> None:
+        self._hosts: dict[_Wire, str] = {}
+        """The client address of each connection, oldest first."""
+
+    def add(self, wire: _Wire) -> None:
+        """Add `wire`. If the pool is full, abort the oldest connection of the busiest address."""
+        self.discard(wire)
+        if len(self._hosts) >= MAX_UNAUTHENTICATED:
+            counts = Counter(self._hosts.values())
+            victim = max(self._hosts, key=lambda one: counts[one.host])
+            self.discard(victim)
+            victim.abort()
+        self._hosts[wire] = wire.host
+
+    def discard(self, wire: _Wire) -> None:
+        self._hosts.pop(wire, None)
+
+
 class HttpServer:
     """Runs `handler` for each request until cancelled. `on_error` answers its errors.
 
     Each user of a Unix socket may have `max_connections`, so that nobody keeps others out. If there
     are as many, a new connection replaces the one that has been idle longest.
+
+    Over TCP, a connection counts against this limit only once `handler` has called
+    `Exchange.authenticate` for its current request.
 
     `tls`: the certificate, if clients speak HTTPS.
     """
@@ -325,6 +393,7 @@ class HttpServer:
         self._tls = tls
         self._slots: dict[int | None, _Slots] = {}
         """By user; None for all who call over TCP."""
+        self._unauthenticated = _UnauthenticatedPool()
 
     async def serve(
         self, listener: trio.SocketListener, *, is_local: bool, task_status: trio.TaskStatus[None]
@@ -338,59 +407,47 @@ class HttpServer:
                 stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
                 user = user_of(stream.getsockopt)
             slots = self._slots.setdefault(user, _Slots(self._max_connections))
-            limiter, is_refused = slots.limiter, False
-            if not limiter.available_tokens and not slots.close_longest_idle():
-                # Each waiting connection takes a descriptor.
-                if not is_local:  # The caller is unknown.
-                    await trio.aclose_forcefully(stream)
-                    return
-                is_refused = slots.waiting >= self._max_connections
-            if not is_refused:
-                with trio.move_on_after(SLOT_TIMEOUT_S) as waiting:
-                    await limiter.acquire()
-                is_refused = waiting.cancelled_caught
-            if is_refused:
-                busy = Busy(f"the node works on {limiter.borrowed_tokens} calls already")
-                await _Wire(stream, is_local, slots).refuse(503, error_line(busy))
-                await trio.aclose_forcefully(stream)
-                return
+            wire = _Wire(stream, is_local, slots, self._unauthenticated, self._tls)
             try:
-                await self._serve_connection(stream, user, slots)
+                with wire.cancel_scope:
+                    await self._serve_connection(wire, user)
             finally:
-                limiter.release()
+                wire.release_slot()
+                await trio.aclose_forcefully(stream)
+                await _close(wire.files)
 
         close_in_children(listener.socket)  # a program that runs a node can have workers
         async with trio.open_nursery() as nursery:
             await nursery.start(trio.serve_listeners, connection, [listener])
             task_status.started()
 
-    async def _serve_connection(
-        self, stream: trio.SocketStream, user: int | None, slots: _Slots
-    ) -> None:
+    async def _serve_connection(self, wire: _Wire, user: int | None) -> None:
         is_local = user is not None
-        wire = _Wire(stream, is_local, slots, self._tls)
         try:
+            if is_local:
+                await wire.acquire_slot()
+            else:
+                self._unauthenticated.add(wire)
             limit_s = IDLE_TIMEOUT_S if is_local else HEAD_TIMEOUT_S
-            while await self._serve_request(wire, user, slots, limit_s):
+            while await self._serve_request(wire, user, limit_s):
                 limit_s = IDLE_TIMEOUT_S
+        except Busy as error:
+            await wire.refuse(503, error_line(error))
         except h11.RemoteProtocolError as error:
             await wire.refuse(error.error_status_hint)
         except _CLIENT_GONE:
             pass
         except Exception:
             _log.exception("a connection failed")  # and nobody else's
-        finally:
-            await trio.aclose_forcefully(stream)
-            await _close(wire.files)
 
-    async def _next_request(self, wire: _Wire, slots: _Slots, limit_s: float) -> h11.Request | None:
+    async def _next_request(self, wire: _Wire, limit_s: float) -> h11.Request | None:
         """The next head; None if the client goes, takes longer than `limit_s`, or has to make room.
 
         The client may be sending a request at this moment. The status 408 says that nobody read it.
         """
         event: object = None
         try:
-            with slots.idle(limit_s) as waiting:
+            with wire.idle(limit_s) as waiting:
                 event = await wire.next_event()
         except trio.Cancelled:  # the server stops
             await wire.refuse(408)
@@ -399,14 +456,16 @@ class HttpServer:
             await wire.refuse(408)
         return event if isinstance(event, h11.Request) else None
 
-    async def _serve_request(
-        self, wire: _Wire, user: int | None, slots: _Slots, limit_s: float
-    ) -> bool:
+    async def _serve_request(self, wire: _Wire, user: int | None, limit_s: float) -> bool:
         """Serves the next request. Its head must arrive within `limit_s`. Returns whether another
         request can follow."""
-        head = await self._next_request(wire, slots, limit_s)
+        head = await self._next_request(wire, limit_s)
         if head is None:
             return False
+        if user is None:
+            # A proxy sends the requests of different clients over one connection.
+            wire.release_slot()
+            self._unauthenticated.add(wire)
         exchange = Exchange(wire, _request(head, user, wire.scheme))
         try:
             async with trio.open_nursery() as nursery:
@@ -460,9 +519,16 @@ class _Wire:
         stream: trio.SocketStream,
         is_local: bool,
         slots: _Slots,
-        tls: ssl.SSLContext | None = None,
+        unauthenticated: _UnauthenticatedPool,
+        tls: ssl.SSLContext | None,
     ) -> None:
         self._socket = stream.socket
+        self.cancel_scope = trio.CancelScope()
+        self.host = ""
+        """The address of a TCP client."""
+        if not is_local:
+            with suppress(OSError):  # The client has already reset the connection.
+                self.host = self._socket.getpeername()[0]
         self._stream: trio.abc.Stream = stream
         self.scheme = "http"
         if tls is not None:
@@ -471,6 +537,8 @@ class _Wire:
             self.scheme = "https"
         self._is_local = is_local
         self._slots = slots
+        self._has_slot = False
+        self._unauthenticated = unauthenticated
         self.files: list[int] = []
         """The descriptor that came with the next request. Further ones are closed, so that a user
         cannot take all descriptors of the node."""
@@ -485,6 +553,34 @@ class _Wire:
         """The bytes that a cancelled `send` has not sent. The next `send` begins with them, or the
         client would get half a message."""
 
+    async def acquire_slot(self) -> None:
+        """Count the connection as authenticated. Raises `Busy`."""
+        self._unauthenticated.discard(self)
+        try:
+            await self._slots.acquire(self)
+        except Busy:
+            if not self._is_local:
+                self._unauthenticated.add(self)
+            raise
+        self._has_slot = True
+
+    def release_slot(self) -> None:
+        """Stop counting the connection against any limit."""
+        self._unauthenticated.discard(self)
+        if self._has_slot:
+            self._has_slot = False
+            self._slots.release(self)
+
+    def abort(self) -> None:
+        """End the connection without waiting for the client."""
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)  # so that even a shielded send fails
+        self.cancel_scope.cancel()
+
+    def idle(self, limit_s: float, kept_s: float = 0.0) -> AbstractContextManager[trio.CancelScope]:
+        """Limit a wait for the client; see `_Slots.idle`."""
+        return self._slots.idle(limit_s, kept_s) if self._has_slot else trio.move_on_after(limit_s)
+
     @contextmanager
     def patience(self) -> Iterator[None]:
         """Waits for the client in the middle of a request. Over TCP this has an end, or such
@@ -492,7 +588,7 @@ class _Wire:
         if self._is_local:
             yield
             return
-        with self._slots.idle(IDLE_TIMEOUT_S, STALL_S) as waiting:
+        with self.idle(IDLE_TIMEOUT_S, STALL_S) as waiting:
             yield
         if waiting.cancelled_caught:
             raise trio.BrokenResourceError("the client took too long")

@@ -67,7 +67,7 @@ class Gateway:
         request = exchange.request
         dialect = self._dialect(request)
         self._access.check_site(request, allow_links=dialect.allows_links)
-        check_right(dialect.given_right(request), dialect.needed_right(request))
+        check_right(await dialect.authenticate(exchange), dialect.needed_right(request))
         await dialect.answer(exchange)
 
     async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:

@@ -11,7 +11,7 @@ import pytest
 from gossipcache.client.home import ready_fields
 from gossipcache.testing import cluster
 from tests.browser import Page, browser
-from tests.gateway.conftest import Door
+from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, Door, write_token_file
 from tests.processes.cluster import Node, cluster_in, wait_until
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
@@ -174,11 +174,11 @@ def test_transfers_and_changes_of_all_nodes(page: Page, nodes: dict[str, Node]) 
 
 
 def test_the_token_decides_what_can_be_done(window: Page, tmp_path: Path) -> None:
-    (tmp_path / "tokens").write_text("read reading\nwrite writing\n")
+    write_token_file(tmp_path / "tokens")
     tokens = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tmp_path / "tokens")}
     with cluster(nodes=1, settings=tokens) as (node,):
         window.open(f"http://{Door(node).address}/ui/")
-        for token, may_write in (("reading", False), ("writing", True)):
+        for token, may_write in ((READ_TOKEN, False), (WRITE_TOKEN, True)):
             window.shows("Sign in")
             window.fill("token", "wrong")
             window.click("Sign in")

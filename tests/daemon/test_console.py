@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 import pytest
 
 from gossipcache.testing import cluster
-from tests.gateway.conftest import Answer, Door
+from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, Answer, Door, write_token_file
 
 OCTETS = {"Content-Type": "application/octet-stream"}
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
@@ -21,7 +21,7 @@ FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Door]:
     """A gateway that wants tokens: `reading`, `writing`."""
     tokens = tmp_path_factory.mktemp("console") / "tokens"
-    tokens.write_text("read reading\nwrite writing\n")
+    write_token_file(tokens)
     settings = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tokens)}
     with cluster(nodes=1, settings=settings) as (node,):
         yield Door(node)
@@ -53,23 +53,23 @@ def test_data_need_a_token_and_the_browser_does_not_ask_for_it(guarded: Door) ->
     refused = guarded("GET", "/ui/api/members")
     assert (refused.status, result(refused)["error"]["code"]) == (401, "token")
     assert "www-authenticate" not in refused.headers
-    assert result(guarded("GET", "/ui/api/right", headers=bearer("reading"))) == {"right": "read"}
-    members = result(guarded("GET", "/ui/api/members", headers=bearer("reading")))["members"]
+    assert result(guarded("GET", "/ui/api/right", headers=bearer(READ_TOKEN))) == {"right": "read"}
+    members = result(guarded("GET", "/ui/api/members", headers=bearer(READ_TOKEN)))["members"]
     assert [member["name"] for member in members] == ["node-1"]
 
 
 def test_a_token_to_read_changes_nothing(guarded: Door) -> None:
     path = "/ui/api/tasks?cid=mine"
-    refused = guarded("POST", path, b"data", OCTETS | bearer("reading"))
+    refused = guarded("POST", path, b"data", OCTETS | bearer(READ_TOKEN))
     assert refused.status == 403
-    stored = guarded("POST", path, b"data", OCTETS | bearer("writing"))
+    stored = guarded("POST", path, b"data", OCTETS | bearer(WRITE_TOKEN))
     assert result(stored)["result"]["cid"] == "mine"
-    assert guarded("DELETE", "/ui/api/tasks/mine", headers=bearer("reading")).status == 403
-    assert guarded("DELETE", "/ui/api/tasks/mine", headers=bearer("writing")).status == 200
+    assert guarded("DELETE", "/ui/api/tasks/mine", headers=bearer(READ_TOKEN)).status == 403
+    assert guarded("DELETE", "/ui/api/tasks/mine", headers=bearer(WRITE_TOKEN)).status == 200
 
 
 def test_an_error_after_the_beginning_of_an_answer_is_its_last_line(guarded: Door) -> None:
-    headers = OCTETS | bearer("writing")
+    headers = OCTETS | bearer(WRITE_TOKEN)
     guarded("POST", "/ui/api/tasks?cid=taken", b"first", headers)
     again = guarded("POST", "/ui/api/tasks?cid=taken", b"other", headers)
     assert result(again)["error"]["code"] == "conflict"
@@ -77,11 +77,11 @@ def test_an_error_after_the_beginning_of_an_answer_is_its_last_line(guarded: Doo
 
 def test_a_browser_saves_a_file_by_a_form_with_the_token(guarded: Door) -> None:
     path = "/ui/api/tasks?" + urlencode({"cid": "dir/ä.bin", "tag": "v1"})
-    guarded("POST", path, b"data", OCTETS | bearer("writing"))
+    guarded("POST", path, b"data", OCTETS | bearer(WRITE_TOKEN))
     fields = {"cid": "dir/ä.bin", "tag": "v1"}
     refused = guarded("POST", "/ui/save", urlencode(fields).encode(), FORM)
     assert refused.status == 401
-    form = urlencode(fields | {"token": "reading"}).encode()
+    form = urlencode(fields | {"token": READ_TOKEN}).encode()
     saved = guarded("POST", "/ui/save", form, FORM)
     assert (saved.status, saved.body) == (200, b"data")
     assert saved.headers["content-disposition"] == "attachment; filename*=UTF-8''%C3%A4.bin"
@@ -89,11 +89,11 @@ def test_a_browser_saves_a_file_by_a_form_with_the_token(guarded: Door) -> None:
 
 @pytest.mark.parametrize("path", ["stop", "drain", "gc", "invites", "tasks/x/content"])
 def test_the_rest_of_the_control_api_is_not_there(guarded: Door, path: str) -> None:
-    assert guarded("POST", f"/ui/api/{path}", b"{}", bearer("writing")).status == 404
+    assert guarded("POST", f"/ui/api/{path}", b"{}", bearer(WRITE_TOKEN)).status == 404
 
 
 def test_pages_of_other_sites_cannot_use_it(guarded: Door) -> None:
-    headers = bearer("writing") | {"Origin": "https://elsewhere.example"}
+    headers = bearer(WRITE_TOKEN) | {"Origin": "https://elsewhere.example"}
     assert guarded("POST", "/ui/save", b"cid=x&token=reading", headers).status == 403
     assert guarded("GET", "/ui/api/members", headers=headers).status == 403
 

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.testing import cluster
-from tests.gateway.conftest import Door
+from tests.gateway.conftest import WRITE_TOKEN, Door, write_token_file
 from tests.gateway.test_oci import digest_of
 from tests.processes.cluster import wait_until
 
@@ -314,11 +314,11 @@ def test_the_file_system_of_huggingface_hub(doors: Doors) -> None:
 def signing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Doors]:
     """Two gateways that want signed requests."""
     tokens = tmp_path_factory.mktemp("signing") / "tokens"
-    tokens.write_text("write secret\n")
+    write_token_file(tokens)
     settings = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tokens)}
     environment = {
         "AWS_ACCESS_KEY_ID": "any",
-        "AWS_SECRET_ACCESS_KEY": "secret",
+        "AWS_SECRET_ACCESS_KEY": WRITE_TOKEN,
         "AWS_DEFAULT_REGION": "us-east-1",
     }
     with cluster(nodes=2, settings=settings) as (one, two), pytest.MonkeyPatch.context() as patch:

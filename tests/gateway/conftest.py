@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +14,14 @@ from gossipcache.testing import Node, cluster
 from tests.processes.cluster import wait_until
 
 LIMIT_S = 30.0
+READ_TOKEN = "token-for-reading"
+WRITE_TOKEN = "token-for-writing"
+ADMIN_TOKEN = "token-for-the-admin"
+
+
+def write_token_file(path: Path) -> None:
+    path.write_text(f"read {READ_TOKEN}\nwrite {WRITE_TOKEN}\nadmin {ADMIN_TOKEN}\n")
+    path.chmod(0o640)
 
 
 @dataclass(frozen=True)
@@ -63,9 +72,9 @@ def doors() -> Iterator[tuple[Door, Door]]:
 
 @pytest.fixture(scope="module")
 def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Door]:
-    """A gateway that wants tokens: `reading`, `writing`, `ruling`."""
+    """A gateway that accepts the tokens of `write_token_file`."""
     tokens = tmp_path_factory.mktemp("guarded") / "tokens"
-    tokens.write_text("read reading\nwrite writing\nadmin ruling\n")
+    write_token_file(tokens)
     settings = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tokens)}
     with cluster(nodes=1, settings=settings) as (node,):
         yield Door(node)

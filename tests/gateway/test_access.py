@@ -9,12 +9,19 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.errors import NotPermitted, UsageError
+from gossipcache.errors import GossipcacheError, NotPermitted, UsageError
 from gossipcache.gateway.access import Access, read_tokens
 from gossipcache.gateway.http import Request
 from gossipcache.ids import Address
 from gossipcache.testing import cluster
-from tests.gateway.conftest import LIMIT_S, Door
+from tests.gateway.conftest import (
+    ADMIN_TOKEN,
+    LIMIT_S,
+    READ_TOKEN,
+    WRITE_TOKEN,
+    Door,
+    write_token_file,
+)
 
 
 def bearer(token: str) -> dict[str, str]:
@@ -31,13 +38,13 @@ def test_each_token_has_its_right(guarded: Door) -> None:
     assert refused.headers["www-authenticate"].startswith("Basic")
     assert guarded("PUT", "/cache/x", b"data", bearer("wrong")).status == 401
     assert guarded("PUT", "/cache/x", b"data", {"Authorization": "Basic ?"}).status == 401
-    assert guarded("PUT", "/cache/x", b"data", bearer("reading")).status == 403
-    assert guarded("PUT", "/cache/x", b"data", bearer("writing")).status == 201
-    assert guarded("PUT", "/cache/x", b"data", password("ruling")).status == 201
+    assert guarded("PUT", "/cache/x", b"data", bearer(READ_TOKEN)).status == 403
+    assert guarded("PUT", "/cache/x", b"data", bearer(WRITE_TOKEN)).status == 201
+    assert guarded("PUT", "/cache/x", b"data", password(ADMIN_TOKEN)).status == 201
     assert guarded("GET", "/cache/x").status == 401
-    assert guarded("GET", "/cache/x", headers=password("reading")).body == b"data"
-    assert guarded("DELETE", "/cache/x", headers=bearer("reading")).status == 403
-    proxied = bearer("reading") | {"Host": "cache.example.com"}
+    assert guarded("GET", "/cache/x", headers=password(READ_TOKEN)).body == b"data"
+    assert guarded("DELETE", "/cache/x", headers=bearer(READ_TOKEN)).status == 403
+    proxied = bearer(READ_TOKEN) | {"Host": "cache.example.com"}
     assert guarded("GET", "/cache/x", headers=proxied).status == 200
     page = {"Origin": "http://evil.example"}
     assert guarded("GET", "/cache/x", headers=proxied | page).status == 403
@@ -104,9 +111,9 @@ def test_a_refused_upload_need_not_be_sent(guarded: Door) -> None:
 
 
 def test_a_file_of_tokens() -> None:
-    text = "# for CI\nwrite a-b\n\n read\tc \n"
-    assert read_tokens(text, "tokens") == (("write", "a-b"), ("read", "c"))
-    for wrong in ("write", "own x", "write a b", "write ä", "", "# none"):
+    text = f"# for CI\nwrite {WRITE_TOKEN}\n\n read\t{'c' * 16} \n"
+    assert read_tokens(text, "tokens") == (("write", WRITE_TOKEN), ("read", "c" * 16))
+    for wrong in ("write", "own x", "write a b", "write ä", "", "# none", "read " + "c" * 15):
         with pytest.raises(UsageError, match="tokens"):
             read_tokens(wrong, "tokens")
 
@@ -117,12 +124,22 @@ def test_a_missing_file_of_tokens_ends_the_start(tmp_path: Path) -> None:
         pass
 
 
+@pytest.mark.parametrize("mode", [0o644, 0o602])
+def test_node_refuses_to_start_when_token_file_is_open_to_all(tmp_path: Path, mode: int) -> None:
+    tokens = tmp_path / "tokens"
+    write_token_file(tokens)
+    tokens.chmod(mode)
+    settings = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tokens)}
+    with pytest.raises(GossipcacheError, match=f"mode {mode:o}"), cluster(1, settings):
+        pass
+
+
 @pytest.mark.parametrize("size", [0, 1, 2**20 + 1, 5 * 2**20])
 @pytest.mark.parametrize("waits", [False, True])
 def test_the_next_request_begins_behind_the_body(guarded: Door, size: int, waits: bool) -> None:
     """Two requests are sent at once, and a third one on the same connection."""
     host, _, port = guarded.address.rpartition(":")
-    secret = "Authorization: Bearer writing"
+    secret = f"Authorization: Bearer {WRITE_TOKEN}"
     put = f"PUT /cache/behind HTTP/1.1\r\nHost: x\r\n{secret}\r\nContent-Length: {size}\r\n"
     get = f"GET /cache/behind HTTP/1.1\r\nHost: x\r\n{secret}\r\n\r\n".encode()
     with socket.create_connection((host, int(port)), LIMIT_S) as connection:
@@ -150,10 +167,10 @@ def test_the_next_request_begins_behind_the_body(guarded: Door, size: int, waits
 def test_a_client_can_go_on_after_an_upload_that_was_refused_halfway(guarded: Door) -> None:
     """It learns that its next request needs a new connection."""
     connection = http.client.HTTPConnection(guarded.address, timeout=LIMIT_S)
-    chunks = bearer("writing") | {"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER"}
+    chunks = bearer(WRITE_TOKEN) | {"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER"}
     connection.request("PUT", "/s3/bucket/wrong", b"no length" * 2**20, chunks)
     refused = connection.getresponse()
     assert (refused.status, b"a chunk has no length" in refused.read()) == (400, True)
-    connection.request("GET", "/s3/", headers=bearer("reading"))
+    connection.request("GET", "/s3/", headers=bearer(READ_TOKEN))
     assert connection.getresponse().status == 200
     connection.close()

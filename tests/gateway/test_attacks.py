@@ -23,7 +23,7 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.gateway.http import Exchange, HttpServer, Request
 from gossipcache.gateway.s3_signatures import read_claim
 from gossipcache.testing import cluster
-from tests.gateway.conftest import LIMIT_S, Door
+from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, Door
 from tests.gateway.test_access import bearer
 from tests.gateway.test_oci import digest_of
 
@@ -68,7 +68,7 @@ class Line:
 
 def test_a_reader_writes_nothing_by_a_repository_with_the_name_of_a_question(guarded: Door) -> None:
     """`paths-info` is the one POST that a reader may send."""
-    reader, writer = bearer("reading"), bearer("writing")
+    reader, writer = bearer(READ_TOKEN), bearer(WRITE_TOKEN)
     content = b64encode(b"by a reader").decode()
     commit = json.dumps({"key": "file", "value": {"path": "a", "content": content}}).encode()
     naming = json.dumps({"name": "paths-info", "organization": "paths-info"}).encode()
@@ -95,7 +95,7 @@ def test_a_folder_of_the_gateway_is_no_task_of_the_user(doors: Doors) -> None:
 
 
 def test_a_signed_url_for_one_object_copies_no_other(guarded: Door) -> None:
-    guarded("PUT", "/s3/private/object", b"secret", bearer("writing"))
+    guarded("PUT", "/s3/private/object", b"secret", bearer(WRITE_TOKEN))
     time = strftime("%Y%m%dT%H%M%SZ", gmtime())
     query = {
         "X-Amz-Algorithm": "AWS4-HMAC-SHA256",
@@ -107,15 +107,15 @@ def test_a_signed_url_for_one_object_copies_no_other(guarded: Door) -> None:
     target, host = f"/s3/public/upload?{urlencode(query)}", {"host": guarded.address}
     claim = read_claim(Request("PUT", (), tuple(query.items()), host, None, target))
     assert claim is not None
-    signature = hmac.digest(claim.key("writing"), claim.text.encode(), "sha256").hex()
+    signature = hmac.digest(claim.key(WRITE_TOKEN), claim.text.encode(), "sha256").hex()
     link = f"{target}&X-Amz-Signature={signature}"
     assert guarded("PUT", link, b"data").status == 200
     assert guarded("PUT", link, headers={"x-amz-copy-source": "/private/object"}).status == 400
-    assert guarded("GET", "/s3/public/upload", headers=bearer("reading")).body == b"data"
+    assert guarded("GET", "/s3/public/upload", headers=bearer(READ_TOKEN)).body == b"data"
 
 
 def test_a_link_for_one_upload_opens_nothing_else(guarded: Door) -> None:
-    writer, oid = bearer("writing"), hashlib.sha256(b"linked").hexdigest()
+    writer, oid = bearer(WRITE_TOKEN), hashlib.sha256(b"linked").hexdigest()
     guarded("POST", "/api/repos/create", b'{"name": "links"}', writer)
     wanted = json.dumps({"objects": [{"oid": oid, "size": 6}]}).encode()
     answer = guarded("POST", "/links.git/info/lfs/objects/batch", wanted, writer)
@@ -190,7 +190,7 @@ def test_a_made_up_id_of_an_upload_brings_no_headers_of_its_own(doors: Doors) ->
 
 
 def test_numbers_of_thousands_of_digits(guarded: Door) -> None:
-    digits, writer = "9" * 5000, bearer("writing")
+    digits, writer = "9" * 5000, bearer(WRITE_TOKEN)
     guarded("PUT", "/cache/numbers", b"data", writer)
     ranged = {"Range": f"bytes={digits}-"}
     assert guarded("GET", "/cache/numbers", headers=writer | ranged).status == 200
@@ -355,6 +355,7 @@ def serve(client: Callable[[Callable[[], Awaitable[trio.SocketStream]]], Awaitab
     """Runs `client` with a function that connects it to a server with two places."""
 
     async def give(exchange: Exchange) -> None:
+        await exchange.authenticate(lambda: None)
         await exchange.read_body()
         await exchange.respond(200, bytes(int(exchange.request.path[0])), [])
 

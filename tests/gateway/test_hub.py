@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from gossipcache.testing import cluster
-from tests.gateway.conftest import Answer, Door
+from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, Answer, Door
 
 Doors = tuple[Door, Door]
 JSON = {"Content-Type": "application/json"}
@@ -250,8 +250,8 @@ def test_what_a_commit_cannot_have(doors: Doors) -> None:
 
 
 def test_tokens(guarded: Door) -> None:
-    writing = {"Authorization": "Bearer writing"}
-    reading = {"Authorization": "Bearer reading"}
+    writing = {"Authorization": f"Bearer {WRITE_TOKEN}"}
+    reading = {"Authorization": f"Bearer {READ_TOKEN}"}
     name = {"name": "guarded", "organization": "me"}
     assert tell(guarded, "POST", "/api/repos/create", name).status == 401
     assert tell(guarded, "POST", "/api/repos/create", name, **reading).status == 403

@@ -28,7 +28,7 @@ from gossipcache.gateway.s3_signatures import (
     read_url_claim,
 )
 from gossipcache.units import format_utc
-from tests.gateway.conftest import LIMIT_S, Answer, Door
+from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, Answer, Door
 
 Doors = tuple[Door, Door]
 SECRET = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY"
@@ -223,14 +223,14 @@ def signed(door: Door, method: str, target: str, body: bytes, token: str, at: fl
 
 def test_a_token_is_the_secret_key(guarded: Door) -> None:
     now = time.time()
-    assert signed(guarded, "PUT", "/s3/bucket/a%20b", b"data", "writing", now).status == 200
-    assert signed(guarded, "GET", "/s3/bucket/a%20b", b"", "reading", now).body == b"data"
-    refused = signed(guarded, "PUT", "/s3/bucket/a%20b", b"data", "reading", now)
+    assert signed(guarded, "PUT", "/s3/bucket/a%20b", b"data", WRITE_TOKEN, now).status == 200
+    assert signed(guarded, "GET", "/s3/bucket/a%20b", b"", READ_TOKEN, now).body == b"data"
+    refused = signed(guarded, "PUT", "/s3/bucket/a%20b", b"data", READ_TOKEN, now)
     assert (refused.status, texts(refused, "Code")) == (403, ["AccessDenied"])
     wrong = signed(guarded, "GET", "/s3/bucket/a%20b", b"", "wrong", now)
     assert (wrong.status, texts(wrong, "Code")) == (403, ["SignatureDoesNotMatch"])
     for skew_s in (-1000, 1000):
-        old = signed(guarded, "GET", "/s3/bucket/a%20b", b"", "reading", now + skew_s)
+        old = signed(guarded, "GET", "/s3/bucket/a%20b", b"", READ_TOKEN, now + skew_s)
         assert texts(old, "Code") == ["RequestTimeTooSkewed"]
     assert texts(guarded("GET", "/s3/bucket/a%20b"), "Code") == ["AccessDenied"]
     malformed = {"Authorization": "AWS4-HMAC-SHA256 ?"}

@@ -56,6 +56,7 @@ def test_no_key_token_code_or_content_is_in_the_archive(machine: Machine, tmp_pa
     code = json.loads(made.stdout)["code"]
     tokens, file, bundle = tmp_path / "tokens", tmp_path / "file", tmp_path / "report.tar.gz"
     tokens.write_text(f"# as a token\n  \nwrite {TOKEN}\n")
+    tokens.chmod(0o600)
     machine.home.config_path.write_text(f'[gateway]\ntokens = "{tokens}"\n')
     file.write_bytes(CONTENT)
     flags = ("--http", "127.0.0.1:0", "--gateway", "127.0.0.1:0")

@@ -85,6 +85,6 @@ spec:
         - name: socket
           hostPath: { path: {{ .Values.socketFolder }}, type: DirectoryOrCreate }
         - name: invite
-          secret: { secretName: {{ .Values.inviteSecret }} }
+          secret: { secretName: {{ .Values.inviteSecret }}, defaultMode: 0440 }
         - name: scratch
           emptyDir: {}
