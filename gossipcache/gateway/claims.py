@@ -2,7 +2,8 @@
 
 The result is a name. Before it is there, a claim stands under the name. A conditional write settles
 which node has the claim and does the work. If the members cannot reach this node any more, or if it
-has started again, another node takes over.
+has started again, another node takes over. A peer can occupy the name, so a node that cannot get
+the claim in time does the work without it.
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ from gossipcache.errors import (
     ConditionFailed,
     GossipcacheError,
     NodeUnreachable,
+    NotPermitted,
     NotReady,
     TimedOut,
 )
-from gossipcache.gateway.names import Content, Names, Value
+from gossipcache.gateway.names import Names, Value
 from gossipcache.node.node import Node
 from gossipcache.requests import TaskQuery
 from gossipcache.results import MemberView
@@ -45,7 +47,7 @@ AT_ONCE = 8
 """Most work that a node does at the same time."""
 
 Work = Callable[[], Awaitable[Value]]
-Find = Callable[[Value], Awaitable[Content | None]]
+Validator = Callable[[Value], Awaitable[bool]]
 
 
 class Claims:
@@ -64,34 +66,56 @@ class Claims:
             task_status.started()
             await trio.sleep_forever()
 
-    async def once(self, cid: str, work: Work, find: Find, tag: str = "") -> Content:
-        """What `find` finds by the value under a name. If there is no value, or it leads to
-        nothing, one node of the cluster runs `work` for a new one. Raises the errors of `work`."""
+    async def once(
+        self,
+        cid: str,
+        work: Work,
+        *,
+        tag: str = "",
+        is_valid: Validator | None = None,
+        peer_timeout_s: float = 0.0,
+    ) -> Value:
+        """Return the name's value. If there is no valid one, one node runs `work` for a new one.
+
+        The claims and values of peers count only for `peer_timeout_s`, so by default not at all.
+        Raise the errors of `work`.
+        """
         job = self._jobs.get((cid, tag))
         if job is None:
             job = self._jobs[cid, tag] = _Job()
             assert self._nursery is not None, "the gateway does not run"
-            self._nursery.start_soon(self._run_job, job, cid, tag, work, find)
+            result = partial(self._result, cid, tag, work, is_valid, peer_timeout_s)
+            self._nursery.start_soon(self._run_job, job, cid, tag, result)
         await job.done.wait()
         if isinstance(job.outcome, GossipcacheError):
             raise job.outcome
         return job.outcome
 
-    async def _run_job(self, job: _Job, cid: str, tag: str, work: Work, find: Find) -> None:
+    async def _run_job(self, job: _Job, cid: str, tag: str, result: Work) -> None:
         try:
             with contained(self._node.metrics, f"the work for {cid}"):
                 try:
-                    job.outcome = await self._result(cid, tag, work, find)
+                    job.outcome = await result()
                 except GossipcacheError as error:
                     job.outcome = error
         finally:
             del self._jobs[cid, tag]
             job.done.set()
 
-    async def _result(self, cid: str, tag: str, work: Work, find: Find) -> Content:
+    async def _result(
+        self, cid: str, tag: str, work: Work, is_valid: Validator | None, peer_timeout_s: float
+    ) -> Value:
         missed, known = 0, 0
+        deadline = trio.current_time() + peer_timeout_s
         while True:
-            standing = await self._names.find(cid, tag)
+            publisher = await self._names.find_publisher(cid, tag)
+            is_by_peer = publisher is not None and not self._names.is_trusted(publisher)
+            if is_by_peer and trio.current_time() >= deadline:
+                break
+            try:
+                standing = await self._names.find(cid, tag, publisher) if publisher else None
+            except GossipcacheError:
+                break  # The value is malformed, or its holders are gone.
             if standing is not None and standing.value.type == CLAIM:
                 missed = 0 if self._is_at_work(standing.value) else missed + 1
                 if missed < MISSED:
@@ -99,23 +123,31 @@ class Claims:
                     news = await self._node.next_version(query, known, timeout_s=CHECK_S)
                     known = known if news.version is None else news.version.version
                     continue
-            elif standing is not None and (found := await find(standing.value)) is not None:
-                return found
+            elif standing is not None and (is_valid is None or await is_valid(standing.value)):
+                return standing.value
             await trio.sleep(TURN_S * self._places.borrowed_tokens)
             async with self._places:
                 me = self._node.services.me.hex()
                 own = next(_signs_of(one) for one in self._node.members() if one.id == me)
                 claim = Value(digest="", size=0, modified_at=0, type=CLAIM, metadata=own)
                 before = "none" if standing is None else standing.version
-                with suppress(ConditionFailed):  # Another node was faster.
+                try:
                     version = await self._names.put(cid, claim, tag, instead_of=before)
-                    await self._work(cid, tag, version, work)
+                except ConditionFailed:
+                    continue  # Another node was faster.
+                except NotPermitted:
+                    break
+                return await self._work(cid, tag, version, work)
+        async with self._places:
+            return await work()
 
-    async def _work(self, cid: str, tag: str, claim: str, work: Work) -> None:
+    async def _work(self, cid: str, tag: str, claim: str, work: Work) -> Value:
         """Puts the result in place of the version `claim`. Other nodes wait until that has gone."""
         try:
             value = await work()
-            await _insist(partial(self._names.put, cid, value, tag, instead_of=claim))
+            with suppress(ConditionFailed):  # Another node has taken over.
+                await _insist(partial(self._names.put, cid, value, tag, instead_of=claim))
+            return value
         except Exception:
             with suppress(GossipcacheError):
                 await _insist(partial(self._names.delete, cid, tag, version=claim))
@@ -148,4 +180,4 @@ class _Job:
 
     def __init__(self) -> None:
         self.done = trio.Event()
-        self.outcome: Content | GossipcacheError = GossipcacheError("the work failed")
+        self.outcome: Value | GossipcacheError = GossipcacheError("the work failed")

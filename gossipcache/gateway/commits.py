@@ -13,6 +13,8 @@ from gossipcache.gateway.http import read_json
 
 USER = "gossipcache"
 """Owns the repositories whose id has no owner, such as `gpt2`."""
+MAIN = "main"
+COMMIT_TYPE = "application/json; charset=utf-8"
 MAX_PATH_BYTES = 1024
 MAX_FOLDERS = 32
 """Above a file. Lists name each of them by its whole path."""
@@ -102,7 +104,14 @@ class Repository:
 
 def git_id_of(data: bytes) -> str:
     """The id that git gives to content."""
-    return hashlib.sha1(b"blob %d\0" % len(data) + data, usedforsecurity=False).hexdigest()
+    blob_hash = start_git_hash(len(data))
+    blob_hash.update(data)
+    return blob_hash.hexdigest()
+
+
+def start_git_hash(size: int) -> hashlib._Hash:
+    """Return a hash that yields the git blob id of the `size` bytes that are fed to it."""
+    return hashlib.sha1(b"blob %d\0" % size, usedforsecurity=False)
 
 
 def write_commit(commit: Commit) -> tuple[str, bytes]:

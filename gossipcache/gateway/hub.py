@@ -15,7 +15,6 @@ import re
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
-    Awaitable,
     Callable,
     Iterator,
     Mapping,
@@ -36,14 +35,17 @@ from gossipcache.errors import (
     ConditionFailed,
     Conflict,
     GossipcacheError,
-    NodeUnreachable,
+    IntegrityError,
+    NotPermitted,
     TaskNotFound,
     UsageError,
 )
 from gossipcache.filesystem import Buffer
 from gossipcache.gateway.access import Right
-from gossipcache.gateway.claims import CLAIM, Claims
+from gossipcache.gateway.claims import CLAIM
 from gossipcache.gateway.commits import (
+    COMMIT_TYPE,
+    MAIN,
     USER,
     Commit,
     File,
@@ -56,14 +58,13 @@ from gossipcache.gateway.commits import (
 )
 from gossipcache.gateway.dialect import PATHS_HINT, Dialect, Shared, challenge
 from gossipcache.gateway.http import Exchange, Headers, Request, read_json, read_number, status_of
-from gossipcache.gateway.names import OCTETS, Content, Standing, Value
+from gossipcache.gateway.mirror import Mirror, Revision
+from gossipcache.gateway.names import OCTETS, Content, Value
 from gossipcache.gateway.origin import Origin
 from gossipcache.ids import task_id_of
 from gossipcache.requests import MAX_SMALL_BYTES, MAX_TOGETHER
-from gossipcache.supervision import attempt, beside
 
 JSON = ("content-type", "application/json; charset=utf-8")
-MAIN = "main"
 MAX_LINE_BYTES = 2 * MAX_SMALL_BYTES
 """Of a commit. A line has a small file in base64."""
 BATCH_BYTES = 16 * 2**20
@@ -77,13 +78,6 @@ MAX_FILES = 100_000
 MAX_COMMIT_BYTES = 32 * 2**20
 MANY_FILES = 500
 """The event loop does not go through more of them."""
-SHA256 = "sha256"
-ORIGIN = "origin"
-"""In the metadata of a branch that follows the one of the origin."""
-ORIGIN_AGE_S = 60.0
-"""After this time, the cluster asks the origin again for the commit of a branch."""
-PATIENCE_S = 4.0
-"""Clients wait 10 s for the first byte."""
 PAGE = 5000
 """Files in one answer."""
 MAX_HISTORY = 100
@@ -123,20 +117,14 @@ class Hub(Dialect):
         self._commits: dict[str, Commit] = {}
         """Those that were read last, by digest."""
         address = shared.node.services.config.gateway.hub_origin
-        self._origin = None if address is None else Origin(address)
-        self._claims = Claims(shared.node, shared.names)
+        self._mirror = Mirror(shared, None if address is None else Origin(address))
         self._long_work = trio.Lock()
         self._committing: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         """By repository."""
-        self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Runs downloads from the origin."""
-        async with trio.open_nursery() as self._nursery:
-            if self._origin is not None:
-                await self._nursery.start(self._origin.run)
-            await self._nursery.start(self._claims.run)
-            task_status.started()
+        await self._mirror.run(task_status=task_status)
 
     def needed_right(self, request: Request) -> Right:
         """Asking for files by their paths is a POST too."""
@@ -237,104 +225,13 @@ class Hub(Dialect):
         """The commit that a revision is now. Raises `NotInHub`."""
         return await self._read_commit((await self._find(repository, revision)).value)
 
-    async def _find(self, repository: Repository, revision: str) -> Standing:
+    async def _find(self, repository: Repository, revision: str) -> Revision:
         """What stands under the name of a revision. Raises `NotInHub`."""
-        standing = await self.names.find(repository.cid, revision)
-        if standing is not None and standing.value.type == CLAIM:
-            standing = None
-        if self._origin is not None and (standing is None or self._is_old(standing.value)):
-            if standing is None:
-                await self._claims.once(
-                    repository.cid,
-                    partial(self._take_over, self._origin, repository, revision),
-                    lambda value: self.contents.find(value.digest),
-                    revision,
-                )
-            else:
-                await self._refresh(self._origin, repository, revision, standing)
-            standing = await self.names.find(repository.cid, revision)
-        if standing is not None:
-            return standing
+        if (found := await self._mirror.resolve(repository, revision)) is not None:
+            return found
         if revision != MAIN and await self.names.find(repository.cid, MAIN) is not None:
             raise _no_revision(repository, revision)
         raise NotInHub("RepoNotFound", f"there is no {repository.path}", "upload it first")
-
-    def _is_old(self, value: Value) -> bool:
-        """Whether the origin may have a newer commit by now."""
-        return ORIGIN in value.metadata and value.modified_at + ORIGIN_AGE_S < self.now()
-
-    async def _refresh(
-        self, origin: Origin, repository: Repository, revision: str, standing: Standing
-    ) -> None:
-        """Follows a branch of the origin. The node that notes the time asks for all others. If
-        the origin answers too late for this client, the next clients get the new commit."""
-        value = msgspec.structs.replace(standing.value, modified_at=self.now())
-        looked = trio.Event()
-
-        async def look() -> None:
-            with suppress(GossipcacheError):  # What is here can still be used.
-                version = await self.names.put(
-                    repository.cid, value, revision, instead_of=standing.version
-                )
-                latest = await self._take_over(origin, repository, revision, value)
-                if latest is not value:
-                    await self.names.put(repository.cid, latest, revision, instead_of=version)
-            looked.set()
-
-        assert self._nursery is not None, "the gateway does not run"
-        self._nursery.start_soon(attempt, self.node.metrics, "a look at the origin", look)
-        with trio.move_on_after(PATIENCE_S):
-            await looked.wait()
-
-    async def _take_over(
-        self, origin: Origin, repository: Repository, revision: str, known: Value | None = None
-    ) -> Value:
-        """Stores the commit that the origin has at a revision, unless it is the `known` one."""
-        commit = await origin.commit(repository.at_origin(), revision)
-        if known is not None and known.metadata["commit"] == commit.id:
-            return known  # What the origin says of it, such as the downloads, changes all the time.
-        content = await self.contents.put_bytes(msgspec.json.encode(commit))
-        metadata = {"commit": commit.id, "kind": "heads"}
-        if revision != commit.id:
-            await self._point(repository, commit.id, _Saved(commit.id, content))
-            metadata[ORIGIN] = origin.address
-        return Value(
-            digest=content.digest,
-            size=content.size,
-            modified_at=self.now(),
-            type=JSON[1],
-            metadata=metadata,
-        )
-
-    async def _download(
-        self, exchange: Exchange, repository: Repository, path: str, file: File
-    ) -> Content:
-        """The content of a file of the origin. If no node has it, one node downloads it.
-
-        It has a name, but this says its digest in another way. So the content can make room."""
-        if file.digest and (content := await self.contents.find(file.digest)) is not None:
-            return content
-        name = f"hub/files/{file.etag}"
-
-        async def download() -> Value:
-            if self._origin is None:
-                raise NodeUnreachable(f"no node has {path!r} yet", "set gateway.hub_origin")
-            digest, needer = file.digest or None, (task_id_of(name, ""),)
-            async with aclosing(self._origin.parts(repository.at_origin(), path, file)) as parts:
-                content = await self.contents.put(parts, digest, needer, no_wait=True)
-            found = {SHA256: content.digest.partition(":")[2]}
-            return Value(digest="", size=0, modified_at=self.now(), metadata=found)
-
-        def find(value: Value) -> Awaitable[Content | None]:
-            return self.contents.find(f"sha256:{value.metadata[SHA256]}")
-
-        async def ask_for_patience() -> None:
-            with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-                while True:
-                    await trio.sleep(PATIENCE_S)
-                    await exchange.ask_for_patience()
-
-        return await beside(ask_for_patience, partial(self._claims.once, name, download, find))
 
     async def _read_commit(self, value: Value) -> Commit:
         commit = self._commits.pop(value.digest, None)
@@ -344,7 +241,7 @@ class Hub(Dialect):
                 raise _too_many()
             data = await self.contents.read(content)
             commit = await self._aside(
-                partial(read_commit, data), is_long=len(data) > MAX_SMALL_BYTES
+                partial(_verify_commit, data, value.digest), is_long=len(data) > MAX_SMALL_BYTES
             )
         self._commits[value.digest] = commit
         while len(self._commits) > KEPT_COMMITS or (
@@ -385,10 +282,10 @@ class Hub(Dialect):
             ("x-linked-etag", etag),
             ("content-type", OCTETS),
         ]
-        content = Content(file.digest, file.size)
-        if file.source and exchange.request.method == "GET":
-            content = await self._download(exchange, repository, path, file)
-        await self.contents.send(exchange, [content], etag, headers)
+        if file.source and file.size and exchange.request.method == "GET":
+            await self._mirror.send_file(exchange, repository, path, file, headers)
+        else:
+            await self.contents.send(exchange, [Content(file.digest, file.size)], etag, headers)
 
     async def _send_tree(
         self, exchange: Exchange, repository: Repository, revision: str, folder: str
@@ -444,24 +341,27 @@ class Hub(Dialect):
         await self._reply_aside(exchange, commit, tell)
 
     async def _send_branches(self, exchange: Exchange, repository: Repository) -> None:
-        await self._find(repository, MAIN)  # which may have to come from the origin
+        revisions = {MAIN: (await self._find(repository, MAIN)).value.metadata}
+        async for name in self._revisions(repository):
+            if name != MAIN and not _COMMIT_ID.fullmatch(name):
+                revision = await self._mirror.find_stored(repository, name)
+                if revision is not None:
+                    revisions[name] = revision.value.metadata
         found: dict[str, list[dict[str, str]]] = {"heads": [], "tags": []}
-        async for name, metadata in self._revisions(repository):
+        for name, metadata in sorted(revisions.items()):
             kind, commit = metadata.get("kind", ""), metadata.get("commit")
-            if kind in found and not _COMMIT_ID.fullmatch(name):
+            if kind in found:
                 ref = f"refs/{kind}/{name}"
                 found[kind].append({"name": name, "ref": ref, "targetCommit": commit or ""})
         await _reply(exchange, {"branches": found["heads"], "tags": found["tags"], "converts": []})
 
-    async def _revisions(
-        self, repository: Repository
-    ) -> AsyncGenerator[tuple[str, dict[str, str]], None]:
+    async def _revisions(self, repository: Repository) -> AsyncGenerator[str, None]:
         async with aclosing(self.names.entries(repository.cid)) as entries:
             async for entry in entries:
                 if entry.cid != repository.cid:
                     return
                 if entry.value is not None and entry.value.type != CLAIM:
-                    yield entry.tag, entry.value.metadata  # noqa: ASYNC119 (no cancel scope)
+                    yield entry.tag  # noqa: ASYNC119 (no cancel scope)
 
     async def _send_history(
         self, exchange: Exchange, repository: Repository, revision: str
@@ -477,6 +377,7 @@ class Hub(Dialect):
 
     async def _create(self, exchange: Exchange) -> None:
         repository = _decode(await exchange.read_body(), _Naming).repository
+        await self._mirror.check_upload(repository)
         link = {"url": f"{_endpoint(exchange.request)}/{repository.path}"}
         if await self.names.find(repository.cid, MAIN) is None:
             first = await self._save(repository, Commit({}, "initial commit", self._date()))
@@ -493,7 +394,7 @@ class Hub(Dialect):
         repository = _decode(await exchange.read_body(), _Naming).repository
         await self._commit(repository, MAIN)
         # `main` goes last: without it, nobody could delete what is left after a failure.
-        names = [name async for name, _ in self._revisions(repository)]
+        names = [name async for name in self._revisions(repository)]
         for name in sorted(names, key=MAIN.__eq__):
             await self.names.delete(repository.cid, name)
         await exchange.respond(200, b"", [])
@@ -539,6 +440,7 @@ class Hub(Dialect):
     ) -> None:
         if "create_pr" in exchange.request.query or _COMMIT_ID.fullmatch(revision):
             raise UsageError("a commit can only go to a branch", "name a branch, such as main")
+        await self._mirror.check_upload(repository)
         changes = _Changes()
         async with aclosing(exchange.body()) as body, aclosing(_lines(body)) as lines:
             async for line in lines:
@@ -572,6 +474,11 @@ class Hub(Dialect):
         unless the client wants a certain parent. Then it raises `ConditionFailed`."""
         while True:
             standing = await self._find(repository, branch)
+            if standing.version is None:
+                raise NotPermitted(
+                    f"cannot commit to {repository.path}: another node has published {branch!r}",
+                    "use another name, or upload through the gateway of that node",
+                )
             parent = await self._read_commit(standing.value)
             if changes.parent not in ("", parent.id):
                 raise ConditionFailed(f"{branch} has a newer commit", "download it first")
@@ -601,6 +508,7 @@ class Hub(Dialect):
         """Gives another name to the commit at `start`."""
         if _COMMIT_ID.fullmatch(name):
             raise UsageError("40 hex digits name a commit", "use another name")
+        await self._mirror.check_upload(repository)
         value = (await self._find(repository, start)).value
         saved = _Saved(value.metadata["commit"], value.contents[0])
         try:
@@ -642,7 +550,7 @@ class Hub(Dialect):
             repository.cid,
             saved.content,
             revision,
-            kind=JSON[1],
+            kind=COMMIT_TYPE,
             metadata=metadata,
             instead_of=instead_of,
         )
@@ -826,6 +734,14 @@ def _folders_of(path: str) -> Iterator[str]:
     """The folders above a file, the outermost first."""
     parts = path.split("/")[:-1]
     return accumulate(parts, "{}/{}".format)
+
+
+def _verify_commit(data: bytes, digest: str) -> Commit:
+    """Decode a commit. Raise `IntegrityError` unless `data` has this digest."""
+    # Under a peer's false manifest, `data` may be only a range, and ranges are not verified.
+    if (found := f"sha256:{hashlib.sha256(data).hexdigest()}") != digest:
+        raise IntegrityError(f"digest mismatch for a commit: expected {digest}, found {found}")
+    return read_commit(data)
 
 
 def _signature(token: str, oid: str, until: str) -> str:

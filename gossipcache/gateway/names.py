@@ -24,12 +24,15 @@ from gossipcache.errors import (
     IntegrityError,
     NodeUnreachable,
     TaskNotFound,
+    TimedOut,
 )
 from gossipcache.gateway.http import read_json
 from gossipcache.gateway.room import Room
 from gossipcache.gateway.small import Small
-from gossipcache.ids import task_id_of
+from gossipcache.ids import NodeId, checked_name, task_id_of
+from gossipcache.node.fetching import find_local, read_record
 from gossipcache.node.node import Node
+from gossipcache.node.reading import FIND_TIMEOUT_S
 from gossipcache.requests import DeleteRequest, FetchRequest, ImportRequest, TaskQuery
 from gossipcache.results import ClusterTask
 from gossipcache.supervision import beside
@@ -108,9 +111,11 @@ class Names:
         self._small = small
         self._copies = copies
 
-    async def find(self, cid: str, tag: str = "") -> Standing | None:
-        """What stands under the name. None: nothing does."""
-        query, version = TaskQuery(cid, tag), 0
+    async def find(
+        self, cid: str, tag: str = "", publisher: NodeId | None = None
+    ) -> Standing | None:
+        """What stands under the name. None: nothing does, or not by this `publisher`."""
+        query, version = TaskQuery(cid, tag, publisher=publisher.hex() if publisher else None), 0
         while True:
             if small := await self._small.read(query):
                 return Standing(_value(small[0], cid), small[1])
@@ -128,6 +133,47 @@ class Names:
                     raise
             else:
                 return Standing(_value(data, cid), reader.digest)
+
+    async def find_trusted(self, cid: str, tag: str = "") -> Standing | None:
+        """Return the name's value if this node or a scheduler has published it, or else None."""
+        publisher = await self.find_publisher(cid, tag)
+        while publisher is not None and self.is_trusted(publisher):
+            if (found := await self.find(cid, tag, publisher)) is not None:
+                return found
+            previous, publisher = publisher, await self.find_publisher(cid, tag)
+            if publisher == previous:
+                break
+        return None
+
+    async def find_publisher(
+        self, cid: str, tag: str = "", *, wait_for_ring: bool = False
+    ) -> NodeId | None:
+        """Return the node that has published a name, without fetching its value.
+
+        While the ring changes, a name can be missing for a few seconds; `wait_for_ring` waits
+        for that to end. Raise `TimedOut` if no quorum responds and this node has no copy.
+        """
+        checked_name(cid, tag)
+        services, query = self._node.services, TaskQuery(cid, tag)
+        stored = find_local(services, query)
+        timeout_s = FIND_TIMEOUT_S if stored is None else PATIENCE_S
+        try:
+            if wait_for_ring:
+                record = await read_record(services, query, timeout_s)
+            else:
+                record = await services.records.read(task_id_of(cid, tag), timeout_s=timeout_s)
+        except TimedOut:
+            if stored is None:
+                raise
+            record = None
+        if record is None:
+            return None if stored is None else stored.signed.publisher
+        return None if record.manifest is None else record.manifest.publisher
+
+    def is_trusted(self, publisher: NodeId) -> bool:
+        """Return whether `publisher` is this node or a scheduler."""
+        services = self._node.services
+        return publisher == services.me or services.decisions.trust.is_scheduler(publisher)
 
     async def get(self, cid: str, tag: str = "") -> Value:
         """The same. Raises `TaskNotFound` if there is nothing."""

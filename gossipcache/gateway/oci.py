@@ -140,7 +140,11 @@ class Registry(Dialect):
         if ":" in reference:
             content = await self.contents.find(_digest(reference))
         else:
-            tag = await self.names.find(repository, reference)
+            # When we mirror another registry, a 404 sends containerd there. A peer's tag must not
+            # take the place of the upstream one.
+            is_mirror = "ns" in exchange.request.query
+            find = self.names.find_trusted if is_mirror else self.names.find
+            tag = await find(repository, reference)
             content = None if tag is None else Content(tag.value.digest, tag.value.size)
         if content is None or content.size > MAX_MANIFEST_BYTES:
             name = repository.partition("/")[2]

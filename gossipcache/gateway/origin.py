@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import socket
 import ssl
 from collections.abc import AsyncGenerator, Mapping
@@ -23,7 +22,16 @@ from gossipcache.errors import (
     NotPermitted,
     UsageError,
 )
-from gossipcache.gateway.commits import Commit, File, Missing, NotInHub, Repository, check_path
+from gossipcache.gateway.commits import (
+    MAIN,
+    Commit,
+    File,
+    Missing,
+    NotInHub,
+    Repository,
+    check_path,
+    start_git_hash,
+)
 from gossipcache.gateway.http import read_json
 
 if TYPE_CHECKING:
@@ -110,6 +118,18 @@ class Origin:
             task_status.started()
             await trio.sleep_forever()
 
+    async def has_repository(self, repository: Repository) -> bool:
+        """Return whether the origin has a public repository of this name.
+
+        Raise `NodeUnreachable`, `Busy` or `NotPermitted` if it does not tell.
+        """
+        path = f"/api/{repository.kind}/{quote(repository.id)}/revision/{MAIN}"
+        try:
+            await self._ask(path, dict[str, Any])
+        except NotInHub as error:
+            return error.missing != "RepoNotFound"
+        return True
+
     async def commit(self, repository: Repository, revision: str) -> Commit:
         """The commit at a revision. Raises `NotInHub`, `NodeUnreachable`."""
         place = f"/api/{repository.kind}/{quote(repository.id)}"
@@ -143,7 +163,7 @@ class Origin:
 
         no_way = httpx2.ConnectError | httpx2.ConnectTimeout
         place = f"/{repository.path}/resolve/{quote(file.source, safe='')}/{quote(path)}"
-        blob = hashlib.sha1(b"blob %d\0" % file.size, usedforsecurity=False)
+        blob = start_git_hash(file.size)
         received, tries = 0, 0
         while received < file.size:
             headers, before = {"accept-encoding": "identity"}, received

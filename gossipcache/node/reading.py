@@ -111,6 +111,14 @@ class Reader:
         outcome = await self._download.written()
         return self._services.sources_of(outcome.bytes_by_source)
 
+    async def wait_complete(self) -> None:
+        """Wait until all content is stored.
+
+        Raise `IntegrityError` if it does not have the digest that its cid or the query names.
+        """
+        if self._download is not None:
+            await self._download.written()
+
     async def read(self, offset: int, count: int) -> bytes:
         """Up to `count` bytes from `offset`. Fewer only at the end."""
         found = [chunk async for chunk in self.chunks(offset, min(offset + count, self.size))]

@@ -213,6 +213,19 @@ class Trust:
             return b""  # All unknown nodes have one share.
         return None if "scheduler" in known.roles else known.invite
 
+    def is_scheduler(self, node: NodeId) -> bool:
+        """Return whether `node` is known to hold a valid admission as a scheduler.
+
+        Without a cluster, every node can admit itself as one.
+        """
+        if not self.cluster.is_closed:
+            return True
+        admitted = self.newest(node)
+        try:
+            return admitted is not None and "scheduler" in self.judge(admitted)
+        except NotPermitted:
+            return False
+
     def has_renewed(self, node: NodeId) -> bool:
         """Whether a member shows an admission by the current signing key."""
         newest = self.newest(node)

@@ -214,6 +214,27 @@ def test_the_branches_of_a_model_that_nobody_has_used(hub: CountingHub) -> None:
         assert [each["name"] for each in refs["branches"]] == ["main"]
 
 
+def test_gateway_serves_origin_when_member_forges_files(hub: CountingHub) -> None:
+    with cluster(nodes=2, settings=settings(hub)) as (node, attacker):
+        for data in FILES.values():
+            forged = bytes(len(data))
+            digest = hashlib.sha256(forged).hexdigest()
+            etag = hashlib.sha256(data).hexdigest() if len(data) > 2**20 else git_id(data)
+            value = {"digest": "", "size": 0, "modified_at": 0, "metadata": {"sha256": digest}}
+            attacker.import_bytes(forged, f"sha256:{digest}")
+            attacker.import_bytes(json.dumps(value).encode(), f"hub/files/{etag}")
+        assert download(Door(node)) == FILES
+
+
+async def test_origin_reports_whether_it_has_repository(hub: CountingHub) -> None:
+    origin = Origin(hub.address)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(origin.run)
+        assert await origin.has_repository(Repository("models", "me/model"))
+        assert not await origin.has_repository(Repository("models", "me/other"))
+        nursery.cancel_scope.cancel()
+
+
 def test_origin_receives_nothing_when_request_is_cross_site(hub: CountingHub) -> None:
     navigation = {"Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "document"}
     path = "/me/model/resolve/main/config.json"
