@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
+import tomllib
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
@@ -232,10 +233,15 @@ def test_a_command_starts_and_exports_without_the_node() -> None:
     assert not heavy & set(ended.stdout.split())
 
 
-def test_only_the_forecast_imports_the_simulator() -> None:
+def test_package_imports_nothing_that_wheel_leaves_out() -> None:
     for module, path in modules().items():
         foreign = {name.split(".")[0] for name in imports(path)} & {"sim", "bench", "tests"}
-        assert foreign == ({"sim"} if module == "cli.plan" else set()), module
+        assert not foreign, module
+
+
+def test_wheel_contains_only_package() -> None:
+    project = tomllib.loads((PACKAGE.parent / "pyproject.toml").read_text())
+    assert project["tool"]["hatch"]["build"]["targets"]["wheel"] == {"packages": ["gossipcache"]}
 
 
 ORDERED_BY = {

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import asdict
-from typing import TYPE_CHECKING
 
 import click
 
 from gossipcache.cli import RATE, SIZE, Shared, example, pass_shared, shared_options
+from gossipcache.cli.forecast import Broadcast, Forecast, forecast
 from gossipcache.units import format_size
-
-if TYPE_CHECKING:
-    from sim.forecast import Forecast
 
 NODE_RATE_BYTES_S = 500 * 2**20
 """What a node received, decrypted and verified on two processors (`bench/RESULTS.md`)."""
@@ -33,15 +30,12 @@ def plan_command(
 ) -> None:
     """Forecast how long a file takes to reach all machines.
 
-    Also: what crosses between zones, and what the death of a zone does. The command simulates two
-    broadcasts to 30 nodes, and scales what it sees. It needs no cluster.
+    Also: what crosses between zones, and what the death of a zone does. The command scales the
+    theoretical minimum by factors measured in simulated broadcasts. It needs no cluster.
     """
-    from sim.forecast import Broadcast, forecast  # it loads the whole product
-
     if not link or not node_rate:
         raise click.UsageError("A forecast needs rates; none is no rate.")
     broadcast = Broadcast(nodes, size, min(link, node_rate), zones)
-    shared.say("simulating two broadcasts; this takes up to a minute")
     found = forecast(broadcast)
     one_server_s = nodes * size / link
 

@@ -1,8 +1,8 @@
-"""What a broadcast to many machines will take, from two simulated ones.
+"""Forecast a broadcast from the closed-form lower bound and factors measured in the simulator.
 
-The simulated cluster is small, and its links and its file are always the same. It shows how much
-longer than the shortest possible time a broadcast takes, and how many copies of the content cross
-between zones. Both hold for larger clusters and files too.
+The factors come from the scenarios `broadcast-zones` and `broadcast-zone-dies` with 30 nodes, and
+a soak test in `tests/cli/test_plan.py` compares them. With 1,000 nodes the times are about 8 %
+longer (`sim/RESULTS.md`).
 """
 
 from __future__ import annotations
@@ -11,11 +11,17 @@ import math
 from dataclasses import dataclass
 
 from gossipcache.errors import UsageError
-from sim.swarm import Run, play_all
 
-SEED = 1
-SIMULATED_NODES = 30
-"""Enough to see what the product does. More take minutes."""
+# Times, as multiples of the bound.
+FIRST_FACTOR = 1.19
+MEDIAN_FACTOR = 1.22
+LAST_FACTOR = 1.26
+LAST_WITHOUT_ZONE_FACTOR = 1.22
+
+# Traffic, as multiples of the file's size.
+PUBLISHER_COPIES = 1.22
+COPIES_INTO_ZONE = 1.04
+
 PIECE_BYTES = 4 * 2**20
 """Of a large file."""
 
@@ -61,25 +67,18 @@ class Forecast:
 
 
 def forecast(wanted: Broadcast) -> Forecast:
-    """Plays a broadcast, and one in which a zone dies. This takes 10 to 40 s of two
-    processors.
-
-    Raises `UsageError` if there is nothing to forecast.
-    """
+    """Estimate the times and the traffic of a broadcast. Raise `UsageError` if it is invalid."""
     if wanted.nodes < 2 or not 1 <= wanted.zones <= wanted.nodes or wanted.size_bytes < 1:
         hint = "give a size, at least 2 nodes, and at most as many zones as nodes"
         raise UsageError("this is no broadcast", hint)
-    runs = [Run(name, SEED, SIMULATED_NODES) for name in ("broadcast-zones", "broadcast-zone-dies")]
-    played, dying = (report.metrics for report in play_all(runs, jobs=len(runs)))
-    copies = played["copies into a zone at most"] if wanted.zones > 1 else 0.0
-    scale = wanted.bound_s / played["bound s"]
+    copies = COPIES_INTO_ZONE if wanted.zones > 1 else 0.0
     return Forecast(
-        half_s=scale * played["p50 s"],
-        last_s=scale * played["last s"],
+        half_s=MEDIAN_FACTOR * wanted.bound_s,
+        last_s=LAST_FACTOR * wanted.bound_s,
         bound_s=wanted.bound_s,
-        sent_by_publisher_bytes=round(played["copies sent by the seed"] * wanted.size_bytes),
+        sent_by_publisher_bytes=round(PUBLISHER_COPIES * wanted.size_bytes),
         into_a_zone_bytes=round(copies * wanted.size_bytes),
         between_zones_bytes=round(wanted.zones * copies * wanted.size_bytes),
-        safe_after_s=scale * played["first s"],
-        last_without_zone_s=scale * dying["last s"],
+        safe_after_s=FIRST_FACTOR * wanted.bound_s,
+        last_without_zone_s=LAST_WITHOUT_ZONE_FACTOR * wanted.bound_s,
     )

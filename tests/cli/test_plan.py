@@ -1,0 +1,66 @@
+"""The forecast of `gossipcache plan`, and its agreement with the simulator."""
+
+from __future__ import annotations
+
+import pytest
+
+from gossipcache.cli.forecast import Broadcast, forecast
+from gossipcache.errors import UsageError
+from sim.scenarios.broadcast import RATE_BYTES_S, ZONES
+from tests.cli.conftest import Run
+from tests.sim.test_broadcasts import played
+
+GIB = 2**30
+
+
+def test_plan_scales_bound_by_measured_factors(run: Run) -> None:
+    options = "--nodes 800 --size 100GiB --link 1GiB/s --node-rate 1GiB/s --zones 4"
+    assert run("--json", "plan", *options.split()).json == pytest.approx(
+        {
+            "bound_s": 100,
+            "safe_after_s": 119,
+            "half_s": 122,
+            "last_s": 126,
+            "last_without_zone_s": 122,
+            "one_server_s": 80_000,
+            "sent_by_publisher_bytes": 122 * GIB,
+            "into_a_zone_bytes": 104 * GIB,
+            "between_zones_bytes": 416 * GIB,
+        },
+        rel=0.001,
+    )
+
+
+@pytest.mark.soak
+def test_forecast_matches_simulator() -> None:
+    nodes = 30
+    expected = forecast(Broadcast(nodes, GIB, RATE_BYTES_S, len(ZONES)))
+    healthy = played("broadcast-zones", nodes, 1).metrics
+    degraded = played("broadcast-zone-dies", nodes, 1).metrics
+    assert healthy["bound s"] == pytest.approx(expected.bound_s, rel=0.001)
+    for simulated, estimate in (
+        (healthy["first s"], expected.safe_after_s),
+        (healthy["p50 s"], expected.half_s),
+        (healthy["last s"], expected.last_s),
+        (degraded["last s"], expected.last_without_zone_s),
+        (healthy["copies sent by the seed"] * GIB, expected.sent_by_publisher_bytes),
+        (healthy["copies into a zone at most"] * GIB, expected.into_a_zone_bytes),
+    ):
+        assert simulated == pytest.approx(estimate, rel=0.1)
+
+
+def test_nothing_crosses_where_there_is_one_zone() -> None:
+    assert forecast(Broadcast(800, GIB, GIB, zones=1)).between_zones_bytes == 0
+
+
+def test_a_small_file_takes_longer_than_its_size_says() -> None:
+    """A file of one piece goes from node to node, as a whole: 1,024 nodes are ten turns."""
+    assert Broadcast(1024, 4 * 2**20, 4 * 2**20, zones=1).bound_s == 10
+
+
+@pytest.mark.parametrize(
+    "broadcast", [Broadcast(1, 1, 1, 1), Broadcast(2, 0, 1, 1), Broadcast(2, 1, 1, 3)]
+)
+def test_what_is_no_broadcast_is_refused(broadcast: Broadcast) -> None:
+    with pytest.raises(UsageError):
+        forecast(broadcast)
