@@ -21,8 +21,8 @@ from urllib.parse import unquote
 from fsspec.spec import AbstractFileSystem
 
 from gossipcache.client.cache import Cache
-from gossipcache.errors import TaskNotFound, UsageError
-from gossipcache.results import StatResult
+from gossipcache.errors import TaskNotFound, TimedOut, UsageError
+from gossipcache.results import ClusterTask, StatResult
 
 BUFFER_BYTES = 2**20
 
@@ -147,7 +147,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         paths = [path] if isinstance(path, str) else path
         for one in [found for each in paths for found in self._matches(each)]:
             whole, tag = _parsed(self._strip_protocol(one))
-            cids = [task.cid for task in self._cache.list_all(whole).tasks if task.tag == tag]
+            cids = [task.cid for task in self._list_tasks(whole) if task.tag == tag]
             named = [cid for cid in cids if cid == whole or (recursive and cid[len(whole)] == "/")]
             if not named:
                 raise FileNotFoundError(one)
@@ -228,10 +228,21 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             if file.path == inner or file.path.startswith(start)
         }
 
+    def _list_tasks(self, prefix: str) -> tuple[ClusterTask, ...]:
+        """List the tasks under `prefix`. Raises `TimedOut` if the list may be incomplete."""
+        listing = self._cache.list_all(prefix)
+        if listing.silent:
+            names = ", ".join(node.name for node in listing.silent)
+            raise TimedOut(
+                f"cannot list {prefix!r}: the schedulers {names} do not respond",
+                "see `gossipcache members`, and try again when they are back",
+            )
+        return listing.tasks
+
     def _tasks_below(self, whole: str, tag: str) -> dict[str, int]:
         """The sizes of all tasks whose names begin with `whole` and a `/`, by the rest of them."""
         prefix = f"{whole}/" if whole else ""
-        tasks = self._cache.list_all(prefix).tasks
+        tasks = self._list_tasks(prefix)
         return {task.cid.removeprefix(prefix): task.size for task in tasks if task.tag == tag}
 
 

@@ -11,8 +11,10 @@ from fsspec.implementations.cached import WholeFileCacheFileSystem
 
 from gossipcache.client.control import ControlClient
 from gossipcache.client.fsspec import CacheFileSystem
-from gossipcache.errors import Conflict
+from gossipcache.client.home import Home
+from gossipcache.errors import Conflict, TimedOut
 from gossipcache.testing import Node, cluster
+from tests.fakes.served import served
 
 
 @pytest.fixture(scope="module")
@@ -176,3 +178,14 @@ def test_cat_file_returns_tail_of_one_version_when_file_is_replaced(
 
     monkeypatch.setattr(ControlClient, "content", replace_and_read)
     assert files.cat_file("x", -4) == b"TAIL"
+
+
+def test_listing_fails_when_schedulers_are_silent(tmp_path: Path) -> None:
+    with served(Home(tmp_path / "home")) as fake:
+        fake.node.tasks["data/a", ""] = b"content"
+        fake.node.pending = ("c", "d")
+        files = CacheFileSystem(str(fake.home.path), start=False)
+        with pytest.raises(TimedOut):
+            files.ls("")
+        with pytest.raises(TimedOut):
+            files.rm("data", recursive=True)
