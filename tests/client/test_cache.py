@@ -13,6 +13,7 @@ import sys
 import warnings
 from array import array
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from ctypes import c_uint16
 from pathlib import Path
 from pickle import dumps, loads
@@ -535,3 +536,20 @@ def test_content_parts_do_not_crash_interpreter_when_collected_in_cycle() -> Non
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, check=False)
     assert (done.returncode, done.stderr) == (0, b"")
+
+
+def test_batch_import_sends_if_digest(fake: Served, tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("content")
+    requests = [ImportRequest(tmp_path / "file", cid, if_digest="none") for cid in "ab"]
+    with closing(ControlClient(fake.home)) as client:
+        import_files(client, requests)
+    assert [getattr(one, "if_digest", None) for one in fake.node.requests] == ["none", "none"]
+
+
+def test_list_all_names_schedulers_when_silent_for_one_page_only(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    silent = [{"node": name, "name": name} for name in "cd"]
+    pages = [{"tasks": [], "silent": nodes} for nodes in ([], silent, [])]
+    monkeypatch.setattr(ControlClient, "list_pages", lambda *_: iter(pages))
+    assert [node.name for node in cache.list_all().silent] == ["c", "d"]

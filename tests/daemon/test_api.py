@@ -551,3 +551,8 @@ async def test_the_first_request_is_waited_for_longer(
     start = trio.current_time()
     await server.wait_idle(0.2)
     assert trio.current_time() - start == pytest.approx(FIRST_REQUEST_S)
+
+
+def test_batch_import_forwards_if_digest(fake: Served, client: ControlClient) -> None:
+    list(client.run_batch("/v1/imports", batch([3, 3], {"if_digest": "none"})))
+    assert [getattr(one, "if_digest", None) for one in fake.node.requests] == ["none", "none"]

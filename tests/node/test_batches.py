@@ -188,3 +188,30 @@ def test_an_import_that_is_cancelled_is_settled_later() -> None:
             assert (await world.stat("n1", task.signed.manifest.cid)).holders
 
     in_cluster(test)
+
+
+def test_batch_import_honors_if_digest() -> None:
+    async def test(world: World) -> None:
+        digests = {
+            cid: (await world.import_content("n1", cid, 100)).digest
+            for cid in ("current", "stale", "taken")
+        }
+        path = put(world, "n0", 0)
+        current, *refused = await import_all(
+            world,
+            "n0",
+            [
+                importing(path, "current", if_digest=digests["current"]),
+                importing(path, "stale", replace=True, if_digest=digests["taken"]),
+                importing(path, "taken", replace=True, if_digest="none"),
+                importing(path, "absent", if_digest=digests["taken"]),
+            ],
+        )
+        assert isinstance(current, ImportResult), current
+        assert all(isinstance(outcome, Conflict) for outcome in refused), refused
+        listed = (await world.node("n2").list_cluster()).tasks
+        assert [task.cid for task in listed] == ["current", "stale", "taken"]
+        for cid in ("stale", "taken"):
+            assert (await world.stat("n2", cid)).digest == digests[cid]
+
+    in_cluster(test)

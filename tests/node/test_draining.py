@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 import trio
 
 from gossipcache.config import StoreConfig, TransferConfig
 from gossipcache.errors import Busy, NoSpace, NotPermitted
+from gossipcache.net.interface import Peer
 from gossipcache.results import DrainResult, Progress
+from gossipcache.schedule.scheduling import SchedulerService
 from sim.whole.caller import CalledNode
 from tests.node.cluster import PIECE_BYTES, World, forget, in_cluster
 
@@ -328,3 +332,31 @@ def test_drain_refuses_when_other_scheduler_dies_meanwhile() -> None:
         await world.import_content(peer, "new", SIZE)
 
     in_cluster(test, nodes=2, transfer=SLOW)
+
+
+def test_drain_returns_after_every_replica_forgot_its_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    schedulers: list[SchedulerService] = []
+    on_announce = SchedulerService._on_announce
+
+    async def receive_late(scheduler: SchedulerService, peer: Peer, message: Any) -> Any:
+        schedulers.append(scheduler)
+        await trio.sleep(0.1)
+        return await on_announce(scheduler, peer, message)
+
+    monkeypatch.setattr(SchedulerService, "_on_announce", receive_late)
+
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        services = world.node("n0").services
+        (task,) = services.store.tasks()
+
+        def count_replicas() -> int:
+            copies = (one.copies(task.task_id, task.manifest_name) for one in set(schedulers))
+            return sum(services.me in holders for holders in copies)
+
+        await trio.sleep(1)
+        assert count_replicas() == 3
+        await world.on("n0", drain)
+        assert count_replicas() == 0
+
+    in_cluster(test)

@@ -7,7 +7,11 @@ from functools import partial
 import pytest
 import trio
 
+from gossipcache.dht.records.server import RecordServer
 from gossipcache.errors import GossipcacheError, TimedOut
+from gossipcache.ids import NodeId
+from gossipcache.net.interface import Peer
+from gossipcache.net.messages.listing import ListTasks
 from gossipcache.requests import PushRequest
 from gossipcache.results import Change
 from sim.whole.caller import CalledNode
@@ -103,5 +107,24 @@ def test_a_read_that_takes_too_long_is_a_failed_export() -> None:
         found = await world.node("n1").diagnose(query("k"))
         assert found.failed_export is not None
         assert found.failed_export.message == caught.value.message
+
+    in_cluster(test)
+
+
+def test_list_cluster_names_schedulers_when_two_are_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    list_tasks = RecordServer._list_tasks
+    silent: list[NodeId] = []
+
+    async def list_unless_silent(server: RecordServer, peer: Peer, message: ListTasks) -> object:
+        if server.replica.me in silent:
+            await trio.sleep_forever()
+        return await list_tasks(server, peer, message)
+
+    monkeypatch.setattr(RecordServer, "_list_tasks", list_unless_silent)
+
+    async def test(world: World) -> None:
+        silent.extend(world.node(name).services.me for name in ("n1", "n2"))
+        listing = await world.node("n0").list_cluster()
+        assert {node.name for node in listing.silent} == {"n1", "n2"}
 
     in_cluster(test)

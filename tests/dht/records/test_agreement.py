@@ -5,11 +5,14 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Mapping
 
+import pytest
+from msgspec.structs import replace
+
 from gossipcache.dht.records.agreement import COPY_ALONE_AFTER_S, Agreement
 from gossipcache.dht.records.proposer import Answers, Proposer
 from gossipcache.dht.records.replica import Replica
 from gossipcache.ids import NodeId
-from gossipcache.net.messages.registers import NumberedRing
+from gossipcache.net.messages.registers import NumberedRing, RegistersCopied
 from gossipcache.signed.wire import Message
 
 ONE, TWO, THREE, NEW = (NodeId(name * 16) for name in (b"1", b"2", b"3", b"9"))
@@ -61,3 +64,39 @@ async def test_a_new_replica_is_ready_at_once_if_most_of_the_earlier_ones_answer
     agreement = Agreement(Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW))
     await agreement.step(0.0)
     assert new.state.is_ready
+
+
+@pytest.mark.parametrize("sources", [(ONE,), (ONE, TWO), (ONE, TWO, THREE)], ids=len)
+async def test_new_replica_is_not_ready_when_live_sources_are_silent(
+    sources: tuple[NodeId, ...],
+) -> None:
+    earlier = NumberedRing(2, b"lineage", sources)
+    ring = NumberedRing(3, b"lineage", (*sources, NEW), (earlier.former,))
+    others, new = Others(), replica_on(NEW, earlier, ring)
+    others.live = {}
+    agreement = Agreement(Proposer(new, others, random.Random(1)), lambda: (*sources, NEW))
+    for now in (0.0, COPY_ALONE_AFTER_S, 100 * COPY_ALONE_AFTER_S):
+        await agreement.step(now)
+        assert not new.state.is_ready
+    others.live = {node: replica_on(node, EMPTY, earlier) for node in sources}
+    await agreement.step(101 * COPY_ALONE_AFTER_S)
+    assert new.state.is_ready
+
+
+async def test_new_replica_is_not_ready_when_sources_fall_silent_between_pages() -> None:
+    class FirstPageOnly(Others):
+        async def ask(
+            self, messages: Mapping[NodeId, Message], enough: Callable[[Answers], bool]
+        ) -> Answers:
+            answers = await super().ask(messages, enough)
+            for node, answer in answers.items():
+                if isinstance(answer, RegistersCopied):
+                    answers[node] = replace(answer, until=bytes(32))
+                    del self.live[node]
+            return answers
+
+    new = replica_on(NEW, EARLIER, RING)
+    live = (ONE, TWO, THREE, NEW)
+    agreement = Agreement(Proposer(new, FirstPageOnly(), random.Random(1)), lambda: live)
+    await agreement.step(0.0)
+    assert not new.state.is_ready

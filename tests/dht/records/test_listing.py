@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import trio
+from msgspec.structs import replace
 from trio.testing import MockClock
 
 from gossipcache.dht.records import names as names_module
@@ -245,3 +246,30 @@ async def test_a_page_that_does_not_go_on_does_not_count(autojump_clock: MockClo
 
         liar.links.handlers[ListTasks] = stand_still
         assert await names(cluster.nodes[0]) == cids
+
+
+@pytest.mark.parametrize(("schedulers", "silent"), [(3, 2), (4, 2), (4, 3)])
+@pytest.mark.parametrize("fault", ["silent", "refusing", "copying"])
+async def test_listing_is_incomplete_when_several_schedulers_give_no_page(
+    autojump_clock: MockClock,
+    monkeypatch: pytest.MonkeyPatch,
+    schedulers: int,
+    silent: int,
+    fault: str,
+) -> None:
+    async with cluster_of(schedulers) as cluster:
+        await publish(cluster, "a")
+        await trio.sleep(5)
+        missing = cluster.nodes[-silent:]
+        for node in missing:
+            if fault == "silent":
+                cluster.board.silence(node.node_id)
+            elif fault == "refusing":
+                cluster.board.refuse(node.node_id)
+            else:
+                assert node.service._server is not None
+                replica = node.service._server.replica
+                replica.state = replace(replica.state, is_ready=False)
+                monkeypatch.setattr(replica, "take_copies", lambda _pages: None)
+        page = await cluster.nodes[0].service.list_tasks("", None)
+        assert set(page.silent) == {node.node_id for node in missing}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import PurePath
 from typing import TypeVar
@@ -96,4 +97,19 @@ async def test_a_writer_that_is_cancelled_leaves_its_change_on_the_disk(
     await scheduler.log.close()
     restarted = Scheduler(disk)
     await restarted.start()
+    assert restarted.replica.registers == scheduler.replica.registers != {}
+
+
+async def test_write_waits_for_sync_when_another_writer_took_its_change(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    disk = SimDisk()
+    scheduler = Scheduler(disk)
+    await scheduler.start()
+    scheduler.promise(1)
+    nursery.start_soon(scheduler.log.write)
+    await trio.sleep(0.5)
+    await scheduler.log.write()
+    restarted = Scheduler(deepcopy(disk).crash())
+    await restarted.log.open()
     assert restarted.replica.registers == scheduler.replica.registers != {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import PurePath
 
@@ -29,6 +30,7 @@ from gossipcache.net.messages.registers import (
 )
 from sim.storage.disk import SimDisk
 from tests.dht.records.harness import Node, cluster_of
+from tests.dht.records.test_log import Scheduler
 from tests.fakes.env import START_S
 from tests.fakes.manifests import manifest_for, manifest_named
 
@@ -683,3 +685,16 @@ async def test_schedulers_without_a_majority_send_little(autojump_clock: MockClo
         await trio.sleep(5.0)
         assert len({node.service.ring for node in cluster.nodes}) == 1
         assert await lost[0].read("model") is not None
+
+
+async def test_promise_survives_power_loss_when_answered(autojump_clock: MockClock) -> None:
+    async with cluster_of(2) as cluster:
+        proposer, acceptor = cluster.nodes
+        await trio.sleep(5)
+        ring, key = acceptor.service.ring, task_id_of("model", "")
+        ballot = Ballot(ring.number, 7, bytes(8), ring.lineage)
+        prepare = PrepareRegisters(ring=ring, keys=(key,), ballot=ballot)
+        await proposer.links.request(acceptor.node_id, prepare, RegistersAnswer, 1.0)
+        restarted = Scheduler(deepcopy(acceptor.disk).crash())
+        await restarted.log.open()
+        assert restarted.replica.find(key).promised == ballot

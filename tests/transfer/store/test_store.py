@@ -1008,3 +1008,20 @@ def test_the_task_that_was_not_verified_for_longest_is_next(shop: Shop) -> None:
     with pytest.raises(IntegrityError):
         shop.store.open_data(shop.manifest(tasks["third"]))
     assert shop.store.next_to_verify(0.0) == tasks["third"], "a suspect task comes first"
+
+
+@pytest.mark.parametrize("way", ["download", "import", "pack"])
+def test_durable_copy_survives_power_loss(disk: SimDisk, way: str) -> None:
+    shop, content = Shop(disk, PurePath("/")), content_of(3 * PIECE)
+    if way == "download":
+        accepted(shop, content)
+        shop.store.settle(TASK)
+    elif way == "import":
+        shop.keep(content)
+    else:
+        shop.keep_packed(content, "packed")
+    (task,) = shop.store.tasks()
+    assert task.settled
+    restarted = Shop(disk.crash(), PurePath("/"))
+    assert restarted.store.require(task.task_id).complete
+    assert restarted.content(task.task_id) == content

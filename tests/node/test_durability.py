@@ -1,0 +1,77 @@
+"""A copy counts only once it would survive a power cut."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import pytest
+import trio
+
+from gossipcache.ids import task_id_of
+from gossipcache.node.fetching import announce
+from gossipcache.transfer.download.writer import PieceWriter
+from tests.node.cluster import PIECE_BYTES, World, in_cluster
+from tests.node.test_pushing import push
+
+SIZE = 3 * PIECE_BYTES
+
+
+@pytest.fixture
+def may_sync(monkeypatch: pytest.MonkeyPatch) -> trio.Event:
+    """Hold back the final sync of every download until the event is set."""
+    event, settle = trio.Event(), PieceWriter.settle
+
+    async def settle_later(writer: PieceWriter) -> None:
+        await event.wait()
+        await settle(writer)
+
+    monkeypatch.setattr(PieceWriter, "settle", settle_later)
+    return event
+
+
+async def assert_waits_for(event: trio.Event, work: Callable[[], Awaitable[object]]) -> None:
+    async def set_later() -> None:
+        await trio.sleep(10)
+        event.set()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(set_later)
+        await work()
+        assert event.is_set()
+
+
+def test_copy_is_not_counted_when_sync_is_pending(may_sync: trio.Event) -> None:
+    async def test(world: World) -> None:
+        async def count_copies() -> int:
+            await trio.sleep(3)
+            (task,) = (await world.node("n2").list_cluster()).tasks
+            return task.copies
+
+        await world.import_content("n0", "report", SIZE)
+        await world.export("n1", "report")
+        announce(world.node("n1").services, task_id_of("report", ""))
+        assert await count_copies() == 1
+        may_sync.set()
+        assert await count_copies() == 2
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_push_waits_for_sync(may_sync: trio.Event, is_written: bool) -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        if is_written:
+            await world.export("n1", "report")
+        await assert_waits_for(may_sync, partial(push, world, "n0", "n1"))
+
+    in_cluster(test)
+
+
+def test_export_waits_for_sync_when_asked(may_sync: trio.Event) -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        await assert_waits_for(may_sync, partial(world.export, "n1", "report", sync=True))
+
+    in_cluster(test)
