@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from typing import Self
 
 BUFFER_BYTES = 128 * 1024
+READ_RETRIES = 20
 GET_AGAIN_S = 0.05
 REPLACED_S = 5.0
 """So long after a task got other content, a node may still tell the old digest."""
@@ -333,10 +334,17 @@ class Cache:
             return b""
         query = naming(TaskQuery(cid, tag, digest, publisher))
         query |= {"path": _inner(path), "sparse": True}
-        found = io.BytesIO()  # it gives its bytes away without a copy
         stop = None if count is None else offset + count
-        read_range(self._node(), found.write, cid, query, offset, stop)
-        return found.getvalue()
+
+        def read_once() -> bytes:
+            found = io.BytesIO()  # it gives its bytes away without a copy
+            read_range(self._node(), found.write, cid, query, offset, stop)
+            return found.getvalue()
+
+        for _ in range(READ_RETRIES):
+            with suppress(Conflict):  # The task was replaced during the read.
+                return read_once()
+        return read_once()
 
     def open(
         self,

@@ -181,8 +181,9 @@ def _is_alone(services: Services) -> bool:
 
 async def is_replaced(services: Services, signed: SignedManifest) -> bool:
     """Whether the record of the task has another manifest now."""
+    timeout_s = services.config.records.request_timeout_s
     try:
-        standing = await services.records.manifest(signed.task_id, timeout_s=RECORD_TIMEOUT_S)
+        standing = await services.records.manifest(signed.task_id, timeout_s=timeout_s)
     except TimedOut:
         return False
     return standing is not None and standing.name != signed.name

@@ -36,7 +36,6 @@ from gossipcache.errors import (
 from gossipcache.ids import NodeId, TaskId, task_id_of
 from gossipcache.net.interface import Peer
 from gossipcache.net.messages.holding import NONCE_BYTES, CopyShown, ShowCopy
-from gossipcache.node.causes import RECORD_TIMEOUT_S
 from gossipcache.node.services import Services
 from gossipcache.results import GcResult
 from gossipcache.signed.manifest import SignedTombstone, sign_manifest
@@ -224,7 +223,8 @@ async def drop_if_over(services: Services, task_id: TaskId) -> bool:
     if stored is None:
         return False
     try:
-        record = await services.records.read(task_id, timeout_s=RECORD_TIMEOUT_S)
+        timeout_s = services.config.records.request_timeout_s
+        record = await services.records.read(task_id, timeout_s=timeout_s)
     except TimedOut:
         record = services.records.last_read(task_id)
         if record is None or record.generation <= stored.generation:

@@ -10,7 +10,14 @@ from typing import Literal
 import trio
 from blake3 import blake3
 
-from gossipcache.errors import IntegrityError, TaskNotFound, TimedOut, UsageError
+from gossipcache.errors import (
+    Conflict,
+    IntegrityError,
+    NodeUnreachable,
+    TaskNotFound,
+    TimedOut,
+    UsageError,
+)
 from gossipcache.filesystem import DiskFile, path_text
 from gossipcache.ids import task_id_of
 from gossipcache.node.causes import is_replaced
@@ -301,22 +308,37 @@ async def reader(
     began_at = trio.current_time()
     with remembered(services, query):
         with trio.move_on_after(timeout_s or float("inf")) as scope:
-            signed, is_here = await _find(services, query, timeout_s, local=local)
-            _check_path(signed, path)
-            meter = Meter("export", signed.manifest.size)
-            download = joined(
-                services,
-                signed,
-                meter=meter,
-                check=query.digest is not None,
-                whole=whole,
-                linger_s=LINGER_S,
-            )
-            async with (
-                nullcontext() if is_here else download as joint,
-                _opened(services, query, path, signed, joint, meter, began_at) as found,
-            ):
-                yield found
+            while True:
+                signed, is_here = await _find(services, query, timeout_s, local=local)
+                _check_path(signed, path)
+                meter = Meter("export", signed.manifest.size)
+                download = joined(
+                    services,
+                    signed,
+                    meter=meter,
+                    check=query.digest is not None,
+                    whole=whole,
+                    linger_s=LINGER_S,
+                )
+                found = None
+                try:
+                    async with (
+                        nullcontext() if is_here else download as joint,
+                        _opened(services, query, path, signed, joint, meter, began_at) as found,
+                    ):
+                        yield found
+                    break
+                except (Conflict, IntegrityError, NodeUnreachable, TaskNotFound) as error:
+                    # A node downloads one version of a task at a time.
+                    if found is None and await services.downloads.other_ended(signed):
+                        continue
+                    if not await is_replaced(services, signed):
+                        raise
+                    if found is not None:
+                        raise Conflict(
+                            f"cannot read {query.cid!r}: it was replaced during the read",
+                            "read it again",
+                        ) from error
         if scope.cancelled_caught:
             raise TimedOut(f"reading {query.cid!r} took over {timeout_s:g} s")
 
@@ -332,17 +354,15 @@ async def _find(
     """The manifest of the task, and whether all of it is in the store. Small content comes with the
     manifest and is stored at once."""
     running = services.downloads.running(task_id_of(query.cid, query.tag))
-    if running is not None and fits(query, running) and not local:
-        # If the task was deleted, its download has ended. If it was replaced, the old content has
-        # to come first: a node fetches one content of a task at a time. But a program that reads
-        # only parts can keep its download open for ever, so others then get the old content too.
-        is_fixed = is_digest_cid(query.cid) or not services.downloads.fetches_all(running)
-        if is_fixed or not await is_replaced(services, running):
-            return running, False
-        await services.downloads.ended(running)
+    if local or (running is not None and not fits(query, running)):
+        running = None
+    if running is not None and is_digest_cid(query.cid):
+        return running, False
     stored = await find_current(services, query, local=local)
     if stored is not None and stored.complete and not stored.suspect:
         return stored.signed, True
+    if stored is not None and running is not None and running.name == stored.manifest_name:
+        return running, False
     if local:
         raise not_found(query, "it is not complete on this node", USE_OTHERS)
     find_s = min(FIND_TIMEOUT_S, timeout_s or FIND_TIMEOUT_S)

@@ -273,6 +273,22 @@ def test_content_that_is_replaced_meanwhile_is_got_at_the_next_try(
     assert cache.get("x").read_bytes() == b"data"
 
 
+def test_read_retries_when_task_is_replaced_during_read(
+    fake: Served, cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reader, conflicts = fake.node.reader, [Conflict("replaced")]
+
+    def fail_once(*request: Any, **options: Any) -> Any:
+        if conflicts:
+            raise conflicts.pop()
+        return reader(*request, **options)
+
+    monkeypatch.setattr(fake.node, "reader", fail_once)
+    cache.import_bytes(b"data", "x")
+    assert cache.read("x") == b"data"
+    assert not conflicts
+
+
 def test_like_cp_an_export_writes_no_file_to_a_new_folder(cache: Cache, tmp_path: Path) -> None:
     cache.import_bytes(b"data", "x")
     (many,) = cache.export_files([("x", f"{tmp_path}/new/")])

@@ -221,18 +221,6 @@ class Downloads:
         is_over = shared is None or shared.written is not None or shared.scope.cancel_called
         return None if shared is None or is_over or self._is_void(shared) else shared.signed
 
-    def fetches_all(self, signed: SignedManifest) -> bool:
-        """Whether the running download of this content ends by itself. Others fetch only what is
-        read."""
-        shared = self._running.get(signed.task_id)
-        return shared is not None and shared.signed.name == signed.name and shared.wishes.whole
-
-    async def ended(self, signed: SignedManifest) -> None:
-        """Waits for the end of the running download of this content, if anybody still wants it."""
-        shared = self._running.get(signed.task_id)
-        if shared is not None and shared.signed.name == signed.name and not shared.is_left:
-            await shared.over.wait()
-
     def check(self, signed: SignedManifest) -> None:
         """Raises `Conflict` while other content of the task is being downloaded for a user."""
         if self._other(signed) is not None:

@@ -1,0 +1,91 @@
+"""Streams and range reads of a name that is replaced."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from gossipcache.config import RecordConfig
+from gossipcache.dht.records.rules import TaskRecord
+from gossipcache.errors import Conflict
+from gossipcache.ids import TaskId
+from sim.whole.caller import CalledNode
+from sim.whole.world import PIECE_BYTES, World
+from tests.node.cluster import in_cluster, query
+from tests.node.test_replacing import content, move, seen_by
+
+LARGE = 40 * PIECE_BYTES
+
+
+async def read_version(node: CalledNode) -> int:
+    """Read only the first piece, which leaves the download unfinished."""
+    async with node.reader(query("latest"), whole=False) as reader:
+        return int(await reader.read(0, 8))
+
+
+def test_reader_returns_new_version_when_old_one_is_partly_downloaded() -> None:
+    async def test(world: World) -> None:
+        await move(world, "n0", content(0, LARGE))
+        assert await world.on("n2", read_version) == 0
+        await move(world, "n1", content(1, LARGE))
+        assert await world.on("n2", read_version) == 1
+
+    in_cluster(test)
+
+
+def test_reader_waits_for_old_download_when_another_reader_uses_it() -> None:
+    async def test(world: World) -> None:
+        async def hold_old_version(
+            node: CalledNode, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+        ) -> None:
+            async with node.reader(query("latest"), whole=False) as reader:
+                await reader.read(0, 8)
+                task_status.started()
+                await trio.sleep(3)
+
+        async def read_during_replace(node: CalledNode) -> int:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(hold_old_version, node)
+                await move(world, "n1", content(1, LARGE))
+                version = await read_version(node)
+            return version
+
+        await move(world, "n0", content(0, LARGE))
+        assert await world.on("n2", read_during_replace) == 1
+
+    in_cluster(test)
+
+
+def test_reader_raises_conflict_when_version_disappears_during_read() -> None:
+    async def test(world: World) -> None:
+        async def read_late(node: CalledNode) -> None:
+            async with node.reader(query("latest"), whole=False) as reader:
+                await move(world, "n1", content(1))
+                await world.kill("n0")
+                await reader.read(0, reader.size)
+
+        await move(world, "n0", content(0, LARGE))
+        with pytest.raises(Conflict):
+            await world.on("n2", read_late)
+
+    in_cluster(test)
+
+
+def test_export_returns_new_version_when_record_arrives_within_request_timeout() -> None:
+    async def test(world: World) -> None:
+        await move(world, "n0", content(0))
+        assert await seen_by(world, "n2") == content(0)
+        await move(world, "n0", content(1))
+        records = world.node("n2").services.records
+        read = records.read
+
+        async def read_slowly(task_id: TaskId, *, timeout_s: float) -> TaskRecord | None:
+            await trio.sleep(min(5, timeout_s))
+            return await read(task_id, timeout_s=max(0, timeout_s - 5))
+
+        with patch.object(records, "read", read_slowly):
+            assert await seen_by(world, "n2") == content(1)
+
+    in_cluster(test, records=RecordConfig(request_timeout_s=10))
