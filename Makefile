@@ -3,7 +3,7 @@ PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: clients console demo deploy docs test test-lowest lint types determinism check soak soak-cluster clean
+.PHONY: clients console demo deploy docs test test-lowest lint types determinism check soak soak-faults soak-cluster clean
 
 # Installs and runs the main job: three nodes, import, owner killed, export elsewhere, bytes compared.
 demo: $(VENV)/.installed
@@ -77,16 +77,23 @@ DETERMINISM := owner-death parent-death delete-storm partition-heal mass-restart
 determinism: $(VENV)/.installed-dev
 	$(BIN)/python -m sim check-determinism --seeds 1 $(DETERMINISM:%=--scenario %)
 
-# Takes long: the tests that take minutes, then every scenario with each of SEEDS.
+# Takes long: the tests that take minutes, every scenario with each of SEEDS, and the fault checker.
 SEEDS ?= 1..10
 soak: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -m soak
 	$(BIN)/python -m sim swarm --seeds $(SEEDS)
+	$(MAKE) soak-faults
 
-# Uses and breaks 30 real nodes in network namespaces for HOURS. Needs root.
+# Injects FAULTS into five real nodes in network namespaces for DURATION. Needs root.
+FAULTS ?= crashes
+DURATION ?= 10m
+soak-faults: $(VENV)/.installed-dev
+	$(BIN)/python -m tests.faults --faults $(FAULTS) --duration $(DURATION) $(if $(SEED),--seed $(SEED))
+
+# Injects FAULTS into 30 nodes for HOURS, and also checks them for leaks. Needs root.
 HOURS ?= 2
 soak-cluster: $(VENV)/.installed-dev
-	$(BIN)/python -m tests.soak --hours $(HOURS)
+	$(BIN)/python -m tests.faults --faults $(FAULTS) --duration $(HOURS)h --nodes 30 --rate 5 --check-leaks
 
 # What CI runs. The tests come last, so that their summary ends the output.
 check: $(VENV)/.installed-dev

@@ -1,0 +1,4 @@
+"""A black-box fault checker: real nodes, concurrent clients, injected faults, a checked history.
+
+Run it with `python -m tests.faults`. CONTRIBUTING.md describes what it checks.
+"""

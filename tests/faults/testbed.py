@@ -1,0 +1,191 @@
+"""The cluster under test, on loopback or with each node in its own network namespace."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import statistics
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from gossipcache import Cache
+from gossipcache.errors import GossipcacheError
+from tests.faults.history import ResourceSample
+from tests.machines import GOSSIPCACHE, Machine, Network, network_of
+from tests.processes.cluster import Node, open_links
+
+MAX_SCHEDULERS = 5
+PORT = 7101
+TIMEOUT_S = 180.0
+"""How long we wait for anything before we report that it hangs."""
+POLL_INTERVAL_S = 0.1
+
+
+def wait_for(condition: Callable[[], object], description: str) -> None:
+    """Poll until `condition` is true, ignoring errors of the library. Raise `TimeoutError`."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while time.monotonic() < deadline:
+        with suppress(GossipcacheError):
+            if condition():
+                return
+        time.sleep(POLL_INTERVAL_S)
+    raise TimeoutError(f"timed out after {TIMEOUT_S:g} s waiting for {description}")
+
+
+class Host:
+    """A node process, and the library and command line that talk to it."""
+
+    def __init__(self, node: Node, role: str, machine: Machine | None) -> None:
+        self.node = node
+        self.name = node.name
+        self.role = role
+        self.machine = machine
+        self.home = node.home.path
+        self.cache = Cache(self.home, start=False)
+        # setsid(1) keeps Ctrl-C from the nodes. Their namespace kills them if we die.
+        self.prefix = ["setsid", *machine.enter] if machine else []
+        # On loopback we never reuse a port, because another test may have taken it meanwhile.
+        self.listen = f"0.0.0.0:{PORT}" if machine else "127.0.0.1:0"
+
+    @property
+    def address(self) -> str:
+        return f"{self.machine.address}:{PORT}" if self.machine else self.node.address
+
+    def run_command(self, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
+        """Run `gossipcache --json`. Raise `subprocess.TimeoutExpired` if it hangs."""
+        inherited = {key: text for key, text in os.environ.items() if "GOSSIPCACHE" not in key}
+        return subprocess.run(
+            [*self.prefix, *GOSSIPCACHE, "--home", self.home, "--json", *arguments],
+            env=inherited,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+            check=False,
+        )
+
+    def run_checked(self, *arguments: str) -> Any:
+        """Run a command that must succeed, and return its result."""
+        process = self.run_command(*arguments)
+        if process.returncode != 0:
+            raise RuntimeError(f"cannot run {arguments} on {self.name}: {process.stderr}")
+        return json.loads(process.stdout)
+
+    def terminate(self) -> None:
+        os.kill(self.node.pid, signal.SIGTERM)
+        wait_for(lambda: not self.node.is_running, f"{self.name} to exit after SIGTERM")
+
+    def erase(self, *patterns: str) -> None:
+        """Remove the entries of the home that match, except for the logs."""
+        matches = {path for pattern in patterns for path in self.home.glob(pattern)}
+        for path in matches - set(self.list_logs()):
+            if path.is_dir():
+                # Rename first, so that no client reads a half-removed output of `Cache.get`.
+                shutil.rmtree(path.rename(self.home / "erased"), ignore_errors=True)
+            else:
+                path.unlink()
+
+    def list_logs(self) -> list[Path]:
+        return sorted(self.home.glob("node.log*"))
+
+
+class Testbed:
+    """The hosts of one cluster, and their network unless they run on loopback."""
+
+    __test__ = False
+
+    def __init__(self, hosts: list[Host], network: Network | None) -> None:
+        self.hosts = hosts
+        self.schedulers = [host for host in hosts if host.role == "scheduler"]
+        self._network = network
+
+    @property
+    def network(self) -> Network:
+        assert self._network is not None, "network faults require namespaces"
+        return self._network
+
+    def create_cluster(self) -> None:
+        first, *others = self.hosts
+        try:
+            first.run_checked("cluster", "init", "--listen", first.listen)
+            first.run_checked("cluster", "settings", "set", "write=anyone")
+        finally:
+            # `cluster init` starts a daemon, but we need a child process to observe its exit.
+            first.run_command("node", "stop")
+        self.start([first])
+        self.start(others, invite=True)
+
+    def start(self, hosts: Sequence[Host], *, invite: bool = False) -> None:
+        """Start stopped nodes, and wait until they accept requests."""
+        seed = next((host for host in self.schedulers if host.node.is_running), None)
+        if seed is None and len(hosts) > 1:
+            self.start(hosts[:1])
+            self.start(hosts[1:])
+            return
+        for host in hosts:
+            options = ["--listen", host.listen]
+            if invite:
+                assert seed is not None
+                token = seed.run_checked("cluster", "invite", "--role", host.role)["code"]
+                options += ["--invite", token]
+            host.node.spawn(seed.address if seed else None, *options, prefix=host.prefix)
+        for host in hosts:
+            host.node.await_ready()
+
+    def wait_for_recovery(self) -> None:
+        """Wait until all nodes see each other, and all schedulers are on the ring."""
+
+        def is_recovered(host: Host) -> bool:
+            if not host.node.is_running:
+                raise RuntimeError(f"{host.name} exited unexpectedly")
+            alive = [member for member in host.cache.members() if member.state == "alive"]
+            ring = {scheduler["id"] for scheduler in host.node.ring("any")["schedulers"]}
+            return len(alive) == len(self.hosts) and ring == {s.node.id for s in self.schedulers}
+
+        wait_for(lambda: all(map(is_recovered, self.hosts)), "membership to converge")
+
+    def find_tracebacks(self) -> Iterator[str]:
+        """Yield the first traceback in each log."""
+        for host in self.hosts:
+            for path in host.list_logs():
+                text = path.read_text(errors="replace")
+                if (start := text.find("Traceback (most recent call last)")) >= 0:
+                    yield f"{host.name} logged a traceback:\n{text[start : start + 3000]}"
+
+
+def sample_resources(hosts: Sequence[Host]) -> ResourceSample:
+    pids = [host.node.pid for host in hosts]
+    pages = [int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids]
+    return ResourceSample(
+        memory_bytes=statistics.median(pages) * os.sysconf("SC_PAGE_SIZE"),
+        open_files=statistics.median(len(open_links(pid)) for pid in pids),
+        log_bytes=max(sum(path.stat().st_size for path in host.list_logs()) for host in hosts),
+    )
+
+
+@contextmanager
+def open_testbed(
+    directory: Path, size: int, environment: Mapping[str, str], *, use_namespaces: bool
+) -> Iterator[Testbed]:
+    """Prepare `size` stopped nodes. On exit, kill them and remove everything but their logs."""
+    with ExitStack() as stack:
+        network = None
+        if use_namespaces:
+            network = stack.enter_context(network_of(directory / "machines", size))
+        hosts = []
+        for index in range(size):
+            node = Node(directory, f"n{index}", environment)
+            role = "scheduler" if index < MAX_SCHEDULERS else "peer"
+            host = Host(node, role, network.machines[index] if network else None)
+            stack.callback(host.erase, "*")
+            stack.callback(host.cache.close)
+            stack.callback(node.client.close)
+            stack.callback(node.kill)
+            hosts.append(host)
+        yield Testbed(hosts, network)
