@@ -153,6 +153,12 @@ def settings() -> str:
         "Set these in `config.toml` in the node's home, or in the environment, where",
         "`transfer.max_uploads` is `GOSSIPCACHE_TRANSFER_MAX_UPLOADS`. [limits.md](limits.md) has",
         "what most users need. `gossipcache config show` prints what holds on a machine.\n",
+        "A flag overrides the environment, which overrides `config.toml`.",
+        "`gossipcache config set KEY VALUE` and `config unset KEY` edit the file and keep its",
+        "comments. `node start`, `node restart`, `cluster init` and `join` save their flags in it",
+        "once the node has started. The flags of `node run` apply to that run only.\n",
+        "A node that a command or the library starts automatically uses these settings too. If",
+        "they give it an address or a socket to serve, it does not stop when idle.\n",
         "| setting | default | meaning |",
         "|---|---|---|",
     ]

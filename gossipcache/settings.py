@@ -1,4 +1,4 @@
-"""Where each setting of a node comes from: flag > environment > config file > last start > default.
+"""Where each setting of a node comes from: flag > environment > config file > default.
 
 The keys are those of `HOME/config.toml`: plain ones for the node, and one table for each
 group of tunables in `gossipcache.config` (`[store] quota_bytes = "10GiB"`). The environment
@@ -8,7 +8,6 @@ key says how its text is read. Standard library only, so that the command line s
 
 from __future__ import annotations
 
-import json
 import re
 import tomllib
 from collections.abc import Callable, Mapping
@@ -44,11 +43,8 @@ MAX_ZONE_BYTES = 32
 LOG_LEVELS = ("debug", "info", "warning", "error")
 LOG_FORMATS = ("human", "json")
 
-Origin = Literal["flag", "environment", "file", "last start", "default"]
+Origin = Literal["flag", "environment", "file", "default"]
 Parser = Callable[[object], Any]
-
-_KEPT = ("name", "advertise", "roles", "zone", "join")
-"""The flags that a home keeps for the next start, besides the address."""
 
 # Read by the command line itself, before any setting is looked up.
 _OTHER_ENVIRONMENT = {"HOME", "FORMAT"}
@@ -92,25 +88,20 @@ class _Key:
 class Settings:
     """All settings of one home, resolved."""
 
-    def __init__(
-        self,
-        resolved: Mapping[str, Setting],
-        ignored: tuple[str, ...] = (),
-        *,
-        port_was_picked: bool = False,
-    ) -> None:
+    def __init__(self, resolved: Mapping[str, Setting], ignored: tuple[str, ...] = ()) -> None:
         """`ignored`: environment variables that look like settings but are none."""
         self._resolved = resolved
         self.ignored = ignored
-        self.port_was_picked = port_was_picked
-        """Whether the system picked the port at the last start, so that another port is fine
-        too."""
 
     def __getitem__(self, key: str) -> Any:
         return self._resolved[key].value
 
     def __iter__(self) -> Any:
         return iter(self._resolved.values())
+
+    def lookup(self, key: str) -> Setting:
+        """Return the setting `key`. Raise `UsageError` if there is no such setting."""
+        return self._resolved[_find_key(key).name]
 
     def origin(self, key: str) -> Origin:
         """Where a value comes from."""
@@ -130,35 +121,18 @@ class Settings:
 
     @property
     def names_cluster(self) -> bool:
-        """Whether the user configured a cluster. No lone node is started then."""
-        own = ("last start", "default")
-        return any(self._resolved[key].origin not in own for key in ("listen", "join"))
+        """Whether the user configured an address to listen on or to join."""
+        return any(self.origin(key) != "default" for key in ("listen", "join"))
 
     @property
-    def flags(self) -> list[str]:
-        """The settings from the command line, each as `key=value` with the value in JSON. Without a
-        limit the value is 0, since null would mean that there was no flag."""
-        given = {each.key: each.plain for each in self if each.origin == "flag"}
-        return [
-            f"{key}={json.dumps(0 if value is None else value)}" for key, value in given.items()
-        ]
+    def has_listeners(self) -> bool:
+        """Whether the node is configured to serve more than its own user's commands."""
+        keys = ("http", "metrics", "shared_socket", "gateway.listen")
+        return self.names_cluster or any(self[key] is not None for key in keys)
 
-    def for_next_start(self, port: int) -> dict[str, object]:
-        """The settings that the home keeps for the next start, with the present `port`. Settings
-        from the environment or the config file are left out, since the next start reads them
-        again."""
-        kept: dict[str, object] = {}
-        for key in _KEPT:
-            setting = self._resolved[key]
-            if setting.origin in ("flag", "last start"):
-                kept[key] = setting.plain
-        listen = self._resolved["listen"]
-        if listen.origin not in ("environment", "file"):
-            kept["listen"] = str(Address(listen.value.host, port))
-            kept["port_was_picked"] = self.port_was_picked or listen.value.port == 0
-        if "advertise" in kept:
-            kept["advertised_for"] = kept.get("listen", str(listen.value))
-        return kept
+    def to_json(self) -> dict[str, Any]:
+        """Return all values by key, as JSON can carry them."""
+        return {setting.key: setting.plain for setting in self}
 
     def node_config(
         self,
@@ -224,44 +198,38 @@ def check_exposure(settings: Settings, *, in_cluster: bool) -> None:
 
 
 def load_settings(
-    flags: Mapping[str, object],
-    environ: Mapping[str, str],
-    config_text: str,
-    config_name: str,
-    last_start: Mapping[str, object] | None = None,
-    last_start_name: str = "",
+    flags: Mapping[str, object], environ: Mapping[str, str], config_text: str, config_name: str
 ) -> Settings:
     """Finds the value of each key. `flags` are by key, with None or () for those that were not
-    given. `last_start` is the result of `Settings.for_next_start`, from the file `last_start_name`.
+    given.
 
     Raises `UsageError` for an unknown key in the file or a wrong value, `VersionUnsupported` for a
     config file of a newer format. Unknown variables are ignored (see `Settings.warning`), since
     Kubernetes sets `GOSSIPCACHE_SERVICE_HOST` and others.
     """
-    filed = _read_file(config_text, config_name)
+    filed = parse_config(config_text, config_name)
+    for name in filed:
+        _find_key(name, config_name)
     variables, ignored = _read_environment(environ)
     resolved: dict[str, Setting] = {}
     for key in _KEYS.values():
         resolved[key.name] = _resolve(key, flags, variables, filed, config_name)
-    if last_start:
-        _fill_in(resolved, last_start, last_start_name)
-    is_old_port = resolved["listen"].origin == "last start"
-    picked = is_old_port and bool((last_start or {}).get("port_was_picked"))
-    return Settings(resolved, ignored, port_was_picked=picked)
+    return Settings(resolved, ignored)
 
 
-def _fill_in(resolved: dict[str, Setting], last_start: Mapping[str, object], name: str) -> None:
-    """Uses the values of the last start where there are no others."""
-    for key in ("listen", *_KEPT):
-        if key not in last_start or resolved[key].origin != "default":
-            continue
-        advertised_for = last_start.get("advertised_for", last_start.get("listen"))
-        if key == "advertise" and str(resolved["listen"].value) != advertised_for:
-            continue  # it belongs to another address
-        if key == "join" and resolved["forget_members"].value:
-            continue
-        value = _parsed(_KEYS[key], last_start[key], name)
-        resolved[key] = Setting(key, value, "last start", name)
+def to_toml_value(key: str, value: object) -> object:
+    """Validate `value`, and return it as `config.toml` stores it. Units stay as they were typed.
+
+    Raises `UsageError` for an unknown key or an invalid value.
+    """
+    setting = Setting(key, _parsed(_find_key(key), value, "the command line"), "flag", "")
+    is_bare_number = _is_number(setting.value) and str(setting.value) == value
+    return setting.plain if is_bare_number or isinstance(setting.plain, list | bool) else value
+
+
+def is_path_setting(key: str) -> bool:
+    """Return whether `key` names a file. Raise `UsageError` if there is no such setting."""
+    return _find_key(key).parse is _path
 
 
 def _resolve(
@@ -291,7 +259,8 @@ def _parsed(key: _Key, value: object, where: str) -> Any:
         raise UsageError(f"{key.name} in {where}: {value!r} does not fit") from error
 
 
-def _read_file(text: str, name: str) -> dict[str, object]:
+def parse_config(text: str, name: str) -> dict[str, object]:
+    """Return the unchecked values of the config file `name`, by dotted key."""
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -307,9 +276,6 @@ def _read_file(text: str, name: str) -> dict[str, object]:
             found.update({f"{key}.{inner}": inner_value for inner, inner_value in value.items()})
         else:
             found[key] = value
-    for key in found:
-        if key not in _KEYS:
-            raise _unknown(key, name)
     return found
 
 
@@ -336,12 +302,17 @@ def _is_service_link(variable: str, value: str) -> bool:
     return is_path or _SERVICE_LINK.match(value) is not None
 
 
-def _unknown(key: str, where: str) -> UsageError:
+def _find_key(key: str, file_name: str = "") -> _Key:
+    if key in _KEYS:
+        return _KEYS[key]
     import difflib
 
-    close = difflib.get_close_matches(key, _KEYS, n=1)
+    close = [name for name in _KEYS if f".{key.replace('-', '_')}" in name]
+    close = close or difflib.get_close_matches(key, _KEYS, n=1)
     hint = f"did you mean {close[0]}" if close else "`gossipcache config show` lists the keys"
-    return UsageError(f"{where} sets {key}, which is no setting", hint)
+    if file_name:
+        raise UsageError(f"{file_name} sets {key}, which is no setting", hint)
+    raise UsageError(f"unknown setting: {key}", hint)
 
 
 def _closest(variable: str) -> str:

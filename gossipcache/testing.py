@@ -114,7 +114,8 @@ def cluster(nodes: int = 2, settings: Mapping[str, object] | None = None) -> Ite
         first._run(listen="127.0.0.1:0")
         address = first._await_ready()["listen"]
         for node in others:
-            node._run(listen="127.0.0.1:0", join=[address])
+            node._flags["join"] = [address]  # A node may be killed before it has saved its members.
+            node._run(listen="127.0.0.1:0")
         for node in others:
             node._await_ready()
         for node in started:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 import sys
 from pathlib import PurePath
@@ -13,7 +12,7 @@ from hypothesis import strategies as st
 
 from gossipcache.errors import NotPermitted, UsageError, VersionUnsupported
 from gossipcache.ids import Address
-from gossipcache.settings import Settings, check_exposure, load_settings
+from gossipcache.settings import Settings, check_exposure, load_settings, to_toml_value
 from gossipcache.units import format_size, parse_duration, parse_size
 
 
@@ -43,46 +42,8 @@ def test_a_flag_lifts_a_limit_of_the_config_file_also_after_a_restart(flag: obje
     text, key = "[transfer]\nupload_rate = '1MiB/s'", "transfer.upload_rate"
     started = load_settings({key: flag}, {}, text, "config.toml")
     assert started[key] is None
-    repeated = {key: json.loads(value) for key, value in (f.split("=") for f in started.flags)}
-    assert load_settings(repeated, {}, text, "config.toml")[key] is None
-
-
-def restarted(before: Settings, text: str = "", **flags: object) -> Settings:
-    """The settings of the next start on the same home, whose node listened on port 7101."""
-    return load_settings(flags, {}, text, "config.toml", before.for_next_start(7101), "last")
-
-
-def test_a_start_without_flags_uses_those_of_the_last_start() -> None:
-    first = load(name="a", zone="z", roles=["peer"], listen="127.0.0.1:0", join=["127.0.0.1:1"])
-    again = restarted(restarted(first))
-    assert [again[key] for key in ("name", "zone", "roles")] == ["a", "z", {"peer"}]
-    assert again["listen"] == Address("127.0.0.1", 7101)
-    assert again["join"] == (Address("127.0.0.1", 1),)
-    assert again.port_was_picked
-    assert {each.source for each in again if each.origin == "last start"} == {"last"}
-    assert restarted(first, 'name = "file"', zone="other")["name"] == "file"
-    assert restarted(first, listen="127.0.0.1:0")["listen"].port == 0
-    assert restarted(first, forget_members=True)["join"] == ()
-
-
-def test_what_the_config_file_gave_is_not_kept_once_it_is_taken_out() -> None:
-    first = load('name = "file"\nlisten = "127.0.0.1:9"')
-    assert restarted(first)["name"] is None
-    assert restarted(first)["listen"].port == 0
-
-
-def test_a_new_address_ends_what_was_advertised_for_the_old_one() -> None:
-    first = load(listen="127.0.0.1:7101", advertise="127.0.0.2:7101")
-    assert restarted(first)["advertise"] == Address("127.0.0.2", 7101)
-    assert not restarted(first).port_was_picked
-    assert restarted(first, listen="127.0.0.1:7102")["advertise"] is None
-
-
-def test_what_is_advertised_for_an_address_of_the_config_file_is_kept_with_it() -> None:
-    text = 'listen = "127.0.0.1:7101"'
-    first = load(text, advertise="127.0.0.2:7101")
-    assert restarted(restarted(first, text), text)["advertise"] == Address("127.0.0.2", 7101)
-    assert restarted(first, 'listen = "127.0.0.1:7102"')["advertise"] is None
+    saved = f"[transfer]\nupload_rate = {to_toml_value(key, flag)!r}"
+    assert load(saved)[key] is None
 
 
 def test_tables_hold_the_tunables_with_units() -> None:

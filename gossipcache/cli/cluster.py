@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import click
 
@@ -27,7 +27,7 @@ from gossipcache.cli import (
     table,
     task_argument,
 )
-from gossipcache.cli.node import ended_node, flags_to_repeat, task_names
+from gossipcache.cli.node import check_may_restart, ended_node, start_and_save, task_names
 from gossipcache.client.control import ControlClient
 from gossipcache.client.home import (
     SEED_BYTES,
@@ -37,7 +37,7 @@ from gossipcache.client.home import (
     ready_fields,
     write_private,
 )
-from gossipcache.client.launch import await_listening, read_settings, start_background
+from gossipcache.client.launch import await_listening, read_settings
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -66,7 +66,9 @@ LOOK_S = 5.0
 _RECOVERY_HINT = "it is the file that `gossipcache cluster init` made"
 
 listen_option = click.option(
-    "--listen", metavar="HOST:PORT", help="Default: port 7101 of all this machine's addresses."
+    "--listen",
+    metavar="HOST:PORT",
+    help="Saved in config.toml. Default: the configured address, or port 7101 of all addresses.",
 )
 
 
@@ -137,12 +139,12 @@ def init_command(shared: Shared, listen: str | None, recovery_file: str | None) 
     recovery = Path(recovery_file or home.path / "recovery.key").absolute()
     if recovery.exists():
         raise Conflict(f"{recovery} exists already", "give another --recovery-file")
-    wanted = _flags_to_keep(home)
+    check_may_restart(home)
     root_seed = os.urandom(SEED_BYTES)
     credentials = new_cluster(root_seed, os.urandom(SEED_BYTES), Identity(home.node_seed()))
     write_private(recovery, root_seed.hex().encode() + b"\n")
     try:
-        ready = start_in_cluster(shared, credentials, wanted, listen)
+        ready = start_in_cluster(shared, credentials, [], listen)
     except (GossipcacheError, OSError):
         if not home.cluster_path.exists():
             recovery.unlink()
@@ -166,7 +168,11 @@ def init_command(shared: Shared, listen: str | None, recovery_file: str | None) 
         ],
     )
     if parse_address(ready["listen"]).is_loopback:
-        shared.say("only nodes on this machine can join, since the address is loopback")
+        shared.say(
+            "only nodes on this machine can join, since the address is loopback. For other"
+            f" machines, run `gossipcache node restart --listen 0.0.0.0:{DEFAULT_PORT}`, then"
+            " `gossipcache cluster invite`"
+        )
 
 
 @cluster_group.command("invite", epilog=example("cluster invite --ttl 30d"))
@@ -359,7 +365,7 @@ def join_command(shared: Shared, code: str, listen: str | None) -> None:
     invite = read_code(code_text(code))
     home = _own_home(shared, "join CODE")
     present_credentials(home, invite)  # Raises `Conflict` if the home is in another cluster.
-    wanted = _flags_to_keep(home)
+    check_may_restart(home)
     credentials, seeds = admitted(home, invite)
     present, node = home.cluster(), Identity(home.node_seed()).node_id
     if present is not None and is_covered(credentials, present, node):
@@ -371,7 +377,7 @@ def join_command(shared: Shared, code: str, listen: str | None) -> None:
         ready = ready_fields(running.ready)
         view = ControlClient(home).call("GET", "/v1/members")
     else:
-        ready = start_in_cluster(shared, new, wanted | {"join": seeds}, listen)
+        ready = start_in_cluster(shared, new, seeds, listen)
         view = _joined(ControlClient(home))
     count = _alive(view)
     shared.show(
@@ -427,14 +433,8 @@ def _joined(client: ControlClient) -> dict[str, Any]:
         time.sleep(0.05)
 
 
-def _flags_to_keep(home: Home) -> dict[str, object]:
-    """The flags for the next start of the node on `home`, without `listen` and `join`."""
-    flags = flags_to_repeat(home)
-    return {name: flag for name, flag in flags.items() if name not in ("listen", "join")}
-
-
 def start_in_cluster(
-    shared: Shared, credentials: Credentials | None, wanted: dict[str, object], listen: str | None
+    shared: Shared, credentials: Credentials | None, seeds: list[str], listen: str | None
 ) -> dict[str, str]:
     """Starts the node anew, with new `credentials` if there are any, on an address that other nodes
     can reach. Returns the words of the ready line. If this fails, the node is as it was.
@@ -444,26 +444,28 @@ def start_in_cluster(
     home, present = shared.home, shared.home.cluster()
     usual: Address | None = None
     """Set if this function chooses the address."""
-    is_chosen = read_settings(home, {}).origin("listen") in ("environment", "file")
+    settings = read_settings(home, {})
+    if listen is None and settings.origin("listen") == "default":
+        usual = Address(_host_for([parse_address(seed) for seed in seeds]), DEFAULT_PORT)
+        listen = str(usual)
+    changes: dict[str, object] = {} if listen is None else {"listen": listen}
+    flags: dict[str, object] = {"join": seeds}
+    if present is None and settings.origin("join") == "file":
+        # Neighbours on loopback joined without a cluster, so they are not in the new one.
+        remote = [str(seed) for seed in settings["join"] if not seed.is_loopback]
+        changes["join"], flags["join"] = remote or None, ",".join(seeds or remote)
     with ended_node(home), home.starting():
-        if listen is None and not is_chosen:
-            seeds = [
-                parse_address(str(seed)) for seed in cast("list[object]", wanted.get("join", []))
-            ]
-            usual = Address(_host_for(seeds), DEFAULT_PORT)
-            listen = str(usual)
-        if listen is not None:
-            wanted = {**wanted, "listen": listen}
         try:
             if credentials is not None:
                 home.write_cluster(credentials)
+            home.write_seeds(seeds)
             try:
-                ready = start_background(home, "background", wanted)
+                ready = start_and_save(shared, flags | {"listen": listen}, changes)
             except UsageError:
                 if usual is None or _is_free(usual):
                     raise
-                wanted = {**wanted, "listen": str(replace(usual, port=0))}
-                ready = start_background(home, "background", wanted)
+                any_port: dict[str, object] = {"listen": str(replace(usual, port=0))}
+                ready = start_and_save(shared, flags | any_port, changes | any_port)
         except (GossipcacheError, OSError):
             if present is None and not home.is_held():  # A slow start may still succeed.
                 home.cluster_path.unlink(missing_ok=True)

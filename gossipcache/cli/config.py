@@ -1,41 +1,180 @@
-"""The settings of this home and where each came from."""
+"""Show and change the settings of a home."""
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 import click
 
 from gossipcache.cli import Shared, example, pass_shared, shared_options, table
-from gossipcache.client.launch import read_settings
+from gossipcache.client.config_file import update_config
+from gossipcache.client.control import ControlClient
+from gossipcache.client.home import Home, absolute_path
+from gossipcache.client.launch import (
+    LIVE_KEYS,
+    fetch_running_settings,
+    read_config_text,
+    read_settings,
+)
+from gossipcache.errors import GossipcacheError, NodeUnreachable, TimedOut
+from gossipcache.settings import (
+    Setting,
+    check_exposure,
+    is_path_setting,
+    load_settings,
+    parse_config,
+)
+
+APPLY_TIMEOUT_S = 5.0
 
 
 @click.group("config")
 def config_group() -> None:
-    """Look at the configuration."""
+    """Show and change the settings in config.toml."""
 
 
 @config_group.command("show", epilog=example("config show"))
 @shared_options
 @pass_shared
 def show_command(shared: Shared) -> None:
-    """Print each setting's value and origin: flag, environment, file, last start or default."""
+    """Print each setting's value and origin: environment, file or default."""
     home = shared.home
     settings = read_settings(home, {})
     if settings.warning:
         shared.say(settings.warning)
-    rows = [asdict(setting) | {"value": setting.plain} for setting in settings]
+    rows = [_to_row(setting) for setting in settings]
     columns = ("key", "value", "origin", "source")
     shared.show(
         {"home": str(home.path), "config_file": str(home.config_path), "settings": rows},
         lambda: table(
             tuple(map(str.upper, columns)),
-            (tuple(_text(row[column]) for column in columns) for row in rows),
+            (tuple(_format_value(row[column]) or "-" for column in columns) for row in rows),
         ),
     )
 
 
-def _text(value: Any) -> str:
-    text = ",".join(value) if isinstance(value, list) else str(value)
-    return "-" if value is None or not text else text
+@config_group.command("get", epilog=example("config get store.quota_bytes"))
+@click.argument("key")
+@shared_options
+@pass_shared
+def get_command(shared: Shared, key: str) -> None:
+    """Print the value that the next start uses, or an empty line if there is none.
+
+    Sizes are in bytes and durations in seconds. A note on stderr reports a running node that uses
+    another value.
+    """
+    setting = read_settings(shared.home, {}).lookup(key)
+    shared.show(_to_row(setting), lambda: [_format_value(setting.plain)])
+    current = fetch_running_settings(shared.home).get(key, setting.plain)
+    if current != setting.plain:
+        shared.say(f"the running node uses another value: {_format_value(current) or 'none'}")
+
+
+@config_group.command("set", epilog=example("config set transfer.upload_rate 100MiB/s"))
+@click.argument("key")
+@click.argument("value")
+@shared_options
+@pass_shared
+def set_command(shared: Shared, key: str, value: str) -> None:
+    """Save a setting in config.toml. Separate the items of a list with commas.
+
+    The rate limits and transfer.max_uploads apply to the running node immediately. Other settings
+    need `gossipcache node restart`.
+    """
+    if is_path_setting(key) and value:
+        value = absolute_path(os.path.expanduser(value))
+    _change_setting(shared, key, value)
+
+
+@config_group.command("unset", epilog=example("config unset gateway.listen"))
+@click.argument("key")
+@shared_options
+@pass_shared
+def unset_command(shared: Shared, key: str) -> None:
+    """Remove a setting from config.toml, so that its default applies again."""
+    home = shared.home
+    saved = parse_config(read_config_text(home), str(home.config_path))
+    if key in saved and key not in load_settings({}, {}, "", "").to_json():
+        home.prepare()
+        update_config(home, {key: None})  # A misspelt key, which keeps the node from starting.
+        shared.show({"key": key}, lambda: [f"removed {key}"])
+    else:
+        _change_setting(shared, key, None)
+
+
+def _change_setting(shared: Shared, key: str, value: str | None) -> None:
+    home = shared.home
+    home.prepare()
+    home.check_host()
+    update_config(home, {key: value}, partial(_check_still_starts, home))
+    setting = read_settings(home, {}).lookup(key)
+    warn_if_overridden(shared, [key])
+    needs_restart = not _apply_setting(home, setting)
+    shared.show(
+        _to_row(setting) | {"restart_needed": needs_restart},
+        lambda: [f"{key} = {_format_value(setting.plain) or 'none'} ({setting.origin})"],
+    )
+    client = ControlClient(home)
+    if needs_restart:
+        running = home.running()
+        if running is not None and running.mode in ("foreground", "embedded"):
+            shared.say(f"restart process {running.pid} to apply this; its flags take precedence")
+        else:
+            shared.say("run `gossipcache node restart` to apply this to the running node")
+    elif client.is_listening() and client.is_to_machine:
+        shared.say(
+            f"warning: this changed {home.config_path}, but your commands use the system-wide node,"
+            " which has its own home; see docs/machine.md"
+        )
+
+
+def _check_still_starts(home: Home, old_text: str, new_text: str) -> None:
+    """Reject a change that would keep the node from starting, unless it cannot start already."""
+
+    def check(text: str) -> None:
+        settings = load_settings({}, os.environ, text, str(home.config_path))
+        check_exposure(settings, in_cluster=home.cluster_path.exists())
+
+    try:
+        check(old_text)
+    except GossipcacheError:
+        return  # A repair may take several changes.
+    check(new_text)
+
+
+def _apply_setting(home: Home, setting: Setting) -> bool:
+    """Apply `setting` to the running node, if there is one. Return False if it needs a restart."""
+    if not home.is_held():
+        return True
+    if setting.key in LIVE_KEYS:
+        body = {LIVE_KEYS[setting.key]: setting.value or 0}
+        with suppress(NodeUnreachable, TimedOut):
+            ControlClient(home).call("PUT", "/v1/limits", body=body, timeout_s=APPLY_TIMEOUT_S)
+            return True
+    current = fetch_running_settings(home)
+    return setting.key in current and current[setting.key] == setting.plain
+
+
+def warn_if_overridden(shared: Shared, keys: Iterable[str]) -> None:
+    """Warn about each of `keys` for which the environment overrides `config.toml`."""
+    home = shared.home
+    text, name = read_config_text(home), str(home.config_path)
+    saved, effective = load_settings({}, {}, text, name), load_settings({}, os.environ, text, name)
+    for key in keys:
+        if saved[key] != effective[key]:
+            shared.say(f"warning: {effective.lookup(key).source} overrides {key} in {name}")
+
+
+def _to_row(setting: Setting) -> dict[str, Any]:
+    return asdict(setting) | {"value": setting.plain}
+
+
+def _format_value(value: Any) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    return ",".join(value) if isinstance(value, list) else "" if value is None else str(value)

@@ -34,8 +34,8 @@ from gossipcache.units import format_size
 def limits_command(shared: Shared, /, cid: str | None, tag: str, **wanted: Any) -> None:
     """Show or change how much the running node sends and fetches.
 
-    A change holds at once, also for what is under way, until the node ends; the settings of
-    the same names hold from its next start. Control messages are never held back.
+    A change holds at once, also for what is under way, until the node ends. To keep a limit,
+    use `gossipcache config set` instead. Control messages are never held back.
     """
     reset = wanted.pop("reset")
     given = {name: value for name, value in wanted.items() if value is not None}
@@ -45,6 +45,9 @@ def limits_command(shared: Shared, /, cid: str | None, tag: str, **wanted: Any) 
             raise click.UsageError("--reset and -t are for one task: give -i CID.")
         method = "PUT" if given else "GET"
         result = client.call(method, "/v1/limits", body=given or None)
+        for name, value in given.items():
+            keep = f"gossipcache config set transfer.{name} {value}"
+            shared.say(f"this limit applies until the node stops; to keep it, run `{keep}`")
     else:
         _check_of_task(given, reset)
         path = task_path(cid, "limits")

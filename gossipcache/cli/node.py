@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import time
@@ -24,7 +23,14 @@ from gossipcache.cli import (
 )
 from gossipcache.client.control import ControlClient
 from gossipcache.client.home import MACHINE_SOCKET, Home, absolute_path, ready_fields
-from gossipcache.errors import GossipcacheError, HomeInUse, NodeUnreachable, TimedOut, from_code
+from gossipcache.errors import (
+    GossipcacheError,
+    HomeInUse,
+    NodeUnreachable,
+    TimedOut,
+    as_typed,
+    from_code,
+)
 from gossipcache.units import counted, format_size
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -59,7 +65,7 @@ def _run_options(command: F) -> F:
         click.option("--join", multiple=True, metavar="HOST:PORT",
                      help="Any member, or dns:NAME:PORT for all nodes of a name; repeatable."),
         click.option("--forget-members", is_flag=True,
-                     help="Do not call the members of last time."),
+                     help="Forget the members of last time. Not saved; unsets a saved --join."),
         click.option("--advertise", metavar="HOST:PORT", help="What others dial, if it differs."),
         click.option("--role", "roles", multiple=True, type=click.Choice(("peer", "scheduler")),
                      help="Default: both."),
@@ -75,7 +81,7 @@ def _run_options(command: F) -> F:
                      help="The private key of the certificate, in PEM."),
         click.option("--metrics", metavar="HOST:PORT",
                      help="Serve metrics for Prometheus there; see docs/metrics.md."),
-        click.option("--shared-socket", metavar="PATH",
+        click.option("--shared-socket", metavar="PATH", callback=_absolute,
                      help="Also serve the group of this folder there; see docs/machine.md."),
         click.option("--quota", metavar="SIZE", help="Limit of the store."),
         click.option("--upload-rate", metavar="RATE", help="What is sent at most, as 100MiB/s."),
@@ -102,7 +108,10 @@ def node_group() -> None:
 @shared_options
 @pass_shared
 def run_command(shared: Shared, /, invite: str | None, **flags: object) -> None:
-    """Run in the foreground until SIGINT or SIGTERM; a second signal forces the end."""
+    """Run in the foreground until SIGINT or SIGTERM; a second signal forces the end.
+
+    Flags apply to this run only, and are not saved in config.toml.
+    """
     from gossipcache.client.launch import loading
 
     with loading():
@@ -114,7 +123,7 @@ def run_command(shared: Shared, /, invite: str | None, **flags: object) -> None:
         from gossipcache.signed.codes import read_code
 
         seeds = join_first(shared.home, read_code(code_text(invite)))
-        wanted["join"] = (*seeds, *cast("tuple[str, ...]", wanted["join"]))
+        wanted["join"] = (*seeds, *cast("tuple[str, ...]", wanted.get("join", ())))
     run_foreground(shared.home, wanted)
 
 
@@ -125,8 +134,8 @@ def run_command(shared: Shared, /, invite: str | None, **flags: object) -> None:
 def start_command(shared: Shared, /, **flags: object) -> None:
     """Run in the background; returns when the node serves.
 
-    Without flags it comes back with the address, the name and the members of last time. If it runs
-    already with these flags, nothing changes.
+    Once the node has started, the flags are saved in config.toml and apply to every later start;
+    `gossipcache config unset` removes one. A node that already runs with these flags keeps running.
 
     A node that cannot join yet runs alone and keeps trying. The command then exits with 4, or with
     0 and a warning if the node knows members of last time: these may be starting too. Exit 10 if
@@ -140,15 +149,13 @@ def start_command(shared: Shared, /, **flags: object) -> None:
 @shared_options
 @pass_shared
 def restart_command(shared: Shared, /, **flags: object) -> None:
-    """End the node and start it again with the same flags; those given here replace them.
+    """Stop the node and start it again. Flags are saved in config.toml, as by `node start`.
 
     A node that runs in the foreground has to be started again there, a service by its manager.
     """
     from gossipcache.client.launch import read_settings
 
-    home, left_out = shared.home, (None, (), False)
-    given = {key: flag for key, flag in _by_key(flags).items() if flag not in left_out}
-    wanted = flags_to_repeat(home) | given
+    home, wanted = shared.home, _by_key(flags)
     read_settings(home, wanted)  # Nothing ends for a wrong flag.
     with ended_node(home):
         _start(shared, wanted)
@@ -160,7 +167,8 @@ def ended_node(home: Home) -> Iterator[None]:
     node comes back as it was."""
     from gossipcache.client.launch import start_background
 
-    before, flags = home.running() if home.is_held() else None, flags_to_repeat(home)
+    check_may_restart(home)
+    before = home.running() if home.is_held() else None
     if home.is_held():
         end_node(home)
     try:
@@ -168,44 +176,76 @@ def ended_node(home: Home) -> Iterator[None]:
     except (GossipcacheError, OSError):  # as for a wrong --listen or a full disk
         if before is not None and before.mode == "background" and not home.is_held():
             with suppress(GossipcacheError, OSError):  # The first error says what is wrong.
-                start_background(home, "background", flags)
+                start_background(home, "background", {})
         raise
 
 
-def flags_to_repeat(home: Home) -> dict[str, object]:
-    """The flags for the next start of the node on `home`. A port that was picked stays the same.
-    Raises `HomeInUse` for a node that a user or a service manager runs in the foreground."""
-    running = home.running() if home.is_held() else None
-    if running is None:
-        return {}
+def check_may_restart(home: Home) -> None:
+    """Raise `HomeInUse` if a terminal, a service, a program or another host runs the node."""
     home.check_may_end()
-    if running.mode == "foreground":
+    running = home.running() if home.is_held() else None
+    if running is not None and running.mode == "foreground":
         raise HomeInUse(
             f"process {running.pid} runs a node on {home.path} in the foreground",
             "end it by Ctrl-C or systemctl stop, and run this command again",
         )
-    given: dict[str, Any] = {}
-    for flag in running.flags:
-        key, _, value = flag.partition("=")
-        given[key] = json.loads(value)
-    if str(given.get("listen", "")).endswith(":0"):
-        del given["listen"]
-    given.pop("forget_members", None)
-    return given
+
+
+def start_and_save(shared: Shared, flags: dict[str, object], changes: dict[str, object]) -> str:
+    """Start the node with `flags`, write `changes` to `config.toml`, and return the ready line.
+
+    Nothing is written if the start fails, so that a bad flag cannot break later starts.
+    """
+    from gossipcache.client.launch import start_background
+
+    try:
+        ready = start_background(shared.home, "background", flags)
+    except (TimedOut, KeyboardInterrupt):
+        if shared.home.is_held():  # We have stopped waiting, but the node is still coming up.
+            _save_settings(shared, changes)
+        raise
+    _save_settings(shared, changes)
+    return ready
+
+
+def _save_settings(shared: Shared, changes: dict[str, object]) -> None:
+    from gossipcache.cli.config import warn_if_overridden
+    from gossipcache.client.config_file import update_config
+
+    if not changes:
+        return
+    try:
+        update_config(shared.home, changes)
+    except (GossipcacheError, OSError) as error:
+        cause = as_typed(error).message
+        shared.say(f"warning: the next start will lose {', '.join(changes)}: {cause}")
+    else:
+        warn_if_overridden(shared, changes)
 
 
 def _start(shared: Shared, wanted: dict[str, object]) -> None:
-    from gossipcache.client.launch import read_settings, running_with, start_background
+    from gossipcache.client.launch import read_settings, running_with
 
+    changes = dict(wanted)
+    seeds = changes.pop("join", None)
+    if changes.pop("forget_members", False) and seeds is None:
+        wanted, changes = wanted | {"join": ""}, changes | {"join": None}
     with shared.lock_home(Home.starting) as home:  # Another command may start it concurrently.
         settings = read_settings(home, wanted)
         if settings.warning:
             shared.say(settings.warning)
         is_newcomer = bool(wanted.get("join")) and not home.knows_members()
         running = running_with(home, settings)
-        ready = running or start_background(home, "background", wanted)
+        if running is not None:
+            _save_settings(shared, changes)
+        ready = running or start_and_save(shared, wanted, changes)
     shared.show(ready_fields(ready), lambda: [ready])
-    for problem in ControlClient(home).call("GET", "/v1/members", timeout_s=5.0)["problems"]:
+    problems = ControlClient(home).call("GET", "/v1/members", timeout_s=5.0)["problems"]
+    # A seed that is down may come back, but one that rejects us would fail every later start.
+    is_rejected = any(each["code"] not in (NodeUnreachable.code, "renamed") for each in problems)
+    if seeds is not None and not is_rejected:
+        _save_settings(shared, {"join": seeds})
+    for problem in problems:
         is_final = is_newcomer or problem["code"] != NodeUnreachable.code
         if is_final and running is None:
             raise from_code(problem["code"], problem["message"], problem["hint"])
@@ -355,8 +395,9 @@ def _answering(client: ControlClient) -> dict[str, str]:
 
 
 def _by_key(flags: dict[str, object]) -> dict[str, object]:
-    """The flags by the keys of their settings."""
-    return {_KEYS.get(name, name): value for name, value in flags.items()}
+    """Return the flags that were given, by the keys of their settings."""
+    absent = (None, (), False)
+    return {_KEYS.get(name, name): value for name, value in flags.items() if value not in absent}
 
 
 def end_node(home: Home, *, look: bool = False) -> dict[str, Any] | None:

@@ -72,8 +72,8 @@ class RunningNode:
     mode: RunMode
     ready: str = ""
     """Its ready line."""
-    flags: list[str] = field(default_factory=list)
-    """The settings from its command line; see `Settings.flags`."""
+    settings: dict[str, Any] = field(default_factory=dict)
+    """The settings that it started with; see `Settings.to_json`."""
     limits: dict[str, int] = field(default_factory=dict)
     """The result of `inherited.lasting_limits` in its process."""
 
@@ -97,12 +97,14 @@ class Home:
         self.cluster_path = self.path / FILE_NAME
         self.log_path = self.path / "node.log"
         self.token_path = self.path / "http.token"
-        self.last_start_path = self.path / "last_start.json"
         self.outputs_path = self.path / "files"
         self.outputs_link_path = self.path / "files.link"
         """A symlink to the outputs of `Cache.get` if they are elsewhere, for the node to prune."""
         self.members_path = self.path / "members.json"
         """The members of the last run; see `gossipcache.dht.membership.last_members`."""
+        self._port_path = self.path / "node.port"
+        self._seeds_path = self.path / "node.seeds"
+        self._config_lock_path = self.path / "config.lock"
         self._hosts_path = self.path / "node.hosts"
         self._version_path = self.path / "version"
         self._lock_path = self.path / "node.lock"
@@ -261,13 +263,12 @@ class Home:
         is_new = not self.cluster_path.exists()
         write_private(self.cluster_path, encode_credentials(credentials))
         if is_new:
-            self._leave_loopback()
+            self.forget_members()
 
-    def _leave_loopback(self) -> None:
+    def forget_members(self) -> None:
+        """Remove the addresses at which the next start would look for the cluster."""
         self.members_path.unlink(missing_ok=True)
-        kept = _read_fields(self.last_start_path)
-        tied = ("join", "listen", "advertise")
-        self.write_last_start({key: value for key, value in kept.items() if key not in tied})
+        self._seeds_path.unlink(missing_ok=True)
 
     def http_token(self) -> str:
         """The token for the HTTP port on TCP. The first call makes it."""
@@ -275,17 +276,23 @@ class Home:
             write_private(self.token_path, os.urandom(32).hex().encode())
         return read_private(self.token_path).decode().strip()
 
-    def last_start(self) -> dict[str, object]:
-        """The settings that the last start kept for the next one. Empty if there are none."""
-        kept = _read_fields(self.last_start_path)
-        if self.knows_members():
-            kept.pop("join", None)  # the members are better seeds
-        return kept
+    def read_port(self) -> int:
+        """Return the port that the system last picked for the node, or 0."""
+        port = _read_fields(self._port_path).get("port")
+        return port if isinstance(port, int) and 0 < port < 2**16 else 0
 
-    def write_last_start(self, kept: dict[str, object]) -> None:
-        """Keeps settings for the next start. Raises `OSError`."""
-        if kept != _read_fields(self.last_start_path):
-            write_private(self.last_start_path, json.dumps(kept, indent=1).encode() + b"\n")
+    def write_port(self, port: int) -> None:
+        """Record the port that the system picked, since other members remember it."""
+        if port != self.read_port():
+            write_private(self._port_path, json.dumps({"port": port}).encode())
+
+    def read_seeds(self) -> list[str]:
+        """Return the addresses received on joining, unless the node has met members since."""
+        return [] if self.knows_members() else _read_fields(self._seeds_path).get("seeds", [])
+
+    def write_seeds(self, seeds: list[str]) -> None:
+        """Record the addresses of members that a scheduler sent when this node joined."""
+        write_private(self._seeds_path, json.dumps({"seeds": seeds}).encode())
 
     def knows_members(self) -> bool:
         """Whether the next start can call members of the last run."""
@@ -356,6 +363,17 @@ class Home:
                     f"another command has been putting the node on {self.path} into a cluster"
                     f" for {START_LOCK_TIMEOUT_S:.0f} s",
                     "wait for its end, and run this one again",
+                )
+            yield
+
+    @contextmanager
+    def editing_config(self) -> Iterator[None]:
+        """Lock `config.toml` against other commands. Raise `TimedOut` as `starting` does."""
+        with FileLock(self._config_lock_path) as lock:
+            if not lock.acquire(START_LOCK_TIMEOUT_S):
+                raise TimedOut(
+                    f"cannot edit {self.config_path}: another command is editing it",
+                    "wait for that command, then run this one again",
                 )
             yield
 

@@ -113,6 +113,7 @@ def join_first(home: Home, invite: Code) -> list[str]:
         if is_covered(credentials, present, node):
             credentials = present._replace(code=credentials.code)
     home.write_cluster(credentials)
+    home.write_seeds(seeds)
     return seeds
 
 

@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from gossipcache.client.control import ControlClient
 from gossipcache.client.home import MACHINE_SOCKET, Home, RunMode, open_own
@@ -29,6 +29,7 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.forks import close_in_children, no_fork
+from gossipcache.requests import LimitsChange
 
 if TYPE_CHECKING:
     from gossipcache.settings import Settings
@@ -38,6 +39,8 @@ MACHINE_RESTART_S = 10.0
 """How long commands wait for the node of the machine. Its socket stays while the node starts
 again."""
 MAX_REPORT_BYTES = 64 * 1024
+LIVE_KEYS = {f"transfer.{name}": name for name in LimitsChange._fields}
+"""The settings that a running node can change, with their names in `/v1/limits`."""
 _KEPT_VARIABLES = frozenset((
     "HOME", "LANG", "LANGUAGE", "LD_LIBRARY_PATH", "LOGNAME", "PATH", "PYTHONDONTWRITEBYTECODE",
     "PYTHONHOME", "PYTHONPYCACHEPREFIX", "TZ", "USER",
@@ -77,17 +80,30 @@ def read_settings(home: Home, flags: dict[str, object]) -> Settings:
     """The settings of `home`, with `flags` before environment and config file."""
     from gossipcache.settings import load_settings  # not needed where a node runs already
 
+    return load_settings(flags, os.environ, read_config_text(home), str(home.config_path))
+
+
+def read_config_text(home: Home) -> str:
+    """Return the text of `config.toml`, which is empty if the file does not exist."""
     try:
-        text = home.config_path.read_text(encoding="utf-8")
+        return home.config_path.read_text(encoding="utf-8")
     except FileNotFoundError:
-        text = ""
+        return ""
     except NotADirectoryError as error:
         raise UsageError(f"{home.path} is not a folder", "give another --home") from error
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(f"cannot read {home.config_path} ({error})", "correct the file") from error
-    return load_settings(
-        flags, os.environ, text, str(home.config_path), home.last_start(), str(home.last_start_path)
-    )
+
+
+def fetch_running_settings(home: Home) -> dict[str, Any]:
+    """Return the settings in effect in the node on `home`, by key; empty if none is running."""
+    running = home.running() if home.is_held() else None
+    if running is None:
+        return {}
+    limits = {}
+    with suppress(NodeUnreachable, TimedOut):
+        limits = ControlClient(Home(home.path)).call("GET", "/v1/limits", timeout_s=5.0)
+    return running.settings | {key: limits[name] for key, name in LIVE_KEYS.items() if limits}
 
 
 @contextmanager
@@ -149,7 +165,11 @@ def running_with(home: Home, settings: Settings) -> str | None:
     running = home.running()
     if running is None or running.mode == "auto" or not home.is_held():
         return None
-    if other := sorted(set(settings.flags) - set(running.flags)):
+    current = fetch_running_settings(home)
+    flags = {each.key: each.plain for each in settings if each.origin == "flag"}
+    if other := [
+        f"{key}={json.dumps(new)}" for key, new in flags.items() if new != current.get(key)
+    ]:
         raise HomeInUse(
             f"process {running.pid} runs a node on {home.path} without {', '.join(other)}",
             "run `gossipcache node restart` with these flags, or leave them out",
@@ -178,10 +198,13 @@ def find_node(
         if client.is_listening() and home.is_held_back():
             _end_if_idle(home)
         if not client.is_listening():
-            announce(
-                f"starting a node for this user only on {home.path} (no network port)"
-                + why_not_machine(home)
-            )
+            if read_settings(home, {}).has_listeners:
+                announce(f"starting the node on {home.path} with its configured addresses")
+            else:
+                announce(
+                    f"starting a node for this user only on {home.path} (no network port)"
+                    + why_not_machine(home)
+                )
             start_background(home, "auto", {})
     return client
 
@@ -226,7 +249,8 @@ def _may_start_lone(home: Home) -> bool:
     if home.cluster() is not None or home.knows_members():
         return False
     settings = read_settings(home, {})
-    return not settings.names_cluster and not settings["join"]
+    # A container that sets the address in its environment is about to run its own node.
+    return not settings["join"] and settings.origin("listen") != "environment"
 
 
 def comes_up(client: ControlClient) -> bool:

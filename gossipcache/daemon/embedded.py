@@ -24,7 +24,7 @@ from gossipcache.client.launch import read_settings
 from gossipcache.daemon.machine import real_env
 from gossipcache.daemon.serving import ControlServer
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError, from_os_error
-from gossipcache.ids import Address
+from gossipcache.ids import Address, parse_address
 from gossipcache.net.sockets import TrioNetwork
 from gossipcache.node.node import Node
 from gossipcache.settings import Settings, check_exposure
@@ -62,7 +62,7 @@ async def running_node(
     """Runs a node inside the block. At the end the node leaves its cluster in order.
 
     `networked=False`: without a network port. The caller must hold the lock of the home. The home
-    keeps the node's address and flags for the next start.
+    keeps a port that the system picked for the next start.
     """
     credentials, identity = check_home(home, settings), Identity(home.node_seed())
     if credentials is not None:
@@ -83,21 +83,22 @@ async def running_node(
         config = replace(config, roles=config.roles & set(credentials.roles))
     if config.listen is not None:
         if settings["forget_members"]:
-            home.members_path.unlink(missing_ok=True)
-        if settings.port_was_picked and await _is_taken(config.listen):
-            _log.warning("another program has port %d now: taking a new one", config.listen.port)
-            config = replace(config, listen=replace(config.listen, port=0))
+            home.forget_members()
+        if credentials is not None and not config.join:
+            config = replace(config, join=tuple(map(parse_address, home.read_seeds())))
+        if config.listen is not None and settings.origin("listen") in ("file", "default"):
+            config = replace(config, listen=await _reuse_port(home, config.listen))
     node = Node(real_env(), config, identity, credentials)
     async with trio.open_nursery() as nursery:
         try:
             await nursery.start(node.run)
         except OSError as error:
             raise _cannot_start(config.listen, error) from error
-        if node.port:
+        if node.port and not settings["listen"].port:
             try:
-                home.write_last_start(settings.for_next_start(node.port))
+                home.write_port(node.port)
             except OSError as error:
-                _log.warning("cannot keep this start's settings for the next one (%s)", error)
+                _log.warning("cannot record the port for the next start: %s", error)
         nursery.start_soon(_measure_lag, node)
         prune = partial(_prune_outputs, home, node)
         nursery.start_soon(keep_running, node.metrics, "pruning the outputs of get", prune)
@@ -126,6 +127,16 @@ async def _prune_outputs(home: Home, node: Node) -> None:
             if found := await trio.to_thread.run_sync(outputs.scan, abandon_on_cancel=True):
                 store = await node.look_up(list_task_ids(found))
                 await trio.to_thread.run_sync(outputs.prune, found, store, abandon_on_cancel=True)
+
+
+async def _reuse_port(home: Home, listen: Address) -> Address:
+    """Replace port 0 in `listen` with the port that was picked last time, if that one is free."""
+    if listen.port or not (port := home.read_port()):
+        return listen
+    if await _is_taken(replace(listen, port=port)):
+        _log.warning("another program has port %d now: taking a new one", port)
+        return listen
+    return replace(listen, port=port)
 
 
 async def _is_taken(address: Address) -> bool:
@@ -167,8 +178,8 @@ async def open_node(
     Trio. At the end of the block the node leaves its cluster in order.
 
     home      The folder of the node. A missing folder is made.
-    listen    The address for other nodes, as "10.0.0.1:7101". Without `listen` and `join`, the node
-              opens no port.
+    listen    The address for other nodes, as "10.0.0.1:7101". Without `listen` and `join`, here or
+              in `config.toml`, the node opens no port.
     join      Addresses of nodes that know the cluster.
     name      What other nodes call this node. Without it: the name of the machine.
     settings  Keys as in `config.toml`, as {"store.quota_bytes": "10GiB"}. These come before the
@@ -186,7 +197,7 @@ async def open_node(
     try:
         with place.locked():
             with suppress(OSError):  # on a full disk
-                place.write_running(RunningNode(os.getpid(), "embedded"))
+                place.write_running(RunningNode(os.getpid(), "embedded", "", resolved.to_json()))
             networked = resolved.names_cluster
             async with (
                 running_node(place, resolved, networked=networked) as node,

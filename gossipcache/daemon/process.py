@@ -139,21 +139,21 @@ async def _serve(
         await outer.start(_watch_signals, stopping)
         outer.start_soon(_end_in_time, stopping, serving, outer.cancel_scope)
         async with (
-            running_node(home, settings, networked=mode != "auto") as node,
+            running_node(
+                home, settings, networked=mode != "auto" or settings.names_cluster
+            ) as node,
             trio.open_nursery() as nursery,
         ):
             control = ControlServer(home, node, stopping.set, limits)
-            shared = settings["shared_socket"] if mode != "auto" else None
-            await nursery.start(
-                control.serve, _http_port(home, settings, mode), shared and Path(shared)
-            )
+            shared = settings["shared_socket"]
+            await nursery.start(control.serve, _http_port(home, settings), shared and Path(shared))
             gateway = node.services.config.gateway
             gateway_address = None
-            if gateway.listen is not None and mode != "auto":
+            if gateway.listen is not None:
                 serve = partial(serve_gateway, node, control.api, gateway, shared is not None)
                 gateway_address = await nursery.start(serve)
             metrics_address = None
-            if settings["metrics"] is not None and mode != "auto":
+            if settings["metrics"] is not None:
                 serve = partial(control.serve_metrics, settings["metrics"])
                 metrics_address = await nursery.start(serve)
             ready = _ready_line(
@@ -165,7 +165,7 @@ async def _serve(
                 gateway=gateway_address,
                 metrics=metrics_address,
             )
-            running = RunningNode(os.getpid(), mode, ready, settings.flags, limits)
+            running = RunningNode(os.getpid(), mode, ready, settings.to_json(), limits)
             try:
                 home.write_running(running)
             except OSError:  # on a full disk it is written as soon as there is room
@@ -176,7 +176,7 @@ async def _serve(
             _log.info("ready", extra={"fields": fields})
             tell = partial(_tell_ready, node, ready, on_ready)
             nursery.start_soon(attempt, node.metrics, "telling that the node is ready", tell)
-            if mode == "auto":
+            if mode == "auto" and not settings.has_listeners:
                 nursery.start_soon(_end_when_idle, control, settings["idle_end_s"], stopping)
             await stopping.wait()
             _log.info("stopping")
@@ -246,8 +246,8 @@ def _exit_now(code: int) -> None:
     os._exit(code)
 
 
-def _http_port(home: Home, settings: Settings, mode: RunMode) -> HttpPort | None:
-    if settings["http"] is None or mode == "auto":
+def _http_port(home: Home, settings: Settings) -> HttpPort | None:
+    if settings["http"] is None:
         return None
     return HttpPort(settings["http"], home.http_token())
 

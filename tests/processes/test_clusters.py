@@ -207,8 +207,7 @@ def test_a_scheduler_that_joins_its_own_cluster_keeps_the_signing_key(tmp_path: 
         assert call(other, "join", for_peers)["members"] == 2
         # A node that has lost the others finds them again.
         call(other, "node", "stop")
-        for path in (other.home.members_path, other.home.last_start_path):
-            path.unlink(missing_ok=True)
+        other.home.forget_members()
         call(other, "node", "start", "--listen", "127.0.0.1:0")
         assert len(call(other, "members")["members"]) == 1
         assert call(other, "join", for_peers)["members"] == 2
@@ -245,9 +244,9 @@ def test_a_start_that_fails_leaves_the_node_as_it_was(tmp_path: Path) -> None:
             call(one, *command, "--listen", "nowhere", exit_code=2)
             refused = 10 if command == ["node", "restart"] else 2  # It is in no cluster yet.
             call(one, *command, "--listen", "192.0.2.1:7101", exit_code=refused)
-            assert "store.quota_bytes=77000000" in flags_of(one)
+            assert read_quota_bytes(one) == 77_000_000
             call(one, *command, "--listen", "127.0.0.1:0")
-            assert "store.quota_bytes=77000000" in flags_of(one)
+            assert read_quota_bytes(one) == 77_000_000
         for one in cluster.nodes:
             call(one, "node", "stop")
 
@@ -259,21 +258,22 @@ def test_a_slow_start_leaves_the_new_cluster_and_its_recovery_file(
         start_background(*arguments)
         raise TimedOut("the node did not start in time")
 
-    monkeypatch.setattr("gossipcache.cli.cluster.start_background", start_slowly)
+    monkeypatch.setattr("gossipcache.client.launch.start_background", start_slowly)
     with cluster_in(tmp_path) as cluster:
         node = cluster.make()
         init = ["--home", str(node.home.path), "cluster", "init", "--listen", "127.0.0.1:0"]
         assert main(init) == TimedOut.exit_code
         assert (node.home.path / "recovery.key").exists()
         assert node.home.cluster() is not None
+        assert "127.0.0.1:0" in node.home.config_path.read_text()
         call(node, "cluster", "invite")
         call(node, "node", "stop")
 
 
-def flags_of(node: Node) -> list[str]:
+def read_quota_bytes(node: Node) -> object:
     running = node.home.running()
     assert running is not None
-    return running.flags
+    return running.settings["store.quota_bytes"]
 
 
 def test_a_container_joins_by_the_code_in_a_file_and_needs_the_code_only_once(

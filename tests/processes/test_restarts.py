@@ -92,8 +92,8 @@ def test_a_port_that_the_system_picked_may_change_and_a_chosen_one_may_not(
         node.kill()
     settings = json.loads(node.run("config", "show").stdout)["settings"]
     origins = {each["key"]: (each["value"], each["origin"]) for each in settings}
-    assert origins["listen"] == (moved, "last start")
-    assert origins["zone"] == ("attic", "last start")
+    assert origins["listen"] == (moved, "file")
+    assert origins["zone"] == ("attic", "file")
     with socket.create_server(("127.0.0.1", int(moved.rpartition(":")[2]))):
         refused = node.run("node", "start")
         assert refused.returncode == 2
@@ -109,13 +109,10 @@ def test_start_on_a_running_node_is_done_unless_it_asks_for_something_else(
     assert node.start() == ready
     again = node.run("node", "restart", "--zone", "attic")
     assert json.loads(again.stdout) == ready
-    running = node.home.running()
-    assert running is not None
-    assert {'name="a"', 'zone="attic"'} == set(running.flags)
+    assert node.start("--name", "a", "--zone", "attic") == ready
     node.run("node", "restart", "--zone", "")
-    running = node.home.running()
-    assert running is not None
-    assert 'zone=""' in running.flags
+    assert node.start("--zone", "") == ready
+    assert node.run("node", "start", "--zone", "attic").returncode == 1
     refused = node.run("node", "start", "--name", "other")
     assert refused.returncode == 1
     assert 'name="other"' in refused.stderr
@@ -138,6 +135,7 @@ def test_start_says_how_joining_went(machines: list[Machine]) -> None:
     assert refused.returncode == 10
     assert "belongs to another cluster" in refused.stderr
     assert stranger.run("node", "status").returncode == 0
+    assert stranger.run("node", "restart").returncode == 0, "the rejected seed was not saved"
     copy.home.prepare()
     copy.home.key_path.write_bytes(first.home.key_path.read_bytes())
     copy.home.key_path.chmod(0o600)

@@ -1,0 +1,133 @@
+"""`config get`, `config set` and `config unset`."""
+
+from __future__ import annotations
+
+import stat
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from gossipcache.client.config_file import update_config
+from gossipcache.client.home import Home
+from gossipcache.client.launch import read_settings
+from gossipcache.requests import LimitsChange
+from tests.cli.conftest import Run
+from tests.fakes.served import Served
+
+COMMENTED = """\
+# Managed by hand.
+name = "a"  # as on the label
+
+[store]
+# The disk is small.
+quota_bytes = "1GiB"  # for now
+"""
+
+
+@pytest.fixture
+def config(home: Home) -> Path:
+    home.prepare()
+    home.config_path.write_text(COMMENTED)
+    return home.config_path
+
+
+def test_set_preserves_comments(run: Run, config: Path) -> None:
+    assert run("config", "set", "store.quota_bytes", "2GiB").code == 0
+    assert config.read_text() == COMMENTED.replace("1GiB", "2GiB")
+    assert run("config", "get", "store.quota_bytes").out == f"{2 * 2**30}\n"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        COMMENTED,
+        'store.quota_bytes = "1GiB"\nlog_level = "info"',
+        '"store.quota_bytes" = "1GiB"',
+        'store = { quota_bytes = "1GiB" }',
+        'store.quota_bytes = 1\nlog_level = "info"\nstore.gc_interval_s = 5\n[swim]\n',
+    ],
+)
+def test_set_and_unset_round_trip_in_any_layout(run: Run, config: Path, text: str) -> None:
+    config.write_text(text)
+    values = {
+        "store.idle_ttl_s": ("1h", 3600),
+        "store.quota_bytes": ("5", 5),
+        "transfer.max_uploads": ("3", 3),
+        "zone": ("007", "007"),
+        "join": ("127.0.0.1:1,127.0.0.1:2", ["127.0.0.1:1", "127.0.0.1:2"]),
+        "insecure_plaintext": ("yes", True),
+    }
+    for key, (typed, _) in values.items():
+        assert run("config", "set", key, typed).code == 0
+    for key, (_, parsed) in values.items():
+        assert run("--json", "config", "get", key).json["value"] == parsed
+        assert run("config", "unset", key).code == 0
+        assert run("--json", "config", "get", key).json["origin"] == "default"
+
+
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        ("get quota", "usage"),
+        ("set quota 1GiB", "usage"),
+        ("unset quota", "usage"),
+        ("set store.quota_bytes plenty", "usage"),
+        ("set gateway.listen 0.0.0.0:7811", "not_permitted"),
+    ],
+)
+def test_config_is_unchanged_when_input_is_invalid(
+    run: Run, config: Path, command: str, code: str
+) -> None:
+    assert run("--json", "config", *command.split()).error["code"] == code
+    assert config.read_text() == COMMENTED
+
+
+@pytest.mark.parametrize("key", ["nmae", "listen"])
+def test_unset_repairs_invalid_file(run: Run, config: Path, key: str) -> None:
+    config.write_text(f"{key} = 1\n{COMMENTED}")
+    assert run("config", "unset", key).code == 0
+    assert config.read_text() == COMMENTED
+
+
+def test_set_makes_path_absolute(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    run("config", "set", "gateway.tokens", "tokens")
+    assert run("config", "get", "gateway.tokens").out == f"{tmp_path}/tokens\n"
+
+
+def test_set_preserves_symlink_and_mode(run: Run, config: Path, tmp_path: Path) -> None:
+    target = config.rename(tmp_path / "dotfile")
+    target.chmod(0o640)
+    config.symlink_to(target)
+    assert run("config", "set", "zone", "attic").code == 0
+    assert "attic" in target.read_text()
+    assert stat.S_IMODE(target.stat().st_mode) == 0o640
+
+
+def test_set_is_refused_when_file_is_read_only(run: Run, config: Path) -> None:
+    config.chmod(0o444)
+    assert run("--json", "config", "set", "zone", "attic").error["code"] == "not_permitted"
+
+
+def test_set_warns_when_environment_overrides(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIPCACHE_ZONE", "cellar")
+    assert "GOSSIPCACHE_ZONE" in run("config", "set", "zone", "attic").err
+    assert run("config", "get", "zone").out == "cellar\n"
+
+
+def test_limit_applies_to_running_node(run: Run, fake: Served) -> None:
+    changed = run("--json", "config", "set", "transfer.upload_rate", "1MiB/s")
+    assert not changed.json["restart_needed"]
+    assert fake.node.requests[-1] == LimitsChange(upload_rate=2**20)
+    run("config", "unset", "transfer.upload_rate")
+    assert fake.node.requests[-1] == LimitsChange(upload_rate=0)
+    assert run("--json", "config", "set", "zone", "attic").json["restart_needed"]
+
+
+def test_update_keeps_all_changes_when_concurrent(home: Home) -> None:
+    keys = ["swim.gossip_fanout", "swim.max_members", "transfer.max_uploads", "gateway.copies"]
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda key: update_config(home, {key: "7"}), keys))
+    assert [read_settings(home, {})[key] for key in keys] == [7] * len(keys)
