@@ -230,6 +230,7 @@ def _start(shared: Shared, wanted: dict[str, object]) -> None:
     seeds = changes.pop("join", None)
     if changes.pop("forget_members", False) and seeds is None:
         wanted, changes = wanted | {"join": ""}, changes | {"join": None}
+    read_settings(shared.home, wanted)  # Reject an invalid flag before we create the home.
     with shared.lock_home(Home.starting) as home:  # Another command may start it concurrently.
         settings = read_settings(home, wanted)
         if settings.warning:
