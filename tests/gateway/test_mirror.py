@@ -95,6 +95,9 @@ class Recorder:
     started: bool = False
     ends_in_line: bool = False
 
+    async def authenticate(self, verify: Callable[[], object], **_options: object) -> object:
+        return verify()
+
     async def read_body(self, _limit_bytes: int = 0) -> bytes:
         return self.request_body
 
