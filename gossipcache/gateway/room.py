@@ -105,7 +105,7 @@ class Room:
             record = (await services.records.read_many([task_id])).get(task_id)
             if record is None or record.manifest is None:
                 return
-            known, age_s = record.manifest, services.env.wall_time() - record.version / 1000
+            known, age_s = record.manifest, services.records.clock.now() - record.version / 1000
             if known.manifest.needed_by is None or (
                 not known.manifest.needed_by and age_s < UNNAMED_S / 2
             ):
@@ -271,7 +271,7 @@ class Room:
                 and await self.is_needed(standing, unnamed_s, depth - 1)
             ):
                 return True
-        age_s = services.env.wall_time() - record.version / 1000
+        age_s = services.records.clock.confirmed() - record.version / 1000
         return may_be_named_soon and age_s < unnamed_s
 
     async def _names(self, record: TaskRecord, cid: str) -> bool:

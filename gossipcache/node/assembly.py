@@ -160,6 +160,7 @@ class Assembly:
                 ring=self._membership.ring,
                 is_alive=self._membership.is_alive,
                 schedulers=self._membership.schedulers,
+                is_sole_scheduler=self._is_sole_scheduler,
                 may_write=trust.may_write,
                 share_of=trust.share_of,
                 reach_policy=decisions.reach,
@@ -205,7 +206,14 @@ class Assembly:
             lambda *facts: judge(self.services, *facts),
         )
         server = PieceServer(
-            identity.node_id, env, config.transfer, store, metrics, downloader.arrivals, limits
+            identity.node_id,
+            env,
+            config.transfer,
+            store,
+            metrics,
+            downloader.arrivals,
+            limits,
+            self._records.clock.confirmed,
         )
         links.handle_channels(server.serve)
         self.services = Services(
@@ -320,6 +328,11 @@ class Assembly:
     def _schedulers(self) -> list[NodeId]:
         """The other live schedulers."""
         return [node for node in self._membership.schedulers() if node != self.services.me]
+
+    def _is_sole_scheduler(self) -> bool:
+        members = self._membership.members()
+        count = sum(one.is_scheduler and (one.is_live or one.is_dead) for one in members)
+        return count == 1 and self._membership.joined.is_set()
 
     def _others(self) -> list[NodeId]:
         return [node for node in self._live() if node != self.services.me]

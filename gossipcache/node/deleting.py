@@ -69,7 +69,7 @@ def _signed(services: Services, dead: SignedManifest) -> SignedTombstone:
         dead,
         services.identity,
         policy_number=services.decisions.trust.policy_number,
-        deleted_at=int(services.env.wall_time()),
+        deleted_at=int(services.records.clock.now()),
     )
 
 

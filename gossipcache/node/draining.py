@@ -15,7 +15,7 @@ from gossipcache.node.copies import (
     spread,
     why_no_more,
 )
-from gossipcache.node.evicting import drop_if_over, has_other_copies
+from gossipcache.node.evicting import drop_if_over, find_expired, has_other_copies
 from gossipcache.node.fetching import announce
 from gossipcache.node.services import (
     MAX_NAMED,
@@ -120,10 +120,13 @@ class _Drain:
 
     async def run(self) -> DrainResult:
         self._meter.begin("draining", 0)
+        expired = await find_expired(self._services)
         while tasks := [
             one
-            for one in _complete(self._services)
-            if self.released.get(one.task_id) != one.manifest_name
+            for one in self._services.store.tasks()
+            if one.complete
+            and one.manifest_name not in expired
+            and self.released.get(one.task_id) != one.manifest_name
         ]:
             self._meter.total_bytes += sum(stored.size for stored in tasks)
             await each(tasks, self._release, at_once=TASKS_AT_ONCE)

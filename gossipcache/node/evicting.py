@@ -93,6 +93,11 @@ async def with_room(services: Services, work: Callable[[], Awaitable[R]]) -> R:
 
 async def gc(services: Services, *, dry_run: bool) -> GcResult:
     """`gc`: evicts tasks that have expired, were not used for long, or take needed space."""
+    store = services.store
+    has_ttl = any(one.expires_at is not None for one in store.tasks(unpublished=True))
+    if has_ttl or services.config.store.idle_ttl_s is not None:
+        with suppress(TimedOut):
+            await services.records.sync_clock(ASK_TIMEOUT_S)
     if not dry_run:
         await drop_needless(services)
     return await _evict_some(services, dry_run=dry_run)
@@ -112,13 +117,13 @@ async def _evict_some(
     removed: dict[str, None] = {}
     kept: set[TaskId] = set()
     freed_bytes = 0
+    expired = await find_expired(services)
     if not dry_run:
-        await _take_renewals(services)
         await _drop_deleted(services)
     store, run = services.store, services.env.workers.run
     measure_shortfall = partial(store.disk_shortfall_bytes, need_bytes)
     shortfall_bytes = await run(measure_shortfall)
-    now = services.env.wall_time()
+    now = services.records.clock.confirmed()
     for proposal in store.evictable(now, need_bytes, is_disk_low=shortfall_bytes > 0):
         is_over_quota = store.excess_bytes(need_bytes) > (freed_bytes if dry_run else 0)
         if proposal.reason not in ("expired", "idle") and not is_over_quota:
@@ -128,6 +133,8 @@ async def _evict_some(
                 break
         stored = services.store.find(proposal.task_id)
         if stored is None or proposal.task_id.hex() in removed:
+            continue
+        if proposal.reason == "expired" and stored.manifest_name not in expired:
             continue
         if not await _may_evict(services, proposal, stored, dry_run=dry_run):
             kept.add(proposal.task_id)
@@ -154,16 +161,22 @@ async def _evict_some(
     return GcResult(tuple(removed), freed_bytes, len(kept), dry_run)
 
 
-async def _take_renewals(services: Services) -> None:
-    """Asks the replicas whether a later import has prolonged the expired tasks."""
-    now = services.env.wall_time()
-    expired = [one.task_id for one in services.store.tasks() if one.is_expired(now)]
-    if not expired:
-        return
-    for task_id, record in (await services.records.read_many(expired)).items():
-        stored = services.store.find(task_id)
-        if record is not None and stored is not None:
+async def find_expired(services: Services) -> set[bytes]:
+    """Return the manifest names of the stored tasks whose expiry the schedulers confirm.
+
+    The stored expiry time alone proves nothing, because this node may have missed a renewal.
+    """
+    store, clock = services.store, services.records.clock
+    now = clock.confirmed()
+    candidates = {one.task_id: one for one in store.tasks() if one.is_expired(now)}
+    expired: set[bytes] = set()
+    for task_id, record in (await services.records.read_many(list(candidates))).items():
+        stored = candidates[task_id]
+        if record and record.manifest and record.manifest.name == stored.manifest_name:
             await take_renewal(services, stored, record)
+        elif stored.is_expired(clock.confirmed()):
+            expired.add(stored.manifest_name)
+    return expired
 
 
 async def _drop_deleted(services: Services) -> None:
@@ -232,7 +245,7 @@ async def drop_if_over(services: Services, task_id: TaskId) -> bool:
     if record is None:
         # The record of an expired task reads as none. `gc` removes the copy. If the schedulers have
         # lost the record, this copy may be the last one.
-        return stored.is_expired(services.records.wall_time())
+        return stored.is_expired(services.records.clock.confirmed())
     if record.generation < stored.generation:
         return False
     if record.tombstone is not None:
@@ -309,7 +322,7 @@ async def set_aside(services: Services, stored: StoredTask) -> None:
     if is_small or not stored.complete:
         await drop_here(services, stored)
         return
-    cid, until = f"{EARLIER}{task_id.hex()}", int(services.env.wall_time()) + KEPT_S
+    cid, until = f"{EARLIER}{task_id.hex()}", int(services.records.clock.now()) + KEPT_S
     manifest = msgspec.structs.replace(
         stored.signed.manifest,
         cid=cid,
@@ -345,7 +358,7 @@ async def drop_needless(services: Services, need_bytes: int = 0) -> None:
     for task_id, stored in earlier.items():
         newest = store.find(task_id)
         is_useless = newest is not None and newest.complete
-        is_over = is_full or stored.is_expired(services.env.wall_time())
+        is_over = is_full or stored.is_expired(services.records.clock.confirmed())
         if is_useless or (is_over and task_id not in services.followed):
             with contained(services.metrics, "removing replaced content"):
                 await drop_earlier(services, task_id)

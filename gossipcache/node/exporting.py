@@ -91,7 +91,7 @@ async def provide(
     """
     with trio.move_on_after(request.timeout_s or float("inf")):
         signed, outcome, opened = await _provide(services, request, room, meter)
-        services.store.touch(signed.task_id, services.env.wall_time())
+        services.store.touch(signed.task_id, services.records.clock.confirmed())
         manifest = signed.manifest
         content = OpenContent(
             opened.file,
@@ -296,7 +296,7 @@ async def provide_small(
         stored = here[number]
         outcome = DownloadOutcome({}, stored.size)
         found[number] = data, _result(services, stored.signed.manifest, outcome)
-        services.store.touch(stored.task_id, services.env.wall_time())
+        services.store.touch(stored.task_id, services.records.clock.confirmed())
     return found
 
 

@@ -110,13 +110,13 @@ def _check_digest(store: Store, stored: StoredTask) -> None:
 
 async def is_over(services: Services, stored: StoredTask) -> bool:
     """Whether the task was deleted, has expired or was replaced, as its record says. If the
-    replicas do not answer, this node's clock tells whether the task has expired."""
+    replicas do not answer, their last known time tells whether the task has expired."""
     if is_surely_valid(services, stored):
         return False
     try:
         return await drop_if_over(services, stored.task_id)
     except (Conflict, TimedOut):
-        return stored.is_expired(services.env.wall_time())
+        return stored.is_expired(services.records.clock.confirmed())
 
 
 def is_surely_valid(services: Services, stored: StoredTask) -> bool:
@@ -558,5 +558,5 @@ def _is_to_give(services: Services, stored: StoredTask) -> bool:
         and stored.published
         and not stored.suspect
         and stored.size <= MAX_CONTENT_BYTES
-        and not stored.is_expired(services.env.wall_time())
+        and not stored.is_expired(services.records.clock.confirmed())
     )

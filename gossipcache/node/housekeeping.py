@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 
@@ -18,6 +19,7 @@ from gossipcache.errors import (
     as_typed,
 )
 from gossipcache.ids import TaskId, task_id_of
+from gossipcache.node.causes import RECORD_TIMEOUT_S
 from gossipcache.node.evicting import gc
 from gossipcache.node.fetching import announce, fetch, find_local
 from gossipcache.node.services import SEE_LIST, Services, check_user, not_found
@@ -171,6 +173,9 @@ async def repair(services: Services, stored: StoredTask) -> GossipcacheError | N
 async def keep_in_order(services: Services) -> None:
     """Runs `gc` and tidies the store, for as long as the node runs."""
     compacted_at = -math.inf
+    if services.store.used_bytes:
+        with suppress(GossipcacheError):  # Uses are not recorded until the time is known.
+            await services.records.sync_clock(RECORD_TIMEOUT_S)
     while True:
         # If holders ask for permission to drop their copies at the same moment, none may get it.
         await trio.sleep(services.config.store.gc_interval_s * services.env.rng.uniform(0.8, 1.2))
@@ -179,7 +184,7 @@ async def keep_in_order(services: Services) -> None:
         await services.env.workers.run(services.store.tidy)
         if trio.current_time() >= compacted_at + COMPACTION_INTERVAL_S:
             compacted_at = trio.current_time()
-            before = services.env.wall_time() - PROOF_KEPT_S
+            before = services.records.clock.confirmed() - PROOF_KEPT_S
             await services.env.workers.run(partial(services.store.compact_tombstones, before))
 
 
@@ -192,7 +197,7 @@ async def scrub(services: Services) -> None:
     """
     failed: set[TaskId] = set()
     while True:
-        before = services.env.wall_time() - services.config.store.scrub_age_s
+        before = services.records.clock.now() - services.config.store.scrub_age_s
         task_id = services.store.next_to_verify(before, failed)
         stored = None if task_id is None else services.store.find(task_id)
         if stored is not None:

@@ -90,9 +90,12 @@ class _Batch:
     to_copy: list[tuple[_File, Published, ImportResult]] = field(default_factory=list)
     """Imported files that need copies on other nodes."""
 
-    async def run(self, entries: Iterable[tuple[ImportRequest, bytes]]) -> None:
-        run = self.services.env.workers.run
+    async def run(self, entries: Sequence[tuple[ImportRequest, bytes]]) -> None:
+        run, records = self.services.env.workers.run, self.services.records
         started = trio.current_time()
+        # A batch reads no record before it signs, so the clock may be unknown or outdated.
+        if not records.clock.is_known or any(request.ttl_s is not None for request, _ in entries):
+            await records.sync_clock(PUBLISH_TIMEOUT_S)
         async with AsyncExitStack() as locks:
             try:
                 async with self.services.one_round:

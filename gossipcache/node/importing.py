@@ -94,7 +94,7 @@ class Content:
     """That of the request, or else the digest."""
     ingested: Ingested
     at: float
-    """When it was imported, in seconds since 1970."""
+    """When it was imported, in seconds since 1970 by the schedulers' clock."""
 
     @cached_property
     def task_id(self) -> TaskId:
@@ -311,7 +311,7 @@ def named(services: Services, request: ImportRequest, ingested: Ingested) -> Con
         raise IntegrityError(
             f"the content is {ingested.digest}, not {cid}", "leave out -i to name it by its digest"
         )
-    return Content(request, cid, ingested, services.env.wall_time())
+    return Content(request, cid, ingested, services.records.clock.latest())
 
 
 async def _publish(
@@ -324,6 +324,8 @@ async def _publish(
     async with services.publishing(task_id):
         try:
             record = await _prepared_record(services, content)
+            # Reading the record has just updated the clock.
+            content = replace(content, at=services.records.clock.latest())
             before = None if record is None else record.manifest
             if before is None or before.manifest.digest != content.ingested.digest:
                 published = await _write_record(services, content, staging, record)
@@ -473,7 +475,7 @@ async def _prepared_record(services: Services, content: Content) -> TaskRecord |
             and stored is not None
             and stored.published
             and stored.signed.manifest.cluster_id == services.cluster.cluster_id
-            and not stored.is_expired(services.env.wall_time())
+            and not stored.is_expired(services.records.clock.confirmed())
         ):
             # The schedulers may have lost the record of an existing task.
             may_be_lost = False

@@ -142,7 +142,7 @@ class Node:
             lambda: open_store(
                 self._env.disk,
                 self._config.home / "store",
-                self._env.wall_time,
+                self._scheduler_time,
                 self._config.store,
             )
         )
@@ -171,6 +171,10 @@ class Node:
                     await port.aclose()
                 with contained(self.metrics, "closing the store"):
                     await run_in_worker(store.close)
+
+    def _scheduler_time(self) -> float:
+        services = self._services
+        return self._env.wall_time() if services is None else services.records.clock.now()
 
     @property
     def address(self) -> Address | None:

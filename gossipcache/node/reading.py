@@ -384,7 +384,7 @@ async def _opened(
     found = Reader(
         services, signed, download, meter, checks_digest=checks_digest, began_at=began_at
     )
-    services.store.touch(signed.task_id, services.env.wall_time())
+    services.store.touch(signed.task_id, services.records.clock.confirmed())
     try:
         await found.open(path)
         with services.store.using(signed.task_id):

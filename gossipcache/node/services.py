@@ -109,8 +109,8 @@ class Services:
         return self.membership.ring().replicas(task_id)
 
     def unexpired(self) -> list[StoredTask]:
-        """The tasks in the store that have not expired by this node's clock."""
-        now = self.env.wall_time()
+        """The tasks in the store that have not expired by the schedulers' clock."""
+        now = self.records.clock.confirmed()
         return [stored for stored in self.store.tasks() if not stored.is_expired(now)]
 
     def others(self) -> list[NodeId]:

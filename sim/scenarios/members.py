@@ -7,7 +7,18 @@ from dataclasses import replace
 import trio
 
 from gossipcache.dht.membership.last_members import WRITE_INTERVAL_S
-from sim.faults import AddressChange, ClockSkew, Kill, Leave, Partition, Pause, PowerLoss
+from sim.faults import (
+    AddressChange,
+    ClockSkew,
+    ClockStepBack,
+    ClockStepForward,
+    Isolation,
+    Kill,
+    Leave,
+    Partition,
+    Pause,
+    PowerLoss,
+)
 from sim.scenarios.seeing import never_dead, owns_keys, state_on
 from sim.whole import check
 from sim.whole.scenario import Stage, scenario
@@ -134,4 +145,22 @@ async def clock_behind(stage: Stage) -> None:
     await stage.faults.inject(Pause(node="n1", for_s=3.0))
     await trio.sleep(15.0)
     await world.wait_views(stage.nodes, within_s=1.0)
+    check.only_from(world, await world.export("n2", CID, timeout_s=20), ("n1",))
+
+
+@scenario("clock-month-off")
+async def clock_month_off(stage: Stage) -> None:
+    """A clock is a month behind, then ahead, also in isolation: no file with a TTL is lost."""
+    world, day_s = stage.world, 24 * 3600.0
+    await world.start_cluster(stage.nodes)
+    await stage.faults.inject(ClockStepBack(node="n1", by_s=30 * day_s, for_s=5.0))
+    await world.import_content("n1", CID, SIZE, ttl_s=7 * day_s)
+    await trio.sleep(6.0)
+    await stage.faults.inject(ClockStepForward(node="n1", by_s=30 * day_s, for_s=120.0))
+    await world.on("n1", lambda node: node.gc(dry_run=False))
+    await stage.faults.inject(Isolation(node="n1", for_s=40.0))
+    await trio.sleep(30.0)
+    await world.on("n1", lambda node: node.gc(dry_run=False))
+    await trio.sleep(10.0)
+    await world.wait_views(stage.nodes)
     check.only_from(world, await world.export("n2", CID, timeout_s=20), ("n1",))

@@ -163,14 +163,16 @@ class Records:
     """A node whose schedulers answer with these records, at this time."""
 
     def __init__(self, records: Mapping[TaskId, TaskRecord | None], at: float) -> None:
-        self.services = self.records = self.env = self
+        self.services = self.records = self.clock = self
         self.identity = PUBLISHER
         self.renewed: list[Manifest] = []
         self._records = records
         self._at = at
 
-    def wall_time(self) -> float:
+    def now(self) -> float:
         return self._at
+
+    confirmed = now
 
     def publishing(self, _task_id: TaskId) -> trio.Lock:
         return trio.Lock()

@@ -57,6 +57,7 @@ class SwarmNode:
             self.metrics,
             self.downloader.arrivals,
             self.limits,
+            env.wall_time,
         )
 
     def serve(self, wire: Wire | None = None) -> None:

@@ -97,6 +97,8 @@ MIN_OF_PEER = 300
 """A peer may always have so many."""
 FORGET_INTERVAL_S = 3600.0
 CLOCK_VALID_S = 2.0
+CLOCK_TOLERANCE_S = 5.0
+"""If the median of the clocks is less certain than this, we wait for the remaining replicas."""
 CHANGES_FOR_S = 1.0
 MAX_SCANNED = 10_000
 """So many records are looked at before other work goes on. This takes about 3 ms."""
@@ -119,6 +121,8 @@ class Surroundings:
     is_alive: Callable[[NodeId], bool]
     schedulers: Callable[[], Iterable[NodeId]]
     """The schedulers that are alive, with this node if it is one."""
+    is_sole_scheduler: Callable[[], bool]
+    """Whether the cluster has no other scheduler, not even an unreachable one."""
     may_write: Callable[[NodeId, NodeId], bool]
     """Whether the first node may replace or delete what the second one has published."""
     share_of: Callable[[NodeId], bytes | None]
@@ -166,7 +170,7 @@ class RecordServer:
         self._awaited: WeakValueDictionary[TaskId, trio.Event] = WeakValueDictionary()
         """Records of which nodes await a later version. The event is set when one is stored."""
         self._clocks: dict[NodeId, tuple[float, float]] = {}
-        """When the clock of a scheduler was read (monotonic s), and how far it was ahead (s)."""
+        """When the clock of a scheduler was read (monotonic s), and what it showed (s)."""
         self._news = trio.Event()
         self._forgot_at = -inf
         self._changes: tuple[ChangedTask, ...] = ()
@@ -226,13 +230,13 @@ class RecordServer:
 
         async def ask_one(node: NodeId, message: Message) -> None:
             nonlocal left
-            asked_s = self._env.wall_time()
+            asked_at = trio.current_time()
             try:
                 kind = _ANSWERS[type(message)]
                 answers[node] = answer = await self._links.request(node, message, kind, ASK_S)
                 if isinstance(answer, RegistersAnswer):
-                    ahead_s = clock_ahead_s(answer.wall_s, asked_s, self._env.wall_time())
-                    self._clocks[node] = trio.current_time(), ahead_s
+                    wall_s = estimate_remote_time(self._env, answer.wall_s, asked_at)
+                    self._clocks[node] = trio.current_time(), wall_s
             except (GossipcacheError, OSError):
                 self._metrics.count("scheduler_requests_failed")
             finally:
@@ -244,7 +248,7 @@ class RecordServer:
         for node, message in messages.items():
             self._nursery.start_soon(ask_one, node, message)
         with trio.move_on_after(ASK_S):
-            while left and not enough(answers):
+            while left and not (enough(answers) and self._is_time_certain()):
                 await news.wait()
                 news = trio.Event()
         return dict(answers)
@@ -405,7 +409,13 @@ class RecordServer:
         if all(value is None for value in values):
             raise NotReady("this scheduler reaches too few replicas")  # another one may reach them
         some = fitting(values, lambda value: len(value or b"") + ROW_BYTES)
-        return RecordsRead(values=some, wall_s=int(self._wall_s()))
+        earliest_s, latest_s = self._median_times()
+        return RecordsRead(
+            values=some,
+            wall_s=int(earliest_s),
+            latest_wall_s=int(latest_s),
+            is_time_confirmed=len(self._recent_times()) > 1 or self._around.is_sole_scheduler(),
+        )
 
     async def _write(self, peer: Peer, message: WriteRecords) -> RecordsWritten:
         """This is the only way to change a record."""
@@ -507,11 +517,33 @@ class RecordServer:
             yield
 
     def _wall_s(self) -> float:
-        """The time that decides what has expired: the median of the schedulers' clocks. So one
-        wrong clock keeps no old content alive."""
-        since = trio.current_time() - CLOCK_VALID_S
-        ahead_s = sorted(by_s for at, by_s in self._clocks.values() if at >= since) or [0.0]
-        return self._env.wall_time() + ahead_s[len(ahead_s) // 2]
+        """The time that decides what has expired: the median of the schedulers' clocks. Of two
+        medians the earlier one counts, so that one wrong clock never expires anything early."""
+        return self._median_times()[0]
+
+    def _median_times(self) -> tuple[float, float]:
+        """Return the low and the high median of the clocks that were read recently."""
+        times = self._recent_times() or [self._env.wall_time()]
+        return times[(len(times) - 1) // 2], times[len(times) // 2]
+
+    def _recent_times(self) -> list[float]:
+        now = trio.current_time()
+        return sorted(
+            wall_s + (now - at) for at, wall_s in self._clocks.values() if now - at <= CLOCK_VALID_S
+        )
+
+    def _is_time_certain(self) -> bool:
+        earliest_s, latest_s = self._median_times()
+        return latest_s - earliest_s <= CLOCK_TOLERANCE_S
+
+
+def estimate_remote_time(env: Env, wall_s: int, asked_at: float) -> float:
+    """Return what a remote clock shows now, given its response to a request sent at `asked_at`.
+
+    `asked_at` is monotonic, because the local wall clock may have jumped since.
+    """
+    local_s = env.wall_time()
+    return local_s + clock_ahead_s(wall_s, local_s - (trio.current_time() - asked_at), local_s)
 
 
 def clock_ahead_s(wall_s: int, asked_s: float, answered_s: float) -> float:

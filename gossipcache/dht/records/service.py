@@ -18,6 +18,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.config import RecordConfig
+from gossipcache.dht.records.clock import SchedulerClock
 from gossipcache.dht.records.proposer import no_answer
 from gossipcache.dht.records.replica import quorum
 from gossipcache.dht.records.rules import TaskRecord, record_of
@@ -25,7 +26,7 @@ from gossipcache.dht.records.server import (
     AWAIT_S,
     RecordServer,
     Surroundings,
-    clock_ahead_s,
+    estimate_remote_time,
 )
 from gossipcache.dht.ring import REPLICAS
 from gossipcache.env import Env
@@ -132,8 +133,8 @@ class RecordService:
         """Set when schedulers come or go. Then other schedulers may keep a record."""
         self._last_read: dict[TaskId, TaskRecord] = {}
         """The records that were read last, in this order."""
-        self._ahead_s = 0.0
-        """How far the clock of the scheduler that answered last is ahead."""
+        self.clock = SchedulerClock(env.wall_time, trio.lowlevel.current_clock().current_time)
+        """The schedulers' time. Every read updates it."""
         self._awaited = 0
         """Of how many records a later version is awaited from a scheduler."""
 
@@ -216,9 +217,13 @@ class RecordService:
         with suppress(TimedOut):
             while left:
                 some = tuple(left[:MAX_TASKS])
-                asked_s = self._env.wall_time()
+                asked_at = trio.current_time()
                 answer = await self._ask(ReadRecords(task_ids=some), RecordsRead, deadline)
-                self._ahead_s = clock_ahead_s(answer.wall_s, asked_s, self._env.wall_time())
+                self.clock.update(
+                    estimate_remote_time(self._env, answer.wall_s, asked_at),
+                    estimate_remote_time(self._env, answer.latest_wall_s, asked_at),
+                    is_confirmed=answer.is_time_confirmed,
+                )
                 for task_id, value in zip(some, answer.values, strict=False):
                     if value is not None:
                         found[task_id] = record = _valid(value, answer.wall_s)
@@ -239,11 +244,11 @@ class RecordService:
         record = self.last_read(task_id)
         if record is None or not record.history:
             return inf
-        return self.wall_time() - record.history[-1].at_s
+        return self.clock.now() - record.history[-1].at_s
 
-    def wall_time(self) -> float:
-        """The time by the clock of the scheduler that answered last (seconds since 1970)."""
-        return self._env.wall_time() + self._ahead_s
+    async def sync_clock(self, timeout_s: float) -> None:
+        """Update `clock` by reading an arbitrary record. Raises `TimedOut`."""
+        await self.read(task_id_of(self._me.hex(), ""), timeout_s=timeout_s)
 
     def _note_read(self, task_id: TaskId, record: TaskRecord | None) -> None:
         self._last_read.pop(task_id, None)
@@ -403,7 +408,7 @@ class RecordService:
 
     def next_version(self, last: int | None = None) -> int:
         """The version for a new manifest, if the record had the version `last`."""
-        return max(int(self._env.wall_time() * 1000), (last or 0) + 1)
+        return max(int(self.clock.now() * 1000), (last or 0) + 1)
 
     async def publish_many(self, manifests: Sequence[SignedManifest]) -> dict[TaskId, Published]:
         """Publishes manifests of new tasks. Publish those that are missing in the result one by

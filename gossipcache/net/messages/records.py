@@ -94,11 +94,15 @@ class ReadRecords(Message, frozen=True, kw_only=True, tag="read_records"):
 
 class RecordsRead(Message, frozen=True, kw_only=True, tag="records_read"):
     """The records of the first tasks of the request, as many as fit. None: too few schedulers
-    answered for this one. `wall_s`: the clock of the scheduler (seconds since 1970). It tells what
-    has expired."""
+    answered for this one. `wall_s`: the median of the schedulers' clocks (seconds since 1970). It
+    tells what has expired. An even number of clocks has two medians: `wall_s` is the earlier one,
+    and `latest_wall_s` the later one, at which a new TTL starts. `is_time_confirmed`: at least two
+    clocks were read, or the cluster has only one scheduler."""
 
     values: Annotated[tuple[Value | None, ...], Meta(max_length=MAX_TASKS)]
     wall_s: Count
+    latest_wall_s: Count
+    is_time_confirmed: bool
 
 
 class AwaitVersion(Message, frozen=True, kw_only=True, tag="await_version"):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 import trio
@@ -44,8 +44,11 @@ class PieceServer:
         metrics: Metrics,
         arrivals: Arrivals,
         limits: TransferLimits,
+        scheduler_time: Callable[[], float],
     ) -> None:
-        """`arrivals`: of this node's `Downloader`, so that new pieces are served at once."""
+        """`arrivals`: of this node's `Downloader`, so that new pieces are served at once.
+        `scheduler_time` judges expiry, in seconds since 1970."""
+        self._scheduler_time = scheduler_time
         self._me = me
         self._env = env
         self._config = config
@@ -118,7 +121,7 @@ class PieceServer:
                 self._metrics.count("piece_tasks_refused")
                 await channel.send(TaskRefused(code=opened))
                 return
-            self._store.touch(task_id, self._env.wall_time())
+            self._store.touch(task_id, self._scheduler_time())
             offers = stack.enter_context(self._offered(opened, channel.peer.node_id, request))
             upload = Upload(
                 channel,
@@ -165,7 +168,7 @@ class PieceServer:
         """The task with the manifest that the child names, also if it was replaced. None if it has
         expired."""
         stored = self._store.named(TaskId(request.task_id), request.manifest_name)
-        return None if stored is None or stored.is_expired(self._env.wall_time()) else stored
+        return None if stored is None or stored.is_expired(self._scheduler_time()) else stored
 
     async def _open(self, request: OpenTask, stack: ExitStack) -> OpenedTask | RefusalCode:
         """Returns the task, or the reason why it cannot be served."""

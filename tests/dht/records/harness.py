@@ -57,6 +57,7 @@ class Node:
             ring=lambda: Ring(cluster.live),
             is_alive=cluster.is_alive,
             schedulers=lambda: cluster.live,
+            is_sole_scheduler=lambda: cluster.live == [self.node_id],
             share_of=cluster.invites.get,
             may_write=lambda signer, publisher: cluster.anyone or publisher == signer,
             reach_policy=cluster.reach_policy,

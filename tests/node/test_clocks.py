@@ -1,0 +1,142 @@
+"""One wrong wall clock loses nothing, because time is the schedulers'."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import pytest
+import trio
+
+from gossipcache.config import StoreConfig
+from gossipcache.errors import TaskNotFound
+from gossipcache.results import ImportResult, Outcome
+from sim.faults import Isolation
+from sim.injection.injector import Injector
+from tests.node.cluster import PIECE_BYTES, World, importing, in_cluster, query
+from tests.node.test_draining import add_peer, drain
+from tests.node.test_evicting import held
+
+SIZE = 3 * PIECE_BYTES
+DAY_S = 24 * 3600.0
+MONTH_S = 30 * DAY_S
+STORE = StoreConfig(gc_interval_s=2.0)
+
+either_direction = pytest.mark.parametrize("skew_s", [MONTH_S, -MONTH_S])
+either_role = pytest.mark.parametrize("role", ["peer", "scheduler"])
+
+
+def run_with_node(role: str, test: Callable[[World, str], Awaitable[None]]) -> None:
+    """Run `test` with three schedulers and the name of a node in `role`, which is never n0."""
+
+    async def main(world: World) -> None:
+        peer = world.add_machine(roles=frozenset(("peer",)), store=STORE).name
+        await world.start(peer)
+        await world.wait_views(4)
+        await test(world, peer if role == "peer" else "n2")
+
+    in_cluster(main, store=STORE)
+
+
+@either_role
+@pytest.mark.parametrize("restarts", [False, True])
+def test_only_copy_is_kept_and_served_when_clock_is_ahead(role: str, restarts: bool) -> None:
+    async def test(world: World, name: str) -> None:
+        await world.import_content(name, "large", 100 * PIECE_BYTES, ttl_s=DAY_S)
+        await world.import_content(name, "small", 10, ttl_s=DAY_S)
+        world.machines[name].wall.ahead_s = MONTH_S
+        if restarts:
+            await world.kill(name)
+            await world.start(name)
+        await trio.sleep(10)
+        assert held(world, name) == ["large", "small"]
+        for cid in ("large", "small"):
+            await world.stat(name, cid)
+            await world.export(name, cid)
+            await world.export("n0", cid)
+
+    run_with_node(role, test)
+
+
+@either_role
+@pytest.mark.parametrize("restarts", [False, True])
+def test_only_copy_is_kept_when_clock_is_ahead_in_isolation(role: str, restarts: bool) -> None:
+    async def test(world: World, name: str) -> None:
+        await world.import_content(name, "file", SIZE, ttl_s=DAY_S)
+        await trio.sleep(5)  # The node saves its list of members.
+        await Injector(world).inject(Isolation(node=name, for_s=60.0))
+        world.machines[name].wall.ahead_s = MONTH_S
+        if restarts:
+            await world.kill(name)
+            await world.start(name)
+        await trio.sleep(90)
+        await world.export("n0", "file")
+
+    run_with_node(role, test)
+
+
+@either_role
+@either_direction
+@pytest.mark.parametrize("in_batch", [False, True])
+def test_ttl_lasts_as_requested_when_importer_clock_is_wrong(
+    role: str, skew_s: float, in_batch: bool
+) -> None:
+    async def test(world: World, name: str) -> None:
+        world.machines[name].wall.ahead_s = skew_s
+        request = importing(world.machines[name].put_file("in", b"data"), "file", ttl_s=20.0)
+        if in_batch:
+            outcomes: dict[int, Outcome] = {}
+            await world.on(name, lambda node: node.import_files([request], outcomes.__setitem__))
+            assert isinstance(outcomes[0], ImportResult)
+        else:
+            await world.on(name, lambda node: node.import_file(request))
+        await trio.sleep(15)
+        await world.on("n0", lambda node: node.stat(query("file")))
+        await trio.sleep(12)
+        with pytest.raises(TaskNotFound):
+            await world.on("n0", lambda node: node.stat(query("file")))
+        assert world.node(name).services.store.tasks() == []
+
+    run_with_node(role, test)
+
+
+@either_direction
+def test_only_copy_is_kept_when_one_of_two_schedulers_is_briefly_wrong(skew_s: float) -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n1", "before", SIZE, ttl_s=DAY_S)
+        world.machines["n1"].wall.ahead_s = skew_s
+        await world.import_content("n1", "during", SIZE, ttl_s=DAY_S)
+        await trio.sleep(10)
+        world.machines["n1"].wall.ahead_s = 0.0
+        await trio.sleep(10)
+        for cid in ("before", "during"):
+            await world.export("n0", cid)
+
+    in_cluster(test, nodes=2, store=STORE)
+
+
+def test_drain_hands_over_file_with_ttl_when_clock_is_ahead() -> None:
+    async def test(world: World) -> None:
+        peer = await add_peer(world)
+        await world.import_content(peer, "file", SIZE, ttl_s=DAY_S)
+        world.machines[peer].wall.ahead_s = MONTH_S
+        await world.on(peer, drain)
+        await world.kill(peer)
+        await world.export("n0", "file")
+
+    in_cluster(test, nodes=1)
+
+
+@either_direction
+def test_idle_time_ignores_local_clock(skew_s: float) -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "file", SIZE, pin=True)
+        await world.export("n1", "file")
+        world.machines["n1"].wall.ahead_s = skew_s
+        await trio.sleep(15)
+        await world.export("n1", "file")
+        await trio.sleep(15)
+        assert held(world, "n1") == ["file"]
+        await trio.sleep(15)
+        assert held(world, "n1") == []
+
+    in_cluster(test, store=StoreConfig(gc_interval_s=2.0, idle_ttl_s=20.0))
