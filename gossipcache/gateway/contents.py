@@ -279,7 +279,7 @@ class Contents:
             elif is_wanted:
                 query = TaskQuery(content.digest)
                 if self._node.services.store.find(task_id_of(content.digest, "")) is None:
-                    await self._room.make(content.size)  # The reader fetches it.
+                    await self._room.make(content.size, is_read=True)  # The reader fetches it.
                 async with (
                     self._node.reader(query) as reader,
                     aclosing(reader.chunks(max(0, start), stop)) as parts,

@@ -123,9 +123,10 @@ class Room:
             with suppress(Conflict):  # Others have changed the record, which is as good.
                 await services.records.renew(again, WRITE_S)
 
-    async def make(self, size: int) -> None:
+    async def make(self, size: int, *, is_read: bool = False) -> None:
         """Deletes unneeded content of this node until `size` more bytes fit, if that is possible.
-        What was used last goes last. Nothing goes for content that is larger than the quota."""
+        What was used last goes last. Nothing goes for content that is larger than the quota.
+        `is_read`: the space is only for cache, so results of builds stay."""
         services = self._node.services
         store, trust = services.store, services.decisions.trust
         free_bytes = await services.env.workers.run(store.budget.free_bytes)
@@ -155,7 +156,7 @@ class Room:
             spare = capacity_bytes // SPARE
             await self._free(held, lambda: has_space(size + spare))
             await make_room(services, size)  # Evicts what other nodes have too.
-            if has_space(size):
+            if is_read or has_space(size):
                 return
             spare_until = trio.current_time() + MAX_SPARE_S
 

@@ -66,22 +66,24 @@ async def bring(
     wait: bool = True,
     note: Note | None = None,
     timeout_s: float = math.inf,
+    is_wanted: bool = True,
 ) -> dict[NodeId, GossipcacheError]:
     """Brings the content of a task to these nodes. Returns when each node has a complete and
     durable copy, or cannot have one, or the time is over. Returns the reasons of the latter two.
 
     Tells `note` how many bytes each node has. Without `wait`, returns when the nodes have answered,
-    and they fetch the content on their own.
+    and they fetch the content on their own. For `is_wanted` see `KeepCopy`.
     """
+    request = KeepCopy(manifest=signed.signed, wait=wait, is_wanted=is_wanted)
     failures: dict[NodeId, GossipcacheError] = {}
 
     async def one(node: NodeId) -> None:
         with trio.move_on_after(timeout_s):
             try:
                 if wait:
-                    await _await_copy(services, signed, node, note)
+                    await _await_copy(services, request, node, note)
                 else:
-                    await _ask(services, signed, node, wait=False)
+                    await _ask(services, request, node)
             except GossipcacheError as error:
                 failures[node] = error
             return
@@ -93,23 +95,20 @@ async def bring(
     return failures
 
 
-async def _ask(
-    services: Services, signed: SignedManifest, node: NodeId, *, wait: bool
-) -> CopyState:
-    question = KeepCopy(manifest=signed.signed, wait=wait)
-    timeout_s = ASK_TIMEOUT_S + (ANSWER_WITHIN_S if wait else 0.0)
-    return await services.links.request(node, question, CopyState, timeout_s)
+async def _ask(services: Services, request: KeepCopy, node: NodeId) -> CopyState:
+    timeout_s = ASK_TIMEOUT_S + (ANSWER_WITHIN_S if request.wait else 0.0)
+    return await services.links.request(node, request, CopyState, timeout_s)
 
 
 async def _await_copy(
-    services: Services, signed: SignedManifest, node: NodeId, note: Note | None
+    services: Services, request: KeepCopy, node: NodeId, note: Note | None
 ) -> None:
     """Asks until the copy on `node` is complete. Raises the reason if that does not come."""
     answered_at = grown_at = trio.current_time()
     done_bytes = 0
     while True:
         try:
-            state = await _ask(services, signed, node, wait=True)
+            state = await _ask(services, request, node)
         except (Busy, NodeUnreachable, TimedOut):
             is_silent = trio.current_time() >= answered_at + SILENT_S
             if is_silent or not services.membership.is_alive(node):

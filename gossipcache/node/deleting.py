@@ -253,8 +253,8 @@ async def _delete_here(services: Services, request: DeleteRequest) -> DeleteResu
             f"this is the last complete copy of {request.task.cid!r} in the cluster",
             "export it elsewhere first, or use --force",
         )
-    await drop_here(services, stored)
-    await drop_earlier(services, stored.task_id)
+    await drop_here(services, stored, "deleted")
+    await drop_earlier(services, stored.task_id, "deleted")
     note_task(services, "delete this copy", stored.signed.manifest)
     with suppress(TimedOut):
         await services.announcer.flush(stored.signed.task_id, HOLDERS_TIMEOUT_S)

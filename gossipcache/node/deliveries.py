@@ -37,7 +37,7 @@ from gossipcache.supervision import each, keep_running
 from gossipcache.swarm import NO_BORDER, Border, PieceReport
 from gossipcache.transfer.files.ingest import digest_tree_of
 from gossipcache.transfer.store.catalogue import StoredTask
-from gossipcache.transfer.store.store import Store
+from gossipcache.transfer.store.store import Store, same_pieces
 
 ANSWER_WITHIN_S = 1.0
 """A node that waits for its copy to be complete is told the progress after this time."""
@@ -67,6 +67,8 @@ class _Delivery:
     """Whether this node did not have all of this content."""
     source: NodeId | None = None
     """The only node that has the content. Set if the record has a manifest that may be false."""
+    is_wanted: bool = False
+    """Whether any request for it was more than a push; see `KeepCopy`."""
     turn_s: float = TURN_S
     ended: trio.Event = field(default_factory=trio.Event)
     failure: GossipcacheError | None = field(
@@ -112,6 +114,7 @@ class Deliveries:
         delivery = self._all.get(asked.name) or await self._begin(asked, peer.node_id)
         if delivery is None:
             return CopyState(done_bytes=asked.manifest.size, is_complete=True)
+        delivery.is_wanted |= message.is_wanted
         if message.wait:
             with trio.move_on_after(ANSWER_WITHIN_S):
                 await delivery.ended.wait()
@@ -217,7 +220,8 @@ class Deliveries:
         services = self._services
         fitting = [one for one in deliveries if not self._exceeds_share(one.signed)]
         if fitting:
-            await self._make_room(min(one.signed.manifest.size for one in fitting))
+            smallest = min(fitting, key=lambda one: (one.signed.manifest.size, not one.is_wanted))
+            await self._make_room(smallest)
         small = [
             one.signed.task_id
             for one in fitting
@@ -256,20 +260,24 @@ class Deliveries:
         for invite, task_ids in shares.items():
             await services.env.workers.run(partial(services.store.keep_for, invite, task_ids))
 
-    async def _make_room(self, size: int) -> None:
+    async def _make_room(self, delivery: _Delivery) -> None:
         """Makes room for a copy, or notes that there is none. One copy after the other: to look for
         room, this node asks the replicas about each of its tasks."""
-        store = self._services.store
+        store, size = self._services.store, delivery.signed.manifest.size
         async with self._making_room:
             if store.excess_bytes(size) <= 0 or self._refusal(size) is not None:
                 return
-            await make_room(self._services, size)
+            await make_room(self._services, size, is_wanted=delivery.is_wanted)
             if store.excess_bytes(size) > 0:
                 until = trio.current_time() + FULL_S
                 self._refused = _Refused(size, "the store is full", until)
 
     async def _fetch(self, delivery: _Delivery) -> None:
         size = delivery.signed.manifest.size
+        stored = self._services.store.find(delivery.signed.task_id)
+        is_begun = stored is not None and same_pieces(stored.signed, delivery.signed)
+        if not (is_begun or self._exceeds_share(delivery.signed)):
+            await self._make_room(delivery)  # `fetch` would evict only spare copies.
         self._check_room(delivery.signed)
         try:
             swarm = None if delivery.source is None else OneParent(delivery.source)

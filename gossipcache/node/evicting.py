@@ -41,7 +41,7 @@ from gossipcache.results import GcResult
 from gossipcache.signed.manifest import SignedTombstone, sign_manifest
 from gossipcache.supervision import contained
 from gossipcache.transfer.store.catalogue import EARLIER, StoredTask
-from gossipcache.transfer.store.store import Eviction, Store
+from gossipcache.transfer.store.store import Eviction, RemovalReason, Store
 
 ASK_TIMEOUT_S = 2.0
 ASK_AGAIN_S = 0.2
@@ -59,11 +59,14 @@ Each costs a request, and a nearly full disk may hold nothing but last copies. `
 R = TypeVar("R")
 
 
-async def make_room(services: Services, size_bytes: int) -> None:
+async def make_room(services: Services, size_bytes: int, *, is_wanted: bool = False) -> None:
     """Evict until `size_bytes` more fit into the quota and leave `min_free` on the disk.
 
     Replaced content goes first. Nothing goes for content that could never fit. The caller still
     has to handle `NoSpace`.
+
+    `is_wanted`: the space is for an import or a wanted copy, not for cache. Only then may a last
+    copy go, and only one that exceeds the share of its publisher.
     """
     store = services.store
 
@@ -76,18 +79,20 @@ async def make_room(services: Services, size_bytes: int) -> None:
         return
     await drop_needless(services, size_bytes)
     if await services.env.workers.run(needs_eviction):
-        await _evict_some(services, size_bytes, max_refusals=MAX_REFUSED_EVICTIONS)
+        await _evict_some(
+            services, size_bytes, is_wanted=is_wanted, max_refusals=MAX_REFUSED_EVICTIONS
+        )
 
 
 async def with_room(services: Services, work: Callable[[], Awaitable[R]]) -> R:
-    """Runs `work`. If the store has no room for it, makes room and runs it once more."""
+    """Runs an import's `work`. If the store has no room, makes room and runs it once more."""
     try:
         return await work()
     except NoSpace as full:
         if not full.wanted_bytes:
             raise
         wanted_bytes = full.wanted_bytes
-    await make_room(services, wanted_bytes)
+    await make_room(services, wanted_bytes, is_wanted=True)
     return await work()
 
 
@@ -104,14 +109,19 @@ async def gc(services: Services, *, dry_run: bool) -> GcResult:
 
 
 async def _evict_some(
-    services: Services, need_bytes: int = 0, *, dry_run: bool = False, max_refusals: float = inf
+    services: Services,
+    need_bytes: int = 0,
+    *,
+    dry_run: bool = False,
+    is_wanted: bool = False,
+    max_refusals: float = inf,
 ) -> GcResult:
     """Evicts tasks that have expired or were not used for long. Then evicts the least recently used
     ones, until `need_bytes` fit into the quota and leave `min_free` on the disk.
 
-    A complete copy stays unless enough other copies remain, the task has expired, or the publisher
-    exceeds a share of the store (`Shares`). If the disk does not remove a task, the next one goes.
-    Raises its `OSError` if there is no room then.
+    A complete copy stays unless enough other copies remain, the task has expired, or the space
+    `is_wanted` and the publisher exceeds a share of the store (`Shares`). If the disk does not
+    remove a task, the next one goes. Raises its `OSError` if there is no room then.
     """
     failure: OSError | None = None
     removed: dict[str, None] = {}
@@ -126,8 +136,10 @@ async def _evict_some(
     now = services.records.clock.confirmed()
     for proposal in store.evictable(now, need_bytes, is_disk_low=shortfall_bytes > 0):
         is_over_quota = store.excess_bytes(need_bytes) > (freed_bytes if dry_run else 0)
+        if proposal.reason == "share" and not (is_wanted and is_over_quota):
+            break
         if proposal.reason not in ("expired", "idle") and not is_over_quota:
-            if shortfall_bytes <= 0 or proposal.reason == "share":
+            if shortfall_bytes <= 0:
                 break
             if len(kept) >= max_refusals and await run(partial(store.budget.has_room, need_bytes)):
                 break
@@ -136,11 +148,12 @@ async def _evict_some(
             continue
         if proposal.reason == "expired" and stored.manifest_name not in expired:
             continue
-        if not await _may_evict(services, proposal, stored, dry_run=dry_run):
+        reason = await _justify_eviction(services, proposal, stored, dry_run=dry_run)
+        if reason is None:
             kept.add(proposal.task_id)
             continue
         try:
-            if not dry_run and not await evict(services, stored):
+            if not dry_run and not await evict(services, stored, reason):
                 continue
         except OSError as error:
             failure = error
@@ -188,36 +201,42 @@ async def _drop_deleted(services: Services) -> None:
                 await apply_tombstone(services, record.tombstone)
 
 
-async def _may_evict(
+async def _justify_eviction(
     services: Services, proposal: Eviction, stored: StoredTask, *, dry_run: bool
-) -> bool:
-    if proposal.reason != "expired" and proposal.task_id in services.followed:
-        return False
-    if proposal.reason == "expired" or not stored.complete or dry_run:
-        return True
+) -> RemovalReason | None:
+    """Return the reason that permits this eviction, or None if the copy must stay."""
+    if proposal.reason == "expired":
+        return "expired"
+    if proposal.task_id in services.followed or stored.suspect:
+        return None
+    if not stored.complete:
+        return "incomplete"
+    if dry_run:
+        return "spare"
     others = stored.copies
     if proposal.reason in ("spare", "share"):
         if not services.store.shares.are_exceeded(stored.key, stored.invite):
-            return False  # Enough other copies have gone.
+            return None  # Enough other copies have gone.
         if proposal.reason == "share":
-            return True
+            return "publisher_quota"
         others = 1
     try:
         if await may_drop(services, proposal.task_id, others=others):
-            return True
+            checked = services.store.require(proposal.task_id)  # `may_drop` may have found damage.
+            return "spare" if checked.complete else "incomplete"
         # Other nodes may have replaced the content a moment ago. Then nobody needs this copy.
         if not await drop_if_over(services, proposal.task_id):
-            return False
+            return None
         await drop_earlier(services, proposal.task_id)
-        return True
+        return "expired" if stored.is_expired(services.records.clock.confirmed()) else "superseded"
     except GossipcacheError:
-        return False
+        return None
 
 
-async def evict(services: Services, stored: StoredTask) -> bool:
+async def evict(services: Services, stored: StoredTask, reason: RemovalReason) -> bool:
     """Removes a task, unless it is gone, replaced, pinned or in use by now."""
     task_id, name = stored.task_id, stored.manifest_name
-    evicted = await services.env.workers.run(lambda: services.store.evict(task_id, name))
+    evicted = await services.env.workers.run(lambda: services.store.evict(task_id, reason, name))
     if evicted:
         services.announcer.drop(task_id)
     return evicted
@@ -283,26 +302,26 @@ async def take_renewal(services: Services, stored: StoredTask, record: TaskRecor
 async def apply_tombstone(services: Services, tombstone: SignedTombstone) -> None:
     """Drops this node's copy and remembers the deletion. Both are durable on return."""
     await services.env.workers.run(lambda: services.store.remember_tombstone(tombstone))
-    await drop_earlier(services, tombstone.task_id)
+    await drop_earlier(services, tombstone.task_id, "deleted")
     note_gone(services, tombstone.task_id)
 
 
 # Removing copies
 
 
-async def drop_here(services: Services, stored: StoredTask) -> None:
+async def drop_here(services: Services, stored: StoredTask, reason: RemovalReason) -> None:
     """Removes this node's copy, unless an import has replaced it. The replicas are told soon."""
-    await _remove(services, stored)
+    await _remove(services, stored, reason)
     note_gone(services, stored.task_id)
 
 
-async def _remove(services: Services, stored: StoredTask) -> None:
+async def _remove(services: Services, stored: StoredTask, reason: RemovalReason) -> None:
     store = services.store
 
     def remove() -> None:
         found = store.find(stored.task_id)
         if found is not None and found.manifest_name == stored.manifest_name:
-            store.remove(stored.task_id)
+            store.remove(stored.task_id, reason)
 
     await services.env.workers.run(remove)
 
@@ -320,7 +339,7 @@ async def set_aside(services: Services, stored: StoredTask) -> None:
     task_id = stored.task_id
     is_small = stored.packed and task_id not in services.followed
     if is_small or not stored.complete:
-        await drop_here(services, stored)
+        await drop_here(services, stored, "superseded")
         return
     cid, until = f"{EARLIER}{task_id.hex()}", int(services.records.clock.now()) + KEPT_S
     manifest = msgspec.structs.replace(
@@ -335,16 +354,18 @@ async def set_aside(services: Services, stored: StoredTask) -> None:
     try:
         await services.env.workers.run(lambda: services.store.set_aside(stored, signed))
     except (GossipcacheError, OSError):  # The disk is full, or the copy is damaged or gone.
-        await drop_here(services, stored)
+        await drop_here(services, stored, "superseded")
     else:
         note_gone(services, task_id)
 
 
-async def drop_earlier(services: Services, task_id: TaskId) -> None:
+async def drop_earlier(
+    services: Services, task_id: TaskId, reason: RemovalReason = "superseded"
+) -> None:
     """Removes the replaced content of a task, if any is set aside."""
     earlier = services.store.earlier().get(task_id)
     if earlier is not None:
-        await _remove(services, earlier)
+        await _remove(services, earlier, reason)
 
 
 async def drop_needless(services: Services, need_bytes: int = 0) -> None:

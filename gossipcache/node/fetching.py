@@ -287,7 +287,9 @@ async def joined(
         stored = services.store.find(signed.task_id)
         if stored is not None and stored.have.complete and not stored.complete:
             # All pieces fit the manifest, but the whole does not: the manifest is wrong.
-            await services.env.workers.run(lambda: services.store.remove(signed.task_id))
+            await services.env.workers.run(
+                lambda: services.store.remove(signed.task_id, "incomplete")
+            )
             announce(services, signed.task_id)
         raise
 

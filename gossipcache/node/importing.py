@@ -490,7 +490,7 @@ async def _prepared_record(services: Services, content: Content) -> TaskRecord |
         if stored.published and standing is not None:
             return record  # It is replaced when the record names the new content.
         if stored.published or trio.current_time() >= services.interrupted.get(task_id, 0.0):
-            await drop_here(services, stored)
+            await drop_here(services, stored, "superseded" if stored.published else "unpublished")
             return record
         # The record of an interrupted import may still be written, and needs its content.
         await trio.sleep(ASK_AGAIN_S)
@@ -615,7 +615,7 @@ async def withdraw(services: Services, task_id: TaskId) -> None:
     stored = services.store.find(task_id)
     if stored is not None and not stored.published:
         with trio.CancelScope(shield=True):
-            await services.env.workers.run(lambda: services.store.remove(task_id))
+            await services.env.workers.run(lambda: services.store.remove(task_id, "unpublished"))
 
 
 async def _announce(services: Services, signed: SignedManifest, *, pinned: bool) -> None:
@@ -663,7 +663,7 @@ def take_along(services: Services) -> list[SignedManifest]:
                 taken.append(signed)
             elif not (stored.complete or stored.suspect or stored.found_bad):
                 # Nobody here can continue this download, and no import could take its name.
-                store.remove(stored.task_id)
+                store.remove(stored.task_id, "incomplete")
     return taken
 
 

@@ -46,7 +46,13 @@ async def push(services: Services, request: PushRequest, meter: Meter) -> PushRe
         left_s = max(0.0, deadline - trio.current_time())
         meter.begin("copying", signed.manifest.size * len(nodes))
         failures = await bring(
-            services, signed, nodes, wait=not request.no_wait, note=note, timeout_s=left_s
+            services,
+            signed,
+            nodes,
+            wait=not request.no_wait,
+            note=note,
+            timeout_s=left_s,
+            is_wanted=False,
         )
         if not failures or not await is_replaced(services, signed):
             break

@@ -204,3 +204,18 @@ async def test_content_stays_while_nobody_knows_whether_its_name_is_there() -> N
     for records, is_needed in (({}, True), ({name: None}, False)):
         room = Room(cast("Node", Records(records, at=1e9)))
         assert await room.is_needed(content) == is_needed
+
+
+def test_get_keeps_only_copy_of_build_result_when_store_is_full() -> None:
+    settings = {
+        "gateway.listen": "127.0.0.1:0",
+        "gateway.copies": 1,
+        "store.quota_bytes": QUOTA_BYTES,
+    }
+    with cluster(nodes=2, settings=settings) as nodes:
+        one, two = map(Door, nodes)
+        result = os.urandom(10 * MIB)
+        assert two("PUT", "/cache/ac/result", result).status == 201
+        assert one("PUT", "/cache/file", os.urandom(10 * MIB)).status == 201
+        assert two("GET", "/cache/file").status == 507
+        assert two("GET", "/cache/ac/result").body == result

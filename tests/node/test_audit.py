@@ -27,7 +27,9 @@ def test_a_line_for_each_import_replacement_push_and_deletion(
 
     caplog.set_level(logging.INFO, "gossipcache.audit")
     in_cluster(test)
-    audited = [one for one in caplog.records if one.name == "gossipcache.audit"]
+    audited = [
+        one for one in caplog.records if one.name == "gossipcache.audit" and one.msg != "remove"
+    ]
     fields = [vars(one)["fields"] for one in audited]
     assert [
         (one.getMessage(), each["node"]) for one, each in zip(audited, fields, strict=True)

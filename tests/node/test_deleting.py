@@ -313,15 +313,15 @@ def test_a_user_deletes_what_this_user_has_published_and_nothing_else() -> None:
     async def test(world: World) -> None:
         store, task_id = world.node("n0").services.store, task_id_of("k", "")
         await put(world, b"of the user", user)
-        store.remove(task_id)  # as `gc` does
+        store.remove(task_id, "deleted")  # as `gc` does
         await put(world, b"of the administrator", None)
-        store.remove(task_id)
+        store.remove(task_id, "deleted")
         await put(world, b"of the administrator", user)
         with pytest.raises(NotPermitted, match="only the administrator"):
             await world.on("n0", lambda node: node.delete(forget("k", user=user)))
         await world.on("n0", lambda node: node.delete(forget("k")))
         await put(world, b"of the user", user)
-        store.remove(task_id)
+        store.remove(task_id, "deleted")
         await world.on("n0", lambda node: node.delete(forget("k", user=user)))
 
     in_cluster(test, nodes=1)

@@ -106,7 +106,7 @@ def test_replaced_content_that_nobody_needs_goes_in_the_end() -> None:
         await trio.sleep(2 * GC_S)
         assert kept(world) == 0
 
-    with patch.object(evicting, "KEPT_S", 1.5 * GC_S):
+    with patch.object(evicting, "KEPT_S", int(1.5 * GC_S)):
         in_cluster(test)
 
 

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
 import pytest
+import trio
 
 from gossipcache.config import StoreConfig
 from gossipcache.errors import NoSpace
 from gossipcache.ids import task_id_of
 from gossipcache.node.copies import bring
+from gossipcache.requests import PushRequest
 from sim.whole.caller import CalledNode
-from tests.node.cluster import PIECE_BYTES
+from tests.node.cluster import PIECE_BYTES, query
 from tests.security.governed import Governed, governed
 
 SIZE = 2 * PIECE_BYTES
@@ -36,7 +39,7 @@ async def give(cluster: Governed, peer: str, target: str, count: int, size: int 
         services = node.services
         stored = services.store.require(task_id_of(cid, ""))
         await bring(services, stored.signed, [cluster.node_id(target)])
-        services.store.remove(stored.task_id)
+        services.store.remove(stored.task_id, "deleted")
         services.announcer.drop(stored.task_id)
 
     for number in range(count):
@@ -132,5 +135,31 @@ def test_the_peers_of_one_invite_leave_half_of_the_store() -> None:
         for number in range(8):
             await cluster.world.import_content(small, f"mine {number}", SIZE)
         assert sum(kept(cluster, small, peer) for peer in peers) == 8
+
+    governed(test)
+
+
+@pytest.mark.parametrize("way", ["export", "read", "follow", "push"])
+def test_last_copy_over_share_stays_when_space_is_only_for_cache(way: str) -> None:
+    async def read(node: CalledNode) -> None:
+        with suppress(NoSpace):
+            async with node.reader(query("other")) as reader:
+                await reader.read(0, SIZE)
+
+    async def test(cluster: Governed) -> None:
+        world = cluster.world
+        small, (peer,) = await with_peers(cluster, 1)
+        await give(cluster, peer, small, 16)
+        await world.import_content("n0", "other", SIZE)
+        if way == "export":
+            await world.export(small, "other")
+        elif way == "read":
+            await world.on(small, read)
+        elif way == "follow":
+            await world.on(small, lambda node: node.following.follow(query("other")))
+        else:
+            await world.on("n0", lambda node: node.push(PushRequest(query("other"), (small,))))
+        await trio.sleep(2.0)
+        assert kept(cluster, small, peer) == 16
 
     governed(test)

@@ -38,6 +38,8 @@ class KeepCopy(Message, frozen=True, kw_only=True, tag="keep_copy"):
 
     manifest: Signed
     wait: bool
+    is_wanted: bool = True
+    """False for a push. Such a copy is only cache, so no last copy is evicted for it."""
 
 
 class CopyState(Message, frozen=True, kw_only=True, tag="copy_state"):

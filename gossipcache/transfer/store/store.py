@@ -17,6 +17,7 @@ pieces counts until `verify` has read it again.
 from __future__ import annotations
 
 import errno
+import logging
 import threading
 from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
@@ -60,6 +61,22 @@ from gossipcache.transfer.store.scrub import (
 from gossipcache.units import counted, parse_size_or_percentage
 
 _VERIFY = "run `gossipcache verify`"
+# The audit log, because other loggers collapse repeated events into one line.
+_audit_log = logging.getLogger("gossipcache.audit")
+
+RemovalReason = Literal[
+    "deleted", "expired", "superseded", "publisher_quota", "unpublished", "incomplete", "spare"
+]
+"""Why content leaves the store.
+
+deleted          A user deleted the task, or this copy.
+expired          The schedulers confirmed that its TTL is over.
+superseded       A user published other content under its name.
+publisher_quota  A peer stored more here than its share (`Shares`), and the space is needed.
+unpublished      Its import failed, so no record names it.
+incomplete       It lacks pieces, or they do not match the digest.
+spare            Another copy is known to remain. Only this reason is not logged.
+"""
 
 
 class Store(Catalogue):
@@ -292,7 +309,7 @@ class Store(Catalogue):
             self.put([task])
             staging.adopted()
         if old is not None:
-            self.files.remove_or_retry(old)
+            self._free_content(old, "spare" if same_pieces(old.signed, signed) else "superseded")
 
     def _put_new(self, tasks: Iterable[StoredTask]) -> None:
         """Adds tasks that are not durable yet. Call `_sync_new` next, without the lock."""
@@ -316,7 +333,7 @@ class Store(Catalogue):
                     now = self.find(task_id)
                     if now is not None and now.place == place:
                         self.drop(task_id)
-                        self.files.remove_or_retry(now)
+                        self._free_content(now, "spare" if now.published else "unpublished")
             raise
         # Not synced: without this, the next start verifies the content.
         self.update_all(
@@ -384,7 +401,7 @@ class Store(Catalogue):
             self.move(task.task_id, named, sync=False)
             self._renamed.append(named.task_id)
         if old is not None:
-            self.files.remove_or_retry(old)
+            self._free_content(old, "superseded")
 
     def set_aside(self, task: StoredTask, signed: SignedManifest) -> None:
         """Keeps the content of a replaced task under the name in `signed`, unpublished. Content
@@ -392,7 +409,7 @@ class Store(Catalogue):
         by now."""
         with self._changing:
             self._require_named(task.task_id, task.manifest_name)
-            self.remove(signed.task_id)
+            self.remove(signed.task_id, "superseded")
             changes = {"earlier_of": task.task_id, "earlier_name": task.manifest_name}
             self._rename(task.task_id, signed, published=False, invite=None, **changes)
 
@@ -430,7 +447,7 @@ class Store(Catalogue):
         for _, tasks in packs:
             for task in tasks:
                 if task.task_id not in taken:
-                    self.files.remove_or_retry(task)
+                    self._free_content(task, "spare")
         if taken:
             self._sync_new(taken.values())
         return list(taken)
@@ -525,7 +542,7 @@ class Store(Catalogue):
                 staging.adopted()
         finally:
             staging.discard()
-        self.files.remove_or_retry(task)
+        self._free_content(task, "spare")
 
     def mark(
         self, task_id: TaskId, pieces: Collection[int], *, manifest_name: bytes | None = None
@@ -829,7 +846,9 @@ class Store(Catalogue):
             exceeds_share=lambda task: self.shares.are_exceeded(task.key, task.invite),
         )
 
-    def evict(self, task_id: TaskId, manifest_name: bytes | None = None) -> bool:
+    def evict(
+        self, task_id: TaskId, reason: RemovalReason, manifest_name: bytes | None = None
+    ) -> bool:
         """Removes the task, unless it is gone, pinned, in use or not durable yet, or has another
         manifest than this."""
         with self._changing:
@@ -840,10 +859,10 @@ class Store(Catalogue):
                 return False
             if task_id in self.files.in_use():
                 return False
-            self.remove(task_id)
+            self.remove(task_id, reason)
         return True
 
-    def remove(self, task_id: TaskId) -> int:
+    def remove(self, task_id: TaskId, reason: RemovalReason) -> int:
         """Removes the task, even in use. Returns the number of bytes that this frees. Raises
         `OSError` if the disk refuses that; then the task is still there."""
         with self._changing:
@@ -851,11 +870,34 @@ class Store(Catalogue):
             if task is None:
                 return 0
             try:
-                self.files.remove(task)
+                self._free_content(task, reason, must_succeed=True)
             except OSError:
                 self.put_back(task)
                 raise
         return task.disk_bytes
+
+    def _free_content(
+        self, task: StoredTask, reason: RemovalReason, *, must_succeed: bool = False
+    ) -> None:
+        """Remove content that the catalogue no longer names, and log why.
+
+        Every removal ends here. If the disk refuses, `tidy` retries later; with `must_succeed`,
+        this raises `OSError` instead.
+        """
+        if must_succeed:
+            self.files.remove(task)
+        else:
+            self.files.remove_or_retry(task)
+        if reason != "spare":
+            manifest = task.signed.manifest
+            fields = {
+                "reason": reason,
+                "cid": manifest.cid,
+                "tag": manifest.tag,
+                "size": manifest.size,
+                "digest": manifest.digest,
+            }
+            _audit_log.info("remove", extra={"fields": fields})
 
     def remember_tombstone(self, tombstone: SignedTombstone) -> None:
         """Removes the deleted generation of a task, and remembers the deletion so that it never
@@ -866,7 +908,7 @@ class Store(Catalogue):
             task = self.find(task_id)
             if task is not None and task.generation <= self.dead_generation(task_id):
                 self.drop(task_id)
-                self.files.remove_or_retry(task)
+                self._free_content(task, "deleted")
         self.catch_up()  # There may be room now.
 
 
@@ -896,7 +938,8 @@ def _evictions(
     copy exists (`spare`), and at the end in any case (`share`).
 
     The last groups are longer than needed, since the cluster may not allow some evictions. Pinned
-    tasks, tasks in use, and tasks that are not durable yet are never proposed.
+    tasks, tasks in use, and tasks that are not durable yet are never proposed. A suspect task may
+    be an intact last copy, so it is proposed only if it has expired.
     """
     expired, idle, others, spare, share = [], [], [], [], []
     for task in sorted(tasks, key=lambda task: (task.last_use, task.task_id)):
@@ -904,6 +947,8 @@ def _evictions(
             continue
         if task.is_expired(now):
             expired.append(Eviction(task.task_id, "expired", task.disk_bytes))
+        elif task.suspect:
+            continue
         elif idle_ttl_s is not None and task.last_use + idle_ttl_s <= now:
             idle.append(Eviction(task.task_id, "idle", task.disk_bytes))
         else:

@@ -492,7 +492,7 @@ async def test_a_task_deleted_from_the_store_ends_the_download(
 ) -> None:
     parent = holder(board, "a", Wire(piece_s=1.0))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(call_after, 3.5, lambda: child.store.remove(TASK))
+        nursery.start_soon(call_after, 3.5, lambda: child.store.remove(TASK, "deleted"))
         with pytest.raises(TaskNotFound):
             await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
 

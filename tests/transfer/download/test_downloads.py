@@ -267,7 +267,7 @@ async def test_a_deletion_in_the_midst_of_settling_stands(
     settling = SlowSettling(bench, monkeypatch)
     async with bench.downloads.join(SIGNED) as joined:
         await joined.written()
-        bench.child.store.remove(TASK)
+        bench.child.store.remove(TASK, "deleted")
         settling.go_on()
         with pytest.raises(TaskNotFound):
             await joined.wait()
@@ -287,7 +287,7 @@ async def test_who_comes_after_a_deletion_in_the_midst_of_fetching_begins_anew(
 
         nursery.start_soon(disturbed)
         await trio.sleep(4.5)
-        bench.child.store.remove(TASK)
+        bench.child.store.remove(TASK, "deleted")
         with trio.fail_after(60):
             await after.export()
     assert after.is_whole
@@ -304,7 +304,7 @@ async def test_who_comes_after_a_loss_in_the_midst_of_settling_begins_anew(
     await settling.begun.wait()
     store, disk = bench.child.store, bench.child.shop.disk
     if loss == "a deletion":
-        store.remove(TASK)
+        store.remove(TASK, "deleted")
     else:
         assert isinstance(disk, SimDisk)
         disk.rot(store.data_path(TASK), 0)
@@ -418,7 +418,7 @@ async def test_a_deletion_ends_a_download_after_its_last_reader(
     async with bench.downloads.join(SIGNED, linger_s=1000.0):
         await trio.sleep(2.5)
     assert bench.downloads.running(TASK) == SIGNED
-    bench.child.store.remove(TASK)
+    bench.child.store.remove(TASK, "deleted")
     bench.downloads.end_deleted(TASK)
     assert bench.downloads.running(TASK) is None
     await trio.sleep(1.0)

@@ -126,7 +126,7 @@ def test_a_task_that_is_not_complete_gives_nothing(here: Shop) -> None:
 def test_a_task_that_was_removed_gives_nothing(here: Shop) -> None:
     here.keep(OLD["a"], cid="alone")
     local = LocalParts(here.store, manifest_for(OLD["a"], cid="other"))
-    here.store.remove(here.store.tasks()[0].task_id)
+    here.store.remove(here.store.tasks()[0].task_id, "deleted")
     assert set(pieces(local).values()) == {None}
 
 

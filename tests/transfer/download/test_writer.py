@@ -244,7 +244,7 @@ async def test_a_task_that_is_deleted_while_its_download_begins_is_not_found(
 
     def deleted(signed: SignedManifest, tree: DigestTree) -> None:
         begin(signed, tree)
-        shop.store.remove(TASK)
+        shop.store.remove(TASK, "deleted")
 
     monkeypatch.setattr(shop.store, "begin", deleted)
     with pytest.raises(TaskNotFound):
@@ -275,7 +275,7 @@ async def test_resumed_pieces_are_hashed_before_the_last_one_comes() -> None:
 async def test_the_end_of_a_failed_download_does_no_harm_to_what_has_taken_its_place() -> None:
     shop = Shop(SimDisk(), PurePath("/home"))
     failed = await stored(shop)
-    shop.store.remove(TASK)
+    shop.store.remove(TASK, "deleted")
     later = await stored(shop, generation=2)
     await later.accept()
     await failed.close(failed=True)

@@ -52,7 +52,7 @@ def test_room_is_counted_once_for_each_task(shop: Shop) -> None:
     for _ in range(2):
         assert shop.store.used_bytes == 1536
         shop.reopen()
-    shop.store.remove(TASK)
+    shop.store.remove(TASK, "deleted")
     assert shop.store.used_bytes == 1024
 
 
@@ -96,7 +96,7 @@ def test_the_latest_use_counts_also_if_the_clock_goes_back(shop: Shop) -> None:
 def test_a_task_that_was_removed_since_its_use_does_not_come_back(shop: Shop) -> None:
     shop.keep(b"x")
     shop.store.touch(TASK, 5000.0)
-    shop.store.remove(TASK)
+    shop.store.remove(TASK, "deleted")
     shop.store.tidy()
     shop.reopen()
     assert shop.store.find(TASK) is None
@@ -106,7 +106,7 @@ def test_a_removal_that_the_journal_refuses_is_written_later(disk: SimDisk, shop
     shop.keep(b"x")
     shop.keep(b"x", cid="other")
     disk.fail("write", errno.ENOSPC)
-    shop.store.remove(TASK)
+    shop.store.remove(TASK, "deleted")
     assert shop.store.find(TASK) is None
     shop.store.pin(OTHER)  # takes the removal along
     power_cut(shop)
@@ -149,7 +149,7 @@ def test_who_published_a_task_is_known_until_it_is_deleted(shop: Shop) -> None:
     shop.keep(b"of the administrator", cid="other")
     shop.keep(b"of the administrator", cid="other", user=second)
     assert shop.store.user_of(OTHER, 1) is None
-    shop.store.remove(TASK)  # as `gc` does
+    shop.store.remove(TASK, "deleted")  # as `gc` does
     for _ in range(2):
         assert shop.store.user_of(TASK, 1) == first
         power_cut(shop)
@@ -164,10 +164,10 @@ def test_who_published_a_task_is_known_until_it_is_deleted(shop: Shop) -> None:
 def test_the_publisher_of_earlier_content_is_not_that_of_the_content_now(shop: Shop) -> None:
     shop.keep(b"x", user=1000)
     assert shop.store.user_of(TASK, 2) is None
-    shop.store.remove(TASK)
+    shop.store.remove(TASK, "deleted")
     shop.keep(b"of the administrator", generation=2)
     assert shop.store.user_of(TASK, 2) is None
-    shop.store.remove(TASK)
+    shop.store.remove(TASK, "deleted")
     for _ in range(2):
         assert shop.store.user_of(TASK, 2) is None
         power_cut(shop)

@@ -102,7 +102,7 @@ def test_a_full_store_refuses_it_and_keeps_nothing() -> None:
 def test_a_task_that_was_removed_can_come_again(shop: Shop) -> None:
     for _ in range(2):
         assert shop.keep_packed(CONTENT, "a cid") == [TASK]
-        shop.store.remove(TASK)
+        shop.store.remove(TASK, "deleted")
 
 
 def test_what_is_discarded_twice_gives_its_room_back_once() -> None:
@@ -119,7 +119,7 @@ def test_what_is_discarded_twice_gives_its_room_back_once() -> None:
 def test_it_goes_without_a_trace(shop: Shop) -> None:
     shop.keep_packed(CONTENT, "a cid")
     with shop.store.using(TASK), closing(shop.store.open_data(shop.manifest())) as file:
-        assert shop.store.remove(TASK) >= len(CONTENT)
+        assert shop.store.remove(TASK, "deleted") >= len(CONTENT)
         assert file.read_at(0, len(CONTENT)) == CONTENT
     shop.store.tidy()
     assert files(shop) == []
@@ -146,7 +146,7 @@ def test_a_file_that_vanished_is_fetched_anew(shop: Shop) -> None:
 
 def test_a_lost_index_is_rebuilt_from_packed_tasks_too(shop: Shop) -> None:
     shop.keep_packed(CONTENT, "gone", "a cid", "another")
-    shop.store.remove(task_id_of("gone", ""))
+    shop.store.remove(task_id_of("gone", ""), "deleted")
     shop.keep(CONTENT, cid="in a folder")
     with closing(shop.disk.open(shop.root / "store" / "index", "write")) as file:
         file.write_at(file.size() // 2, b"rot" * 20)
@@ -172,19 +172,19 @@ def test_what_goes_frees_its_room_at_once_and_the_last_one_the_file() -> None:
     shop.keep_packed(CONTENT, *cids)
     assert files(shop) == ["1"]
     before = shop.store.used_bytes, room_of(shop)
-    freed = shop.store.remove(task_id_of("two", ""))
+    freed = shop.store.remove(task_id_of("two", ""), "deleted")
     assert freed >= len(CONTENT)
     assert (shop.store.used_bytes, room_of(shop)) == (before[0] - freed, before[1] - freed)
     for cid in ("a cid", "three"):
         assert shop.content(task_id_of(cid, "")) == CONTENT
-        shop.store.remove(task_id_of(cid, ""))
+        shop.store.remove(task_id_of(cid, ""), "deleted")
     assert files(shop) == []
 
 
 def test_a_user_keeps_the_bytes_of_a_task_whose_neighbours_stay(shop: Shop) -> None:
     shop.keep_packed(CONTENT, "a cid", "neighbour")
     with shop.store.using(TASK), closing(shop.store.open_data(shop.manifest())) as file:
-        shop.store.remove(TASK)
+        shop.store.remove(TASK, "deleted")
         shop.store.tidy()
         assert file.read_at(0, len(CONTENT)) == CONTENT
     shop.store.tidy()
@@ -199,14 +199,14 @@ def test_a_start_frees_what_a_crash_left_between_a_removal_and_its_hole() -> Non
     room = room_of(shop)
     for cid in ("one", "last"):
         with shop.store.using(task_id_of(cid, "")):
-            freed = shop.store.remove(task_id_of(cid, ""))
+            freed = shop.store.remove(task_id_of(cid, ""), "deleted")
         assert room_of(shop) == room
         shop.reopen()
         room -= freed
         assert room_of(shop) == room
         assert shop.content() == content
     with shop.store.using(TASK):
-        shop.store.remove(TASK)
+        shop.store.remove(TASK, "deleted")
     shop.reopen()
     assert files(shop) == []
 
@@ -220,7 +220,7 @@ def test_no_number_is_given_twice_while_a_task_names_it(shop: Shop) -> None:
     assert shop.store.find(TASK) is None
     shop.keep_packed(CONTENT, "a cid")
     assert files(shop) == ["1", "3"]
-    shop.store.remove(task_id_of("one", ""))
+    shop.store.remove(task_id_of("one", ""), "deleted")
     shop.reopen()
     shop.keep_packed(CONTENT, "three")
     assert files(shop) == ["3", "4"]
@@ -234,7 +234,7 @@ def test_where_no_holes_can_be_made_each_task_has_a_pack(
     shop.reopen()
     shop.keep_packed(CONTENT, "a cid", "two", "three")
     assert len(files(shop)) == 3
-    shop.store.remove(task_id_of("two", ""))
+    shop.store.remove(task_id_of("two", ""), "deleted")
     assert len(files(shop)) == 2
     shop.reopen()
     assert shop.content() == CONTENT
@@ -294,7 +294,7 @@ def test_a_task_that_fills_its_blocks_goes_without_its_neighbours(shop: Shop, si
     """Places in a pack begin at multiples of 4,096 bytes: a hole must end where the next begins."""
     content = content_of(size)
     shop.keep_packed(content, "before", "a cid", "behind")
-    shop.store.remove(TASK)
+    shop.store.remove(TASK, "deleted")
     for _ in range(2):
         for cid in ("before", "behind"):
             assert shop.content(task_id_of(cid, "")) == content
@@ -340,7 +340,7 @@ def test_a_full_disk_leaves_nothing_of_a_task_that_found_no_room(disk: SimDisk) 
         assert file.size() < (len(added) + 1) * (len(content) + 2**20 // 8)
     for task_id in added:
         assert shop.content(task_id) == content
-        shop.store.remove(task_id)
+        shop.store.remove(task_id, "deleted")
     assert disk.list_folder(FILES) == []
 
 
@@ -368,8 +368,8 @@ def test_a_hole_that_fails_is_made_by_the_next_start_and_fails_nothing_else(disk
     shop.keep_packed(CONTENT, "one", "two", "a cid")
     before = disk.room(FILES / "1")
     disk.fail("punch", count=3)
-    assert shop.store.remove(task_id_of("one", "")) > 0
-    assert shop.store.remove(task_id_of("two", "")) > 0
+    assert shop.store.remove(task_id_of("one", ""), "deleted") > 0
+    assert shop.store.remove(task_id_of("two", ""), "deleted") > 0
     assert disk.room(FILES / "1") == before
     shop.reopen()
     assert shop.content() == CONTENT
@@ -401,7 +401,7 @@ def test_a_removal_that_fails_does_not_keep_the_room_of_others(disk: SimDisk) ->
     shop.keep_packed(CONTENT, "a cid")
     with shop.store.using(TASK), shop.store.using(task_id_of("one", "")):
         for cid in ("a cid", "one", "two"):
-            shop.store.remove(task_id_of(cid, ""))
+            shop.store.remove(task_id_of(cid, ""), "deleted")
     disk.fail("remove", count=1)
     shop.store.tidy()
     assert files(shop) == ["2"]
@@ -439,7 +439,7 @@ def test_open_file_keeps_content_when_packed_task_is_renamed_and_removed(shop: S
     earlier, pack = manifest_for(CONTENT, cid="earlier:a"), shop.store.data_path(TASK)
     with closing(shop.store.open_data(shop.manifest())) as file:
         shop.store.set_aside(shop.store.require(TASK), earlier)
-        shop.store.remove(earlier.task_id)
+        shop.store.remove(earlier.task_id, "deleted")
         shop.store.tidy()
         assert file.read_at(0, len(CONTENT)) == CONTENT
     shop.store.tidy()
@@ -453,7 +453,7 @@ def test_read_whole_fails_when_range_is_punched_out_during_read(
     read = OpenPacks.read
 
     def remove_and_read(packs: OpenPacks, task: StoredTask) -> bytes:
-        shop.store.remove(TASK)
+        shop.store.remove(TASK, "deleted")
         return read(packs, task)
 
     monkeypatch.setattr(OpenPacks, "read", remove_and_read)
@@ -463,7 +463,7 @@ def test_read_whole_fails_when_range_is_punched_out_during_read(
 
 def test_open_complete_fails_when_same_content_is_downloaded_again(shop: Shop) -> None:
     signed = shop.manifest(shop.keep_packed(CONTENT, "a cid", "b")[0])
-    shop.store.remove(TASK)
+    shop.store.remove(TASK, "deleted")
     shop.store.begin(signed, tree_of(CONTENT))
     with pytest.raises(TaskNotFound):
         shop.store.open_complete(signed)

@@ -41,10 +41,10 @@ def test_the_expired_go_first_then_the_idle_then_the_least_recently_used(shop: S
             (old, "quota"),
             (new, "quota"),
         ]
-        assert not shop.store.evict(used)
-    assert shop.store.evict(used)
-    assert not shop.store.evict(used)
-    assert not shop.store.evict(pinned)
+        assert not shop.store.evict(used, "spare")
+    assert shop.store.evict(used, "spare")
+    assert not shop.store.evict(used, "spare")
+    assert not shop.store.evict(pinned, "spare")
     shop.reopen()
     assert {task.task_id for task in shop.store.tasks()} == {old, new, expired, idle, pinned}
 
@@ -85,4 +85,14 @@ def test_an_unfinished_import_stays(shop: Shop) -> None:
     packing.discard()
     assert proposals(shop, 1000.0, need_bytes=10**9) == []
     shop.store.mark_published(TASK)
+    assert proposals(shop, 1000.0, need_bytes=10**9) == [(TASK, "quota")]
+
+
+def test_evictable_skips_copy_when_it_awaits_verification(shop: Shop) -> None:
+    shop.keep(content_of(BLOCK))
+    shop.store.close()
+    shop.disk.remove(shop.store.path)  # After the index is rebuilt, every task is suspect.
+    shop.reopen()
+    assert proposals(shop, 1000.0, need_bytes=10**9) == []
+    shop.store.verify(TASK)
     assert proposals(shop, 1000.0, need_bytes=10**9) == [(TASK, "quota")]

@@ -80,7 +80,7 @@ def link(shop: Shop, task_id: TaskId, name: str) -> None:
 
 
 def do_remove(shop: Shop) -> None:
-    shop.store.remove(TASK)
+    shop.store.remove(TASK, "deleted")
 
 
 def do_delete(shop: Shop) -> None:
@@ -505,7 +505,7 @@ def test_without_its_index_a_store_still_checks_content_against_its_cid(is_true:
 def test_without_its_index_a_store_still_writes_to_no_file_of_the_user() -> None:
     shop = prepared(do_import)
     path = shop.write_source("source", NEW)
-    shop.store.remove(TASK)
+    shop.store.remove(TASK, "deleted")
     shop.keep_linked(path)
     damage_index(shop)
     shop.reopen()

@@ -134,7 +134,7 @@ def test_replaced_content_is_kept_until_the_next_one_is(shop: Shop) -> None:
     with pytest.raises(IntegrityError):
         shop.store.open_data(earlier.signed)
     assert shop.store.next_to_verify(shop.now + 1) is None, "nobody repairs it"
-    shop.store.remove(earlier.task_id)
+    shop.store.remove(earlier.task_id, "deleted")
     assert shop.store.earlier() == {}
 
 
@@ -193,15 +193,15 @@ def test_what_is_not_settled_is_never_evicted(shop: Shop) -> None:
     accepted(shop, content_of(3 * PIECE))
     need_bytes = shop.store.quota_bytes
     assert shop.store.evictable(10**9, need_bytes) == ()
-    assert not shop.store.evict(TASK)
+    assert not shop.store.evict(TASK, "spare")
     shop.store.settle(TASK)
     assert [one.task_id for one in shop.store.evictable(10**9, need_bytes)] == [TASK]
-    assert shop.store.evict(TASK)
+    assert shop.store.evict(TASK, "spare")
 
 
 def test_it_can_be_removed_and_then_has_nothing_to_settle(shop: Shop) -> None:
     accepted(shop, content_of(3 * PIECE))
-    shop.store.remove(TASK)
+    shop.store.remove(TASK, "deleted")
     with pytest.raises(TaskNotFound):
         shop.store.settle(TASK)
     assert shop.store.find(TASK) is None
@@ -551,7 +551,7 @@ def test_a_removed_task_is_gone_but_open_files_stay_readable(shop: Shop) -> None
     shop.keep(content)
     signed = shop.manifest()
     with shop.store.using(TASK), closing(shop.store.open_data(signed)) as file:
-        assert shop.store.remove(TASK) > 0
+        assert shop.store.remove(TASK, "deleted") > 0
         assert shop.store.find(TASK) is None
         assert file.read_at(0, PIECE) == content
         with pytest.raises(TaskNotFound):
@@ -559,7 +559,7 @@ def test_a_removed_task_is_gone_but_open_files_stay_readable(shop: Shop) -> None
     shop.store.tidy()
     assert shop.disk.list_folder(shop.root / "store" / "content") == []
     assert shop.store.used_bytes == 0
-    assert shop.store.remove(TASK) == 0
+    assert shop.store.remove(TASK, "deleted") == 0
 
 
 def test_a_deleted_generation_never_comes_back(shop: Shop) -> None:
@@ -642,7 +642,7 @@ def test_tasks_that_want_more_copies_are_found_without_decoding_manifests(
     shop.keep(b"x", cid="one copy will do")
     shop.keep(b"x", cid="three", copies=3)
     shop.keep(b"x", cid="gone", copies=2)
-    shop.store.remove(task_id_of("gone", ""))
+    shop.store.remove(task_id_of("gone", ""), "deleted")
     monkeypatch.setattr(catalogue, "_opened", decoded)
     shop.reopen()
     (found,) = shop.store.replicated()
@@ -703,7 +703,7 @@ def test_the_room_of_unfinished_downloads_is_promised(
     with closing(shop.store.open_data(signed)) as file:
         file.write_at(0, content[: 2 * PIECE])
     shop.store.budget.check(6 * PIECE)
-    shop.store.remove(signed.task_id)
+    shop.store.remove(signed.task_id, "deleted")
     shop.store.budget.check(10 * PIECE)
 
 
@@ -777,7 +777,7 @@ def test_many_workers_at_once_lose_no_mark(os_shop: Shop) -> None:
 def test_a_task_that_wanted_copies_is_not_looked_for_once_it_is_gone(shop: Shop) -> None:
     shop.keep(b"x", copies=2)
     assert [task.task_id for task in shop.store.replicated()] == [TASK]
-    shop.store.remove(TASK)
+    shop.store.remove(TASK, "deleted")
     assert shop.store.replicated() == []
 
 
@@ -831,12 +831,12 @@ def test_what_the_disk_does_not_remove_is_still_there(disk: SimDisk) -> None:
     used_bytes = shop.store.used_bytes
     disk.fail("remove")
     with pytest.raises(OSError, match="error"):
-        shop.store.remove(TASK)
+        shop.store.remove(TASK, "deleted")
     assert shop.store.used_bytes == used_bytes
     for _ in range(2):
         assert shop.content() == content
         shop.reopen()
-    assert shop.store.remove(TASK) == used_bytes
+    assert shop.store.remove(TASK, "deleted") == used_bytes
     assert names(shop) == []
 
 
@@ -858,7 +858,7 @@ def test_a_user_who_fails_still_leaves(shop: Shop) -> None:
     shop.keep(b"x")
     with pytest.raises(ZeroDivisionError), shop.store.using(TASK), shop.store.using(TASK):
         raise ZeroDivisionError
-    assert shop.store.evict(TASK)
+    assert shop.store.evict(TASK, "spare")
 
 
 def test_a_download_writes_only_into_a_file_of_the_store(shop: Shop) -> None:
@@ -985,7 +985,7 @@ def test_a_task_that_was_removed_during_its_import_is_not_claimed(shop: Shop) ->
     with closing(shop.disk.open(staging.data, "create")) as file:
         file.write_at(0, content)
     shop.store.adopt(staging, manifest_for(content), tree_of(content))
-    shop.store.remove(TASK)
+    shop.store.remove(TASK, "deleted")
     with pytest.raises(TaskNotFound, match="during its import"):
         shop.store.adopt(staging, manifest_for(content), tree_of(content))
     staging.discard()

@@ -285,7 +285,7 @@ async def test_a_task_that_is_deleted_while_a_request_waits_is_refused(
         await opened(channel)
         await channel.send(request(1, 4))
         await wait_all_tasks_blocked()
-        parent.store.remove(TASK)
+        parent.store.remove(TASK, "deleted")
         parent.limits.change(LimitsChange(max_uploads=1))
         assert await channel.receive() == TaskRefused(code="not_found")
 
@@ -316,7 +316,7 @@ async def test_a_deletion_ends_the_service_with_a_word(parent: SwarmNode) -> Non
     parent.shop.keep(CONTENT)
     async with serving(parent) as channel:
         await opened(channel)
-        parent.store.remove(TASK)
+        parent.store.remove(TASK, "deleted")
         await channel.send(request(1, 4))
         assert await channel.receive() == TaskRefused(code="not_found")
         assert await is_cut_off(channel)
@@ -918,7 +918,7 @@ async def test_nothing_more_is_offered_of_a_deleted_task(
     async with serving(parent) as channel:
         await opened(channel, follow=True)
         assert _pieces(await channel.receive())
-        parent.store.remove(TASK)
+        parent.store.remove(TASK, "deleted")
         with trio.move_on_after(IDLE_TIMEOUT_S / 2):
             raise AssertionError(await channel.receive())
 
@@ -982,7 +982,7 @@ async def test_channel_serves_no_zeros_when_download_restarts_in_another_file(
     async with serving(parent) as channel:
         await opened(channel)
         await wait_all_tasks_blocked()
-        parent.store.remove(TASK)
+        parent.store.remove(TASK, "deleted")
         parent.shop.keep(CONTENT)
         channel.expect(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 4))
