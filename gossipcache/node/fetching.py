@@ -308,6 +308,9 @@ async def _make_room(services: Services, signed: SignedManifest) -> None:
     if stored is not None:
         if same_pieces(stored.signed, signed):
             return
+        if stored.published and stored.complete and stored.generation > signed.manifest.generation:
+            # The task was replaced after `signed` was read, and this may be the only new copy.
+            raise Conflict(f"cannot download {signed.manifest.cid!r}: it was replaced", "try again")
         await set_aside(services, stored)
     await make_room(services, signed.manifest.size)
 

@@ -1,7 +1,8 @@
-"""Streams and range reads of a name that is replaced."""
+"""Reads and downloads of a name that is replaced meanwhile."""
 
 from __future__ import annotations
 
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -11,6 +12,7 @@ from gossipcache.config import RecordConfig
 from gossipcache.dht.records.rules import TaskRecord
 from gossipcache.errors import Conflict
 from gossipcache.ids import TaskId
+from gossipcache.node.fetching import find_one
 from sim.whole.caller import CalledNode
 from sim.whole.world import PIECE_BYTES, World
 from tests.node.cluster import in_cluster, query
@@ -89,3 +91,23 @@ def test_export_returns_new_version_when_record_arrives_within_request_timeout()
             assert await seen_by(world, "n2") == content(1)
 
     in_cluster(test, records=RecordConfig(request_timeout_s=10))
+
+
+@pytest.mark.parametrize("size", [100, 3 * PIECE_BYTES])
+def test_new_version_survives_when_download_of_old_one_starts_late(size: int) -> None:
+    async def test(world: World) -> None:
+        delayed: list[object] = []
+
+        async def find_then_replace(*args: Any) -> Any:
+            found = await find_one(*args)
+            if not delayed:
+                delayed.append(found)
+                await move(world, "n2", content(1, size))
+            return found
+
+        await move(world, "n0", content(0))
+        with patch("gossipcache.node.exporting.find_one", find_then_replace):
+            await seen_by(world, "n2")
+        assert await seen_by(world, "n1") == content(1, size)
+
+    in_cluster(test)
