@@ -133,6 +133,7 @@ def test_idle_time_ignores_local_clock(skew_s: float) -> None:
         await world.export("n1", "file")
         world.machines["n1"].wall.ahead_s = skew_s
         await trio.sleep(15)
+        assert held(world, "n1") == ["file"]
         await world.export("n1", "file")
         await trio.sleep(15)
         assert held(world, "n1") == ["file"]
