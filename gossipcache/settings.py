@@ -430,7 +430,7 @@ def _bytes(value: object) -> int:
 def _size_or_percentage(value: object) -> str:
     """Validate the value but keep it as text, because only the store knows the size of its disk."""
     text = str(value) if _is_number(value) else _text(value)
-    parse_size_or_percentage(text, total_bytes=0)
+    parse_size_or_percentage(text)
     return text
 
 

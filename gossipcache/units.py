@@ -34,8 +34,8 @@ def parse_size(text: str) -> int:
     return int(value)
 
 
-def parse_size_or_percentage(text: str, total_bytes: int) -> int:
-    """Return the bytes in a size (`10GiB`) or in a percentage (`5%`) of `total_bytes`.
+def parse_size_or_percentage(text: str) -> tuple[int, float]:
+    """Return `(bytes, 0)` for a size such as `10GiB`, or `(0, fraction)` for one such as `5%`.
 
     Raises `UsageError`.
     """
@@ -45,7 +45,7 @@ def parse_size_or_percentage(text: str, total_bytes: int) -> int:
         raise UsageError(
             f"invalid size or percentage: {text!r}", "write a size such as 10GiB, or 0% to 100%"
         )
-    return int(total_bytes * value / 100 if percent_sign else value)
+    return (0, value / 100) if percent_sign else (int(value), 0)
 
 
 def parse_rate(text: str) -> int:

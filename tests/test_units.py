@@ -26,12 +26,16 @@ def test_a_rate_without_its_unit_is_not_taken_for_no_limit() -> None:
         parse_rate("0.5")
 
 
-@pytest.mark.parametrize(("text", "size"), [("5%", 50), ("0.5 %", 5), ("2KiB", 2048), ("0", 0)])
-def test_parse_size_or_percentage_returns_bytes(text: str, size: int) -> None:
-    assert parse_size_or_percentage(text, total_bytes=1000) == size
+@pytest.mark.parametrize(
+    ("text", "parsed"), [("5%", (0, 0.05)), ("0.5 %", (0, 0.005)), ("2K", (2048, 0)), ("0", (0, 0))]
+)
+def test_parse_size_or_percentage_returns_bytes_or_fraction(
+    text: str, parsed: tuple[int, float]
+) -> None:
+    assert parse_size_or_percentage(text) == parsed
 
 
 @pytest.mark.parametrize("text", ["", "%", "101%", "-1%", "5%%", "5GiB%", "much"])
 def test_parse_size_or_percentage_rejects_invalid_text(text: str) -> None:
     with pytest.raises(UsageError):
-        parse_size_or_percentage(text, total_bytes=1000)
+        parse_size_or_percentage(text)

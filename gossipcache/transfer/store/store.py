@@ -99,6 +99,7 @@ class Store(Catalogue):
         self._disk = disk
         self._wall_time = wall_time
         self._config = config
+        self._min_free = parse_size_or_percentage(config.min_free)
         self._changing = threading.RLock()
         """Held while a task gets another file or other content."""
         self._copying = threading.Lock()
@@ -828,8 +829,8 @@ class Store(Catalogue):
 
         The result is not positive if the disk has enough space. Blocks on statvfs(2).
         """
-        total_bytes = self._disk.total_bytes(self.files.folder)
-        min_free_bytes = parse_size_or_percentage(self._config.min_free, total_bytes)
+        size_bytes, fraction = self._min_free
+        min_free_bytes = size_bytes or int(fraction * self._disk.total_bytes(self.files.folder))
         return need_bytes + min_free_bytes - self.budget.free_bytes()
 
     def evictable(
