@@ -55,7 +55,6 @@ class Workload:
         self._followers = self._by_host[::2]
         self._serials = count()
         self._created = 0
-        self._latest: dict[str, Operation] = {}
         self._stopping = threading.Event()
 
     def list_names(self) -> list[str]:
@@ -66,12 +65,12 @@ class Workload:
     def run_clients(self) -> Iterator[None]:
         """Write the shared names, and run the clients in threads until the block ends."""
         rng = random.Random(self._seed)
+        missing = list(SHARED_NAMES)
 
         def write_shared_names() -> bool:
-            missing = [name for name in SHARED_NAMES if name not in self._latest]
-            return all(
-                self._write(self._clients[0], rng, "replace", n).is_acknowledged for n in missing
-            )
+            if self._write(self._clients[0], rng, "replace", missing[-1]).is_acknowledged:
+                missing.pop()
+            return not missing
 
         wait_for(write_shared_names, "the first imports")
         threads = [
@@ -166,13 +165,12 @@ class Workload:
                 client.run(rng.choice(kinds), name, use_cli=use_cli)
             case "export-digest":
                 # Repeat the export, so that it is likely to be running when a replace arrives.
-                pinned = self._latest[rng.choice(REPLACED_NAMES)]
+                read = client.run("export", rng.choice(REPLACED_NAMES))
                 for _ in range(1 if use_cli else 8):
-                    read = client.run(
-                        "export-digest", pinned.name, condition=pinned, use_cli=use_cli
-                    )
-                    if not read.is_acknowledged:
-                        break
+                    if read.is_acknowledged:
+                        read = client.run(
+                            "export-digest", read.name, condition=read, use_cli=use_cli
+                        )
             case "export-local":
                 client.run("export-local", FOLLOWED_NAME, use_cli=use_cli)
             case "swap":
@@ -194,7 +192,4 @@ class Workload:
         if name == FOLLOWED_NAME:
             size_bytes = FOLLOWED_SIZE_BYTES
         label = f"v{next(self._serials)}:{size_bytes}"
-        write = client.run(kind, name, label=label, condition=condition, use_cli=use_cli)
-        if write.is_acknowledged:
-            self._latest[name] = write
-        return write
+        return client.run(kind, name, label=label, condition=condition, use_cli=use_cli)
