@@ -27,7 +27,7 @@ from gossipcache.gateway.http import Exchange, Headers, send_ranged
 from gossipcache.gateway.names import Content, unless_gone
 from gossipcache.gateway.room import Room
 from gossipcache.gateway.small import Small
-from gossipcache.ids import TaskId, task_id_of
+from gossipcache.ids import TaskId
 from gossipcache.net.messages.contents import MAX_CONTENT_BYTES
 from gossipcache.node.node import Node
 from gossipcache.requests import MAX_SMALL_BYTES, ImportRequest, TaskQuery
@@ -278,8 +278,7 @@ class Contents:
                 yield found[0][max(0, start) : stop]
             elif is_wanted:
                 query = TaskQuery(content.digest)
-                if self._node.services.store.find(task_id_of(content.digest, "")) is None:
-                    await self._room.make(content.size, is_read=True)  # The reader fetches it.
+                await self._room.evict_for_read(content.digest, content.size)
                 async with (
                     self._node.reader(query) as reader,
                     aclosing(reader.chunks(max(0, start), stop)) as parts,

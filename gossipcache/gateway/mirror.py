@@ -24,6 +24,7 @@ from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
     NodeUnreachable,
+    NoSpace,
     NotPermitted,
 )
 from gossipcache.gateway.claims import CLAIM, Claims
@@ -284,15 +285,18 @@ class Mirror:
 
         async def is_available(digest: str) -> bool:
             query = TaskQuery(digest)
-            with suppress(GossipcacheError):
+            try:
                 content = await self._contents.find(digest)
-                if content is not None and content.size == file.size:
-                    if self._node.services.store.find(task_id_of(digest, "")) is None:
-                        await self._room.make(file.size)
-                    async with self._node.reader(query) as reader:
-                        await unless_gone(self._node, query, partial(_verify_file, reader, file))
-                        return True
-            return False
+                if content is None or content.size != file.size:
+                    return False
+                await self._room.evict_for_read(digest, file.size)
+                async with self._node.reader(query) as reader:
+                    await unless_gone(self._node, query, partial(_verify_file, reader, file))
+            except NoSpace:
+                raise  # A download from the origin is an import, and would delete build results.
+            except GossipcacheError:
+                return False
+            return True
 
         async def download() -> Value:
             if self._origin is None:

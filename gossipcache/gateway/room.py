@@ -123,10 +123,17 @@ class Room:
             with suppress(Conflict):  # Others have changed the record, which is as good.
                 await services.records.renew(again, WRITE_S)
 
+    async def evict_for_read(self, digest: str, size: int) -> None:
+        """Free space to download content that is not stored yet, keeping all build results."""
+        if self._node.services.store.find(task_id_of(digest, "")) is None:
+            await self.make(size, is_read=True)
+
     async def make(self, size: int, *, is_read: bool = False) -> None:
-        """Deletes unneeded content of this node until `size` more bytes fit, if that is possible.
-        What was used last goes last. Nothing goes for content that is larger than the quota.
-        `is_read`: the space is only for cache, so results of builds stay."""
+        """Delete unreferenced content, least recently used first, until `size` more bytes fit.
+
+        Nothing is deleted for content that could never fit. Build results are deleted last, and
+        not at all if `is_read`, because they may be last copies.
+        """
         services = self._node.services
         store, trust = services.store, services.decisions.trust
         free_bytes = await services.env.workers.run(store.budget.free_bytes)

@@ -21,6 +21,7 @@ from gossipcache.gateway import hub, mirror
 from gossipcache.gateway.claims import CLAIM, _signs_of
 from gossipcache.gateway.commits import Commit, File, NotInHub, Repository, git_id_of
 from gossipcache.gateway.http import Exchange, Headers, Request
+from gossipcache.gateway.room import BUILD_CONTENT
 from gossipcache.gateway.server import Gateway
 from gossipcache.ids import Address
 from sim.whole.caller import CalledNode
@@ -305,6 +306,24 @@ def test_mirror_shares_files_of_peers_and_listings_of_schedulers(play: Play) -> 
             for path, data in FILES.items():
                 assert await scene.download(gateway, path) == data
         assert scene.origin.requests == {"lab/model": 2, "model.bin": 1, "model.py": 1}
+
+    play(test)
+
+
+def test_mirror_keeps_only_copy_of_build_result_when_store_is_full(play: Play) -> None:
+    async def test(scene: Scene) -> None:
+        world, size = scene.cluster.world, len(FILES["model.bin"])
+        await scene.download(SCHEDULER, "model.bin")
+        result = bytes(size)
+        await world.import_content(
+            PEER, sha256(result), 0, content=result, needed_by=(BUILD_CONTENT,)
+        )
+        store = world.node(PEER).services.store
+        store.quota_bytes = store.used_bytes + size // 2
+        response = await scene.request(PEER, f"/lab/model/resolve/{COMMIT}/model.bin")
+        assert sha256(result) in [task.cid for task in world.node(PEER).list_tasks()]
+        assert response.status == 507
+        assert scene.origin.requests["model.bin"] == 1
 
     play(test)
 
