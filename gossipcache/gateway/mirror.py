@@ -251,7 +251,8 @@ class Mirror:
         return ORIGIN in value.metadata and value.modified_at + ORIGIN_AGE_S < self._now()
 
     def _now(self) -> float:
-        return self._node.services.env.wall_time()
+        # Not the local clock, because other gateways judge staleness by the times that we record.
+        return self._node.services.records.clock.now()
 
     # Files
 

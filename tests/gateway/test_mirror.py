@@ -328,6 +328,20 @@ def test_mirror_keeps_only_copy_of_build_result_when_store_is_full(play: Play) -
     play(test)
 
 
+def test_mirror_follows_branch_when_clock_of_scheduler_is_ahead(play: Play) -> None:
+    async def test(scene: Scene) -> None:
+        wall = scene.cluster.world.machines[SCHEDULER].wall
+        wall.ahead_s = 30 * 24 * 3600.0
+        await scene.download(SCHEDULER, "model.py", "main")
+        wall.ahead_s = 0.0
+        scene.origin.head = "c1" * 20
+        await trio.sleep(ORIGIN_AGE_S + 2)
+        response = await scene.request(PEER, "/api/models/lab/model")
+        assert json.loads(response.data)["sha"] == scene.origin.head
+
+    play(test)
+
+
 @pytest.mark.parametrize("gateway", [SCHEDULER, OTHER_SCHEDULER, PEER])
 def test_mirror_follows_branch_on_every_gateway(play: Play, gateway: str) -> None:
     async def test(scene: Scene) -> None:
