@@ -68,9 +68,12 @@ async def make_room(services: Services, size_bytes: int, *, is_wanted: bool = Fa
     `is_wanted`: the space is for an import or a wanted copy, not for cache. Only then may a last
     copy go, and only one that exceeds the share of its publisher.
     """
-    store = services.store
+    store, backoff = services.store, services.eviction_backoff
+    is_backing_off = trio.current_time() < backoff.retry_at
 
     def needs_eviction() -> bool:
+        if is_backing_off and store.budget.has_room(size_bytes):
+            return False
         if store.disk_shortfall_bytes(size_bytes) <= 0:
             return store.excess_bytes(size_bytes) > 0
         return size_bytes <= store.used_bytes + store.budget.free_bytes()
@@ -79,9 +82,12 @@ async def make_room(services: Services, size_bytes: int, *, is_wanted: bool = Fa
         return
     await drop_needless(services, size_bytes)
     if await services.env.workers.run(needs_eviction):
-        await _evict_some(
+        result = await _evict_some(
             services, size_bytes, is_wanted=is_wanted, max_refusals=MAX_REFUSED_EVICTIONS
         )
+        if not result.removed:
+            # A disk can stay below `min_free` indefinitely, and each attempt scans all tasks.
+            backoff.retry_at = trio.current_time() + services.config.store.gc_interval_s
 
 
 async def with_room(services: Services, work: Callable[[], Awaitable[R]]) -> R:

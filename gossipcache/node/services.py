@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
+from math import inf
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
@@ -48,6 +49,14 @@ M = TypeVar("M", bound=Message)
 ReportProgress = Callable[[Progress], None]
 
 
+@dataclass
+class EvictionBackoff:
+    """Keeps commands from rescanning a store in which nothing could be evicted for `min_free`."""
+
+    retry_at: float = -inf
+    """Monotonic time, in seconds."""
+
+
 @dataclass(frozen=True)
 class Services:
     """Everything that a verb needs. `Node` owns and runs it."""
@@ -70,6 +79,7 @@ class Services:
     since they would compete for the interpreter's lock."""
     draining: trio.Lock = field(default_factory=trio.Lock)
     """Held while this node is drained, and from then on."""
+    eviction_backoff: EvictionBackoff = field(default_factory=EvictionBackoff)
     archives: dict[bytes, Archive] = field(default_factory=dict)
     """The archives of folders that were read last, by the name of the manifest; see
     `Reader.open`."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 import trio
 
 from gossipcache.config import StoreConfig
 from gossipcache.errors import NoSpace
-from tests.node.cluster import PIECE_BYTES, World, in_cluster
+from tests.node.cluster import DATA, PIECE_BYTES, World, exporting, in_cluster
 from tests.node.test_disk_full import fill
 from tests.node.test_evicting import held
 
@@ -64,6 +66,35 @@ def test_store_accepts_what_fits_when_below_min_free_with_nothing_to_evict() -> 
         assert held(world, "n1") == ["copied", "imported", "last"]
 
     in_cluster(test, nodes=2, store=STORE)
+
+
+def test_imports_scan_store_once_when_below_min_free_with_nothing_to_evict() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n1", "last", SIZE)
+        fill(world, "n1", MIN_FREE - SIZE)
+        store = world.node("n1").services.store
+        with patch.object(store, "evictable", wraps=store.evictable) as scan:
+            for cid in "abc":
+                await world.import_content("n1", cid, PIECE_BYTES)
+        assert scan.call_count == 1
+
+    in_cluster(test, nodes=2, store=STORE)
+
+
+def test_export_evicts_spare_copy_when_disk_is_full_after_fruitless_scan() -> None:
+    async def test(world: World) -> None:
+        for cid in ("spare", "new"):
+            await world.import_content("n0", cid, SIZE)
+        fill(world, "n1", MIN_FREE - SIZE)
+        await world.export("n1", "spare")
+        await trio.sleep(2.0)
+        fill(world, "n1", SIZE // 2)
+        request = exporting("new", "out", link=True)
+        world.machines["n1"].disk.make_folder(DATA)
+        await world.on("n1", lambda node: node.export(request))
+        assert held(world, "n1") == ["new"]
+
+    in_cluster(test, store=STORE)
 
 
 def test_export_evicts_nothing_when_content_exceeds_disk() -> None:
