@@ -258,7 +258,9 @@ class Assembly:
     ) -> None:
         """Runs until cancelled. `started` when the verbs may be called."""
         services = self.services
-        taken = await services.env.workers.run(lambda: take_along(services))
+        await services.env.workers.run(
+            partial(services.store.forget_tombstones_outside, services.cluster.cluster_id)
+        )
         async with trio.open_nursery() as nursery:
             await self.take_part(nursery, port, address)
             await nursery.start(services.announcer.run)
@@ -273,6 +275,7 @@ class Assembly:
                 await self._become_active(nursery)
             else:
                 nursery.start_soon(self._become_active, nursery)
+            taken = await take_along(services)
             await self.following.load()
             for stored in services.store.tasks():
                 announce(services, stored.task_id)

@@ -74,6 +74,8 @@ from gossipcache.transfer.store.store import Store, same_pieces
 
 PUBLISH_TIMEOUT_S = 30.0
 ANNOUNCE_TIMEOUT_S = 5.0
+CLOCK_TIMEOUT_S = 5.0
+CLOCK_MARGIN_MS = 2000
 REPLACED_AFTER_S = 1.0
 """If no scheduler takes the announcement for this long, the content may have been replaced."""
 _LARGE_BYTES, _HUGE_BYTES = 2 * 2**30, 64 * 2**30
@@ -633,30 +635,42 @@ async def _announce(services: Services, signed: SignedManifest, *, pinned: bool)
             await services.announcer.flush(task_id, ANNOUNCE_TIMEOUT_S)
 
 
-def take_along(services: Services) -> list[SignedManifest]:
-    """Signs the tasks of this node anew if they were imported before the node joined its cluster.
-    From another cluster, only tasks come along that this node published: the others were not meant
-    for this cluster. Returns the manifests, for `publish_taken`. Call this in a worker, before the
-    records run: deletions in other clusters are forgotten.
+async def take_along(services: Services) -> list[SignedManifest]:
+    """Sign the tasks that this node imported before it joined its cluster, for this cluster.
 
-    The generations are new. Otherwise content that the cluster has under the same name could seem
-    to be later, and this node would drop its own copy, which may be the only one."""
-    cluster_id, store = services.cluster.cluster_id, services.store
-    store.forget_tombstones_outside(cluster_id)
+    Of another cluster's tasks, only those that this node published are included. Returns the
+    manifests, for `publish_taken`.
+
+    The new generations come from the schedulers' clock. Otherwise content that the cluster has
+    under the same name could seem later, and this node would drop what may be the only copy.
+    """
+    cluster_id, run = services.cluster.cluster_id, services.env.workers.run
     if cluster_id == LOOPBACK.cluster_id:
         return []
+    foreign = await run(
+        lambda: [
+            one for one in services.store.tasks() if one.signed.manifest.cluster_id != cluster_id
+        ]
+    )
+    if not foreign:
+        return []
+    with suppress(TimedOut):  # A node must start even if no scheduler responds.
+        await services.records.sync_clock(CLOCK_TIMEOUT_S)
+    return await run(partial(_sign_for_cluster, services, foreign))
+
+
+def _sign_for_cluster(services: Services, foreign: list[StoredTask]) -> list[SignedManifest]:
+    cluster_id, store = services.cluster.cluster_id, services.store
+    # Reported times are rounded down, and a new generation must exceed every existing one.
+    generation = services.records.next_version() + CLOCK_MARGIN_MS
     taken = []
-    for stored in store.tasks():
+    for stored in foreign:
         manifest = stored.signed.manifest
-        if manifest.cluster_id == cluster_id:
-            continue
         with contained(services.metrics, "taking a task along into the cluster"):
             is_own = stored.signed.publisher == services.identity.node_id
             if stored.complete and (is_own or manifest.cluster_id == LOOPBACK.cluster_id):
                 ours = msgspec.structs.replace(
-                    manifest,
-                    cluster_id=cluster_id,
-                    generation=services.records.next_version(manifest.generation),
+                    manifest, cluster_id=cluster_id, generation=generation
                 )
                 signed = sign_manifest(ours, services.identity)
                 _take_over(store, signed)

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from random import Random
 
 import pytest
 import trio
 
-from gossipcache.config import StoreConfig
+from gossipcache.config import ALL_ROLES, Role, StoreConfig
 from gossipcache.errors import TaskNotFound
 from gossipcache.results import ImportResult, Outcome
 from sim.faults import Isolation
 from sim.injection.injector import Injector
-from tests.node.cluster import PIECE_BYTES, World, importing, in_cluster, query
+from sim.whole.caller import CalledNode
+from sim.whole.security import Authority
+from tests.node.cluster import PIECE_BYTES, World, exporting, importing, in_cluster, query, read
 from tests.node.test_draining import add_peer, drain
 from tests.node.test_evicting import held
 
@@ -141,3 +146,39 @@ def test_idle_time_ignores_local_clock(skew_s: float) -> None:
         assert held(world, "n1") == []
 
     in_cluster(test, store=StoreConfig(gc_interval_s=2.0, idle_ttl_s=20.0))
+
+
+@either_direction
+@either_role
+def test_local_files_are_published_when_node_joins_with_wrong_clock(
+    role: Role, skew_s: float
+) -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "taken", SIZE)
+        roles = frozenset(("peer", role))
+        machine = world.add_machine(roles=roles, authority=Authority(Random(1)))
+        machine.wall.ahead_s = skew_s
+        joining = machine.config
+        machine.config = replace(joining, join=(), roles=ALL_ROLES)
+        await world.start(machine.name)
+        path = machine.put_file("local", b"local" * SIZE)
+        await world.on(machine.name, lambda node: node.import_file(importing(path, "free")))
+        local = await world.on(
+            machine.name, lambda node: node.import_file(importing(path, "taken"))
+        )
+        await world.kill(machine.name)
+
+        machine.config = joining
+        machine.credentials = world.authority.credentials(machine.identity)
+        await world.start(machine.name)
+        await trio.sleep(30)
+
+        renamed = f"taken-{local.digest.partition(':')[2][:8]}"
+        for cid in ("free", renamed):
+            await world.on("n0", partial(export, cid))
+            assert read(world, "n0", cid) == b"local" * SIZE
+
+    async def export(cid: str, node: CalledNode) -> None:
+        await node.export(exporting(cid, cid, timeout_s=10.0))
+
+    in_cluster(test)

@@ -42,7 +42,7 @@ def test_only_known_callers_remove_tasks() -> None:
         "node.evicting:apply_tombstone",
         "node.evicting:evict",
         "node.fetching:joined",
-        "node.importing:take_along",
+        "node.importing:_sign_for_cluster",
         "node.importing:withdraw",
         "transfer.store.recovery:_sweep",
     }

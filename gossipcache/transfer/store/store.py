@@ -360,7 +360,11 @@ class Store(Catalogue):
     def _take_manifest(self, task: StoredTask, signed: SignedManifest, tree: DigestTree) -> None:
         """Gives a task with the same pieces a later manifest, and repairs its manifest file. If an
         import could not publish its own manifest, it takes the one in the record, however old."""
-        is_older = task.published and task.generation > signed.manifest.generation
+        # The generations of different clusters come from different clocks.
+        is_same_cluster = task.signed.manifest.cluster_id == signed.manifest.cluster_id
+        is_older = (
+            task.published and is_same_cluster and task.generation > signed.manifest.generation
+        )
         is_same = task.manifest_name == signed.name
         if is_older or (is_same and task.signed.manifest.reach > signed.manifest.reach):
             signed = task.signed
