@@ -50,6 +50,7 @@ CONTROL_SOCKET = "control.sock"
 MACHINE_SOCKET = Path("/run/gossipcache/control.sock")
 """The socket of the node that serves all users of this machine; see docs/machine.md."""
 MAX_SOCKET_PATH_BYTES = 100
+_PER_HOST_PREFIX = "host-"
 PROBE_GRACE_S = 0.2
 """A look at who holds a home takes its lock for a moment. A starting node waits for that."""
 START_LOCK_TIMEOUT_S = 60.0
@@ -488,12 +489,16 @@ def _choose_default_home() -> Home:
         return per_host
     if usual.has_run_on_this_host():
         return usual
-    is_shared = is_on_network_file_system(usual.path) or usual.find_other_host() is not None
+    is_shared = (
+        is_on_network_file_system(usual.path)
+        or usual.find_other_host() is not None
+        or any(usual.path.glob(f"{_PER_HOST_PREFIX}*"))
+    )
     return per_host if is_shared else usual
 
 
 def _name_per_host_home() -> str:
-    return f"host-{get_host_name()}"
+    return f"{_PER_HOST_PREFIX}{get_host_name()}"
 
 
 def absolute_path(path: str) -> str:

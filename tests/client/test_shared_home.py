@@ -93,6 +93,17 @@ def test_default_home_stays_per_host_when_other_host_stops(
     assert home_of(None).path == usual
 
 
+def test_default_home_is_per_host_when_another_host_has_one(
+    usual: Path, switch_host: SwitchHost
+) -> None:
+    switch_host("one")
+    with home_of(None).locked():
+        switch_host("two")
+        run_node_once()
+    switch_host("three")
+    assert run_node_once() == usual / "host-three"
+
+
 def test_default_home_stays_when_host_is_renamed(usual: Path, switch_host: SwitchHost) -> None:
     switch_host("old")
     run_node_once()
