@@ -53,7 +53,9 @@ def parse_rate(text: str) -> int:
     them: `25Gbit/s`; 0 for `none`, that is for no limit. Raises `UsageError`."""
     if text.strip() == "none":
         return 0
-    rate = _quantity(text.strip().removesuffix("/s"), _SIZE_FACTORS | _BIT_FACTORS)
+    # Units are otherwise case-insensitive, but "Mb" and "Mbps" conventionally mean bits.
+    quantity = re.sub(r"(?<=[KMG])b(ps)?$", "bit", text.strip().removesuffix("/s"))
+    rate = _quantity(quantity, _SIZE_FACTORS | _BIT_FACTORS)
     if rate is None:
         hint = "write a number and a unit, such as 100MiB/s or 1Gbit/s, or none"
         raise UsageError(f"{text!r} is not a rate", hint)

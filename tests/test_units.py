@@ -21,6 +21,11 @@ def test_a_rate_counts_bytes_or_bits_as_networks_do() -> None:
     assert parse_rate("25Gbit") == parse_rate("25 Gbit/s") == 3_125_000_000
 
 
+def test_rate_counts_bits_when_b_is_lowercase() -> None:
+    assert parse_rate("100Mb/s") == parse_rate("100Mbps") == 12_500_000
+    assert parse_rate("100MB/s") == 100_000_000
+
+
 def test_a_rate_without_its_unit_is_not_taken_for_no_limit() -> None:
     with pytest.raises(UsageError, match="bytes a second is out of range"):
         parse_rate("0.5")
