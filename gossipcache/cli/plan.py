@@ -19,14 +19,14 @@ NODE_RATE_BYTES_S = 500 * 2**20
 @click.option("--nodes", type=click.IntRange(2), required=True, help="Machines that want the file.")
 @click.option("--size", type=SIZE, required=True, help="Size of the file.")
 @click.option("--link", type=RATE, required=True, help="Of each machine, as 25Gbit or 1GiB/s.")
-@click.option("--zones", type=click.IntRange(1), default=3, show_default=True,
-              help="Racks or data centres in which the machines stand.")  # fmt: skip
+@click.option("--zones", type=click.IntRange(1),
+              help="Racks or data centres. Default: 3, but at most --nodes.")  # fmt: skip
 @click.option("--node-rate", type=RATE, default=NODE_RATE_BYTES_S,
               help="What a machine's processors manage. With two: 500MiB/s.")  # fmt: skip
 @shared_options
 @pass_shared
 def plan_command(
-    shared: Shared, /, nodes: int, size: int, link: int, zones: int, node_rate: int
+    shared: Shared, /, nodes: int, size: int, link: int, zones: int | None, node_rate: int
 ) -> None:
     """Forecast how long a file takes to reach all machines.
 
@@ -35,6 +35,7 @@ def plan_command(
     """
     if not link or not node_rate:
         raise click.UsageError("A forecast needs rates; none is no rate.")
+    zones = zones or min(3, nodes)
     broadcast = Broadcast(nodes, size, min(link, node_rate), zones)
     found = forecast(broadcast)
     one_server_s = nodes * size / link

@@ -31,6 +31,10 @@ def test_plan_scales_bound_by_measured_factors(run: Run) -> None:
     )
 
 
+def test_plan_succeeds_when_nodes_are_fewer_than_default_zones(run: Run) -> None:
+    assert run("plan", "--nodes", "2", "--size", "1GiB", "--link", "1Gbit").code == 0
+
+
 @pytest.mark.soak
 def test_forecast_matches_simulator() -> None:
     nodes = 30
