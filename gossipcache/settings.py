@@ -254,7 +254,10 @@ def _parsed(key: _Key, value: object, where: str) -> Any:
     try:
         return key.parse(value)
     except UsageError as error:
-        raise UsageError(f"{key.name} in {where}: {error.message}", error.hint) from error
+        hint = error.hint
+        if value in ("none", "off") and key.default is None:
+            hint = f"turn it off with `gossipcache config unset {key.name}`"
+        raise UsageError(f"{key.name} in {where}: {error.message}", hint) from error
     except (TypeError, ValueError, OverflowError) as error:
         raise UsageError(f"{key.name} in {where}: {value!r} does not fit") from error
 
@@ -307,11 +310,15 @@ def _find_key(key: str, file_name: str = "") -> _Key:
         return _KEYS[key]
     import difflib
 
-    close = [name for name in _KEYS if f".{key.replace('-', '_')}" in name]
+    close = [
+        name for name in _KEYS if name == f"{key}.listen" or f".{key.replace('-', '_')}" in name
+    ]
     close = close or difflib.get_close_matches(key, _KEYS, n=1)
-    hint = f"did you mean {close[0]}" if close else "`gossipcache config show` lists the keys"
+    suggestion = f"did you mean {close[0]}" if close else None
     if file_name:
+        hint = suggestion or f"remove it with `gossipcache config unset {key}`"
         raise UsageError(f"{file_name} sets {key}, which is no setting", hint)
+    hint = suggestion or "`gossipcache config show` lists the keys"
     raise UsageError(f"unknown setting: {key}", hint)
 
 

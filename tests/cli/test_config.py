@@ -131,3 +131,20 @@ def test_update_keeps_all_changes_when_concurrent(home: Home) -> None:
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda key: update_config(home, {key: "7"}), keys))
     assert [read_settings(home, {})[key] for key in keys] == [7] * len(keys)
+
+
+@pytest.mark.parametrize(
+    ("text", "words", "hint"),
+    [
+        ("", "unset gateway", "gateway.listen"),
+        ("", "set metrics off", "gossipcache config unset metrics"),
+        ("qouta = 1", "show", "gossipcache config unset qouta"),
+    ],
+)
+def test_hint_names_working_key_when_setting_is_invalid(
+    run: Run, config: Path, text: str, words: str, hint: str
+) -> None:
+    config.write_text(text)
+    result = run("config", *words.split())
+    assert result.code == 2
+    assert hint in result.err
