@@ -454,7 +454,7 @@ def start_in_cluster(
         # Neighbours on loopback joined without a cluster, so they are not in the new one.
         remote = [str(seed) for seed in settings["join"] if not seed.is_loopback]
         changes["join"], flags["join"] = remote or None, ",".join(seeds or remote)
-    with ended_node(home), home.starting():
+    with ended_node(shared), home.starting():
         try:
             if credentials is not None:
                 home.write_cluster(credentials)

@@ -157,16 +157,17 @@ def restart_command(shared: Shared, /, **flags: object) -> None:
 
     home, wanted = shared.home, _by_key(flags)
     read_settings(home, wanted)  # Nothing ends for a wrong flag.
-    with ended_node(home):
+    with ended_node(shared):
         _start(shared, wanted)
 
 
 @contextmanager
-def ended_node(home: Home) -> Iterator[None]:
+def ended_node(shared: Shared) -> Iterator[None]:
     """Ends the node on `home` for a block that starts it in another way. If the block fails, the
     node comes back as it was."""
     from gossipcache.client.launch import start_background
 
+    home = shared.home
     check_may_restart(home)
     before = home.running() if home.is_held() else None
     if home.is_held():
@@ -175,8 +176,13 @@ def ended_node(home: Home) -> Iterator[None]:
         yield
     except (GossipcacheError, OSError):  # as for a wrong --listen or a full disk
         if before is not None and before.mode == "background" and not home.is_held():
-            with suppress(GossipcacheError, OSError):  # The first error says what is wrong.
+            try:
                 start_background(home, "background", {})
+            except (GossipcacheError, OSError):  # The first error says what is wrong.
+                shared.say(
+                    "warning: the node is now stopped, because it cannot start with the settings"
+                    f" in {home.config_path}; fix the cause, or run `gossipcache config unset KEY`"
+                )
         raise
 
 

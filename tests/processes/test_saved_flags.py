@@ -128,6 +128,16 @@ def test_flag_is_not_saved_when_start_fails(home: Home) -> None:
         assert run(home, "node", "start") == 0
 
 
+def test_restart_reports_stopped_node_when_saved_setting_fails(
+    home: Home, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(home, "node", "start") == 0
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        assert run(home, "config", "set", "metrics", f"127.0.0.1:{taken.getsockname()[1]}") == 0
+        assert run(home, "node", "restart") != 0
+    assert "gossipcache config unset" in capsys.readouterr().err
+
+
 def test_start_warns_when_flag_cannot_be_saved(
     home: Home, capsys: pytest.CaptureFixture[str]
 ) -> None:
