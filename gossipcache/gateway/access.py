@@ -109,7 +109,7 @@ def require_token(given: Right | None) -> Right:
 
 
 def check_right(given: Right, needed: Right) -> None:
-    """Raises `NotPermitted` if `given` does not include `needed`."""
+    """Raise `NotPermitted` if `given` does not include `needed`."""
     if RIGHTS.index(given) < RIGHTS.index(needed):
         raise NotPermitted(f"this token is to {given}, not to {needed}", "use another token")
 

@@ -266,7 +266,7 @@ class Contents:
     async def chunks(
         self, contents: Sequence[Content], start: int, stop: int
     ) -> AsyncGenerator[bytes, None]:
-        """The bytes from `start` to before `stop` of these contents. Each piece is verified.
+        """Yield the verified bytes of the concatenated `contents` in the range [start, stop).
 
         Use it with `async with`. The generator runs in its own task, because it yields inside the
         cancel scope of a reader.

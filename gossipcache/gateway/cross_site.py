@@ -41,7 +41,7 @@ def check_same_origin(request: Request, *, allow_links: bool = False) -> None:
         headers.get("sec-fetch-mode") == "navigate"
         and headers.get("sec-fetch-dest", "document") == "document"
     )
-    # A prefetch that a page asks for can claim "Sec-Fetch-Site: none", like a typed address.
+    # A prefetch that a page triggers can claim "Sec-Fetch-Site: none", like a typed address.
     is_prefetch = "sec-purpose" in headers
     if is_foreign or is_prefetch or (is_cross_site and not (allow_links and is_link)):
         raise NotPermitted(

@@ -126,8 +126,10 @@ class Dialect:
         return value
 
     async def condition(self, headers: Mapping[str, str], cid: str) -> str | None:
-        """What must stand under the name for the request to take effect, as `Names.put` takes it.
-        Raises `ConditionFailed` if one of the conditional `headers` does not hold."""
+        """Evaluate the conditional `headers`, and return the version to pass to `Names.put`.
+
+        Returns None if there are none. Raises `ConditionFailed` if one does not hold.
+        """
         wanted, unwanted = (headers.get(name) for name in ("if-match", "if-none-match"))
         since = headers.get("if-unmodified-since") if wanted is None else None
         if wanted is None and unwanted is None and since is None:

@@ -311,7 +311,7 @@ class _Slots:
             with trio.move_on_after(SLOT_TIMEOUT_S):
                 await limiter.acquire_on_behalf_of(borrower)
                 return
-        raise Busy(f"the node works on {limiter.borrowed_tokens} calls already")
+        raise Busy(f"cannot accept the request: {limiter.borrowed_tokens} are already running")
 
     def release(self, borrower: object) -> None:
         self._limiter.release_on_behalf_of(borrower)
@@ -572,7 +572,7 @@ class _Wire:
             self._slots.release(self)
 
     def abort(self) -> None:
-        """End the connection without waiting for the client."""
+        """Close the connection without waiting for the client."""
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)  # so that even a shielded send fails
         self.cancel_scope.cancel()

@@ -68,7 +68,7 @@ class _Refresh:
 
 
 class Mirror:
-    """Resolves revisions and serves the origin's files. Without an origin, every name counts."""
+    """A cache of the origin's revisions and files. Without an origin, every name is trusted."""
 
     def __init__(self, shared: Shared, origin: Origin | None) -> None:
         self._node = shared.node
@@ -93,7 +93,7 @@ class Mirror:
     async def resolve(self, repository: Repository, revision: str) -> Revision | None:
         """Return what a revision points to, or None if it does not exist.
 
-        Raise the errors of `Origin.commit` if only the origin can tell.
+        Raise the errors of `Origin.commit` if the origin has to be queried.
         """
         origin = self._origin
         if origin is None:
@@ -158,7 +158,7 @@ class Mirror:
         if found.version is not None and self._is_scheduler:
             with suppress(NotPermitted):
                 return Revision(found.value, await put(repository.cid, instead_of=found.version))
-        with suppress(NotPermitted):  # If a peer has taken this name, we ask the origin each time.
+        with suppress(NotPermitted):  # If a peer owns this name, we query the origin each time.
             await put(self._own_cid(repository))
         return Revision(found.value)
 
@@ -171,7 +171,7 @@ class Mirror:
         async def update(refresh: _Refresh) -> None:
             try:
                 with suppress(GossipcacheError):
-                    # Recording the time first keeps other gateways from asking too.
+                    # Recording the time first keeps other gateways from querying too.
                     value = msgspec.structs.replace(known.value, modified_at=self._now())
                     refresh.result = await self._record(*key, Revision(value, known.version))
                     latest = await self._fetch_revision(origin, *key, value)
@@ -186,7 +186,7 @@ class Mirror:
             refresh = self._refreshes[key] = _Refresh(known)
             assert self._nursery is not None, "the gateway does not run"
             self._nursery.start_soon(
-                attempt, self._node.metrics, "a look at the origin", update, refresh
+                attempt, self._node.metrics, "refreshing a mirrored branch", update, refresh
             )
         with trio.move_on_after(RESPONSE_TIMEOUT_S):
             await refresh.done.wait()
@@ -302,9 +302,9 @@ class Mirror:
         async def download() -> Value:
             if self._origin is None:
                 raise NodeUnreachable(f"no node has {path!r} yet", "set gateway.hub_origin")
-            digest, needer = file.digest or None, (task_id_of(name, ""),)
+            digest, referrers = file.digest or None, (task_id_of(name, ""),)
             async with aclosing(self._origin.parts(repository.at_origin(), path, file)) as parts:
-                content = await self._contents.put(parts, digest, needer, no_wait=True)
+                content = await self._contents.put(parts, digest, referrers, no_wait=True)
             found = {SHA256: content.digest.partition(":")[2]}
             return Value(digest="", size=0, modified_at=self._now(), metadata=found)
 
@@ -319,10 +319,10 @@ class Mirror:
         return get_digest(value)
 
 
-def _to_revision(standing: Standing | None) -> Revision | None:
-    if standing is None or standing.value.type == CLAIM:
+def _to_revision(ref: Standing | None) -> Revision | None:
+    if ref is None or ref.value.type == CLAIM:
         return None
-    return Revision(standing.value, standing.version)
+    return Revision(ref.value, ref.version)
 
 
 async def _verify_file(reader: Reader, file: File) -> None:

@@ -114,7 +114,7 @@ class Names:
     async def find(
         self, cid: str, tag: str = "", publisher: NodeId | None = None
     ) -> Standing | None:
-        """What stands under the name. None: nothing does, or not by this `publisher`."""
+        """Return the name's current value, or None if it has none by this `publisher`."""
         query, version = TaskQuery(cid, tag, publisher=publisher.hex() if publisher else None), 0
         while True:
             if small := await self._small.read(query):
@@ -151,7 +151,7 @@ class Names:
         """Return the node that has published a name, without fetching its value.
 
         While the ring changes, a name can be missing for a few seconds; `wait_for_ring` waits
-        for that to end. Raise `TimedOut` if no quorum responds and this node has no copy.
+        for it to stabilize. Raise `TimedOut` if no quorum responds and this node has no copy.
         """
         checked_name(cid, tag)
         services, query = self._node.services, TaskQuery(cid, tag)

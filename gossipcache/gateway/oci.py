@@ -141,7 +141,7 @@ class Registry(Dialect):
             content = await self.contents.find(_digest(reference))
         else:
             # When we mirror another registry, a 404 sends containerd there. A peer's tag must not
-            # take the place of the upstream one.
+            # shadow the upstream one.
             is_mirror = "ns" in exchange.request.query
             find = self.names.find_trusted if is_mirror else self.names.find
             tag = await find(repository, reference)

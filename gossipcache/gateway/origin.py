@@ -121,7 +121,7 @@ class Origin:
     async def has_repository(self, repository: Repository) -> bool:
         """Return whether the origin has a public repository of this name.
 
-        Raise `NodeUnreachable`, `Busy` or `NotPermitted` if it does not tell.
+        Raise `NodeUnreachable`, `Busy` or `NotPermitted` if its response is inconclusive.
         """
         path = f"/api/{repository.kind}/{quote(repository.id)}/revision/{MAIN}"
         try:

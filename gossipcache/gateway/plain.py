@@ -84,7 +84,7 @@ class PlainHttp(Dialect):
     async def _put(self, exchange: Exchange, cid: str) -> None:
         if "content-range" in exchange.request.headers:
             # We would replace the file with this fragment (RFC 9110, 14.5).
-            raise UsageError("cannot write part of a file", "send it whole, without Content-Range")
+            raise UsageError("cannot write part of a file", "send all of it, without Content-Range")
         instead_of = await self.condition(exchange.request.headers, cid)
         content = await self.contents.receive(exchange, needed_by=(task_id_of(cid, ""),))
         kind = exchange.request.headers.get("content-type", OCTETS)

@@ -345,7 +345,7 @@ class S3(Dialect):
             return
         headers = {"content-type": value.type, **_kept(value.metadata)}
         headers["last-modified"] = formatdate(value.modified_at, usegmt=True)
-        # A signed URL can say what a browser should see.
+        # A presigned URL can override these response headers.
         for name in ("content-type", *STORED_HEADERS):
             if text := request.query.get(f"response-{name}"):
                 headers[name] = text
@@ -443,8 +443,8 @@ class S3(Dialect):
         """Puts the body of a request into the cache, if that is what the client says it is.
         `needed_by`: see `Contents.receive`."""
         headers = _headers(exchange)
-        said = headers.get("x-amz-content-sha256", "")
-        digest = f"sha256:{said}" if _SHA256.fullmatch(said) else None
+        payload_hash = headers.get("x-amz-content-sha256", "")
+        digest = f"sha256:{payload_hash}" if _SHA256.fullmatch(payload_hash) else None
         is_large = int(headers.get("content-length", 0)) > MAX_SMALL_BYTES
         is_optional = is_large and "expect" in headers  # The client waits, and need not send it.
         if digest and is_optional and (kept := await self.contents.kept(digest)):
@@ -468,13 +468,14 @@ class S3(Dialect):
     ) -> AsyncGenerator[Buffer, None]:
         """Yield the decoded body, then verify it. The caller verifies x-amz-content-sha256."""
         run = self.node.services.env.workers.run
-        said = headers.get("x-amz-content-sha256", "")
+        payload_hash = headers.get("x-amz-content-sha256", "")
         checksums, chunks, size = Checksums(headers), None, 0
         # Clients that do not sign their requests omit x-amz-content-sha256.
-        is_unsigned_stream = not said and "aws-chunked" in headers.get("content-encoding", "")
-        if said.startswith("STREAMING-") or is_unsigned_stream:
+        is_chunked = "aws-chunked" in headers.get("content-encoding", "")
+        if payload_hash.startswith("STREAMING-") or (is_chunked and not payload_hash):
             signatures = None
-            if said.startswith("STREAMING-AWS4") and (signer := self._signer(exchange.request)):
+            is_signed = payload_hash.startswith("STREAMING-AWS4")
+            if is_signed and (signer := self._signer(exchange.request)):
                 _, token, claim = signer
                 signatures = ChunkSignatures(claim, token) if isinstance(claim, Claim) else None
             chunks = AwsChunks(signatures)
@@ -498,15 +499,15 @@ class S3(Dialect):
                 if len(data) > MAX_XML_BYTES:
                     message = f"cannot read the document: it exceeds {MAX_XML_BYTES} bytes"
                     raise S3Error(400, "MaxMessageLengthExceeded", message)
-        said = headers.get("x-amz-content-sha256", "")
-        if _SHA256.fullmatch(said) and hashlib.sha256(data).hexdigest() != said:
+        payload_hash = headers.get("x-amz-content-sha256", "")
+        if _SHA256.fullmatch(payload_hash) and hashlib.sha256(data).hexdigest() != payload_hash:
             raise IntegrityError("the document is not what was signed", "send it again")
         return bytes(data)
 
     async def _read_xml(
         self, exchange: Exchange, headers: Mapping[str, str], *names: str
     ) -> list[list[dict[str, str]]]:
-        """The elements with each of these names in a document that the client has sent."""
+        """Return the elements with each of these names in the request's XML body."""
         data = await self._read_document(exchange, headers)
         return await self.node.services.env.workers.run(partial(_records, data, *names))
 

@@ -134,7 +134,7 @@ CHECKSUM_HEADERS = tuple(name for name in _CHECKSUMS if name.startswith("x-amz-"
 
 
 class Checksums:
-    """Verifies the checksums that a request's `headers` carry, or announce as a trailer."""
+    """The checksums that a request's `headers` carry, or announce as a trailer."""
 
     def __init__(self, headers: Mapping[str, str]) -> None:
         self._expected = [(name, headers[name]) for name in _CHECKSUMS if name in headers]

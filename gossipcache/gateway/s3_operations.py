@@ -32,7 +32,7 @@ _ANY = ".*"
 
 
 class S3Error(GossipcacheError):
-    """An error with a code that the clients know."""
+    """An error with an S3 error code."""
 
     def __init__(self, status: int, name: str, message: str, hint: str | None = None) -> None:
         super().__init__(message, hint)
@@ -48,7 +48,7 @@ class Operation:
     method: str
     resource: Resource
     selectors: tuple[str, ...] = ()
-    """The query parameters and headers that tell it from the operations after it."""
+    """The query parameters and headers that distinguish it from the operations after it."""
     query: Allowlist = field(default_factory=dict)
     headers: Allowlist = field(default_factory=dict)
 
@@ -186,7 +186,7 @@ _DELETE_ENTRY = _allow("ETag", "Key") | {"VersionId": "null"}
 
 
 def identify_operation(request: Request, resource: Resource) -> str:
-    """Return the name of the operation that `request` asks for.
+    """Return the name of the operation that `request` invokes.
 
     Headers that a presigned URL carries in its query must have been moved to `request.headers`.
     Raises `S3Error` if the operation, or any of its parameters, is not supported.
@@ -205,7 +205,7 @@ def identify_operation(request: Request, resource: Resource) -> str:
             _check_allowed(headers, {**_COMMON_HEADERS, **operation.headers})
             return operation.name
     _check_allowed(request.query, _COMMON_QUERY)
-    raise S3Error(405, "MethodNotAllowed", f"{request.method} is not possible here")
+    raise S3Error(405, "MethodNotAllowed", f"invalid method for this resource: {request.method}")
 
 
 def check_delete_entry(entry: Mapping[str, str]) -> None:

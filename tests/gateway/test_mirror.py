@@ -50,7 +50,7 @@ def describe(path: str) -> File:
 
 
 class FakeOrigin:
-    """Stands in for `Origin`, with the one repository `lab/model`."""
+    """A fake `Origin` with the one repository `lab/model`."""
 
     address = "https://hub.example"
 
@@ -86,7 +86,7 @@ class FakeOrigin:
 
 @dataclass
 class Recorder:
-    """Stands in for `Exchange`, and keeps the response, even an aborted one."""
+    """A fake `Exchange` that records the response, even an aborted one."""
 
     request: Request
     request_body: bytes

@@ -24,6 +24,11 @@ from tests.gateway.test_oci import digest_of, image, push_blob
 
 MIB = 2**20
 QUOTA_BYTES = 16 * MIB
+SINGLE_COPY_SETTINGS = {
+    "gateway.listen": "127.0.0.1:0",
+    "gateway.copies": 1,
+    "store.quota_bytes": QUOTA_BYTES,
+}
 
 
 @pytest.fixture(scope="module")
@@ -49,12 +54,7 @@ def test_a_name_that_moves_often_never_fills_the_store(small: Door) -> None:
 
 
 def test_a_full_node_makes_room_for_what_it_fetches() -> None:
-    settings = {
-        "gateway.listen": "127.0.0.1:0",
-        "gateway.copies": 1,
-        "store.quota_bytes": QUOTA_BYTES,
-    }
-    with cluster(nodes=2, settings=settings) as nodes:
+    with cluster(nodes=2, settings=SINGLE_COPY_SETTINGS) as nodes:
         one, two = map(Door, nodes)
         data = os.urandom(5 * MIB)
         assert one("PUT", "/cache/file", data).status == 201
@@ -207,12 +207,7 @@ async def test_content_stays_while_nobody_knows_whether_its_name_is_there() -> N
 
 
 def test_get_keeps_only_copy_of_build_result_when_store_is_full() -> None:
-    settings = {
-        "gateway.listen": "127.0.0.1:0",
-        "gateway.copies": 1,
-        "store.quota_bytes": QUOTA_BYTES,
-    }
-    with cluster(nodes=2, settings=settings) as nodes:
+    with cluster(nodes=2, settings=SINGLE_COPY_SETTINGS) as nodes:
         one, two = map(Door, nodes)
         result = os.urandom(10 * MIB)
         assert two("PUT", "/cache/ac/result", result).status == 201
