@@ -164,7 +164,7 @@ class NodeConfig:
     home: PurePath
     name: str
     listen: Address | None
-    """None: no network port, as for a node that a command has started."""
+    """None: no network port, as for an auto-started node without `listen` or `join`."""
     join: tuple[Address, ...] = ()
     advertise: Address | None = None
     """The address for other nodes, if it differs from `listen`."""

@@ -392,8 +392,8 @@ def join_command(shared: Shared, code: str, listen: str | None) -> None:
 def _own_home(shared: Shared, command: str) -> Home:
     """Return the home that `command` puts into a cluster, locked until the command exits.
 
-    Raises `NotPermitted` if the commands of this user go to the node of the machine, which would
-    stay outside, and `HomeInUse` if another host runs a node on the home.
+    Raises `NotPermitted` if this user's commands go to the system-wide node, which would not join,
+    and `HomeInUse` if another host runs a node on the home.
     """
     home = shared.home
     if home.is_default and not home.is_held() and not home.cluster_path.exists():

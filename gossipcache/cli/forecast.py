@@ -23,17 +23,17 @@ PUBLISHER_COPIES = 1.22
 COPIES_INTO_ZONE = 1.04
 
 PIECE_BYTES = 4 * 2**20
-"""Of a large file."""
+"""The piece size of a large file."""
 
 
 @dataclass(frozen=True, slots=True)
 class Broadcast:
-    """One file that a node publishes, and that all others want at once."""
+    """One file that a node publishes, and that all other nodes download concurrently."""
 
     nodes: int
     size_bytes: int
     rate_bytes_s: float
-    """What each node sends and receives at once."""
+    """The full-duplex bandwidth of each node."""
     zones: int
 
     @property
@@ -47,7 +47,7 @@ class Broadcast:
 
 @dataclass(frozen=True, slots=True)
 class Forecast:
-    """What will happen."""
+    """The estimated durations and traffic of a broadcast."""
 
     half_s: float
     """Until half of the nodes have the file."""
@@ -57,20 +57,22 @@ class Forecast:
     """The shortest possible time."""
     sent_by_publisher_bytes: int
     into_a_zone_bytes: int
-    """What comes into each zone from others, at most."""
+    """The maximum inbound traffic of one zone."""
     between_zones_bytes: int
-    """All that crosses between zones."""
+    """The total cross-zone traffic."""
     safe_after_s: float
-    """From then on other nodes have all of the file, and the publisher may die."""
+    """Until another node has a complete copy, so that the publisher may fail."""
     last_without_zone_s: float
-    """Until all others have it, if a zone dies when half of the time is over."""
+    """Until all others have it, if one zone fails halfway through."""
 
 
 def forecast(wanted: Broadcast) -> Forecast:
     """Estimate the times and the traffic of a broadcast. Raise `UsageError` if it is invalid."""
     if wanted.nodes < 2 or not 1 <= wanted.zones <= wanted.nodes or wanted.size_bytes < 1:
-        hint = "give a size, at least 2 nodes, and at most as many zones as nodes"
-        raise UsageError("this is no broadcast", hint)
+        hint = "specify a size, at least 2 nodes, and at most as many zones as nodes"
+        raise UsageError(
+            "invalid broadcast: the size or the number of nodes or zones is out of range", hint
+        )
     copies = COPIES_INTO_ZONE if wanted.zones > 1 else 0.0
     return Forecast(
         half_s=MEDIAN_FACTOR * wanted.bound_s,

@@ -61,7 +61,7 @@ def send_command(
     """Send a file, a folder or stdin (-) to another machine. No node and no cluster is needed.
 
     Prints the line to run there, `gossipcache get CODE`, and waits until the other machine has
-    everything. The code works once, for the first receiver that uses it. Ctrl-C ends it at once.
+    everything. The code works once, for the first receiver that uses it. Press Ctrl-C to cancel.
 
     All that travels is encrypted, and only who has the code can get it. If the connection breaks,
     run the same line there again: it goes on where it stopped.
@@ -130,14 +130,14 @@ def get_command(
 ) -> None:
     """Get what another machine sends by `gossipcache send`.
 
-    CODE is what the other machine shows, a file that holds it, or - for stdin. If there is a folder
-    at PATH, the file or folder is put into it. A directory is never merged into an existing one,
-    unless you name that with --merge -O PATH. A pipe or device gets a file as it comes; if that
-    fails, a part of the file can be there.
+    CODE is what the other machine shows, a file that holds it, or - for stdin. If PATH is a
+    directory, the download is stored inside it. A directory is merged into an existing one only
+    with --merge -O PATH. A pipe or device receives a file as a stream, which is left incomplete if
+    the transfer fails.
 
-    If this is interrupted, run it again: it goes on where it stopped, even with a new code. Exit 3
-    if the code was used or has ended, 4 if the sender cannot be reached, 5 if it stops responding,
-    8 if the output exists, 10 if another receiver is using the code.
+    If this is interrupted, run it again to resume, even with a new code. Exit 3 if the code was
+    used or has expired, 4 if the sender cannot be reached, 5 if it stops responding, 8 if the
+    output exists, 10 if another receiver is using the code.
     """
     from gossipcache.client.exports import is_stdout, open_stream, own_umask
     from gossipcache.handover.meeting import call, wait

@@ -34,8 +34,8 @@ from gossipcache.units import format_size
 def limits_command(shared: Shared, /, cid: str | None, tag: str, **wanted: Any) -> None:
     """Show or change how much the running node sends and fetches.
 
-    A change holds at once, also for what is under way, until the node ends. To keep a limit,
-    use `gossipcache config set` instead. Control messages are never held back.
+    A change applies immediately, also to running transfers, until the node stops. To keep a limit,
+    use `gossipcache config set` instead. Control messages are never throttled.
     """
     reset = wanted.pop("reset")
     given = {name: value for name, value in wanted.items() if value is not None}

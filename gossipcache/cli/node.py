@@ -65,7 +65,7 @@ def _run_options(command: F) -> F:
         click.option("--join", multiple=True, metavar="HOST:PORT",
                      help="Any member, or dns:NAME:PORT for all nodes of a name; repeatable."),
         click.option("--forget-members", is_flag=True,
-                     help="Forget the members of last time. Not saved; unsets a saved --join."),
+                     help="Forget the last run's members and a saved --join. Applies once."),
         click.option("--advertise", metavar="HOST:PORT", help="What others dial, if it differs."),
         click.option("--role", "roles", multiple=True, type=click.Choice(("peer", "scheduler")),
                      help="Default: both."),
@@ -108,7 +108,7 @@ def node_group() -> None:
 @shared_options
 @pass_shared
 def run_command(shared: Shared, /, invite: str | None, **flags: object) -> None:
-    """Run in the foreground until SIGINT or SIGTERM; a second signal forces the end.
+    """Run in the foreground until SIGINT or SIGTERM; a second signal forces an exit.
 
     Flags apply to this run only, and are not saved in config.toml.
     """

@@ -30,7 +30,7 @@ def plan_command(
 ) -> None:
     """Forecast how long a file takes to reach all machines.
 
-    Also: what crosses between zones, and what the death of a zone does. The command scales the
+    Also estimates cross-zone traffic and the effect of losing a zone. The command scales the
     theoretical minimum by factors measured in simulated broadcasts. It needs no cluster.
     """
     if not link or not node_rate:

@@ -85,10 +85,10 @@ def unpin_command(shared: Shared, task: TaskQuery) -> None:
 @shared_options
 @pass_shared
 def gc_command(shared: Shared, dry_run: bool) -> None:
-    """Evict what quota and idle time say. The last copy of the cluster stays.
+    """Remove unused files to free disk space. The last copy in the cluster is kept.
 
     Also removes your outputs of `Cache.get` whose content is no longer in the store, even if a
-    program is using them. On a system-wide node, other users than root can do only this (exit 10).
+    program is using them. On a system-wide node, users other than root can do only this (exit 10).
     """
     from gossipcache.client.arguments import outputs_of
     from gossipcache.client.kept import KeptOutputs, look_up_tasks

@@ -135,13 +135,13 @@ def _file_parts(file: Any, read: Callable[[int], object]) -> Iterator[memoryview
         found = _part(part)
         if not found:
             if is_first:
-                _check_is_empty(file)
+                _check_not_at_end(file)
             return
         is_first = False
         yield found
 
 
-def _check_is_empty(file: Any) -> None:
+def _check_not_at_end(file: Any) -> None:
     """Raise `UsageError` if `file` returned no bytes only because it is positioned at its end."""
     # We do not seek to find the size, because a compressed stream would be read twice.
     with suppress(AttributeError, OSError):

@@ -270,7 +270,7 @@ class Cache:
         of the node's own copy. To get a file that is yours to change, use `export`.
 
         The file is in `~/.cache/gossipcache`, or in `files` of the home if you chose one. The path
-        is valid while the node stores this content, and for an hour afterwards. It ends earlier
+        is valid while the node stores this content, and for an hour afterwards. It expires earlier
         after `delete` or `gc`, once `get` has returned two newer versions, or if the outputs exceed
         the node's quota; docs/python.md has the exact rules. You may delete it at any time.
 
@@ -337,7 +337,7 @@ class Cache:
         stop = None if count is None else offset + count
 
         def read_once() -> bytes:
-            found = io.BytesIO()  # it gives its bytes away without a copy
+            found = io.BytesIO()  # getvalue() does not copy the buffer.
             read_range(self._node(), found.write, cid, query, offset, stop)
             return found.getvalue()
 

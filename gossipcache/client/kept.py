@@ -42,7 +42,7 @@ _TRASH_PREFIX = ".trash-"
 _WRITERS = 0o222
 
 LookUp = Callable[[Sequence[str]], StoreLookup]
-"""Ask the node about task ids in hex."""
+"""Look up task ids, in hex, in the node's store."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ class KeptOutputs:
             with _lock(directory, math.inf if timeout_s is None else timeout_s):
                 if is_new := not _is_intact(path):
                     staged = directory / ".staged"
-                    _remove(staged)  # as a killed process leaves it
+                    _remove(staged)  # A killed process may have left it behind.
                     write(staged)
                     _protect(staged)
                     (directory / ".mtime").write_text(str(staged.stat().st_mtime_ns))
@@ -108,7 +108,7 @@ class KeptOutputs:
             is_due = not stamp.exists() or abs(_age_s(stamp)) >= PRUNE_INTERVAL_S
             if is_due or (is_new and len(os.listdir(self.path)) <= MAX_TASKS_ALWAYS_SCANNED):
                 outputs = self.scan()
-                with suppress(OSError):  # A full disk is a reason more to prune.
+                with suppress(OSError):  # A full disk must not prevent pruning.
                     _touch(stamp)
             elif is_new:
                 outputs = self._scan_task(task_id)
@@ -136,7 +136,7 @@ class KeptOutputs:
         return outputs
 
     def prune(self, outputs: Sequence[KeptOutput], store: StoreLookup) -> None:
-        """Remove those of `outputs` whose lifetime is over. Look up `store` after the scan."""
+        """Remove those of `outputs` that have expired. Look up `store` after the scan."""
         self._remove_outputs(_select_expired(outputs, store))
 
     def remove_orphans(self, look_up: LookUp, *, dry_run: bool = False) -> list[KeptOutput]:
@@ -175,7 +175,7 @@ class KeptOutputs:
 
 
 def look_up_tasks(client: ControlClient, task_ids: Sequence[str]) -> StoreLookup:
-    """Ask the node which content its store has of these tasks."""
+    """Return which content the node stores for these tasks."""
     digests: dict[str, str] = {}
     deleted: tuple[str, ...] = ()
     quota_bytes = 0

@@ -254,9 +254,10 @@ def _may_start_lone(home: Home) -> bool:
 
 
 def comes_up(client: ControlClient) -> bool:
-    """Waits for a node that holds the home but does not listen yet, and for the node of the machine
-    if it starts again. Returns whether a node listens. Raises `HomeInUse` if the node is out of
-    reach on another host."""
+    """Wait for a node that is starting, or for the system-wide node to restart.
+
+    Returns whether a node is listening. Raises `HomeInUse` if it runs on another host.
+    """
     began = time.monotonic()
     while True:
         limit_s = START_TIMEOUT_S if client.home.is_held() else MACHINE_RESTART_S

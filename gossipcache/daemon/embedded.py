@@ -84,10 +84,10 @@ async def running_node(
     if config.listen is not None:
         if settings["forget_members"]:
             home.forget_members()
+        if settings.origin("listen") in ("file", "default"):
+            config = replace(config, listen=await _reuse_port(home, config.listen))
         if credentials is not None and not config.join:
             config = replace(config, join=tuple(map(parse_address, home.read_seeds())))
-        if config.listen is not None and settings.origin("listen") in ("file", "default"):
-            config = replace(config, listen=await _reuse_port(home, config.listen))
     node = Node(real_env(), config, identity, credentials)
     async with trio.open_nursery() as nursery:
         try:
@@ -134,7 +134,7 @@ async def _reuse_port(home: Home, listen: Address) -> Address:
     if listen.port or not (port := home.read_port()):
         return listen
     if await _is_taken(replace(listen, port=port)):
-        _log.warning("another program has port %d now: taking a new one", port)
+        _log.warning("port %d is in use by another program, so picking a new one", port)
         return listen
     return replace(listen, port=port)
 

@@ -53,18 +53,18 @@ def test_forecast_matches_simulator() -> None:
         assert simulated == pytest.approx(estimate, rel=0.1)
 
 
-def test_nothing_crosses_where_there_is_one_zone() -> None:
+def test_forecast_has_no_cross_zone_traffic_when_single_zone() -> None:
     assert forecast(Broadcast(800, GIB, GIB, zones=1)).between_zones_bytes == 0
 
 
-def test_a_small_file_takes_longer_than_its_size_says() -> None:
-    """A file of one piece goes from node to node, as a whole: 1,024 nodes are ten turns."""
+def test_bound_counts_rounds_when_file_is_one_piece() -> None:
+    """A single piece cannot be pipelined, so 1,024 nodes take ten rounds."""
     assert Broadcast(1024, 4 * 2**20, 4 * 2**20, zones=1).bound_s == 10
 
 
 @pytest.mark.parametrize(
     "broadcast", [Broadcast(1, 1, 1, 1), Broadcast(2, 0, 1, 1), Broadcast(2, 1, 1, 3)]
 )
-def test_what_is_no_broadcast_is_refused(broadcast: Broadcast) -> None:
+def test_forecast_is_refused_when_broadcast_is_invalid(broadcast: Broadcast) -> None:
     with pytest.raises(UsageError):
         forecast(broadcast)

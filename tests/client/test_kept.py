@@ -257,7 +257,7 @@ async def test_get_keeps_two_outputs_when_content_exceeds_quota(tmp_path: Path) 
         assert paths[1].read_bytes() == BIG
 
 
-def test_prune_removes_output_an_hour_after_content_left_store(
+def test_prune_removes_output_one_hour_after_content_left_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     outputs, now = KeptOutputs(tmp_path), time.time()
