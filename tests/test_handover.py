@@ -228,7 +228,7 @@ def test_an_interrupted_get_goes_on_where_it_stopped(tmp_path: Path) -> None:
     assert result["resumed_bytes"] >= 3 * PART_BYTES
     assert (tmp_path / "copy").read_bytes() == data
     assert sender.result() == "127.0.0.1"
-    assert "has gone before the end" in sender.said[0]
+    assert "disconnected early" in sender.said[0]
 
 
 def test_another_sender_goes_on_and_replaces_what_has_changed(tmp_path: Path) -> None:

@@ -235,7 +235,7 @@ def call(code: HandoverCode, session: Session[R], say: Say, hint: str, *, home: 
             except ConnectionLost as error:
                 if not partner.moved_bytes:
                     raise
-                say(f"{error.message}: calling again")
+                say(f"{error.message}: reconnecting")
                 try:
                     partner = await _dial(code, security, hint)
                 except NodeUnreachable:
@@ -283,7 +283,7 @@ def wait(
     at_once: float = math.inf,
 ) -> R:
     """Calls `show` with a new code, and waits for a machine that calls by it. Returns the result of
-    the first `session` that succeeds; with that the code ends. Only the first caller may connect
+    the first `session` that succeeds; the code then expires. Only the first caller may connect
     again; others are refused, and reported through `say`.
 
     `listen` is an address as the user gives it. `at_once` is how many sessions may run: one that
@@ -342,7 +342,7 @@ def wait(
                 if isinstance(error, PeerUnresponsive):
                     say(f"{error.message}. It can still resume with the same code")
                 elif partner.moved_bytes:
-                    say(f"{partner.name} has gone before the end. It can resume with the same code")
+                    say(f"{partner.name} disconnected early. It can resume with the same code")
                 return
             nursery.cancel_scope.cancel()
 

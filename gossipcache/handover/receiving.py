@@ -178,9 +178,11 @@ async def take(
     *,
     merge: bool = False,
 ) -> dict[str, Any]:
-    """Receives a file or folder, and writes it to `output`. With `merge`, a directory is written
-    into the directory `output` itself. Raises `Conflict`, `NoSpace`, `NotPermitted`, `UsageError`,
-    and `SourceChanged` if the sender cannot read it any more."""
+    """Receive a file or directory, and write it to `output`.
+
+    With `merge`, a directory is written into `output` itself. Raises `Conflict`, `NoSpace`,
+    `NotPermitted`, `UsageError`, and `SourceChanged` if the sender can no longer read it.
+    """
     started = time.monotonic()
     offer = await partner.receive(Offer)
     if offer.listing_size > min(offer.size, MAX_LISTING_BYTES):
@@ -205,12 +207,12 @@ async def take(
                 executable=offer.executable,
                 times=offer.times,
             )
-            await trio.to_thread.run_sync(_place_content, content, target, options)
+            await trio.to_thread.run_sync(_write_output, content, target, options)
         except NoSpace:
             arrival.remove()  # A full disk would harm other programs.
             raise
         await in_thread(arrival.remove)
-    await partner.send_last(Taken())  # The output is in its place even if this fails.
+    await partner.send_last(Taken())  # The output is complete even if this fails.
     return {
         "path": str(target),
         "size": offer.size,
@@ -221,7 +223,7 @@ async def take(
     }
 
 
-def _place_content(content: OpenContent, target: PurePath, options: OutputOptions) -> None:
+def _write_output(content: OpenContent, target: PurePath, options: OutputOptions) -> None:
     place(
         OsDisk(),
         content,

@@ -154,9 +154,10 @@ class Reader:
         return piece_digest(buffer) == digest
 
     def parts(self, offsets: Iterable[int]) -> Generator[tuple[int, memoryview]]:
-        """Yields the parts at `offsets`, each with its offset. A thread reads the next
-        part meanwhile. Raises `SourceChanged`, at the end also for files that have changed since
-        they were read."""
+        """Yield each of `offsets` with its part, while a thread reads ahead.
+
+        Raises `SourceChanged`, also after the last part if a file has changed since it was read.
+        """
         buffers = cycle([memoryview(bytearray(PART_BYTES)) for _ in range(2)])
         previous: tuple[int, memoryview] | None = None
         with closing(ThreadLane()) as reading:

@@ -95,7 +95,7 @@ def test_a_pipe_goes_into_a_pipe_and_goes_on_after_a_broken_connection(tmp_path:
         two.run("ss", "--kill", "dst", one.address)
         assert receiver.wait(LIMIT_S) == 0
         assert receiver.stdout is not None
-        assert "broke: calling again" in receiver.stdout.read()
+        assert "broke: reconnecting" in receiver.stdout.read()
         assert sender.wait(LIMIT_S) == 0
         assert (two.folder / "copy").read_bytes() == content
         assert files(two) == ["copy"]
