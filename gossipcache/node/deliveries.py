@@ -275,8 +275,8 @@ class Deliveries:
     async def _fetch(self, delivery: _Delivery) -> None:
         size = delivery.signed.manifest.size
         stored = self._services.store.find(delivery.signed.task_id)
-        is_begun = stored is not None and same_pieces(stored.signed, delivery.signed)
-        if not (is_begun or self._exceeds_share(delivery.signed)):
+        is_started = stored is not None and same_pieces(stored.signed, delivery.signed)
+        if not (is_started or self._exceeds_share(delivery.signed)):
             await self._make_room(delivery)  # `fetch` would evict only spare copies.
         self._check_room(delivery.signed)
         try:

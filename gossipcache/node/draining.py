@@ -46,7 +46,7 @@ async def drain(services: Services, meter: Meter) -> DrainResult:
 
     Raises `NoSpace` with the names of the tasks that no other node can take, `NotPermitted` if
     this is the last scheduler of other members, and `Busy` if this runs already. If it fails or is
-    cancelled, the node goes on as before.
+    cancelled, the node keeps running.
     """
     try:
         services.draining.acquire_nowait()

@@ -62,11 +62,11 @@ R = TypeVar("R")
 async def make_room(services: Services, size_bytes: int, *, is_wanted: bool = False) -> None:
     """Evict until `size_bytes` more fit into the quota and leave `min_free` on the disk.
 
-    Replaced content goes first. Nothing goes for content that could never fit. The caller still
-    has to handle `NoSpace`.
+    Superseded content is evicted first, and nothing is evicted for content that could never fit.
+    The caller still has to handle `NoSpace`.
 
     `is_wanted`: the space is for an import or a wanted copy, not for cache. Only then may a last
-    copy go, and only one that exceeds the share of its publisher.
+    copy be evicted, and only one that exceeds the share of its publisher.
     """
     store, backoff = services.store, services.eviction_backoff
     is_backing_off = trio.current_time() < backoff.retry_at
@@ -91,7 +91,7 @@ async def make_room(services: Services, size_bytes: int, *, is_wanted: bool = Fa
 
 
 async def with_room(services: Services, work: Callable[[], Awaitable[R]]) -> R:
-    """Runs an import's `work`. If the store has no room, makes room and runs it once more."""
+    """Run an import's `work`. If the store is full, evict and retry once."""
     try:
         return await work()
     except NoSpace as full:
@@ -103,7 +103,7 @@ async def with_room(services: Services, work: Callable[[], Awaitable[R]]) -> R:
 
 
 async def gc(services: Services, *, dry_run: bool) -> GcResult:
-    """`gc`: evicts tasks that have expired, were not used for long, or take needed space."""
+    """Evict tasks that have expired, are idle, or exceed the quota or `min_free`."""
     store = services.store
     has_ttl = any(one.expires_at is not None for one in store.tasks(unpublished=True))
     if has_ttl or services.config.store.idle_ttl_s is not None:
@@ -122,12 +122,13 @@ async def _evict_some(
     is_wanted: bool = False,
     max_refusals: float = inf,
 ) -> GcResult:
-    """Evicts tasks that have expired or were not used for long. Then evicts the least recently used
-    ones, until `need_bytes` fit into the quota and leave `min_free` on the disk.
+    """Evict expired and idle tasks, then the least recently used until `need_bytes` fit.
+
+    They fit if the quota holds and `min_free` remains on the disk.
 
     A complete copy stays unless enough other copies remain, the task has expired, or the space
-    `is_wanted` and the publisher exceeds a share of the store (`Shares`). If the disk does not
-    remove a task, the next one goes. Raises its `OSError` if there is no room then.
+    `is_wanted` and the publisher exceeds a share of the store (`Shares`). If a removal fails,
+    we try the next task, and raise the `OSError` only if there is still too little space.
     """
     failure: OSError | None = None
     removed: dict[str, None] = {}

@@ -109,8 +109,10 @@ def _check_digest(store: Store, stored: StoredTask) -> None:
 
 
 async def is_over(services: Services, stored: StoredTask) -> bool:
-    """Whether the task was deleted, has expired or was replaced, as its record says. If the
-    replicas do not answer, their last known time tells whether the task has expired."""
+    """Return whether the task's record shows that it was deleted, replaced or has expired.
+
+    If the record replicas do not respond, expiry is judged by their last known time.
+    """
     if is_surely_valid(services, stored):
         return False
     try:

@@ -361,7 +361,7 @@ async def _publish(
 
 
 async def _renew(services: Services, content: Content, current: SignedManifest) -> SignedManifest:
-    """Extend the life and the copies of `current` to what the import asks for.
+    """Extend the life and the copies of `current` to what the import requests.
 
     Returns `current` itself if that suffices. Raises `Conflict` if it was deleted or replaced.
     """

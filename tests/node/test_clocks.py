@@ -119,7 +119,7 @@ def test_only_copy_is_kept_when_one_of_two_schedulers_is_briefly_wrong(skew_s: f
     in_cluster(test, nodes=2, store=STORE)
 
 
-def test_drain_hands_over_file_with_ttl_when_clock_is_ahead() -> None:
+def test_drain_replicates_file_with_ttl_when_clock_is_ahead() -> None:
     async def test(world: World) -> None:
         peer = await add_peer(world)
         await world.import_content(peer, "file", SIZE, ttl_s=DAY_S)

@@ -177,13 +177,13 @@ class Write:
         if change.renewal is not None:
             # Without its renewal, a restored task would fall back to its first, shorter life.
             renewed = open_renewal(self.manifest, change.renewal)
-            if self._may_ask_for_copies(change.renewal.signer, self.manifest, renewed):
+            if self._may_request_copies(change.renewal.signer, self.manifest, renewed):
                 renewal = change.renewal
         return RecordValue(
             version=max(version, last + 1), manifest=change.manifest, renewal=renewal
         )
 
-    def _may_ask_for_copies(
+    def _may_request_copies(
         self, node: NodeId, current: SignedManifest, renewed: SignedManifest
     ) -> bool:
         limit = max(current.manifest.copies, MAX_COPIES_BY_OTHERS)
@@ -231,7 +231,7 @@ class Write:
         if renewal.manifest_name != standing.name:
             raise Conflict("the task was replaced by now")
         renewed = open_renewal(standing, self.change.renewal)
-        if not self._may_ask_for_copies(self.sender, standing, renewed):
+        if not self._may_request_copies(self.sender, standing, renewed):
             raise NotPermitted(
                 f"only its publisher may ask for more than {MAX_COPIES_BY_OTHERS} copies of it"
             )

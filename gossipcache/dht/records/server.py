@@ -230,12 +230,12 @@ class RecordServer:
 
         async def ask_one(node: NodeId, message: Message) -> None:
             nonlocal left
-            asked_at = trio.current_time()
+            sent_at = trio.current_time()
             try:
                 kind = _ANSWERS[type(message)]
                 answers[node] = answer = await self._links.request(node, message, kind, ASK_S)
                 if isinstance(answer, RegistersAnswer):
-                    wall_s = estimate_remote_time(self._env, answer.wall_s, asked_at)
+                    wall_s = estimate_remote_time(self._env, answer.wall_s, sent_at)
                     self._clocks[node] = trio.current_time(), wall_s
             except (GossipcacheError, OSError):
                 self._metrics.count("scheduler_requests_failed")
@@ -517,8 +517,10 @@ class RecordServer:
             yield
 
     def _wall_s(self) -> float:
-        """The time that decides what has expired: the median of the schedulers' clocks. Of two
-        medians the earlier one counts, so that one wrong clock never expires anything early."""
+        """Return the low median of the schedulers' clocks, by which expiry is judged.
+
+        We use the low median so that one wrong clock never expires anything early.
+        """
         return self._median_times()[0]
 
     def _median_times(self) -> tuple[float, float]:
@@ -537,13 +539,13 @@ class RecordServer:
         return latest_s - earliest_s <= CLOCK_TOLERANCE_S
 
 
-def estimate_remote_time(env: Env, wall_s: int, asked_at: float) -> float:
-    """Return what a remote clock shows now, given its response to a request sent at `asked_at`.
+def estimate_remote_time(env: Env, wall_s: int, sent_at: float) -> float:
+    """Return what a remote clock shows now, given its response to a request sent at `sent_at`.
 
-    `asked_at` is monotonic, because the local wall clock may have jumped since.
+    `sent_at` is monotonic, because the local wall clock may have jumped since.
     """
     local_s = env.wall_time()
-    return local_s + clock_ahead_s(wall_s, local_s - (trio.current_time() - asked_at), local_s)
+    return local_s + clock_ahead_s(wall_s, local_s - (trio.current_time() - sent_at), local_s)
 
 
 def clock_ahead_s(wall_s: int, asked_s: float, answered_s: float) -> float:

@@ -79,7 +79,7 @@ LOOK_AGAIN_S = 5.0
 
 MAX_UNCONFIRMED_S = 24 * 3600.0
 """After this long without a second clock, the remaining scheduler is believed. Otherwise nothing
-would ever expire in a cluster that has lost the others for good."""
+would ever expire in a cluster that has lost the others permanently."""
 
 _TRANSIENT = (Busy, NodeUnreachable, NotReady, ProtocolError, TimedOut)
 Reply = TypeVar("Reply", RecordsRead, RecordsWritten)
@@ -107,7 +107,7 @@ class Page:
 
 
 class SchedulerClock:
-    """Remembers the last time that a scheduler reported, and advances it by the monotonic clock.
+    """The time that a scheduler last reported, advanced by the monotonic clock.
 
     Times are in seconds since 1970. Worker threads may read them.
     """
@@ -265,11 +265,11 @@ class RecordService:
         with suppress(TimedOut):
             while left:
                 some = tuple(left[:MAX_TASKS])
-                asked_at = trio.current_time()
+                sent_at = trio.current_time()
                 answer = await self._ask(ReadRecords(task_ids=some), RecordsRead, deadline)
                 self.clock.update(
-                    estimate_remote_time(self._env, answer.wall_s, asked_at),
-                    estimate_remote_time(self._env, answer.latest_wall_s, asked_at),
+                    estimate_remote_time(self._env, answer.wall_s, sent_at),
+                    estimate_remote_time(self._env, answer.latest_wall_s, sent_at),
                     is_confirmed=answer.is_time_confirmed,
                 )
                 for task_id, value in zip(some, answer.values, strict=False):

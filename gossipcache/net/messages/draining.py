@@ -6,7 +6,7 @@ from gossipcache.signed.wire import Message
 
 
 class SuccessorRequest(Message, frozen=True, kw_only=True, tag="successor_request"):
-    """From a draining scheduler to the others: will you stay? Answered by `SuccessorResponse`."""
+    """From a draining scheduler to the others, to find one that will remain in the cluster."""
 
 
 class SuccessorResponse(Message, frozen=True, kw_only=True, tag="successor_response"):

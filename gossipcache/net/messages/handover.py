@@ -9,10 +9,10 @@ It refuses every TLS key but that of its first caller.
 Each message has its length before it (4 bytes). A length of 0 is a heartbeat, which both sides send
 every 5 seconds. A side that waits for 30 seconds without receiving anything disconnects.
 
-The sender begins with `Offer`. The receiver answers with `Held`. The sender compares, and sends the
-parts that are missing or differ in ascending order, then `AllSent`. When the output has its place,
-the receiver says `Taken`. If the connection breaks before that, the receiver comes again, and keeps
-what it has. Parts are counted from the end of the listing.
+The sender starts with `Offer`, and the receiver responds with `Held`. The sender then sends the
+parts that are missing or differ, in ascending order, followed by `AllSent`. Once the output is
+complete, the receiver sends `Taken`. If the connection fails before that, the receiver reconnects
+and resumes. Parts are counted from the end of the listing.
 """
 
 from __future__ import annotations
@@ -50,8 +50,10 @@ class Offer(Message, frozen=True, kw_only=True, tag="offer"):
 
 
 class Held(Message, frozen=True, kw_only=True, tag="held"):
-    """From the receiver: an earlier try has brought so many parts of 4 MiB, the last of which may
-    be shorter. A `PartDigest` follows for each."""
+    """From the receiver: the number of 4 MiB parts that it holds from an earlier attempt.
+
+    The last one may be shorter. A `PartDigest` follows for each.
+    """
 
     parts: Size
 

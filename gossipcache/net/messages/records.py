@@ -77,7 +77,7 @@ class TaskChange(Record, frozen=True, kw_only=True):
     everything. Otherwise content with this digest. With a tombstone: the version of the record,
     or empty."""
     is_restore: bool = False
-    """A holder gives the record back that its schedulers have lost: `manifest`, with its
+    """A holder restores a record that the schedulers have lost: `manifest`, with its
     `renewal` if there is one."""
     disproves: Digest | None = None
     """The name of a false manifest. A scheduler sends this with `is_restore`, after it has verified
@@ -93,11 +93,12 @@ class ReadRecords(Message, frozen=True, kw_only=True, tag="read_records"):
 
 
 class RecordsRead(Message, frozen=True, kw_only=True, tag="records_read"):
-    """The records of the first tasks of the request, as many as fit. None: too few schedulers
-    answered for this one. `wall_s`: the median of the schedulers' clocks (seconds since 1970). It
-    tells what has expired. An even number of clocks has two medians: `wall_s` is the earlier one,
-    and `latest_wall_s` the later one, at which a new TTL starts. `is_time_confirmed`: at least two
-    clocks were read, or the cluster has only one scheduler."""
+    """The records of the first tasks requested, as many as fit; None without a quorum.
+
+    `wall_s` is the low median of the schedulers' clocks, in seconds since 1970, and determines
+    expiry. `latest_wall_s` is the high median, at which a new TTL starts. `is_time_confirmed`: at
+    least two clocks were read, or the cluster has only one scheduler.
+    """
 
     values: Annotated[tuple[Value | None, ...], Meta(max_length=MAX_TASKS)]
     wall_s: Count

@@ -34,7 +34,7 @@ MAX_VERSIONS = 8
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """`size` bytes of the download from `start` on. They also stand in `source`, at `offset`."""
+    """`size` bytes of the download from `start` on. They also exist in `source`, at `offset`."""
 
     start: int
     size: int

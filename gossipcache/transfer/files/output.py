@@ -7,7 +7,7 @@ folders. So a user who may write to the same folder cannot direct a write to ano
 
 An output survives the death of any process. With the option `sync` it also survives a power cut.
 Without it, a file that replaces another one is still synced first, so that one of the two survives.
-A killed process leaves its hidden folder, and a later export into the same folder removes that.
+If a killed process leaves its staging directory behind, a later export beside it removes it.
 """
 
 from __future__ import annotations

@@ -513,7 +513,7 @@ class Catalogue:
         self.update_all(task_ids, lambda task: replace(task, invite=invite), sync=False)
 
     def renew(self, signed: SignedManifest) -> None:
-        """Takes the end and the number of copies from `signed`, if that is the same manifest.
+        """Adopt the expiry time and the number of copies of `signed`, if it is the same manifest.
 
         Neither is ever lowered, because `signed` may come from an outdated record.
         """

@@ -70,7 +70,7 @@ RemovalReason = Literal[
 """Why content leaves the store.
 
 deleted          A user deleted the task, or this copy.
-expired          The schedulers confirmed that its TTL is over.
+expired          The schedulers confirmed that its TTL has passed.
 superseded       A user published other content under its name.
 publisher_quota  A peer stored more here than its share (`Shares`), and the space is needed.
 unpublished      Its import failed, so no record names it.
@@ -840,8 +840,10 @@ class Store(Catalogue):
     def evictable(
         self, now: float, need_bytes: int = 0, *, is_disk_low: bool = False
     ) -> tuple[Eviction, ...]:
-        """Proposes tasks to evict at `now` (seconds since 1970), so that `need_bytes` more fit.
-        The caller asks the cluster, calls `evict`, and stops when there is enough space."""
+        """Propose tasks to evict at `now` (seconds since 1970), so that `need_bytes` more fit.
+
+        The caller checks with the cluster, calls `evict`, and stops when there is enough space.
+        """
         return _evictions(
             self.tasks(),
             now,
@@ -886,8 +888,8 @@ class Store(Catalogue):
     ) -> None:
         """Remove content that the catalogue no longer names, and log why.
 
-        Every removal ends here. If the disk refuses, `tidy` retries later; with `must_succeed`,
-        this raises `OSError` instead.
+        Every removal goes through here. If the disk refuses, `tidy` retries later; with
+        `must_succeed`, this raises `OSError` instead.
         """
         if must_succeed:
             self.files.remove(task)

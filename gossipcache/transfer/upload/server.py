@@ -46,8 +46,8 @@ class PieceServer:
         limits: TransferLimits,
         scheduler_time: Callable[[], float],
     ) -> None:
-        """`arrivals`: of this node's `Downloader`, so that new pieces are served at once.
-        `scheduler_time` judges expiry, in seconds since 1970."""
+        """`arrivals`: of this node's `Downloader`, so that new pieces are served immediately.
+        `scheduler_time` returns the time by which to judge expiry, in seconds since 1970."""
         self._scheduler_time = scheduler_time
         self._me = me
         self._env = env
