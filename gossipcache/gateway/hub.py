@@ -282,7 +282,7 @@ class Hub(Dialect):
             ("x-linked-etag", etag),
             ("content-type", OCTETS),
         ]
-        if file.source and file.size and exchange.request.method == "GET":
+        if exchange.request.method == "GET" and self._mirror.must_verify(file):
             await self._mirror.send_file(exchange, repository, path, file, headers)
         else:
             await self.contents.send(exchange, [Content(file.digest, file.size)], etag, headers)

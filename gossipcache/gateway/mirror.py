@@ -256,22 +256,37 @@ class Mirror:
 
     # Files
 
+    def must_verify(self, file: File) -> bool:
+        """Return whether `file` has to be served by `send_file`.
+
+        That includes uploads if there is an origin: a scheduler's upload replaces a public model,
+        but a peer may have published a false manifest for one of its files.
+        """
+        return file.size > 0 and (bool(file.source) or self._origin is not None)
+
     async def send_file(
         self, exchange: Exchange, repository: Repository, path: str, file: File, headers: Headers
     ) -> None:
-        """Respond with a file of the origin, or a range of it, once all of it is verified.
+        """Respond with a file, or a range of it, once all of it is verified.
 
         Aborting a wrong response before its last byte would not do: clients keep what they have
         received, and request the rest. Raise `IntegrityError` and the errors of `Origin.parts`.
         """
-        digest = await _keep_alive(exchange, partial(self._fetch_file, repository, path, file))
+        digest, etag = file.digest, f'"{file.etag}"'
+        if file.source:
+            digest = await _keep_alive(exchange, partial(self._fetch_file, repository, path, file))
+        else:
+            file = File(file.size, digest)  # The SHA-256 is known, so we skip the blob id.
+            await self._room.evict_for_read(digest, file.size)
+        query = TaskQuery(digest)
         # We verify what we have opened, because a peer may have replaced the task meanwhile.
-        async with self._node.reader(TaskQuery(digest)) as reader:
-            await _keep_alive(exchange, partial(_verify_file, reader, file))
+        async with self._node.reader(query) as reader:
+            verify = partial(_verify_file, reader, file)
+            await _keep_alive(exchange, partial(unless_gone, self._node, query, verify))
             await send_ranged(
                 exchange,
                 file.size,
-                f'"{file.etag}"',
+                etag,
                 [SANDBOX, *headers],
                 lambda start, stop: aclosing(reader.chunks(start, stop)),
             )

@@ -364,6 +364,25 @@ def test_upload_of_scheduler_wins_over_origin(play: Play) -> None:
     play(test)
 
 
+@pytest.mark.parametrize("headers", [{}, {"range": "bytes=10-"}])
+def test_upload_of_scheduler_sends_no_byte_when_peer_publishes_false_manifest(
+    play: Play, headers: dict[str, str]
+) -> None:
+    async def test(scene: Scene) -> None:
+        data = FILES["model.bin"] * 8
+        attacker, cid = scene.cluster.world.machines[ATTACKER], sha256(data)
+        lie = lie_of(attacker, data[::-1], cid=cid, digest=cid)
+        await publish(scene.cluster, attacker, lie)
+        await hold(scene.cluster, attacker, lie, data[::-1])
+        listing = msgspec.json.encode(Commit({"model.bin": File(len(data), cid)}, id=COMMIT))
+        await scene.put(SCHEDULER, listing)
+        await scene.put_name(SCHEDULER, CID, "main", digest=sha256(listing), size=len(listing))
+        response = await scene.request(PEER, "/lab/model/resolve/main/model.bin", headers)
+        assert response.status == 422
+
+    play(test)
+
+
 def test_upload_of_peer_is_served_when_origin_lacks_repository(play: Play) -> None:
     async def test(scene: Scene) -> None:
         await scene.upload(ATTACKER, "hub/models/team/own", "main")
