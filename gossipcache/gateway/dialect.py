@@ -145,8 +145,8 @@ class Dialect:
         return "none" if standing is None else standing.version
 
     def now(self) -> float:
-        """The time in seconds since 1970."""
-        return self.node.services.env.wall_time()
+        """Return the schedulers' time, on which all gateways agree, in seconds since 1970."""
+        return self.node.services.records.clock.now()
 
 
 def names_etag(header: str | None, etag: str | None) -> bool:

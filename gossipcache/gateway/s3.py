@@ -133,7 +133,8 @@ class S3(Dialect):
             raise S3Error(400, "AuthorizationHeaderMalformed", str(error)) from error
         if claim is None:
             return None
-        if not claim.begins_at <= self.now() <= claim.ends_at:
+        # Not `now`: a client on this machine signs by the local clock, even if that is wrong.
+        if not claim.begins_at <= self.node.services.env.wall_time() <= claim.ends_at:
             raise S3Error(403, "RequestTimeTooSkewed", "the signature is too old", "set the clock")
         found = [(right, token, claim) for right, token in self.access.tokens if claim.is_by(token)]
         if not found:

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import cast
 from urllib.parse import parse_qsl
 
@@ -30,6 +31,7 @@ from tests.security.governed import Governed, governed
 
 SCHEDULER, OTHER_SCHEDULER, ATTACKER, PEER = "n0", "n1", "n2", "n3"
 ORIGIN_AGE_S = 5.0
+DAY_S = 24 * 3600.0
 COMMIT = "c0" * 20
 CID = "hub/models/lab/model"
 FILES = {"model.bin": b"true weights" * 20_000, "model.py": b"print('true code')"}
@@ -379,6 +381,18 @@ def test_upload_of_scheduler_sends_no_byte_when_peer_publishes_false_manifest(
         await scene.put_name(SCHEDULER, CID, "main", digest=sha256(listing), size=len(listing))
         response = await scene.request(PEER, "/lab/model/resolve/main/model.bin", headers)
         assert response.status == 422
+
+    play(test)
+
+
+def test_modification_time_ignores_clock_of_gateway(play: Play) -> None:
+    async def test(scene: Scene) -> None:
+        world = scene.cluster.world
+        world.machines[PEER].wall.ahead_s = -DAY_S
+        await scene.request(PEER, "/api/repos/create", post={"name": "team/own"})
+        date = json.loads((await scene.request(PEER, "/api/models/team/own")).data)["lastModified"]
+        now = world.node(SCHEDULER).services.env.wall_time()
+        assert datetime.fromisoformat(date).timestamp() == pytest.approx(now, abs=60)
 
     play(test)
 
