@@ -849,8 +849,12 @@ def _request(head: h11.Request, user: int | None, scheme: str) -> Request:
         path = tuple(unquote(part, errors="strict") for part in way.strip("/").split("/"))
     except ValueError as error:
         raise h11.RemoteProtocolError("a malformed target") from error
+    # Repeated lines form one list (RFC 9110, 5.3). Keeping only the last would drop a condition.
+    lines: dict[bytes, list[bytes]] = {}
+    for name, value in head.headers:
+        lines.setdefault(bytes(name), []).append(value)
     headers = {
-        bytes(name).decode("ascii"): bytes(value).decode("latin-1") for name, value in head.headers
+        name.decode("ascii"): b",".join(values).decode("latin-1") for name, values in lines.items()
     }
     if {"content-length", "transfer-encoding"} <= headers.keys():
         # A proxy that goes by the other one would take a part of the body for the next request.

@@ -8,7 +8,7 @@ safely ignore, and refuse the rest.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -201,20 +201,20 @@ def identify_operation(request: Request, resource: Resource) -> str:
         is_match = (operation.method, operation.resource) == (request.method, resource)
         if is_match and names.issuperset(operation.selectors):
             selectors = _allow(*operation.selectors)
-            _check_allowed(request.query, {**_COMMON_QUERY, **selectors, **operation.query})
-            _check_allowed(headers, {**_COMMON_HEADERS, **operation.headers})
+            _check_allowed(request.pairs, {**_COMMON_QUERY, **selectors, **operation.query})
+            _check_allowed(headers.items(), {**_COMMON_HEADERS, **operation.headers})
             return operation.name
-    _check_allowed(request.query, _COMMON_QUERY)
+    _check_allowed(request.pairs, _COMMON_QUERY)
     raise S3Error(405, "MethodNotAllowed", f"invalid method for this resource: {request.method}")
 
 
 def check_delete_entry(entry: Mapping[str, str]) -> None:
     """Raise `S3Error` if an `Object` element of DeleteObjects has an unsupported child."""
-    _check_allowed(entry, _DELETE_ENTRY)
+    _check_allowed(entry.items(), _DELETE_ENTRY)
 
 
-def _check_allowed(parameters: Mapping[str, str], allowed: Allowlist) -> None:
-    for name, value in parameters.items():
+def _check_allowed(parameters: Iterable[tuple[str, str]], allowed: Allowlist) -> None:
+    for name, value in parameters:
         if name not in allowed:
             raise unsupported_error(repr(name))
         if not re.fullmatch(allowed[name], value, re.DOTALL):

@@ -54,6 +54,7 @@ def encode_crc32(data: bytes) -> str:
 
 UNSUPPORTED: list[tuple[str, str, dict[str, str]]] = [
     ("DELETE", "versionId=older", {}),
+    ("DELETE", "versionId=older&versionId=null", {}),
     ("DELETE", "annotation&annotationName=note", {}),
     ("DELETE", "uploads", {}),
     ("DELETE", "", {"x-amz-if-match-size": "1"}),
@@ -220,3 +221,10 @@ def test_complete_multipart_upload_verifies_whole_object(gateway: Door, etag: st
     assert gateway("POST", upload, document, right).status == 200
     assert gateway("GET", KEY).body == b"onetwo"
     assert gateway("GET", f"{KEY}?partNumber=1").status == 501
+
+
+def test_condition_holds_when_header_is_repeated(gateway: Door, etag: str) -> None:
+    # The names differ in case only, so the client sends two lines of the same field.
+    headers = {"If-None-Match": etag, "if-none-match": '"other"'}
+    assert gateway("PUT", KEY, b"second", headers).status == 412
+    assert gateway("GET", KEY).body == b"first"
