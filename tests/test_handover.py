@@ -739,3 +739,24 @@ def test_get_leaves_no_partial_download_when_file_size_changed(tmp_path: Path, s
     assert result["resumed_bytes"] == min(size, PART_BYTES)
     assert (tmp_path / "copy").read_bytes() == data
     assert sorted(os.listdir(tmp_path)) == ["copy", "elsewhere", "file"]
+
+
+def test_get_keeps_earlier_output_when_its_cleanup_was_interrupted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = made_file(tmp_path / "first", 100), made_file(tmp_path / "second", 100)
+    sender = send(tmp_path / "first")
+
+    def interrupt(_arrival: object) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(receiving.Arrival, "remove", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            get(sender.code, tmp_path / "copy")
+    (tmp_path / "copy").rename(tmp_path / "moved")
+    get(sender.code, tmp_path / "elsewhere")  # This ends the first sender.
+
+    get(send(tmp_path / "second").code, tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == second
+    assert (tmp_path / "moved").read_bytes() == first

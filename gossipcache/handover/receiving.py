@@ -75,14 +75,12 @@ class Arrival:
                 raise Conflict(
                     f"{folder / self._name} is in the way", "move it away, or name another output"
                 ) from None
-        self.file = self._open(_STAGED)
-        try:
-            fcntl.flock(self.file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            if error.errno == errno.EWOULDBLOCK:
-                raise Conflict(
-                    f"another process receives {target}", "wait for it, or name another output"
-                ) from error
+        self.file = self._lock_content(target)
+        if self.file.stamp().links > 1:
+            # An interrupted `get` has linked it to its output, which we must not overwrite.
+            with closing(self.file):
+                self._hidden.remove(_STAGED)
+            self.file = self._lock_content(target)
         missing = min(offer.size, offer.disk_bytes) - self.file.size()
         if missing > (free := self._disk.free_bytes(folder)):
             if not self.file.size():
@@ -92,6 +90,18 @@ class Arrival:
                 f" {format_size(free)} left",
                 "free space there, or name an output on another disk",
             )
+
+    def _lock_content(self, target: PurePath) -> OsFile:
+        file = self._open(_STAGED)
+        try:
+            fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            if error.errno == errno.EWOULDBLOCK:
+                file.close()
+                raise Conflict(
+                    f"another process receives {target}", "wait for it, or name another output"
+                ) from error
+        return file
 
     def _open(self, name: str) -> OsFile:
         return self._hidden.open(name, "write" if self._hidden.stamp(name) else "create")
