@@ -153,7 +153,7 @@ def test_a_call_is_refused_while_all_places_are_busy(
     with served(Home(tmp_path / "home")) as fake:
 
         def parts() -> Iterator[bytes]:
-            with pytest.raises(Busy, match="works on 1 calls"):
+            with pytest.raises(Busy, match="1 are already running"):
                 ControlClient(fake.home).call("GET", "/health")
             yield b"content"
 
