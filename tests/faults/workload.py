@@ -105,7 +105,11 @@ class Workload:
                 pending.pop()
             return True
 
-        wait_for(is_repaired, "lost copies to be replaced")
+        try:
+            wait_for(is_repaired, "lost copies to be replaced")
+        except TimeoutError as error:
+            error.add_note(f"{pending[-1]!r} has fewer than {COPIES} copies")
+            raise
 
     def read_final_state(self) -> None:
         """Read every name on several nodes until they agree, and mark the last reads as final."""
