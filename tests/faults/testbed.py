@@ -48,8 +48,10 @@ class Host:
         self.machine = machine
         self.home = node.home.path
         self.cache = Cache(self.home, start=False)
-        # setsid(1) keeps Ctrl-C from the nodes. Their namespace kills them if we die.
-        self.prefix = ["setsid", *machine.enter] if machine else []
+        # setsid(1) keeps Ctrl-C from the nodes. Their namespace kills them if we die. They keep our
+        # host name, because the library runs in this process and refuses another host's home.
+        enter = [word for word in machine.enter if word != "--uts"] if machine else []
+        self.prefix = ["setsid", *enter] if machine else []
         # On loopback we never reuse a port, because another test may have taken it meanwhile.
         self.listen = f"0.0.0.0:{PORT}" if machine else "127.0.0.1:0"
 
