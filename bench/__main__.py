@@ -19,6 +19,7 @@ from bench.large_store import large_store
 from bench.local import local
 from bench.measure import MIB
 from bench.membership import crash_noticed, join_storm, long_partition
+from bench.netns import reason_against
 from bench.profile import profile
 from bench.report import Job, Report
 from bench.seek import seek
@@ -26,7 +27,6 @@ from bench.small_files import small_files
 from bench.stat import stat
 from bench.transfers import one_to_four, one_to_twenty, two_hosts
 from bench.watchers import watchers
-from tests.machines import reason_against
 
 BENCHMARKS: dict[str, Callable[[Job], Report]] = {
     "two-hosts": two_hosts,

@@ -18,8 +18,8 @@ from functools import partial
 from pathlib import Path
 
 from bench.measure import MIB, Contender, Process, Sample, run_together
+from bench.netns import Machine
 from bench.nodes import nodes_on, run_beside
-from tests.machines import Machine
 
 HTTP_PORT, HTTPS_PORT, SSH_PORT, NODE_PORT, TORRENT_PORT = 8080, 8443, 2222, 7101, 6881
 LIBTORRENT = "libtorrent==2.1.1"

@@ -15,7 +15,7 @@ from threading import local
 
 from bench.measure import make_file, run_together
 from bench.report import Figure, Job, Report
-from gossipcache.client.home import Home, ready_fields
+from gossipcache.home.directory import Home, ready_fields
 from gossipcache.requests import ImportRequest
 from gossipcache.testing import Node, cluster
 

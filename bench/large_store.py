@@ -12,13 +12,13 @@ from pathlib import Path, PurePath
 from statistics import median
 
 from bench.report import Figure, Job, Report
-from gossipcache.config import StoreConfig
-from gossipcache.disk import OsDisk
-from gossipcache.ids import task_id_of
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.manifest import Manifest, sign_manifest
-from gossipcache.signed.trust import LOOPBACK
-from gossipcache.transfer.digest_tree import DigestTree, piece_digest
+from gossipcache.auth.trust import LOOPBACK
+from gossipcache.model.config import StoreConfig
+from gossipcache.model.ids import task_id_of
+from gossipcache.protocol.manifest import Manifest, sign_manifest
+from gossipcache.protocol.signing import Identity
+from gossipcache.system.disk import OsDisk
+from gossipcache.transfer.merkle import DigestTree, piece_digest
 from gossipcache.transfer.store.recovery import open_store
 from gossipcache.transfer.store.store import Store
 

@@ -27,14 +27,14 @@ from typing import Any
 import trio
 
 from bench.measure import Process
+from bench.netns import network_of
 from bench.report import Figure, Job, Report
-from gossipcache.config import NodeConfig
-from gossipcache.daemon.machine import real_env
-from gossipcache.ids import Address, parse_address
+from gossipcache.model.config import NodeConfig
+from gossipcache.model.ids import Address, parse_address
 from gossipcache.node.node import Node
-from gossipcache.signed.identity import SEED_BYTES, Identity
+from gossipcache.protocol.signing import SEED_BYTES, Identity
+from gossipcache.system.real_env import real_env
 from sim.whole.security import Authority, PlainSecurity
-from tests.machines import network_of
 
 AUTHORITY = Authority(random.Random(1))
 """Admits the nodes of the benchmark."""

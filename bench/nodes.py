@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.measure import Process, Sample, run_together
-from tests.machines import Machine
+from bench.netns import Machine
 
 
 @dataclass(frozen=True)

@@ -13,9 +13,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from bench.measure import make_file
+from bench.netns import network_of
 from bench.nodes import Node, nodes_on
 from bench.report import Figure, Job, Report
-from tests.machines import network_of
 
 SAMPLES_PER_S = 997
 

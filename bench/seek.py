@@ -6,10 +6,10 @@ import time
 from contextlib import ExitStack
 
 from bench.measure import MIB, make_file
+from bench.netns import network_of
 from bench.nodes import nodes_on
 from bench.report import Figure, Job, Report
 from gossipcache import Cache
-from tests.machines import network_of
 
 TIMES = 5
 READ_BYTES = 64 * 1024

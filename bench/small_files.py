@@ -15,7 +15,7 @@ from bench.nodes import Node, lone_node, two_nodes
 from bench.report import Figure, Job, Report
 from gossipcache import Cache
 from gossipcache.client.arguments import Ended
-from gossipcache.results import ExportResult, ImportResult
+from gossipcache.model.results import ExportResult, ImportResult
 
 FILES = 10_000
 FILE_BYTES = 4096

@@ -14,8 +14,8 @@ from statistics import median
 
 from bench.contenders import disk, gossipcache, libtorrent, ssh, web
 from bench.measure import MIB, Sample, interleave, make_file, ratio, summarise
+from bench.netns import Machine, network_of
 from bench.report import Figure, Job, Report
-from tests.machines import Machine, network_of
 
 EXPORT = "export"
 LINK = "export --link"

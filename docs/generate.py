@@ -20,23 +20,24 @@ import click
 import msgspec.inspect as types
 from msgspec import Struct
 
-import gossipcache.net.messages
-import gossipcache.signed.manifest
-import gossipcache.signed.policy
-from gossipcache import config, errors
+import gossipcache.protocol.manifest
+import gossipcache.protocol.messages
+import gossipcache.protocol.policy
+from gossipcache import errors
 from gossipcache.cli.node import run_command
-from gossipcache.metrics import METRICS
-from gossipcache.settings import load_settings
-from gossipcache.signed.wire import Message
+from gossipcache.home.settings import load_settings
+from gossipcache.model import config
+from gossipcache.protocol.codec import Message
+from gossipcache.system.metrics import METRICS
 
 DOCS = Path(__file__).resolve().parent
 
 
 def protocol() -> str:
     """The whole text of the protocol document."""
-    modules = [gossipcache.signed.manifest, gossipcache.signed.policy] + [
-        importlib.import_module(f"gossipcache.net.messages.{found.name}")
-        for found in pkgutil.iter_modules(gossipcache.net.messages.__path__)
+    modules = [gossipcache.protocol.manifest, gossipcache.protocol.policy] + [
+        importlib.import_module(f"gossipcache.protocol.messages.{found.name}")
+        for found in pkgutil.iter_modules(gossipcache.protocol.messages.__path__)
     ]
     sections = [section for module in modules for section in _module(module)]
     return (DOCS / "protocol-head.md").read_text() + "\n" + "\n".join(sections)

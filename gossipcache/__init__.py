@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from gossipcache.model.version import __version__
+
 if TYPE_CHECKING:
     from gossipcache.client.async_cache import AsyncCache
     from gossipcache.client.cache import Cache
     from gossipcache.daemon.embedded import open_node
-
-__version__ = "0.1.0"
 
 __all__ = ["AsyncCache", "Cache", "__version__", "open_node"]
 

@@ -16,11 +16,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from gossipcache.client.autostart import loading
 from gossipcache.client.cache import Cache
-from gossipcache.client.home import Home
-from gossipcache.client.launch import loading
 from gossipcache.errors import GossipcacheError, NodeUnreachable
-from gossipcache.forks import close_in_children, no_fork
+from gossipcache.home.directory import Home
+from gossipcache.system.fork_safety import close_in_children, no_fork
 
 START_S = 60.0
 """How long a start may take on a busy machine."""

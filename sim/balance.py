@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from gossipcache.dht.ring import Ring
-from gossipcache.ids import NODE_ID_BYTES, TASK_ID_BYTES, NodeId, TaskId
+from gossipcache.model.ids import NODE_ID_BYTES, TASK_ID_BYTES, NodeId, TaskId
 
 PEAK_BOUNDS = {10: 1.10, 100: 1.18, 500: 1.21}
 """Schedulers → the largest arc share that is allowed, over the mean share."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from gossipcache.ids import TaskId
+from gossipcache.model.ids import TaskId
 
 
 @dataclass(frozen=True)

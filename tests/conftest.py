@@ -38,7 +38,7 @@ class _Bugs(logging.Handler):
 def bugs() -> Iterator[list[str]]:
     """What failed in the background of a test, where the supervisor keeps the node running: each
     bug fails the test. A test that plants one takes it off this list."""
-    handler, logger = _Bugs(), logging.getLogger("gossipcache.supervision")
+    handler, logger = _Bugs(), logging.getLogger("gossipcache.system.concurrency")
     logger.addHandler(handler)
     yield handler.found
     logger.removeHandler(handler)

@@ -17,7 +17,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from tests.processes.cluster import wait_until
+from tests.e2e.cluster import wait_until
 
 CHART = Path(__file__).parents[1] / "deploy" / "helm" / "gossipcache"
 PROGRAMS = ("etcd", "kube-apiserver", "kubectl", "helm")

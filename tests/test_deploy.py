@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.cli.node import node_group
-from gossipcache.metrics import METRICS
+from gossipcache.system.metrics import METRICS
 
 ROOT = Path(__file__).resolve().parent.parent
 RULES = ROOT / "deploy" / "prometheus" / "gossipcache.rules.yml"

@@ -15,8 +15,8 @@ import click
 import pytest
 
 from gossipcache.cli import cli
-from gossipcache.metrics import METRICS
-from gossipcache.settings import load_settings
+from gossipcache.home.settings import load_settings
+from gossipcache.system.metrics import METRICS
 
 ROOT = Path(__file__).resolve().parent.parent
 

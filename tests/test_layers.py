@@ -1,4 +1,4 @@
-"""Imports go one way, down the written layer order, and only the named edges cross features."""
+"""Architecture rules: layering, I/O boundaries, sans-IO cores and deterministic iteration."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import sys
 import tomllib
 from collections.abc import Callable
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -15,249 +16,215 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "gossipcache"
 
-# Lowest first. A module may import modules of lower layers, and of its own layer within the
-# same feature (the same top-level folder or file).
-LAYERS: list[set[str]] = [
-    {"errors"},
-    {
-        "ids",
-        "units",
-        "budget",
-        "filesystem",
-        "forks",
-    },
-    {"config", "disk", "pacing"},
-    {"signed"},
-    {"metrics", "env", "requests", "results", "settings"},
-    {"journal", "swarm", "supervision"},
-    {"net.messages"},
-    {"pieces"},
-    {"net.interface"},
-    {"dht", "schedule", "transfer", "net"},
-    {"client"},
-    {"node"},
-    {"gateway"},
-    {"daemon"},
-    {"handover"},
-    {"testing"},
-    {"cli"},
+# Highest first. Imports go down only, and packages in one layer do not import each other.
+LAYERS = [
     {"__main__"},
+    {"cli"},
+    {"testing"},
+    {"direct", "daemon"},
+    {"gateway"},
+    {"node", "client"},
+    {"transfer", "schedule", "dht"},
+    {"net", "httpd"},
+    {"home"},
+    {"auth"},
+    {"protocol"},
+    {"system"},
+    {"requests"},
+    {"model"},
+    {"errors"},
 ]
-FEATURE_EDGES = {("schedule", "dht.ring")}
-FEATURES = {"dht", "schedule", "transfer", "net"}
-FOR_ALL_FEATURES = ("net.interface", "net.messages")
-# All other modules of the features are cores, plain values or synchronous work.
-SHELLS = {
-    "dht.membership.contacts", "dht.membership.decisions", "dht.membership.last_members",
-    "dht.membership.newcomers",
-    "dht.membership.service",
-    "dht.membership.syncing",
-    "dht.records.log", "dht.records.server", "dht.records.service",
-    "schedule.scheduling", "schedule.service",
-    "transfer.download.client", "transfer.download.connection", "transfer.download.downloads",
+LAYER_EXCEPTIONS = {("schedule", "dht.ring")}
+
+# In these packages, every module that is not a driver is a sans-IO core or synchronous code.
+SANS_IO = ("dht", "schedule", "transfer", "net", "auth", "protocol", "system.journal")
+DRIVERS = {
+    "dht.membership.push_pull", "dht.membership.service", "dht.membership.snapshot",
+    "dht.records.client", "dht.records.server", "dht.records.wal",
+    "schedule.client", "schedule.server",
+    "transfer.download.connection", "transfer.download.manager", "transfer.download.runner",
     "transfer.download.writer",
-    "transfer.limits", "transfer.upload.channel",
-    "transfer.upload.server",
-    "net.bulk", "net.connection", "net.control", "net.pool",
-    "net.sealed", "net.sockets", "net.tls",
+    "transfer.limits", "transfer.upload.channel", "transfer.upload.server",
+    "net.aead_stream", "net.connection", "net.pool", "net.rpc", "net.tls", "net.websocket",
 }  # fmt: skip
-WAITING_CORES = {"dht.records.agreement", "dht.records.proposer"}
-"""They wait only for what they are given, so that a model can run them without Trio."""
-REAL_WORLD = {
+# These await only objects that the caller passes in, so a model checker runs them without Trio.
+ASYNC_CORES = {
+    "dht.records.proposer",
+    "dht.records.reconfiguration",
+    "net.interface",
+    "protocol.swarm",
+}
+
+# Code that runs in the simulator must reach all of these through `Env`.
+SYSTEM_APIS = {
     "asyncio", "concurrent", "datetime", "fcntl", "http", "mmap", "multiprocessing", "os",
     "platform", "platformdirs", "random", "secrets", "select", "shutil", "signal", "socket",
     "stat", "subprocess", "sys", "tempfile", "threading", "time", "urllib", "uuid",
-    "gossipcache.disk", "gossipcache.client.home", "pathlib.Path", "random.Random", "trio.Path",
-    "trio.from_thread",
-    "trio.open_file", "trio.open_tcp_listeners", "trio.open_tcp_stream", "trio.run_process",
-    "trio.socket", "trio.to_thread", "nacl.utils",
+    "gossipcache.system.disk", "gossipcache.home.directory", "nacl.utils", "pathlib.Path",
+    "random.Random", "trio.Path", "trio.from_thread", "trio.open_file", "trio.open_tcp_listeners",
+    "trio.open_tcp_stream", "trio.run_process", "trio.socket", "trio.to_thread",
+    "input", "open", "print",
 }  # fmt: skip
-REAL_WORLD_MODULES = {
-    "net.sockets", "disk", "forks", "client", "daemon", "gateway.http", "handover", "cli",
-    "testing", "__main__",
-}  # fmt: skip
-ALLOWED: dict[str, set[str]] = {
-    # OpenSSL reads a key from a file only.
-    "net.tls": {"os", "gossipcache.disk"},
-    # The dates of a certificate are constants.
-    "signed.trust": {"datetime"},
-    # A time that is given is written in the machine's time zone.
-    "units": {"datetime"},
-    # The time of a commit is written as clients expect it.
-    "gateway.hub": {"datetime"},
-    # Its server is on the internet, and may redirect to names that have to be looked up.
-    "gateway.origin": {"socket", "trio.socket"},
-    # Threads move records through a socket while the event loop goes on.
-    "net.sealed": {"os", "select", "time"},
-    # Locks between workers.
-    "transfer.store.catalogue": {"threading"},
-    "transfer.store.content": {"threading"},
+UNSIMULATED = (
+    "__main__", "cli", "client", "daemon", "direct", "httpd", "testing",
+    "home.config_file", "home.directory", "home.host",
+    "system.daemonize", "system.disk", "system.fd_passing", "system.fork_safety",
+    "system.real_env", "system.sockets",
+)  # fmt: skip
+ALLOWED_SYSTEM_APIS = {
+    # OpenSSL loads keys only from files.
+    "net.tls": {"os", "gossipcache.system.disk"},
+    # These format or construct dates; they never read the clock.
+    "auth.trust": {"datetime"},
+    "model.units": {"datetime"},
+    "gateway.huggingface.api": {"datetime"},
+    # The upstream Hub is on the internet and may redirect to hosts that need a DNS lookup.
+    "gateway.huggingface.upstream": {"socket", "trio.socket"},
+    # Worker threads encrypt and send records while the event loop keeps running.
+    "net.aead_stream": {"os", "select", "time"},
+    # Locks between worker threads.
+    "transfer.store.blobs": {"threading"},
+    "transfer.store.index": {"threading"},
     "transfer.store.store": {"threading"},
     "transfer.download.writer": {"threading"},
 }
 
 
 @cache
-def modules() -> dict[str, Path]:
-    """Every module of the package by its dotted name below `gossipcache`."""
-    found = {}
-    for path in sorted(PACKAGE.rglob("*.py")):
-        parts = path.relative_to(PACKAGE).with_suffix("").parts
-        name = ".".join(parts).removesuffix(".__init__")
-        found[name if name != "__init__" else ""] = path
-    return found
+def load_modules() -> dict[str, ast.Module]:
+    """Parse every module, keyed by its dotted name below `gossipcache`."""
+    return {
+        ".".join(path.relative_to(PACKAGE).with_suffix("").parts).removesuffix(".__init__"): (
+            ast.parse(path.read_text())
+        )
+        for path in sorted(PACKAGE.rglob("*.py"))
+        if path != PACKAGE / "__init__.py"
+    }
 
 
 @cache
-def parsed(path: Path) -> ast.Module:
-    return ast.parse(path.read_text())
-
-
-@cache
-def imports(path: Path) -> set[str]:
-    """Every module that `path` imports, also inside functions."""
-    found: set[str] = set()
-    for node in ast.walk(parsed(path)):
+def find_imports(module: str) -> set[str]:
+    """Return every dotted name that `module` imports, including inside functions."""
+    names: set[str] = set()
+    for node in ast.walk(load_modules()[module]):
         if isinstance(node, ast.Import):
-            found.update(alias.name for alias in node.names)
+            names.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{path}: relative import"
+            assert node.level == 0, f"{module} uses a relative import"
             assert node.module is not None
-            found.add(node.module)
-            found.update(f"{node.module}.{alias.name}" for alias in node.names)
-    return found
+            names.add(node.module)
+            names.update(f"{node.module}.{alias.name}" for alias in node.names)
+    return names
 
 
-@cache
-def own_imports(path: Path) -> set[str]:
-    known = modules()
-    names = {name.removeprefix("gossipcache.") for name in imports(path) if "gossipcache." in name}
-    return {name for name in names if name in known}
+def find_internal_imports(module: str) -> set[str]:
+    names = (name.partition(".") for name in find_imports(module))
+    return {rest for top, _, rest in names if top == "gossipcache"} & load_modules().keys()
 
 
-def layer_of(module: str) -> int:
-    for level, names in enumerate(LAYERS):
-        if module in names:
-            return level
-    if "." in module:
-        return layer_of(module.rpartition(".")[0])
-    pytest.fail(f"gossipcache.{module} has no place in the layer order; give it one")
+def find_system_apis(module: str) -> set[str]:
+    """Return the `SYSTEM_APIS` that `module` uses; `random.Random` as a type does not count."""
+    nodes = list(ast.walk(load_modules()[module]))
+    names = find_imports(module) | {ast.unparse(n) for n in nodes if isinstance(n, ast.Attribute)}
+    names.discard("random.Random")
+    if not any(name.startswith("random.") for name in names):
+        names.discard("random")
+    calls = {ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)}
+    return (names | (calls & {"open", "input", "print", "random.Random"})) & SYSTEM_APIS
 
 
-@pytest.mark.parametrize("module", [name for name in modules() if name])
-def test_imports_go_down(module: str) -> None:
-    feature = module.partition(".")[0]
-    for imported in sorted(own_imports(modules()[module])):
-        other = imported.partition(".")[0]
-        if other == feature:
-            continue
-        if {feature, other} <= FEATURES and not imported.startswith(FOR_ALL_FEATURES):
-            assert (feature, imported) in FEATURE_EDGES, f"{module} imports {imported}"
-            continue
-        assert layer_of(imported) < layer_of(module), f"{module} imports {imported}, not below it"
+def is_within(module: str, *packages: str) -> bool:
+    return any(module == package or module.startswith(f"{package}.") for package in packages)
 
 
-def test_no_import_cycles() -> None:
-    graph = {name: own_imports(path) for name, path in modules().items() if name}
-    done: set[str] = set()
-
-    def visit(name: str, trail: tuple[str, ...]) -> None:
-        assert name not in trail, f"import cycle: {' > '.join((*trail, name))}"
-        if name not in done:
-            for imported in sorted(graph[name]):
-                visit(imported, (*trail, name))
-            done.add(name)
-
-    for name in graph:
-        visit(name, ())
-
-
-def is_at_a_seam(module: str) -> bool:
-    """Whether a module is there to use the real world."""
-    return not REAL_WORLD_MODULES.isdisjoint((module, module.partition(".")[0]))
+def test_imports_go_down_layers() -> None:
+    depth = {package: index for index, layer in enumerate(LAYERS) for package in layer}
+    upward = {
+        (module, imported)
+        for module in load_modules()
+        for package in [module.partition(".")[0]]
+        for imported in find_internal_imports(module)
+        if not is_within(imported, package)
+        and depth[imported.partition(".")[0]] <= depth[package]
+        and (package, imported) not in LAYER_EXCEPTIONS
+    }
+    assert not upward
 
 
-def reached(path: Path) -> set[str]:
-    """What `path` imports or names by its dotted name; of `random` only the use of its global
-    generator counts, not the type of a generator that is handed in."""
-    tree = parsed(path)
-    dotted = {ast.unparse(node) for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
-    named = imports(path) | dotted
-    if not any(name.startswith("random.") and name != "random.Random" for name in named):
-        named.discard("random")
-    calls = {ast.unparse(node.func) for node in ast.walk(tree) if isinstance(node, ast.Call)}
-    named.discard("random.Random")
-    return named | (calls & {"open", "input", "print", "random.Random"})
+def test_imports_have_no_cycles() -> None:
+    graph = {module: find_internal_imports(module) for module in load_modules()}
+    TopologicalSorter(graph).prepare()
 
 
-@pytest.mark.parametrize("module", [name for name in modules() if name])
-def test_only_the_seams_touch_the_real_world(module: str) -> None:
-    if is_at_a_seam(module):
-        return
-    found = reached(modules()[module]) & (REAL_WORLD | {"open", "input", "print"})
-    allowed = ALLOWED.get(module, set())
-    assert found <= allowed, f"{module} reaches {found - allowed}; it must come through Env"
-    assert found == allowed, f"{module} no longer needs {allowed - found}"
+def test_features_use_network_only_through_interface() -> None:
+    for module in load_modules():
+        if is_within(module, "dht", "schedule", "transfer"):
+            used = {name for name in find_internal_imports(module) if is_within(name, "net")}
+            assert used <= {"net.interface"}, module
 
 
-@pytest.mark.parametrize("module", sorted(modules()))
-def test_only_shells_run(module: str) -> None:
-    """Cores neither import trio nor wait, and know nothing of the shells that drive them."""
-    if module.partition(".")[0] not in FEATURES | {"signed", "journal"}:
-        return
-    path = modules()[module]
-    uses_trio = "trio" in imports(path)
-    if module in SHELLS:
-        assert uses_trio, f"{module} is no shell any more; take it off the list"
-        return
-    assert not uses_trio, f"{module} is no shell and must not import trio"
-    assert not own_imports(path) & SHELLS, f"{module} is no shell and must not import one"
-    if module != "net.interface" and module not in WAITING_CORES:
-        waits = (ast.AsyncFunctionDef, ast.Await, ast.AsyncWith, ast.AsyncFor)
-        assert not any(isinstance(node, waits) for node in ast.walk(parsed(path)))
+def test_membership_and_records_do_not_import_each_other() -> None:
+    for one, other in (("dht.membership", "dht.records"), ("dht.records", "dht.membership")):
+        for module in load_modules():
+            if is_within(module, one):
+                assert not any(is_within(name, other) for name in find_internal_imports(module))
 
 
-def test_membership_and_records_meet_at_the_ring_only() -> None:
-    for module, path in modules().items():
-        for one, other in (("membership", "records"), ("records", "membership")):
-            if module.startswith(f"dht.{one}"):
-                across = {name for name in own_imports(path) if name.startswith(f"dht.{other}")}
-                assert not across, f"{module} imports {across}"
+def test_simulated_code_uses_system_only_through_env() -> None:
+    used = {
+        module: apis
+        for module in load_modules()
+        if not is_within(module, *UNSIMULATED) and (apis := find_system_apis(module))
+    }
+    assert used == ALLOWED_SYSTEM_APIS
 
 
-def test_a_command_starts_and_exports_without_the_node() -> None:
+def test_sans_io_cores_do_not_use_trio_or_drivers() -> None:
+    modules = {module for module in load_modules() if is_within(module, *SANS_IO)}
+    assert {module for module in modules if "trio" in find_imports(module)} == DRIVERS
+    async_nodes = (ast.AsyncFunctionDef, ast.Await, ast.AsyncWith, ast.AsyncFor)
+    for core in sorted(modules - DRIVERS):
+        assert not find_internal_imports(core) & DRIVERS, core
+        if core not in ASYNC_CORES:
+            assert not any(isinstance(n, async_nodes) for n in ast.walk(load_modules()[core])), core
+
+
+def test_cli_starts_and_exports_without_heavy_imports() -> None:
     heavy = {"trio", "msgspec", "nacl", "cbor2", "blake3", "cryptography", "rich", "hashlib"}
-    code = "import sys, gossipcache.cli, gossipcache.disk, gossipcache.transfer.files.placing;"
-    code += "print(*{name.partition('.')[0] for name in sys.modules})"
-    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert not heavy & set(ended.stdout.split())
+    code = (
+        "import sys, gossipcache.cli, gossipcache.system.disk;"
+        "import gossipcache.transfer.files.materialize;"
+        "print(*{name.partition('.')[0] for name in sys.modules})"
+    )
+    result = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    )
+    assert not heavy & set(result.stdout.split())
 
 
-def test_package_imports_nothing_that_wheel_leaves_out() -> None:
-    for module, path in modules().items():
-        foreign = {name.split(".")[0] for name in imports(path)} & {"sim", "bench", "tests"}
-        assert not foreign, module
+def test_package_does_not_import_development_code() -> None:
+    for module in load_modules():
+        assert not any(is_within(n, "sim", "bench", "tests") for n in find_imports(module)), module
 
 
 def test_wheel_contains_only_package() -> None:
-    project = tomllib.loads((PACKAGE.parent / "pyproject.toml").read_text())
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     assert project["tool"]["hatch"]["build"]["targets"]["wheel"] == {"packages": ["gossipcache"]}
 
 
-ORDERED_BY = {
+ORDER_SENSITIVE_CALLS = {
     "chain", "deque", "dict", "enumerate", "extend", "filter", "fromkeys", "iter", "join", "list",
     "map", "tuple", "zip",
 }  # fmt: skip
-"""Calls whose result depends on the order of what they are given."""
-IGNORES_ORDER = {"all", "any", "frozenset", "set", "sorted", "sum", "update"}
+ORDER_INSENSITIVE_CALLS = {"all", "any", "frozenset", "set", "sorted", "sum", "update"}
 
 
-class SetIterations(ast.NodeVisitor):
-    """Finds where a module goes through a set in the set's own order. Python orders a set of
-    bytes or strings by their hashes, which differ from process to process.
+class SetIterationFinder(ast.NodeVisitor):
+    """Find code that depends on the iteration order of a set.
 
-    Only sets that the module itself declares are known: variables and parameters of a function,
-    and attributes of `self`."""
+    That order varies between processes for bytes and strings, because of hash randomization. Only
+    sets declared in the same module are detected: locals, parameters and attributes of `self`.
+    """
 
     def __init__(self, tree: ast.AST) -> None:
         self.lines: list[int] = []
@@ -268,9 +235,9 @@ class SetIterations(ast.NodeVisitor):
 
     def _declare(self, node: ast.AST, is_wanted: Callable[[str], bool]) -> None:
         if isinstance(node, ast.arg):
-            name, is_set = node.arg, _names_a_set(node.annotation)
+            name, is_set = node.arg, _is_set_annotation(node.annotation)
         elif isinstance(node, ast.AnnAssign):
-            name, is_set = ast.unparse(node.target), _names_a_set(node.annotation)
+            name, is_set = ast.unparse(node.target), _is_set_annotation(node.annotation)
         elif isinstance(node, ast.Assign):
             name, is_set = ast.unparse(node.targets[0]), self._is_set(node.value)
         else:
@@ -309,8 +276,8 @@ class SetIterations(ast.NodeVisitor):
         self.generic_visit(node)
 
     def visit_Set(self, node: ast.Set) -> None:
-        for each in node.elts:  # a set made of sets has no order to lose
-            self.visit(each.value if isinstance(each, ast.Starred) else each)
+        for element in node.elts:  # The result is a set, so the order of its inputs is irrelevant.
+            self.visit(element.value if isinstance(element, ast.Starred) else element)
 
     def visit_comprehension(self, node: ast.comprehension) -> None:
         self._check(node.iter)
@@ -322,19 +289,21 @@ class SetIterations(ast.NodeVisitor):
 
     def visit_Call(self, node: ast.Call) -> None:
         name = ast.unparse(node.func).rpartition(".")[2]
-        if name in ORDERED_BY or (name in ("max", "min") and node.keywords):
+        if name in ORDER_SENSITIVE_CALLS or (name in ("max", "min") and node.keywords):
             for argument in node.args:
                 self._check(argument)
         if name == "pop" and isinstance(node.func, ast.Attribute):
             self._check(node.func.value)
         for part in (node.func, *node.args, *(keyword.value for keyword in node.keywords)):
-            if name in IGNORES_ORDER and isinstance(part, ast.GeneratorExp | ast.ListComp):
+            if name in ORDER_INSENSITIVE_CALLS and isinstance(
+                part, ast.GeneratorExp | ast.ListComp
+            ):
                 self.visit_SetComp(ast.SetComp(part.elt, part.generators))
             else:
                 self.visit(part)
 
 
-def _names_a_set(annotation: ast.AST | None) -> bool:
+def _is_set_annotation(annotation: ast.AST | None) -> bool:
     return annotation is not None and ast.unparse(annotation).startswith(("set", "frozenset"))
 
 
@@ -354,12 +323,12 @@ def _names_a_set(annotation: ast.AST | None) -> bool:
         ("def f(a: set[bytes]): ...\ndef g(a: list[bytes]):\n return list(a)", False),
     ],
 )
-def test_a_set_whose_order_matters_is_found(code: str, is_found: bool) -> None:
-    assert bool(SetIterations(ast.parse(code)).lines) == is_found
+def test_set_iteration_finder_flags_only_order_dependent_uses(code: str, is_found: bool) -> None:
+    assert bool(SetIterationFinder(ast.parse(code)).lines) == is_found
 
 
-def test_no_order_of_a_set_reaches_a_file_a_message_or_a_decision() -> None:
-    """One seed must be one run of the simulator, and one input one behaviour of a node."""
-    for module, path in modules().items():
-        if not is_at_a_seam(module):
-            assert SetIterations(parsed(path)).lines == [], path
+def test_simulated_code_does_not_depend_on_set_order() -> None:
+    """A seed must always reproduce the same simulation."""
+    for module, tree in load_modules().items():
+        if not is_within(module, *UNSIMULATED):
+            assert SetIterationFinder(tree).lines == [], module

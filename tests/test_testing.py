@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from gossipcache import Cache
-from gossipcache.client.home import Home
 from gossipcache.errors import NodeUnreachable
+from gossipcache.home.directory import Home
 from gossipcache.testing import Node, cluster
+from tests.e2e.cluster import wait_until
 from tests.fakes.served import served
-from tests.processes.cluster import wait_until
 
 PROGRAM = """
 import signal

@@ -21,12 +21,18 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
-from gossipcache import __version__
-from gossipcache.client.control import ControlClient, naming, task_path
-from gossipcache.client.home import Home, home_of
+from gossipcache.client.api import ControlClient, naming, task_path
 from gossipcache.errors import GossipcacheError, Interrupted, UsageError, as_typed
+from gossipcache.home.directory import Home, home_of
+from gossipcache.model.units import (
+    format_size,
+    parse_duration,
+    parse_lifetime,
+    parse_rate,
+    parse_size,
+)
+from gossipcache.model.version import __version__
 from gossipcache.requests import TaskQuery
-from gossipcache.units import format_size, parse_duration, parse_lifetime, parse_rate, parse_size
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
@@ -89,7 +95,7 @@ class Shared:
         client = ControlClient(home)
         if client.is_listening() and not home.is_held_back():
             return client
-        from gossipcache.client.launch import find_node  # not needed as a rule
+        from gossipcache.client.autostart import find_node  # not needed as a rule
 
         return find_node(client, start=may_start, announce=self.say)
 
@@ -441,18 +447,18 @@ def code_text(code: str) -> str:
 
 
 COMMANDS = {
-    "import": "verbs",
-    "export": "verbs",
-    "stat": "verbs",
+    "import": "objects",
+    "export": "objects",
+    "stat": "objects",
     "ls": "store",
-    "delete": "verbs",
-    "send": "handover",
-    "get": "handover",
-    "push": "copies",
-    "follow": "copies",
-    "unfollow": "copies",
-    "watch": "versions",
-    "history": "versions",
+    "delete": "objects",
+    "send": "direct",
+    "get": "direct",
+    "push": "replication",
+    "follow": "replication",
+    "unfollow": "replication",
+    "watch": "history",
+    "history": "history",
     "pin": "store",
     "unpin": "store",
     "gc": "store",

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from gossipcache import __version__
 from gossipcache.cli import Shared, example, pass_shared, shared_options
+from gossipcache.model.version import __version__
 
 
 @click.command("help", epilog=example("help export"))

@@ -16,11 +16,11 @@ from importlib.metadata import distributions
 from pathlib import Path
 from typing import Any
 
-from gossipcache import __version__
-from gossipcache.client.control import ControlClient
-from gossipcache.client.home import Home
-from gossipcache.client.launch import read_settings
+from gossipcache.client.api import ControlClient
+from gossipcache.client.autostart import read_settings
 from gossipcache.errors import Conflict, GossipcacheError, from_os_error
+from gossipcache.home.directory import Home
+from gossipcache.model.version import __version__
 
 MAX_LOG_BYTES = 2**20
 """The end of the log that goes into the archive."""

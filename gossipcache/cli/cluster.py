@@ -15,6 +15,7 @@ from typing import Any
 
 import click
 
+from gossipcache.auth.credentials import Credentials
 from gossipcache.cli import (
     DURATION,
     Shared,
@@ -28,16 +29,8 @@ from gossipcache.cli import (
     task_argument,
 )
 from gossipcache.cli.node import check_may_restart, ended_node, start_and_save, task_names
-from gossipcache.client.control import ControlClient
-from gossipcache.client.home import (
-    SEED_BYTES,
-    Home,
-    RunningNode,
-    read_seed,
-    ready_fields,
-    write_private,
-)
-from gossipcache.client.launch import await_listening, read_settings
+from gossipcache.client.api import ControlClient
+from gossipcache.client.autostart import await_listening, read_settings
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -47,10 +40,17 @@ from gossipcache.errors import (
     UsageError,
     from_code,
 )
-from gossipcache.ids import Address, matches_node, parse_address
+from gossipcache.home.directory import (
+    SEED_BYTES,
+    Home,
+    RunningNode,
+    read_seed,
+    ready_fields,
+    write_private,
+)
+from gossipcache.model.ids import Address, matches_node, parse_address
+from gossipcache.model.units import counted, parse_lifetime
 from gossipcache.requests import TaskQuery
-from gossipcache.signed.credentials import Credentials
-from gossipcache.units import counted, parse_lifetime
 
 EXPECT_TIMEOUT_S = 10.0
 SHORTEST_WAIT_S = 0.1
@@ -127,8 +127,8 @@ def init_command(shared: Shared, listen: str | None, recovery_file: str | None) 
     Tasks of this node come along. The recovery file is the key above the cluster: keep it in a safe
     place off this machine.
     """
-    from gossipcache.signed.identity import Identity
-    from gossipcache.signed.trust import new_cluster
+    from gossipcache.auth.trust import new_cluster
+    from gossipcache.protocol.signing import Identity
 
     home = _own_home(shared, "cluster init")
     if home.cluster() is not None:
@@ -358,9 +358,9 @@ def join_command(shared: Shared, code: str, listen: str | None) -> None:
     CODE is what `gossipcache cluster init` or `cluster invite` printed, a file that holds it, or -
     for stdin. Tasks of this node come along. Exit 4 if no scheduler answers, 10 if it refuses.
     """
-    from gossipcache.client.joining import admitted, is_covered, present_credentials
-    from gossipcache.signed.codes import read_code
-    from gossipcache.signed.identity import Identity
+    from gossipcache.auth.invites import read_code
+    from gossipcache.client.enroll import admitted, is_covered, present_credentials
+    from gossipcache.protocol.signing import Identity
 
     invite = read_code(code_text(code))
     home = _own_home(shared, "join CODE")
@@ -483,7 +483,7 @@ def start_in_cluster(
 def _host_for(seeds: list[Address]) -> str:
     """Where a node listens that is to join these nodes, or to begin a cluster. A node speaks either
     IPv4 or IPv6."""
-    from gossipcache.net.sockets import outward_host
+    from gossipcache.system.sockets import outward_host
 
     if seeds:
         is_ipv6 = all(":" in seed.host and not seed.is_dns for seed in seeds)

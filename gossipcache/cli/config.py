@@ -12,17 +12,12 @@ from typing import Any
 import click
 
 from gossipcache.cli import Shared, example, pass_shared, shared_options, table
-from gossipcache.client.config_file import update_config
-from gossipcache.client.control import ControlClient
-from gossipcache.client.home import Home, absolute_path
-from gossipcache.client.launch import (
-    LIVE_KEYS,
-    fetch_running_settings,
-    read_config_text,
-    read_settings,
-)
+from gossipcache.client.api import ControlClient
+from gossipcache.client.autostart import LIVE_KEYS, fetch_running_settings, read_settings
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TimedOut
-from gossipcache.settings import (
+from gossipcache.home.config_file import read_config_text, update_config
+from gossipcache.home.directory import Home, absolute_path
+from gossipcache.home.settings import (
     Setting,
     check_exposure,
     is_path_setting,

@@ -14,11 +14,11 @@ import click
 
 from gossipcache.cli import SIZE, ProgressBar, Shared, example, pass_shared, shared_options
 from gossipcache.errors import IntegrityError
-from gossipcache.ids import NodeId, task_id_of
-from gossipcache.units import format_size
+from gossipcache.model.ids import NodeId, task_id_of
+from gossipcache.model.units import format_size
 
 if TYPE_CHECKING:
-    from gossipcache.results import Progress
+    from gossipcache.model.results import Progress
     from gossipcache.testing import Node
 
 WRITE_BYTES = 1024 * 1024
@@ -98,7 +98,7 @@ def _tag_for(node: Node, importer: str, replica: str, exporter: str) -> str:
 
     So one death takes the importing node and the owner, and the export has to fetch everything.
     """
-    from gossipcache.node.copies import next_places
+    from gossipcache.node.content.replication import next_places
 
     others = {NodeId(bytes.fromhex(node_id)): "" for node_id in (replica, exporter)}
     for number in itertools.count(1):

@@ -17,13 +17,13 @@ from typing import Any
 import click
 
 from gossipcache.cli import Shared, example, pass_shared, shared_options, tag_option
-from gossipcache.client.control import ControlClient, task_path
-from gossipcache.client.home import Home
-from gossipcache.client.launch import read_settings
+from gossipcache.client.api import ControlClient, task_path
+from gossipcache.client.autostart import read_settings
 from gossipcache.errors import GossipcacheError, IntegrityError, from_os_error
-from gossipcache.ids import parse_address
-from gossipcache.settings import check_exposure
-from gossipcache.units import counted, format_size, format_time
+from gossipcache.home.directory import Home
+from gossipcache.home.settings import check_exposure
+from gossipcache.model.ids import parse_address
+from gossipcache.model.units import counted, format_size, format_time
 
 LOW_DISK_BYTES = 2**30
 DIAL_TIMEOUT_S = 3.0

@@ -16,8 +16,8 @@ from gossipcache.cli import (
     tag_option,
     task_name,
 )
-from gossipcache.client.control import task_path
-from gossipcache.units import format_size
+from gossipcache.client.api import task_path
+from gossipcache.model.units import format_size
 
 
 @click.command("limits", epilog=example("limits --upload-rate 20MiB/s"))

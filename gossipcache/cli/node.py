@@ -21,8 +21,7 @@ from gossipcache.cli import (
     shared_options,
     task_name,
 )
-from gossipcache.client.control import ControlClient
-from gossipcache.client.home import MACHINE_SOCKET, Home, absolute_path, ready_fields
+from gossipcache.client.api import ControlClient
 from gossipcache.errors import (
     GossipcacheError,
     HomeInUse,
@@ -31,7 +30,8 @@ from gossipcache.errors import (
     as_typed,
     from_code,
 )
-from gossipcache.units import counted, format_size
+from gossipcache.home.directory import MACHINE_SOCKET, Home, absolute_path, ready_fields
+from gossipcache.model.units import counted, format_size
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -58,7 +58,7 @@ def _absolute(_context: click.Context, _option: click.Parameter, path: str | Non
 
 
 def _run_options(command: F) -> F:
-    """What `run` and `start` take; each value is checked by `gossipcache.settings`."""
+    """What `run` and `start` take; each value is checked by `gossipcache.home.settings`."""
     for decorate in reversed((
         click.option("--name", help="What members call this node; default: the machine's name."),
         click.option("--listen", metavar="HOST:PORT", help="TCP and UDP; port 0 picks one."),
@@ -112,15 +112,15 @@ def run_command(shared: Shared, /, invite: str | None, **flags: object) -> None:
 
     Flags apply to this run only, and are not saved in config.toml.
     """
-    from gossipcache.client.launch import loading
+    from gossipcache.client.autostart import loading
 
     with loading():
         from gossipcache.daemon.process import run_foreground
 
     wanted = _by_key(flags)
     if invite is not None:
-        from gossipcache.client.joining import join_first
-        from gossipcache.signed.codes import read_code
+        from gossipcache.auth.invites import read_code
+        from gossipcache.client.enroll import join_first
 
         seeds = join_first(shared.home, read_code(code_text(invite)))
         wanted["join"] = (*seeds, *cast("tuple[str, ...]", wanted.get("join", ())))
@@ -153,7 +153,7 @@ def restart_command(shared: Shared, /, **flags: object) -> None:
 
     A node that runs in the foreground has to be started again there, a service by its manager.
     """
-    from gossipcache.client.launch import read_settings
+    from gossipcache.client.autostart import read_settings
 
     home, wanted = shared.home, _by_key(flags)
     read_settings(home, wanted)  # Nothing ends for a wrong flag.
@@ -165,7 +165,7 @@ def restart_command(shared: Shared, /, **flags: object) -> None:
 def ended_node(shared: Shared) -> Iterator[None]:
     """Ends the node on `home` for a block that starts it in another way. If the block fails, the
     node comes back as it was."""
-    from gossipcache.client.launch import start_background
+    from gossipcache.client.autostart import start_background
 
     home = shared.home
     check_may_restart(home)
@@ -202,7 +202,7 @@ def start_and_save(shared: Shared, flags: dict[str, object], changes: dict[str, 
 
     Nothing is written if the start fails, so that a bad flag cannot break later starts.
     """
-    from gossipcache.client.launch import start_background
+    from gossipcache.client.autostart import start_background
 
     try:
         ready = start_background(shared.home, "background", flags)
@@ -216,7 +216,7 @@ def start_and_save(shared: Shared, flags: dict[str, object], changes: dict[str, 
 
 def _save_settings(shared: Shared, changes: dict[str, object]) -> None:
     from gossipcache.cli.config import warn_if_overridden
-    from gossipcache.client.config_file import update_config
+    from gossipcache.home.config_file import update_config
 
     if not changes:
         return
@@ -230,7 +230,7 @@ def _save_settings(shared: Shared, changes: dict[str, object]) -> None:
 
 
 def _start(shared: Shared, wanted: dict[str, object]) -> None:
-    from gossipcache.client.launch import read_settings, running_with
+    from gossipcache.client.autostart import read_settings, running_with
 
     changes = dict(wanted)
     seeds = changes.pop("join", None)
@@ -343,13 +343,13 @@ def _drain_lines(result: dict[str, Any]) -> list[str]:
 def status_command(shared: Shared) -> None:
     """Show how the node is, and why this one answers: exit 0 if it serves, 4 if not."""
     from gossipcache.client.arguments import outputs_of
-    from gossipcache.client.kept import KeptOutputs
+    from gossipcache.client.checkout_cache import KeptOutputs
 
     client = ControlClient(shared.home)
     try:
         status = client.call("GET", "/v1/status", timeout_s=5.0)
     except NodeUnreachable as error:
-        from gossipcache.client.launch import why_not_machine
+        from gossipcache.client.autostart import why_not_machine
 
         message = f"{error.message}{why_not_machine(client.home)}"
         raise NodeUnreachable(message, error.hint) from error
@@ -410,7 +410,7 @@ def _by_key(flags: dict[str, object]) -> dict[str, object]:
 def end_node(home: Home, *, look: bool = False) -> dict[str, Any] | None:
     """Ends the node on `home` in order. With `look` returns which tasks no other node has, if the
     node can tell. Raises `HomeInUse` if it runs inside a program."""
-    from gossipcache.client.launch import comes_up
+    from gossipcache.client.autostart import comes_up
 
     home.check_may_end()
     answer: dict[str, Any] = {}

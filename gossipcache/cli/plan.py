@@ -9,7 +9,7 @@ import click
 
 from gossipcache.cli import RATE, SIZE, Shared, example, pass_shared, shared_options
 from gossipcache.cli.forecast import Broadcast, Forecast, forecast
-from gossipcache.units import format_size
+from gossipcache.model.units import format_size
 
 NODE_RATE_BYTES_S = 500 * 2**20
 """What a node received, decrypted and verified on two processors (`bench/RESULTS.md`)."""

@@ -18,10 +18,10 @@ from gossipcache.cli import (
     task_argument,
     task_name,
 )
-from gossipcache.client.control import naming, task_path
+from gossipcache.client.api import naming, task_path
 from gossipcache.errors import IntegrityError, NotPermitted, PartlyDone, from_code
+from gossipcache.model.units import counted, format_age, format_size, format_utc
 from gossipcache.requests import TaskQuery
-from gossipcache.units import counted, format_age, format_size, format_utc
 
 
 @click.command("ls", epilog=example("ls --all mod"))
@@ -91,7 +91,7 @@ def gc_command(shared: Shared, dry_run: bool) -> None:
     program is using them. On a system-wide node, users other than root can do only this (exit 10).
     """
     from gossipcache.client.arguments import outputs_of
-    from gossipcache.client.kept import KeptOutputs, look_up_tasks
+    from gossipcache.client.checkout_cache import KeptOutputs, look_up_tasks
 
     client, verb = shared.client(), "would remove" if dry_run else "removed"
     outputs, look_up = KeptOutputs(outputs_of(shared.home)), partial(look_up_tasks, client)

@@ -11,11 +11,11 @@ from pathlib import Path, PurePath
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, Union
 
 from gossipcache.client.exports import own_umask
-from gossipcache.client.home import Home, absolute_path, can_be_made
-from gossipcache.client.home import home_of as chosen_home
 from gossipcache.errors import GossipcacheError, UsageError, WrongType
+from gossipcache.home.directory import Home, absolute_path, can_be_made
+from gossipcache.home.directory import home_of as chosen_home
+from gossipcache.model.results import ExportResult, ImportResult
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
-from gossipcache.results import ExportResult, ImportResult
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer

@@ -9,6 +9,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 from anyio import CapacityLimiter, from_thread, get_cancelled_exc_class, to_thread
 from anyio.lowlevel import RunVar
 
+from gossipcache.client.api import ControlClient
 from gossipcache.client.arguments import (
     AnyPath,
     Ended,
@@ -20,9 +21,8 @@ from gossipcache.client.arguments import (
 )
 from gossipcache.client.batches import export_files, import_files
 from gossipcache.client.cache import Cache
-from gossipcache.client.control import ControlClient
+from gossipcache.model.results import ExportResult, ImportResult, Version
 from gossipcache.requests import TaskQuery
-from gossipcache.results import ExportResult, ImportResult, Version
 
 P = ParamSpec("P")
 R = TypeVar("R")

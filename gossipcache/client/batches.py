@@ -14,18 +14,18 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from gossipcache.client.api import ControlClient, error_of, fields_of
 from gossipcache.client.arguments import Ended
-from gossipcache.client.control import ControlClient, error_of, fields_of
 from gossipcache.client.exports import export, is_ordinary
 from gossipcache.client.sources import small_content
 from gossipcache.errors import GossipcacheError, NodeUnreachable
+from gossipcache.model.results import ExportResult, FetchResult, ImportResult
 from gossipcache.requests import (
     MAX_SMALL_BYTES,
     MAX_TOGETHER,
     ExportRequest,
     ImportRequest,
 )
-from gossipcache.results import ExportResult, FetchResult, ImportResult
 
 T = TypeVar("T")
 Q = TypeVar("Q", ImportRequest, ExportRequest)
@@ -72,9 +72,9 @@ def export_files(
     client: ControlClient, requests: Sequence[ExportRequest]
 ) -> list[Ended[ExportResult]]:
     """The same for exports."""
-    from gossipcache.disk import OsDisk
+    from gossipcache.system.disk import OsDisk
+    from gossipcache.transfer.files.atomic_write import OutputOptions
     from gossipcache.transfer.files.batch import Target, place_small
-    from gossipcache.transfer.files.output import OutputOptions
 
     ended: dict[int, Ended[ExportResult]] = {}
     numbers = (

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
+from gossipcache.client.api import ControlClient, fields_of, naming, task_path
+from gossipcache.client.api import OnProgress as OnEvent
 from gossipcache.client.arguments import (
     AnyContent,
     AnyPath,
@@ -31,17 +33,14 @@ from gossipcache.client.arguments import (
     import_requests,
     outputs_of,
 )
+from gossipcache.client.autostart import find_node
 from gossipcache.client.batches import export_files, import_files
-from gossipcache.client.control import ControlClient, fields_of, naming, task_path
-from gossipcache.client.control import OnProgress as OnEvent
+from gossipcache.client.checkout_cache import KeptOutputs, look_up_tasks
 from gossipcache.client.exports import export
+from gossipcache.client.file import NO_PLACE, Content, TaskFile, read_range
 from gossipcache.client.http import Connections
-from gossipcache.client.kept import KeptOutputs, look_up_tasks
-from gossipcache.client.launch import find_node
-from gossipcache.client.task_file import NO_PLACE, Content, TaskFile, read_range
 from gossipcache.errors import Conflict, GossipcacheError, TaskNotFound, UsageError
-from gossipcache.requests import ImportRequest, TaskQuery
-from gossipcache.results import (
+from gossipcache.model.results import (
     ClusterTasks,
     DeleteResult,
     ExportResult,
@@ -55,6 +54,7 @@ from gossipcache.results import (
     StatResult,
     Version,
 )
+from gossipcache.requests import ImportRequest, TaskQuery
 
 if TYPE_CHECKING:
     from typing import Self

@@ -19,13 +19,13 @@ from pathlib import PurePath
 from threading import Thread
 from typing import TYPE_CHECKING, Any, BinaryIO
 
-from gossipcache.client.control import COPY_BYTES, ControlClient, OnProgress, naming, task_path
-from gossipcache.client.home import absolute_path
+from gossipcache.client.api import COPY_BYTES, ControlClient, OnProgress, naming, task_path
 from gossipcache.errors import Conflict, NoSpace, NotPermitted, UsageError, from_os_error
+from gossipcache.home.directory import absolute_path
 from gossipcache.requests import ExportRequest, FetchRequest
 
 if TYPE_CHECKING:
-    from gossipcache.filesystem import DiskFile
+    from gossipcache.system.filesystem import DiskFile
 
 NO_TIMES = (
     "the files have the present time, since their own one is not known: the content came from a"
@@ -83,14 +83,16 @@ def _write_path(
             return _write_into(client, mounted, path, request, on_progress), "copy"
     check_place(path, overwrite=request.overwrite)
     # These modules load while the node works.
-    Thread(target=import_module, args=("gossipcache.transfer.files.placing",), daemon=True).start()
+    Thread(
+        target=import_module, args=("gossipcache.transfer.files.materialize",), daemon=True
+    ).start()
     try:
         told, number = client.fetch(request.fetch, on_progress)
     except NoSpace:
         number = None
-    from gossipcache.disk import OsDisk, OsFile
-    from gossipcache.transfer.files.output import OutputOptions
-    from gossipcache.transfer.files.placing import OpenContent, output_beside, place
+    from gossipcache.system.disk import OsDisk, OsFile
+    from gossipcache.transfer.files.atomic_write import OutputOptions
+    from gossipcache.transfer.files.materialize import OpenContent, output_beside, place
 
     disk, target, token = OsDisk(), PurePath(path), os.urandom(8).hex()
     with ExitStack() as stack:
@@ -130,8 +132,8 @@ def _check_is_folder(client: ControlClient, target: str, request: ExportRequest)
     """Raises `Conflict` if the task is a file, before its content is fetched. `target` is a folder,
     or ends with a slash: like `cp`, an export writes no file to `folder/`."""
     if client.call("GET", task_path(request.task.cid), query=_reading(request))["kind"] == "file":
-        from gossipcache.disk import OsDisk
-        from gossipcache.transfer.files.output import check_is_no_folder
+        from gossipcache.system.disk import OsDisk
+        from gossipcache.transfer.files.atomic_write import check_is_no_folder
 
         check_is_no_folder(OsDisk(), PurePath(absolute_path(target)))
         raise Conflict(
@@ -197,8 +199,8 @@ def _write_stream(
     try:
         content = client.content(path, query=_reading(request), on_progress=on_progress)
     except NoSpace:  # of the node's store; nothing has been written yet
-        from gossipcache.disk import OsFile
-        from gossipcache.transfer.files.placing import check_unmodified
+        from gossipcache.system.disk import OsFile
+        from gossipcache.transfer.files.materialize import check_unmodified
 
         told, number = _fetch(client, _plain(request), on_progress)
         size = 0
@@ -222,9 +224,9 @@ def _write_into(
 ) -> dict[str, Any]:
     """Replaces the bytes of an open file. This cannot be taken back. So the node first gets and
     verifies all of the content."""
-    from gossipcache.disk import OsFile
-    from gossipcache.transfer.files.output import write_into
-    from gossipcache.transfer.files.placing import check_unmodified
+    from gossipcache.system.disk import OsFile
+    from gossipcache.transfer.files.atomic_write import write_into
+    from gossipcache.transfer.files.materialize import check_unmodified
 
     told, number = _fetch(client, _plain(request), on_progress)
     with closing(OsFile(number, PurePath(path))) as content:
@@ -269,8 +271,8 @@ def _parts(file: DiskFile, told: dict[str, Any]) -> Iterator[bytes]:
     if not told["listing_size"]:
         yield from _read(file, 0, told["size"])
         return
-    from gossipcache.transfer.files.archive import Archive
-    from gossipcache.transfer.files.tree import decode_listing
+    from gossipcache.transfer.files.listing import decode_listing
+    from gossipcache.transfer.files.tar import Archive
 
     listing = decode_listing(file.read_at(0, told["listing_size"]))
     archive = Archive(listing, told["listing_size"])

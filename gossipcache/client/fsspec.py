@@ -22,7 +22,7 @@ from fsspec.spec import AbstractFileSystem
 
 from gossipcache.client.cache import Cache
 from gossipcache.errors import TaskNotFound, TimedOut, UsageError
-from gossipcache.results import ClusterTask, StatResult
+from gossipcache.model.results import ClusterTask, StatResult
 
 BUFFER_BYTES = 2**20
 

@@ -13,16 +13,16 @@ import os
 import select
 import socket
 import time
-from array import array
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from weakref import finalize
 
-from gossipcache.client.home import MACHINE_SOCKET, Home, socket_name
 from gossipcache.errors import NotPermitted, SourceChanged
-from gossipcache.forks import close_in_children, no_fork
+from gossipcache.home.directory import MACHINE_SOCKET, Home, socket_name
+from gossipcache.system.fd_passing import ROOM_BYTES, files_in, user_of, with_file
+from gossipcache.system.fork_safety import close_in_children, no_fork
 
 if TYPE_CHECKING:
     from io import BufferedReader
@@ -44,12 +44,6 @@ SEND_BUFFER_BYTES = 2**20
 """What the kernel takes while the node is busy. Client and node then wait for each other less."""
 SMALL_PART_BYTES = 64 * 1024
 """Up to this size, a part of a body is copied and sent in one call with its length."""
-
-
-ROOM_BYTES = socket.CMSG_SPACE(array("i").itemsize)
-"""What recvmsg(2) needs to receive one descriptor."""
-
-Ancillary = tuple[int, int, bytes]
 
 
 class NoHttp(Exception):
@@ -438,24 +432,3 @@ def _headers(reading: BufferedReader) -> dict[bytes, bytes]:
         name, _, value = line.partition(b":")
         found[name.strip().lower()] = value.strip()
     raise NoHttp("too many headers")
-
-
-def user_of(socket_option: Callable[[int, int, int], bytes]) -> int:
-    """The user on the other side of a Unix socket, by its `getsockopt`: unix(7), SO_PEERCRED."""
-    # `struct ucred` has the ids of a process, its user and its group.
-    size = 3 * array("I").itemsize
-    return array("I", socket_option(socket.SOL_SOCKET, socket.SO_PEERCRED, size))[1]
-
-
-def with_file(file: int) -> list[Ancillary]:
-    """The ancillary data by which sendmsg(2) passes the open `file` to the other process."""
-    return [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", [file]).tobytes())]
-
-
-def files_in(received: Iterable[Ancillary]) -> list[int]:
-    """The descriptors that came with a message, for the caller to close."""
-    files = array("i")
-    for level, kind, content in received:
-        if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
-            files.frombytes(content)
-    return list(files)

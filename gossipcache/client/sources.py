@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import BinaryIO, NamedTuple
 
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
-from gossipcache.transfer.files.times import pack_times
+from gossipcache.transfer.files.mtimes import pack_times
 
 PART_BYTES = 1024 * 1024
 
@@ -62,7 +62,7 @@ class Source(NamedTuple):
         # Only these imports need the modules that hash and encode.
         from pathlib import PurePath
 
-        from gossipcache.disk import OsDisk
+        from gossipcache.system.disk import OsDisk
         from gossipcache.transfer.files.ingest_tree import find_tree, tree_parts
 
         disk, path = OsDisk(), PurePath(self.path)

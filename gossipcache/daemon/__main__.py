@@ -1,8 +1,8 @@
-"""`python -m gossipcache.daemon ORDER`: the node that `gossipcache.client.launch` starts."""
+"""`python -m gossipcache.daemon ORDER`: the node that `gossipcache.client.autostart` starts."""
 
 import sys
 
-from gossipcache.client.launch import loading
+from gossipcache.client.autostart import loading
 
 if __name__ == "__main__":
     with loading():

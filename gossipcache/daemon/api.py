@@ -25,8 +25,6 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from gossipcache.config import Role
-from gossipcache.disk import OsFile, memory_file
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -35,8 +33,7 @@ from gossipcache.errors import (
     TimedOut,
     UsageError,
 )
-from gossipcache.filesystem import DiskFile
-from gossipcache.gateway.http import (
+from gossipcache.httpd.server import (
     NDJSON,
     Exchange,
     OutcomeLines,
@@ -49,20 +46,9 @@ from gossipcache.gateway.http import (
     status_of,
     wanted_range,
 )
-from gossipcache.ids import parse_address
-from gossipcache.node.audit import caller
-from gossipcache.node.exporting import Provided
-from gossipcache.node.node import Node
-from gossipcache.node.reading import Reader
-from gossipcache.node.services import ReportProgress
-from gossipcache.requests import (
-    MAX_TOGETHER,
-    FetchRequest,
-    ImportRequest,
-    TaskLimitsChange,
-    TaskQuery,
-)
-from gossipcache.results import (
+from gossipcache.model.config import Role
+from gossipcache.model.ids import parse_address
+from gossipcache.model.results import (
     ClusterTasks,
     DrainResult,
     FolderFile,
@@ -70,11 +56,25 @@ from gossipcache.results import (
     InviteView,
     NodeStatus,
     RecoveryView,
+    ReportProgress,
     StoreLookup,
 )
-from gossipcache.supervision import beside
-from gossipcache.transfer.files.times import MAX_TIMES_BYTES
-from gossipcache.units import checked_rate, parse_rate
+from gossipcache.model.units import checked_rate, parse_rate
+from gossipcache.node.audit import caller
+from gossipcache.node.commands.export import Provided
+from gossipcache.node.commands.read import Reader
+from gossipcache.node.node import Node
+from gossipcache.requests import (
+    MAX_TOGETHER,
+    FetchRequest,
+    ImportRequest,
+    TaskLimitsChange,
+    TaskQuery,
+)
+from gossipcache.system.concurrency import beside
+from gossipcache.system.disk import OsFile, memory_file
+from gossipcache.system.filesystem import DiskFile
+from gossipcache.transfer.files.mtimes import MAX_TIMES_BYTES
 
 JSON = ("content-type", "application/json")
 OCTETS = "application/octet-stream"
@@ -219,7 +219,7 @@ class ControlApi:
         return methods[request.method]
 
     async def _metrics(self, exchange: Exchange) -> None:
-        from gossipcache.daemon.metrics_page import metrics_page
+        from gossipcache.daemon.prometheus import metrics_page
 
         accept = exchange.request.headers.get("accept", "")
         page, content_type = metrics_page(await self._node.measure(), accept)

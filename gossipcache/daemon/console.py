@@ -17,9 +17,9 @@ from urllib.parse import parse_qsl
 
 from gossipcache.daemon.api import JSON, ControlApi
 from gossipcache.errors import GossipcacheError, NotPermitted, TaskNotFound, UsageError
-from gossipcache.gateway.access import Right, require_token
-from gossipcache.gateway.dialect import Dialect, Shared
-from gossipcache.gateway.http import Exchange, Request
+from gossipcache.gateway.auth import Right, require_token
+from gossipcache.gateway.frontend import Dialect, Shared
+from gossipcache.httpd.server import Exchange, Request
 
 PATHS = frozenset(("changes", "members", "ring", "status", "tasks", "transfers"))
 """The paths of the control API that the page may use."""

@@ -17,21 +17,21 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from gossipcache.auth.credentials import Credentials
 from gossipcache.client.arguments import AnyPath, home_of
-from gossipcache.client.home import Home, RunningNode
-from gossipcache.client.kept import KeptOutputs, list_task_ids
-from gossipcache.client.launch import read_settings
-from gossipcache.daemon.machine import real_env
-from gossipcache.daemon.serving import ControlServer
+from gossipcache.client.autostart import read_settings
+from gossipcache.client.checkout_cache import KeptOutputs, list_task_ids
+from gossipcache.daemon.listeners import ControlServer
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError, from_os_error
-from gossipcache.ids import Address, parse_address
-from gossipcache.net.sockets import TrioNetwork
+from gossipcache.home.directory import Home, RunningNode
+from gossipcache.home.settings import Settings, check_exposure
+from gossipcache.model.ids import Address, parse_address
 from gossipcache.node.node import Node
-from gossipcache.settings import Settings, check_exposure
-from gossipcache.signed.credentials import Credentials
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.policy import unchecked_admission
-from gossipcache.supervision import keep_running, only_error
+from gossipcache.protocol.policy import unchecked_admission
+from gossipcache.protocol.signing import Identity
+from gossipcache.system.concurrency import keep_running, only_error
+from gossipcache.system.real_env import real_env
+from gossipcache.system.sockets import TrioNetwork
 
 if TYPE_CHECKING:
     from gossipcache.client.async_cache import AsyncCache

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from gossipcache.client.home import open_own
+from gossipcache.home.directory import open_own
 
 LogFormat = Literal["human", "json"]
 

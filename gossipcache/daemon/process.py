@@ -21,17 +21,17 @@ from pathlib import Path
 
 import trio
 
-from gossipcache.client.control import ControlClient
-from gossipcache.client.home import Home, RunMode, RunningNode
-from gossipcache.client.inherited import allow_many_files, lasting_limits, leave_caller
-from gossipcache.client.launch import Report, read_settings
+from gossipcache.client.api import ControlClient
+from gossipcache.client.autostart import Report, read_settings
 from gossipcache.daemon.embedded import check_home, running_node
+from gossipcache.daemon.listeners import ControlServer, HttpPort, serve_gateway
 from gossipcache.daemon.log import STDOUT, LineWriter, configure_log, flush_log, quoted
-from gossipcache.daemon.serving import ControlServer, HttpPort, serve_gateway
 from gossipcache.errors import GossipcacheError, HomeInUse
+from gossipcache.home.directory import Home, RunMode, RunningNode
+from gossipcache.home.settings import Settings
 from gossipcache.node.node import Node
-from gossipcache.settings import Settings
-from gossipcache.supervision import attempt, keep_running, only_error
+from gossipcache.system.concurrency import attempt, keep_running, only_error
+from gossipcache.system.daemonize import allow_many_files, lasting_limits, leave_caller
 
 END_WITHIN_S = 4.5
 """After this long an end that was asked for is forced; what is on disk stands in any case."""

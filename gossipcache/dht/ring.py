@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from functools import cached_property, lru_cache
 from heapq import nsmallest
 
-from gossipcache.ids import NodeId, TaskId
+from gossipcache.model.ids import NodeId, TaskId
 
 POINTS_PER_NODE = 320
 REPLICAS = 3

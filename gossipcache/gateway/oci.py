@@ -22,11 +22,11 @@ from gossipcache.errors import (
     TaskNotFound,
     TokenWanted,
 )
-from gossipcache.gateway.contents import SANDBOX, Upload
-from gossipcache.gateway.dialect import Dialect, challenge
-from gossipcache.gateway.http import Exchange, Request, read_json, read_number, status_of
-from gossipcache.gateway.names import OCTETS, Content
-from gossipcache.ids import task_id_of
+from gossipcache.gateway.frontend import Dialect, challenge
+from gossipcache.gateway.objects.blobs import SANDBOX, Upload
+from gossipcache.gateway.objects.refs import OCTETS, Content
+from gossipcache.httpd.server import Exchange, Request, read_json, read_number, status_of
+from gossipcache.model.ids import task_id_of
 
 JSON = ("content-type", "application/json")
 MAX_MANIFEST_BYTES = 4 * 2**20

@@ -7,18 +7,18 @@ from collections.abc import Callable, Mapping, Sequence
 import trio
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.gateway.access import Access, Right, check_right
-from gossipcache.gateway.contents import Contents
-from gossipcache.gateway.dialect import Dialect, Shared
-from gossipcache.gateway.http import Exchange, Request
-from gossipcache.gateway.hub import Hub
-from gossipcache.gateway.names import Names
+from gossipcache.gateway.auth import Access, Right, check_right
+from gossipcache.gateway.frontend import Dialect, Shared
+from gossipcache.gateway.huggingface.api import Hub
+from gossipcache.gateway.objects.batcher import Small
+from gossipcache.gateway.objects.blobs import Contents
+from gossipcache.gateway.objects.gc import Room
+from gossipcache.gateway.objects.refs import Names
 from gossipcache.gateway.oci import Registry
-from gossipcache.gateway.plain import PlainHttp
-from gossipcache.gateway.room import Room
-from gossipcache.gateway.s3 import S3
-from gossipcache.gateway.small import Small
-from gossipcache.ids import Address
+from gossipcache.gateway.s3.api import S3
+from gossipcache.gateway.webdav import PlainHttp
+from gossipcache.httpd.server import Exchange, Request
+from gossipcache.model.ids import Address
 from gossipcache.node.node import Node
 
 DIALECTS: dict[str, type[Dialect]] = {

@@ -16,7 +16,7 @@ from trio_websocket import (
     WebSocketConnection,
 )
 
-from gossipcache.env import ByteStream
+from gossipcache.auth.trust import ASK_FOR_CODE, Admitted, Trust
 from gossipcache.errors import (
     GossipcacheError,
     KeyInUse,
@@ -26,13 +26,12 @@ from gossipcache.errors import (
     ProtocolError,
     from_code,
 )
-from gossipcache.filesystem import DiskFile
-from gossipcache.ids import Address, NodeId
-from gossipcache.metrics import Metrics
-from gossipcache.net.bulk import BulkStream
+from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.frames import MASK_BYTES, is_piece
 from gossipcache.net.interface import Arrived, Pay, Peer, Secured, Security
-from gossipcache.net.messages.link import (
+from gossipcache.net.websocket import BulkStream
+from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, PROTOCOL_MAX, Message, decode, encode
+from gossipcache.protocol.messages.rpc import (
     MAX_GREETING_BYTES,
     REFUSED,
     Hello,
@@ -40,10 +39,11 @@ from gossipcache.net.messages.link import (
     Refusal,
     RefusalCode,
 )
-from gossipcache.net.messages.pieces import PieceMessage
-from gossipcache.signed.identity import PublicKey
-from gossipcache.signed.trust import ASK_FOR_CODE, Admitted, Trust
-from gossipcache.signed.wire import MAX_MESSAGE_BYTES, PROTOCOL_MAX, Message, decode, encode
+from gossipcache.protocol.messages.transfer import PieceMessage
+from gossipcache.protocol.signing import PublicKey
+from gossipcache.system.env import ByteStream
+from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.metrics import Metrics
 
 HANDSHAKE_TIMEOUT_S = 5.0
 GOODBYE_TIMEOUT_S = 0.5

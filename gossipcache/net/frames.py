@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from gossipcache.pacing import TokenBucket
-from gossipcache.signed.wire import MAX_MESSAGE_BYTES
+from gossipcache.protocol.codec import MAX_MESSAGE_BYTES
+from gossipcache.system.rate_limit import TokenBucket
 
 CONTINUATION, TEXT, BINARY, CLOSE, PING, PONG = 0x0, 0x1, 0x2, 0x8, 0x9, 0xA
 _FIN, _RESERVED, _MASKED = 0x80, 0x70, 0x80

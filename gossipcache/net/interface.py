@@ -10,14 +10,14 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
-from gossipcache.env import ByteStream
-from gossipcache.filesystem import DiskFile
-from gossipcache.ids import Address, NodeId
-from gossipcache.net.messages.link import Purpose
-from gossipcache.signed.credentials import Credentials
-from gossipcache.signed.identity import PublicKey
-from gossipcache.signed.trust import Admitted
-from gossipcache.signed.wire import Message
+from gossipcache.auth.credentials import Credentials
+from gossipcache.auth.trust import Admitted
+from gossipcache.model.ids import Address, NodeId
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.messages.rpc import Purpose
+from gossipcache.protocol.signing import PublicKey
+from gossipcache.system.env import ByteStream
+from gossipcache.system.filesystem import DiskFile
 
 M = TypeVar("M", bound=Message)
 R = TypeVar("R", bound=Message)

@@ -12,8 +12,7 @@ from typing import Any, Protocol, TypeVar
 
 import trio
 
-from gossipcache.budget import SourceBudgets
-from gossipcache.env import ByteStream, Env, Port
+from gossipcache.auth.trust import Trust
 from gossipcache.errors import (
     Busy,
     GossipcacheError,
@@ -22,8 +21,7 @@ from gossipcache.errors import (
     ProtocolError,
     TimedOut,
 )
-from gossipcache.ids import Address, NodeId
-from gossipcache.metrics import Metrics
+from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.connection import (
     HANDSHAKE_TIMEOUT_S,
     Admit,
@@ -33,7 +31,6 @@ from gossipcache.net.connection import (
     Wire,
     run_connection,
 )
-from gossipcache.net.control import ControlLink, Handlers
 from gossipcache.net.interface import (
     ChannelHandler,
     Handler,
@@ -41,12 +38,14 @@ from gossipcache.net.interface import (
     Peer,
     PieceChannel,
 )
-from gossipcache.net.messages.dialling import AskDial, AskUpload, DialAsked, DialNode
-from gossipcache.net.messages.link import RUN_BYTES
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.trust import Trust
-from gossipcache.signed.wire import Message
-from gossipcache.supervision import attempt, note_failure
+from gossipcache.net.rpc import ControlLink, Handlers
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.messages.rpc import RUN_BYTES, AskDial, AskUpload, DialAsked, DialNode
+from gossipcache.protocol.signing import Identity
+from gossipcache.system.concurrency import attempt, note_failure
+from gossipcache.system.env import ByteStream, Env, Port
+from gossipcache.system.metrics import Metrics
+from gossipcache.system.rate_limit import SourceBudgets
 
 M = TypeVar("M", bound=Message)
 R = TypeVar("R", bound=Message)

@@ -17,19 +17,19 @@ from typing import Literal
 
 import trio
 
-from gossipcache.disk import memory_file
-from gossipcache.env import ByteStream, Env
+from gossipcache.auth.credentials import Credentials
+from gossipcache.auth.trust import Trust, loopback_credentials, read_certificate
 from gossipcache.errors import OtherCluster, ProtocolError, VersionUnsupported
-from gossipcache.ids import Address
-from gossipcache.net.boxes import Boxes
-from gossipcache.net.bulk import BulkStream
+from gossipcache.model.ids import Address
+from gossipcache.net.aead_stream import SealedStream
+from gossipcache.net.datagram_crypto import Boxes
 from gossipcache.net.interface import Secured
-from gossipcache.net.messages.link import Purpose
-from gossipcache.net.sealed import SealedStream
-from gossipcache.net.sockets import TcpStream
-from gossipcache.signed.credentials import Credentials
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.trust import Trust, loopback_credentials, read_certificate
+from gossipcache.net.websocket import BulkStream
+from gossipcache.protocol.messages.rpc import Purpose
+from gossipcache.protocol.signing import Identity
+from gossipcache.system.disk import memory_file
+from gossipcache.system.env import ByteStream, Env
+from gossipcache.system.sockets import TcpStream
 
 Side = Literal["dialler", "acceptor"]
 _SECRET_BYTES = 32

@@ -6,8 +6,8 @@ from __future__ import annotations
 import logging
 from contextvars import ContextVar
 
-from gossipcache.node.services import Services
-from gossipcache.signed.manifest import Manifest
+from gossipcache.node.context import Services
+from gossipcache.protocol.manifest import Manifest
 
 _log = logging.getLogger("gossipcache.audit")
 

@@ -11,9 +11,7 @@ from typing import Literal, get_args
 import trio
 from msgspec.structs import replace
 
-from gossipcache import __version__
-from gossipcache.config import NodeConfig, Role, WritePolicy
-from gossipcache.env import Env, Port
+from gossipcache.auth.credentials import Credentials
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
@@ -22,39 +20,9 @@ from gossipcache.errors import (
     TimedOut,
     as_typed,
 )
-from gossipcache.filesystem import DiskFile
-from gossipcache.ids import Address, TaskId, task_id_of
-from gossipcache.metrics import Metrics
-from gossipcache.net.messages.gossip import State
-from gossipcache.net.tls import Tls
-from gossipcache.node import (
-    audit,
-    checks,
-    deciding,
-    deleting,
-    draining,
-    evicting,
-    exporting,
-    housekeeping,
-    import_batches,
-    importing,
-    inspecting,
-    pushing,
-    reading,
-)
-from gossipcache.node.assembly import Assembly, MakeSecurity
-from gossipcache.node.following import Following
-from gossipcache.node.services import MAX_NAMED, ReportProgress, Services, remembered, reporting
-from gossipcache.requests import (
-    DeleteRequest,
-    FetchRequest,
-    ImportRequest,
-    LimitsChange,
-    PushRequest,
-    TaskLimitsChange,
-    TaskQuery,
-)
-from gossipcache.results import (
+from gossipcache.model.config import NodeConfig, Role, WritePolicy
+from gossipcache.model.ids import Address, TaskId, task_id_of
+from gossipcache.model.results import (
     ClockView,
     ClusterChanges,
     ClusterTasks,
@@ -79,6 +47,7 @@ from gossipcache.results import (
     PushResult,
     ReachView,
     RecoveryView,
+    ReportProgress,
     RingResult,
     RingShare,
     StatResult,
@@ -86,11 +55,36 @@ from gossipcache.results import (
     TaskLimits,
     VerifyResult,
 )
-from gossipcache.signed.credentials import Credentials
-from gossipcache.signed.identity import Identity
-from gossipcache.supervision import contained
+from gossipcache.model.units import counted
+from gossipcache.model.version import __version__
+from gossipcache.net.tls import Tls
+from gossipcache.node import audit
+from gossipcache.node.cluster import admin, health_checks
+from gossipcache.node.commands import delete as deleting
+from gossipcache.node.commands import drain as draining
+from gossipcache.node.commands import export, import_, import_batch, read
+from gossipcache.node.commands import push as pushing
+from gossipcache.node.commands import stat as inspecting
+from gossipcache.node.commands.follow import Following
+from gossipcache.node.content import eviction, maintenance
+from gossipcache.node.context import MAX_NAMED, Services, remembered, reporting
+from gossipcache.node.wiring import Assembly, MakeSecurity
+from gossipcache.protocol.messages.membership import State
+from gossipcache.protocol.signing import Identity
+from gossipcache.requests import (
+    DeleteRequest,
+    FetchRequest,
+    ImportRequest,
+    LimitsChange,
+    PushRequest,
+    TaskLimitsChange,
+    TaskQuery,
+)
+from gossipcache.system.concurrency import contained
+from gossipcache.system.env import Env, Port
+from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.store.recovery import open_store
-from gossipcache.units import counted
 
 STAT_TIMEOUT_S = 10.0
 NEXT_TIMEOUT_S = 30.0
@@ -206,17 +200,17 @@ class Node:
     async def import_file(
         self,
         request: ImportRequest,
-        source: importing.Source,
+        source: import_.Source,
         *,
         progress: ReportProgress | None = None,
     ) -> ImportResult:
         """Puts an open file or a stream into the cache; see `node.importing`."""
         with timed(self.metrics, "import"):
             async with reporting(progress) as meter:
-                result = await importing.import_file(self.services, request, source, meter)
+                result = await import_.import_file(self.services, request, source, meter)
         warnings = list(result.warnings)
         if trio.current_time() >= self._reached_until:
-            if warning := await checks.unreachable(self.services, IMPORT_REACH_S):
+            if warning := await health_checks.unreachable(self.services, IMPORT_REACH_S):
                 warnings.append(warning)
             else:
                 self._reached_until = trio.current_time() + REACHED_FOR_S
@@ -235,7 +229,7 @@ class Node:
             note_end(self.metrics, "import", began_at, outcome)
             tell(number, outcome)
 
-        await import_batches.import_files(self.services, requests, contents, tell_timed)
+        await import_batch.import_files(self.services, requests, contents, tell_timed)
 
     async def stat(
         self, task: TaskQuery, *, local: bool = False, timeout_s: float = STAT_TIMEOUT_S
@@ -261,18 +255,18 @@ class Node:
         room: DiskFile | None = None,
         *,
         progress: ReportProgress | None = None,
-    ) -> exporting.Provided:
+    ) -> export.Provided:
         """The whole content of a task as an open file; see `node.exporting`."""
         with timed(self.metrics, "export"), remembered(self.services, request.task):
             async with reporting(progress) as meter:
-                return await exporting.provide(self.services, request, room, meter)
+                return await export.provide(self.services, request, room, meter)
 
     async def provide_small(
         self, requests: Sequence[tuple[int, FetchRequest]]
-    ) -> dict[int, exporting.ProvidedSmall]:
+    ) -> dict[int, export.ProvidedSmall]:
         """The content of small tasks; see `node.exporting`."""
         began_at = trio.current_time()
-        found = await exporting.provide_small(self.services, requests)
+        found = await export.provide_small(self.services, requests)
         for _ in found:
             note_end(self.metrics, "export", began_at)
         return found
@@ -285,9 +279,9 @@ class Node:
         whole: bool = True,
         local: bool = False,
         timeout_s: float | None = None,
-    ) -> AbstractAsyncContextManager[reading.Reader]:
+    ) -> AbstractAsyncContextManager[read.Reader]:
         """Opens a task for reading by ranges or as a stream; see `node.reading`."""
-        return reading.reader(
+        return read.reader(
             self.services, task, path=path, whole=whole, local=local, timeout_s=timeout_s
         )
 
@@ -332,12 +326,12 @@ class Node:
 
     def list_tasks(self) -> tuple[LocalTask, ...]:
         """The tasks in this node's store."""
-        return housekeeping.list_tasks(self.services)
+        return maintenance.list_tasks(self.services)
 
     async def look_up(self, task_ids: Sequence[str]) -> StoreLookup:
         """Report which content the store has of these tasks, given by their ids in hex."""
         ids = [TaskId(bytes.fromhex(task_id)) for task_id in task_ids]
-        return await housekeeping.look_up(self.services, ids)
+        return await maintenance.look_up(self.services, ids)
 
     async def list_cluster(
         self, prefix: str = "", after: tuple[str, str] | None = None
@@ -357,15 +351,15 @@ class Node:
 
     async def pin(self, task: TaskQuery, pinned: bool, user: int | None = None) -> None:
         """Protects this node's copy from eviction, or ends that. `user`: see `ImportRequest`."""
-        await housekeeping.pin(self.services, task, pinned=pinned, user=user)
+        await maintenance.pin(self.services, task, pinned=pinned, user=user)
 
     async def gc(self, dry_run: bool = False) -> GcResult:
         """Evicts tasks that are no longer needed."""
-        return await evicting.gc(self.services, dry_run=dry_run)
+        return await eviction.gc(self.services, dry_run=dry_run)
 
     async def verify(self, task: TaskQuery | None) -> VerifyResult:
         """Hashes one task or all again, and repairs bad pieces from other nodes."""
-        return await housekeeping.verify(self.services, task)
+        return await maintenance.verify(self.services, task)
 
     def limits(self) -> LimitsView:
         """The limits for transfers, and the running uploads."""
@@ -406,7 +400,7 @@ class Node:
 
     def cluster(self) -> ClusterView:
         """The settings and revocations of the cluster, as far as this node knows them."""
-        return deciding.cluster_view(self.services)
+        return admin.cluster_view(self.services)
 
     async def change_cluster(
         self,
@@ -425,16 +419,16 @@ class Node:
         self, role: Role | None, ttl_s: float | None, addresses: Sequence[Address] = ()
     ) -> InviteView:
         """Makes a code for new nodes; see `node.deciding`."""
-        return await deciding.invite(self.services, role, ttl_s, addresses)
+        return await admin.invite(self.services, role, ttl_s, addresses)
 
     async def revoke(self, name: str, *, with_nodes: bool = False) -> ClusterView:
         """Closes an invite, or puts a node out; see `node.deciding`."""
-        await deciding.revoke(self.services, name, with_nodes=with_nodes)
+        await admin.revoke(self.services, name, with_nodes=with_nodes)
         return self.cluster()
 
     async def recover(self, root_seed: bytes, without: Sequence[str]) -> RecoveryView:
         """Replaces the cluster's signing key; see `node.deciding`."""
-        return await deciding.recover(self.services, root_seed, without)
+        return await admin.recover(self.services, root_seed, without)
 
     # The cluster and this node
 
@@ -499,11 +493,11 @@ class Node:
 
     async def clocks(self) -> tuple[ClockView, ...]:
         """The difference between this node's clock and the clocks of other alive members."""
-        return await checks.read_clocks(self.services)
+        return await health_checks.read_clocks(self.services)
 
     async def reach(self) -> tuple[ReachView, ...]:
         """Whether other members can reach this node."""
-        return await checks.read_reach(self.services, REACH_TIMEOUT_S)
+        return await health_checks.read_reach(self.services, REACH_TIMEOUT_S)
 
     def ring(self, task: TaskQuery | None) -> RingResult:
         """The share of each scheduler on the ring. With a task, also its replicas."""

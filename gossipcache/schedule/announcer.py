@@ -13,9 +13,9 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from gossipcache.config import ScheduleConfig
-from gossipcache.ids import NodeId, TaskId
-from gossipcache.net.messages.announcements import (
+from gossipcache.model.config import ScheduleConfig
+from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.protocol.messages.schedule import (
     MAX_BATCH_ENTRIES,
     AnnounceBatch,
     AnnounceReply,
@@ -24,7 +24,7 @@ from gossipcache.net.messages.announcements import (
     HeartbeatReply,
     Held,
 )
-from gossipcache.schedule.held_set import HeldSet
+from gossipcache.schedule.announced_set import HeldSet
 
 PROGRESS_INTERVAL_S = 1.0
 """How often the number of pieces of a partial task is announced."""

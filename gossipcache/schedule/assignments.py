@@ -12,16 +12,16 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
-from gossipcache.config import ScheduleConfig
-from gossipcache.ids import NodeId, TaskId
-from gossipcache.net.messages.announcements import Held
-from gossipcache.pieces import pieces_of_shares
-from gossipcache.schedule.deviation import behind_below
-from gossipcache.schedule.directory import Directory
-from gossipcache.schedule.gateways import Gateways
-from gossipcache.schedule.parents import Candidate, Standings, choose_parents
-from gossipcache.schedule.task import Child, Swarm, View
-from gossipcache.swarm import Border
+from gossipcache.model.config import ScheduleConfig
+from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.protocol.bitmap import pieces_of_shares
+from gossipcache.protocol.messages.schedule import Held
+from gossipcache.protocol.swarm import Border
+from gossipcache.schedule.holder_index import Directory
+from gossipcache.schedule.outliers import behind_below
+from gossipcache.schedule.parent_selection import Candidate, Standings, choose_parents
+from gossipcache.schedule.swarm_state import Child, Swarm, View
+from gossipcache.schedule.zone_stripes import Gateways
 
 MAX_CANDIDATES = 64
 """Possible parents in one review. If there are more, a random sample is taken."""

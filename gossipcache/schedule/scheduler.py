@@ -17,33 +17,31 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, TypeVar
 
-from gossipcache.config import ScheduleConfig
 from gossipcache.errors import Busy, ProtocolError
-from gossipcache.ids import NodeId, TaskId
-from gossipcache.net.messages.activity import MAX_TRANSFERS, RunningTransfer
-from gossipcache.net.messages.announcements import (
+from gossipcache.model.config import ScheduleConfig
+from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.protocol.bitmap import all_pieces, bitmap_of_runs
+from gossipcache.protocol.codec import encode, fitting
+from gossipcache.protocol.messages.diagnostics import MAX_TRANSFERS, RunningTransfer
+from gossipcache.protocol.messages.records import TaskName
+from gossipcache.protocol.messages.schedule import (
     MAX_HOLDERS,
     AnnounceBatch,
     AnnounceReply,
     AskRelease,
+    AssignParents,
     Heartbeat,
     HeartbeatReply,
     HolderEntry,
     HoldersReply,
-)
-from gossipcache.net.messages.listing import TaskName
-from gossipcache.net.messages.sessions import (
-    AssignParents,
     LeaveTask,
     RegisterPeer,
     ReportPieces,
     SessionReply,
 )
-from gossipcache.pieces import all_pieces, bitmap_of_runs
 from gossipcache.schedule.assignments import Assignments
-from gossipcache.schedule.directory import Directory
-from gossipcache.schedule.task import Child, Swarm, View
-from gossipcache.signed.wire import encode, fitting
+from gossipcache.schedule.holder_index import Directory
+from gossipcache.schedule.swarm_state import Child, Swarm, View
 
 REVIEW_INTERVAL_S = 1.0
 BAN_S = 5.0

@@ -8,15 +8,15 @@ invalidate it.
 from __future__ import annotations
 
 from gossipcache.errors import IntegrityError
-from gossipcache.ids import NodeId
-from gossipcache.net.messages.announcements import (
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.codec import decode, encode
+from gossipcache.protocol.messages.schedule import (
     ANNOUNCEMENT_DOMAIN,
     Announce,
     AnnounceBatch,
     Announcement,
 )
-from gossipcache.signed.identity import Identity, verify
-from gossipcache.signed.wire import decode, encode
+from gossipcache.protocol.signing import Identity, verify
 
 
 def sign_announcement(

@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from gossipcache.config import TransferConfig
-from gossipcache.ids import NodeId, TaskId
-from gossipcache.pacing import Direction, Pace
+from gossipcache.model.config import TransferConfig
+from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.requests import LimitsChange, TaskLimitsChange
+from gossipcache.system.rate_limit import Direction, Pace
 from gossipcache.transfer.upload.slots import UploadSlots
 
 QUEUED_INTERVAL_S = 2.0

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import trio
 
-from gossipcache.ids import task_id_of
+from gossipcache.model.ids import task_id_of
 from sim.chaos.clients import Clients
 from sim.chaos.draws import draw
 from sim.chaos.pick import Pick

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from gossipcache.units import format_age
+from gossipcache.model.units import format_age
 from sim.commands.options import (
     failures_option,
     jobs_option,

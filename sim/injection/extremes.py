@@ -12,16 +12,16 @@ from typing import Any
 import cbor2
 import trio
 
-from gossipcache.env import Env
+from gossipcache.auth.credentials import Credentials
+from gossipcache.auth.trust import Trust
 from gossipcache.errors import GossipcacheError
-from gossipcache.net.bulk import BulkStream
-from gossipcache.net.messages.announcements import ANNOUNCEMENT_DOMAIN
-from gossipcache.net.messages.gossip import MEMBER_DOMAIN
+from gossipcache.net.websocket import BulkStream
+from gossipcache.protocol.manifest import MANIFEST_DOMAIN, RENEWAL_DOMAIN, TOMBSTONE_DOMAIN
+from gossipcache.protocol.messages.membership import MEMBER_DOMAIN
+from gossipcache.protocol.messages.schedule import ANNOUNCEMENT_DOMAIN
+from gossipcache.protocol.signing import SIGNATURE_BYTES, Identity, PublicKey
 from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
-from gossipcache.signed.credentials import Credentials
-from gossipcache.signed.identity import SIGNATURE_BYTES, Identity, PublicKey
-from gossipcache.signed.manifest import MANIFEST_DOMAIN, RENEWAL_DOMAIN, TOMBSTONE_DOMAIN
-from gossipcache.signed.trust import Trust
+from gossipcache.system.env import Env
 from sim.faults import ExtremeValues
 from sim.injection.applying import Bites, Strike, applies
 from sim.whole.caller import CalledNode

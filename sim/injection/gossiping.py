@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from gossipcache.dht.membership.member import COUNTER_BITS, Member, accuse
-from gossipcache.ids import Address
-from gossipcache.net.messages.gossip import MEMBER_DOMAIN, Accusation, Gossip, MemberRecord
-from gossipcache.signed.identity import Identity, Signed
-from gossipcache.signed.wire import decode, encode
+from gossipcache.model.ids import Address
+from gossipcache.protocol.codec import decode, encode
+from gossipcache.protocol.messages.membership import MEMBER_DOMAIN, Accusation, Gossip, MemberRecord
+from gossipcache.protocol.signing import Identity, Signed
 from sim.whole.machine import Machine
 from sim.whole.world import World
 

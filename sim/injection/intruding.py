@@ -8,15 +8,15 @@ from msgspec.structs import replace
 
 from gossipcache.dht.membership.member import Profile, accuse
 from gossipcache.errors import GossipcacheError
-from gossipcache.ids import NodeId, task_id_of
-from gossipcache.net.messages.admission import DecisionNews
-from gossipcache.net.messages.gossip import SyncPush
-from gossipcache.net.messages.holding import DropTask, TaskDropped
-from gossipcache.net.messages.records import RecordsWritten, TaskChange, WriteRecords
-from gossipcache.signed.identity import SEED_BYTES, Identity
-from gossipcache.signed.manifest import SignedManifest, sign_manifest, sign_tombstone
-from gossipcache.signed.policy import first_policy, sign_policy
-from gossipcache.signed.wire import Message
+from gossipcache.model.ids import NodeId, task_id_of
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.manifest import SignedManifest, sign_manifest, sign_tombstone
+from gossipcache.protocol.messages.enrollment import DecisionNews
+from gossipcache.protocol.messages.membership import SyncPush
+from gossipcache.protocol.messages.records import RecordsWritten, TaskChange, WriteRecords
+from gossipcache.protocol.messages.replication import DropTask, TaskDropped
+from gossipcache.protocol.policy import first_policy, sign_policy
+from gossipcache.protocol.signing import SEED_BYTES, Identity
 from sim.faults import ForgedDeletion, ForgedPolicy, MintedKeys, RivalManifest
 from sim.injection import gossiping
 from sim.injection.applying import Bites, Strike, applies, nothing

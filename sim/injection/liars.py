@@ -12,16 +12,22 @@ from msgspec.structs import replace
 
 from gossipcache.dht.membership.member import Member
 from gossipcache.errors import GossipcacheError, NodeUnreachable
-from gossipcache.filesystem import DiskFile
-from gossipcache.ids import Address
-from gossipcache.net.bulk import frame_header
+from gossipcache.model.ids import Address
 from gossipcache.net.connection import Connection, Terms, run_connection
 from gossipcache.net.frames import piece_prefix
 from gossipcache.net.interface import ChannelHandler, Peer, PieceChannel
-from gossipcache.net.messages.contents import Contents, GetContents
-from gossipcache.net.messages.pieces import PieceQueued, PieceRefused, RequestPiece, TaskOpened
-from gossipcache.signed.wire import MAX_MESSAGE_BYTES, Message
-from gossipcache.supervision import beside
+from gossipcache.net.websocket import frame_header
+from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, Message
+from gossipcache.protocol.messages.transfer import (
+    Contents,
+    GetContents,
+    PieceQueued,
+    PieceRefused,
+    RequestPiece,
+    TaskOpened,
+)
+from gossipcache.system.concurrency import beside
+from gossipcache.system.filesystem import DiskFile
 from sim.faults import (
     BadSignature,
     CborBomb,

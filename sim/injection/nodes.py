@@ -7,7 +7,7 @@ from dataclasses import replace
 import trio
 
 from gossipcache.errors import KeyInUse
-from gossipcache.ids import Address
+from gossipcache.model.ids import Address
 from sim.faults import (
     ClonedKey,
     CrashLoop,

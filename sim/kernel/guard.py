@@ -1,6 +1,7 @@
 """The leak guard: project code inside a simulated node may not reach the real world.
 
-Real time, chance, threads, sockets and files, reached past the seams of `gossipcache/env.py`,
+Real time, chance, threads, sockets and files, reached past the seams of
+`gossipcache/system/env.py`,
 are an error where it happens, and a violation of the run even if that error is swallowed.
 Libraries are served instead, from the seed and from virtual time: the websocket library draws
 its masks, nacl its keys, logging reads the clock. Who asked is told by the stack: the first

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from sim.mutation.mutant import Mutant
 
-_MEMBERSHIP = "gossipcache.dht.membership"
-
 FIELD = (
     Mutant(
         name="news-never-ends",
         breaks="goodbyes go round and round, and processors are busy with gossip",
-        module=f"{_MEMBERSHIP}.broadcast",
+        module="gossipcache.dht.membership.broadcast",
         old="            if entry.transmits < limit:",
         new="            if True:",
         scenarios=("consul-5928-gossip-storm",),
@@ -18,7 +16,7 @@ FIELD = (
     Mutant(
         name="refutes-without-limit",
         breaks="one who accuses another again and again makes it flood the cluster",
-        module=f"{_MEMBERSHIP}.view",
+        module="gossipcache.dht.membership.state",
         old="        if now >= self._refutable_at:",
         new="        if True:",
         scenarios=("foca-25-tireless-accuser",),
@@ -26,7 +24,7 @@ FIELD = (
     Mutant(
         name="called-seed-never-serves",
         breaks="a seed that others called before it found another keeps no records, for good",
-        module=f"{_MEMBERSHIP}.anti_entropy",
+        module="gossipcache.dht.membership.anti_entropy",
         old="        if joining:",
         new="        if False:",
         scenarios=("olric-243-split-at-start",),
@@ -34,7 +32,7 @@ FIELD = (
     Mutant(
         name="first-seed-only",
         breaks="a newcomer whose first seed is gone stays alone",
-        module=f"{_MEMBERSHIP}.anti_entropy",
+        module="gossipcache.dht.membership.anti_entropy",
         old="        for seed in missing:",
         new="        for seed in missing[:1]:",
         scenarios=("temporal-9987-zombie-seeds",),
@@ -42,7 +40,7 @@ FIELD = (
     Mutant(
         name="deaf-not-noticed",
         breaks="a node that is cut off from everybody shows the others as alive for many minutes",
-        module=f"{_MEMBERSHIP}.swim",
+        module="gossipcache.dht.membership.swim",
         old="        if now - self._heard_at >",
         new="        if False and now - self._heard_at >",
         scenarios=("serf-627-isolated-node",),
@@ -50,7 +48,7 @@ FIELD = (
     Mutant(
         name="dead-in-the-digest",
         breaks="nodes that remember other dead send each other their whole views for ever",
-        module=f"{_MEMBERSHIP}.table",
+        module="gossipcache.dht.membership.table",
         old="        elif old.is_live:\n            self._digest -= old.mark",
         new="        elif old.is_live and member.is_live:\n            self._digest -= old.mark",
         scenarios=("ringpop-143-perpetual-full-sync",),

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from sim.mutation.mutant import Mutant
 
-_DHT = "gossipcache.dht.membership"
-
 MEMBERSHIP = (
     Mutant(
         name="refuted-without-raising",
         breaks="a node that was called dead by mistake never comes back",
-        module=f"{_DHT}.view",
+        module="gossipcache.dht.membership.state",
         old="        incarnation = me.incarnation + 1\n        if self._claimed",
         new="        incarnation = me.incarnation\n        if self._claimed",
         scenarios=("suspect-keeps-its-keys", "pause"),
@@ -18,7 +16,7 @@ MEMBERSHIP = (
     Mutant(
         name="dead-not-retried",
         breaks="two halves of a cluster never meet again once the seeds are gone",
-        module=f"{_DHT}.anti_entropy",
+        module="gossipcache.dht.membership.anti_entropy",
         old="        dead = self._table.random_dead()",
         new="        dead = None",
         scenarios=("partition-without-seeds",),
@@ -26,7 +24,7 @@ MEMBERSHIP = (
     Mutant(
         name="suspicion-never-expires",
         breaks="a silent member stays suspect for ever",
-        module=f"{_DHT}.swim",
+        module="gossipcache.dht.membership.swim",
         old="                self.view.conclude(NodeId(node), now)",
         new="                pass",
         scenarios=("suspect-keeps-its-keys",),
@@ -34,7 +32,7 @@ MEMBERSHIP = (
     Mutant(
         name="old-accusation-counts",
         breaks="a member that has refuted is killed by rumours about its earlier incarnation",
-        module=f"{_DHT}.view",
+        module="gossipcache.dht.membership.state",
         old="held.incarnation != accusation.incarnation or",
         new="held.incarnation < accusation.incarnation or",
         scenarios=("false-accuser",),
@@ -42,7 +40,7 @@ MEMBERSHIP = (
     Mutant(
         name="single-accuser-kills",
         breaks="one lying member declares any other dead",
-        module=f"{_DHT}.suspicion",
+        module="gossipcache.dht.membership.suspicion",
         old="DEATH_QUORUM = 2",
         new="DEATH_QUORUM = 1",
         scenarios=("false-accuser",),
@@ -50,7 +48,7 @@ MEMBERSHIP = (
     Mutant(
         name="dead-forgotten-at-once",
         breaks="a member that died is not tried again, and its old record brings it back",
-        module=f"{_DHT}.view",
+        module="gossipcache.dht.membership.state",
         old='in_state("dead"))\n        self._timers.set(("forget", node), now + ',
         new='in_state("dead"))\n        self._timers.set(("forget", node), now + 0 * ',
         scenarios=("partition-without-seeds",),
@@ -58,7 +56,7 @@ MEMBERSHIP = (
     Mutant(
         name="older-record-replaces-newer",
         breaks="late rumours set a member back to what it was before",
-        module=f"{_DHT}.view",
+        module="gossipcache.dht.membership.state",
         old="elif member.incarnation > held.incarnation:",
         new="elif member.incarnation != held.incarnation:",
         scenarios=("pause",),
@@ -66,7 +64,7 @@ MEMBERSHIP = (
     Mutant(
         name="record-not-verified",
         breaks="any member re-addresses any other by a record that it made up",
-        module=f"{_DHT}.member",
+        module="gossipcache.dht.membership.member",
         old="        self.verify(signed, MEMBER_DOMAIN)\n",
         new="",
         scenarios=("forged-records",),
@@ -74,7 +72,7 @@ MEMBERSHIP = (
     Mutant(
         name="accusation-not-verified",
         breaks="one member accuses in the names of others, and so kills whom it likes",
-        module=f"{_DHT}.member",
+        module="gossipcache.dht.membership.member",
         old="            self.verify(Signed(payload, accuser_key, accusation.signature), "
         "ACCUSATION_DOMAIN)\n",
         new="",
@@ -83,7 +81,7 @@ MEMBERSHIP = (
     Mutant(
         name="first-address-kept",
         breaks="a node that moved to another address is not reached any more",
-        module=f"{_DHT}.view",
+        module="gossipcache.dht.membership.state",
         old="        self._put(member)\n        if spread:\n"
         "            self.queue.add_record(node, member.record)",
         new="        from dataclasses import replace\n"
@@ -94,7 +92,7 @@ MEMBERSHIP = (
     Mutant(
         name="goodbye-not-heard",
         breaks="a node that left in order is missed as if it had crashed",
-        module=f"{_DHT}.member",
+        module="gossipcache.dht.membership.member",
         old='state="left" if payload.phase == "left" else "alive"',
         new='state="alive"',
         scenarios=("leave",),
@@ -102,7 +100,7 @@ MEMBERSHIP = (
     Mutant(
         name="earlier-life-not-outbid",
         breaks="a node whose clock went back is not believed any more after a restart",
-        module=f"{_DHT}.view",
+        module="gossipcache.dht.membership.state",
         old="                self._claimed = max(self._claimed, member.incarnation)\n"
         "                self._refute_soon(now)\n",
         new="                pass\n",

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from sim.mutation.mutant import Mutant
 
-_DHT = "gossipcache.dht.records"
-
 RECORDS = (
     Mutant(
         name="commit-without-sync",
         breaks="a record that was acknowledged is gone when its replicas lose power",
-        module=f"{_DHT}.log",
+        module="gossipcache.dht.records.wal",
         old="journal.write(changes)",
         new="journal.write(changes, sync=False)",
         scenarios=("replicas-power-loss",),
@@ -18,7 +16,7 @@ RECORDS = (
     Mutant(
         name="conflict-not-seen",
         breaks="two nodes import different content under one name, and both are told it stands",
-        module=f"{_DHT}.rules",
+        module="gossipcache.dht.records.mutations",
         old="        if not condition:\n",
         new="        if condition is None:\n",
         scenarios=("rival-imports",),

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from sim.mutation.mutant import Mutant
 
-_SCHEDULE = "gossipcache.schedule"
-
 SCHEDULE = (
     Mutant(
         name="lost-holder-kept",
         breaks="children are sent for hours to a node that lost its disk",
-        module=f"{_SCHEDULE}.directory",
+        module="gossipcache.schedule.holder_index",
         old="announcer.lease_until = now + self._config.lease_ttl_s",
         new="announcer.lease_until = now + 3600.0",
         scenarios=("wiped-holder",),
@@ -18,7 +16,7 @@ SCHEDULE = (
     Mutant(
         name="announcement-not-verified",
         breaks="a replica accepts unsigned and altered announcements",
-        module=f"{_SCHEDULE}.signing",
+        module="gossipcache.schedule.signing",
         old="verify(request.signed, ANNOUNCEMENT_DOMAIN)",
         new="request.signed.payload",
         scenarios=("forged-announcements",),
@@ -26,7 +24,7 @@ SCHEDULE = (
     Mutant(
         name="relayed-announcement-accepted",
         breaks="a member replays the announcements of another",
-        module=f"{_SCHEDULE}.signing",
+        module="gossipcache.schedule.signing",
         old="if request.signed.signer != sender:",
         new="if False:",
         scenarios=("forged-announcements",),
@@ -34,7 +32,7 @@ SCHEDULE = (
     Mutant(
         name="not-announced-to-new-replicas",
         breaks="nobody holds a task any more when its replicas have died",
-        module=f"{_SCHEDULE}.announcer",
+        module="gossipcache.schedule.announcer",
         old="        self._sweep = deque(dict.fromkeys([*self._sweep, *self._held]))\n",
         new="",
         scenarios=("replicas-die",),
@@ -42,7 +40,7 @@ SCHEDULE = (
     Mutant(
         name="record-not-restored",
         breaks="a task is lost with its replicas, though nodes hold all of it",
-        module=f"{_SCHEDULE}.directory",
+        module="gossipcache.schedule.holder_index",
         old="                    unknown.append(task_id)\n",
         new="                    pass\n",
         scenarios=("replicas-die",),
@@ -50,7 +48,7 @@ SCHEDULE = (
     Mutant(
         name="session-dies-with-its-owner",
         breaks="a download that outlives its scheduler finds no further parents",
-        module=f"{_SCHEDULE}.conversation",
+        module="gossipcache.schedule.session",
         old="if best is not None and best != self._replica:\n"
         "                self._under_way = self._register(best)\n"
         "                return self._under_way\n"
@@ -64,7 +62,7 @@ SCHEDULE = (
     Mutant(
         name="deletion-not-told-to-returning-holder",
         breaks="a node that was away keeps and shows what was deleted meanwhile",
-        module=f"{_SCHEDULE}.announcer",
+        module="gossipcache.schedule.announcer",
         old="            *(DropDeleted(proof) for task_id, proof in proofs.items() "
         "if task_id in asked),\n",
         new="",
@@ -73,7 +71,7 @@ SCHEDULE = (
     Mutant(
         name="both-copies-released",
         breaks="the last two holders of a task drop it at the same moment",
-        module=f"{_SCHEDULE}.directory",
+        module="gossipcache.schedule.holder_index",
         old=" and (task_id, node_id) not in self._releases\n",
         new="\n",
         scenarios=("delete-last-copies",),
@@ -81,7 +79,7 @@ SCHEDULE = (
     Mutant(
         name="zones-ignored",
         breaks="a file crosses the links between zones as often as there are children",
-        module=f"{_SCHEDULE}.assignments",
+        module="gossipcache.schedule.assignments",
         old=" if self._view.zone_of(parent) == zone\n",
         new="\n",
         scenarios=("broadcast-zones",),

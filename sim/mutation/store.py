@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from sim.mutation.mutant import Mutant
 
-_STORE = "gossipcache.transfer.store"
-
 STORE = (
     Mutant(
         name="bitmap-before-data",
         breaks="after a power loss a node takes pieces for there that are zeros",
-        module=f"{_STORE}.store",
+        module="gossipcache.transfer.store.store",
         old="        self._sync(task_id)\n\n        def marked",
         new="        def marked",
         scenarios=("child-power-loss-midway",),
@@ -18,7 +16,7 @@ STORE = (
     Mutant(
         name="settled-before-sync",
         breaks="after a power loss a node takes a copy for whole that is zeros",
-        module=f"{_STORE}.store",
+        module="gossipcache.transfer.store.store",
         old="            self._sync(task_id)\n        except",
         new="            pass\n        except",
         scenarios=("child-power-loss",),
@@ -26,7 +24,7 @@ STORE = (
     Mutant(
         name="import-before-sync",
         breaks="an import is acknowledged whose bytes a power loss takes back",
-        module=f"{_STORE}.content",
+        module="gossipcache.transfer.store.blobs",
         old="        self._disk.sync_all("
         "[*paths, *map(_manifests, paths), self.folder, *others])\n",
         new="",
@@ -35,7 +33,7 @@ STORE = (
     Mutant(
         name="unpublished-shown",
         breaks="an import that died half-way is shown as a task",
-        module=f"{_STORE}.catalogue",
+        module="gossipcache.transfer.store.index",
         old="if unpublished or task.published]",
         new="]",
         scenarios=("import-cut-off",),
@@ -43,7 +41,7 @@ STORE = (
     Mutant(
         name="last-copy-evicted",
         breaks="a full disk throws away the only copy there is",
-        module="gossipcache.node.evicting",
+        module="gossipcache.node.content.eviction",
         old="        if await may_drop(services, proposal.task_id, others=others):",
         new="        if True:",
         scenarios=("quota-of-the-last-copy",),
@@ -59,7 +57,7 @@ STORE = (
     Mutant(
         name="torn-entry-believed",
         breaks="a node does not start any more after a power loss",
-        module="gossipcache.journal",
+        module="gossipcache.system.journal",
         old="    if _checksum(prefix[_SUMMED_PART], body) != checksum:\n        return None\n",
         new="",
         scenarios=("rotten-index",),

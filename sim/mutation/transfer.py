@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from sim.mutation.mutant import Mutant
 
-_DOWNLOAD = "gossipcache.transfer.download"
-
 TRANSFER = (
     Mutant(
         name="piece-not-verified",
         breaks="a lying parent's bytes are stored and exported",
-        module=f"{_DOWNLOAD}.writer",
+        module="gossipcache.transfer.download.writer",
         old="if not self._tree.matches(index, data):",
         new="if False:",
         scenarios=("lying-parent",),
@@ -18,7 +16,7 @@ TRANSFER = (
     Mutant(
         name="wrong-piece-counted",
         breaks="a piece that was thrown away counts as there",
-        module=f"{_DOWNLOAD}.core",
+        module="gossipcache.transfer.download.core",
         old="        if valid:\n            self._picker.found",
         new="        if True:\n            self._picker.found",
         scenarios=("lying-parent",),
@@ -26,7 +24,7 @@ TRANSFER = (
     Mutant(
         name="lost-request-not-reassigned",
         breaks="an export hangs when a parent dies",
-        module=f"{_DOWNLOAD}.core",
+        module="gossipcache.transfer.download.core",
         old="            self._share(request)\n        self._picker.remove(node)",
         new="        self._picker.remove(node)",
         scenarios=("parent-death",),
@@ -34,7 +32,7 @@ TRANSFER = (
     Mutant(
         name="stalled-parent-waited-for",
         breaks="an export stands still for seconds because one of its parents hangs",
-        module=f"{_DOWNLOAD}.core",
+        module="gossipcache.transfer.download.core",
         old="        if self._picker.untried or not self._ready:",
         new="        if True:",
         scenarios=("stalled-parent",),
@@ -50,7 +48,7 @@ TRANSFER = (
     Mutant(
         name="promises-believed-for-ever",
         breaks="a parent that promises every piece and gives none keeps its place",
-        module=f"{_DOWNLOAD}.core",
+        module="gossipcache.transfer.download.core",
         old="QUEUE_LIMIT_S = 240.0\n",
         new="QUEUE_LIMIT_S = 1e9\n",
         scenarios=("endless-promise",),
@@ -58,7 +56,7 @@ TRANSFER = (
     Mutant(
         name="piece-asked-twice",
         breaks="every parent sends every piece",
-        module=f"{_DOWNLOAD}.picker",
+        module="gossipcache.transfer.download.picker",
         old="        self.unrequested &= ~(1 << index)\n        if parent in self._super_seeds:\n",
         new="        if parent in self._super_seeds:\n",
         scenarios=("two-parents",),
@@ -66,7 +64,7 @@ TRANSFER = (
     Mutant(
         name="export-renamed-before-sync",
         breaks="a synced export has holes after a power loss",
-        module="gossipcache.transfer.files.output",
+        module="gossipcache.transfer.files.atomic_write",
         old="                _sync(self._folders, self._staged(parts), kind)\n",
         new="                pass\n",
         scenarios=("child-power-loss",),
@@ -74,7 +72,7 @@ TRANSFER = (
     Mutant(
         name="new-holder-not-announced",
         breaks="whoever fetched a task never becomes a parent of others",
-        module="gossipcache.node.assembly",
+        module="gossipcache.node.wiring",
         old="                lambda task_id: announce(self.services, task_id),\n",
         new="                lambda _task_id: None,\n",
         scenarios=("two-parents",),

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from gossipcache.env import DatagramRefused, Datagrams
-from gossipcache.ids import Address
+from gossipcache.model.ids import Address
+from gossipcache.system.env import DatagramRefused, Datagrams
 from sim.network.impairment import Packet
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ _INBOX_SIZE = 4096
 
 
 class SimDatagrams(Datagrams):
-    """`gossipcache.env.Datagrams` of a simulated host."""
+    """`gossipcache.system.env.Datagrams` of a simulated host."""
 
     def __init__(self, host: SimHost, address: Address) -> None:
         self._host = host

@@ -1,4 +1,4 @@
-"""A network in memory: `gossipcache.env.Network` with latency, bandwidth, loss and cuts.
+"""A network in memory: `gossipcache.system.env.Network` with latency, bandwidth, loss and cuts.
 
 It stands at the level of the seam (streams and datagrams), not of sockets: the seam is small
 and one contract suite holds both sides to it, while everything above it (link, websocket,
@@ -20,9 +20,9 @@ from dataclasses import dataclass
 
 import trio
 
-from gossipcache.env import ByteStream, Datagrams
-from gossipcache.filesystem import DiskFile
-from gossipcache.ids import Address
+from gossipcache.model.ids import Address
+from gossipcache.system.env import ByteStream, Datagrams
+from gossipcache.system.filesystem import DiskFile
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import Streams
 from sim.network.datagrams import SimDatagrams
@@ -239,7 +239,7 @@ class Fabric:
 
 
 class SimHost:
-    """One host's network stack: `gossipcache.env.Network`."""
+    """One host's network stack: `gossipcache.system.env.Network`."""
 
     def __init__(self, fabric: Fabric, ip: str) -> None:
         self.fabric = fabric
@@ -367,7 +367,7 @@ class _Attempt:
 
 
 class SimPort:
-    """`gossipcache.env.Port` of a simulated host."""
+    """`gossipcache.system.env.Port` of a simulated host."""
 
     def __init__(self, host: SimHost, address: Address) -> None:
         self._host = host

@@ -1,4 +1,4 @@
-"""A simulated stream: `gossipcache.env.ByteStream` over two pipes."""
+"""A simulated stream: `gossipcache.system.env.ByteStream` over two pipes."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from gossipcache.env import NO_ROOM, ByteStream
-from gossipcache.filesystem import DiskFile
-from gossipcache.ids import Address
-from gossipcache.net.sockets import Exclusive
+from gossipcache.model.ids import Address
+from gossipcache.system.env import NO_ROOM, ByteStream
+from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.sockets import Exclusive
 from sim.network.pipe import SEGMENT_BYTES, Pipe
 
 if TYPE_CHECKING:

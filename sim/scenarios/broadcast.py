@@ -13,9 +13,9 @@ from unittest import mock
 
 import trio
 
-from gossipcache.config import TransferConfig
-from gossipcache.results import ExportResult
-from gossipcache.transfer.download import client
+from gossipcache.model.config import TransferConfig
+from gossipcache.model.results import ExportResult
+from gossipcache.transfer.download import runner
 from sim.faults import Kill
 from sim.network.fabric import LinkProfile
 from sim.whole.machine import NodeKilled
@@ -174,7 +174,7 @@ class _Broadcast:
         await world.import_content(SEED, CID, self._size)
         await trio.sleep(SETTLE_S)
         self._began = world.clock.now
-        with mock.patch.object(client, "MAX_PIECES_AT_ONCE", PIECES_AT_ONCE):
+        with mock.patch.object(runner, "MAX_PIECES_AT_ONCE", PIECES_AT_ONCE):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(during)
                 for name in self._children:

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 import trio
 
 from gossipcache.dht.membership.member import accuse
-from gossipcache.ids import Address
-from gossipcache.net.messages.gossip import Accusation, SyncPush
-from gossipcache.signed.identity import Signed
+from gossipcache.model.ids import Address
+from gossipcache.protocol.messages.membership import Accusation, SyncPush
+from gossipcache.protocol.signing import Signed
 from sim.faults import Kill, Partition, Restart
 from sim.whole.machine import Machine
 from sim.whole.scenario import Stage, scenario

@@ -6,8 +6,8 @@ from contextlib import suppress
 
 import trio
 
+from gossipcache.model.results import ExportResult, Progress
 from gossipcache.requests import TaskQuery
-from gossipcache.results import ExportResult, Progress
 from sim.faults import Kill, PowerLoss, Restart
 from sim.scenarios.midway import busiest, struck_midway
 from sim.whole import check

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound
-from gossipcache.ids import TaskId, task_id_of
+from gossipcache.model.ids import TaskId, task_id_of
 from sim.faults import AnyFault, Kill, OldSnapshot, Partition, Pause, Restart
 from sim.whole.machine import NodeKilled
 from sim.whole.scenario import Stage, scenario

@@ -9,8 +9,8 @@ from pathlib import PurePath
 
 import trio
 
-from gossipcache.config import StoreConfig
 from gossipcache.errors import NoSpace
+from gossipcache.model.config import StoreConfig
 from gossipcache.requests import ExportRequest, TaskQuery
 from sim.faults import BandwidthCap, BitRot, DiskFull, Kill, PowerLoss, Restart
 from sim.storage.disk import SimDisk

@@ -9,9 +9,9 @@ from dataclasses import replace
 
 import trio
 
-from gossipcache.config import SwimConfig
 from gossipcache.dht.membership.member import Member
-from gossipcache.ids import Address
+from gossipcache.model.config import SwimConfig
+from gossipcache.model.ids import Address
 from sim.faults import (
     AddressChange,
     ClockSkew,

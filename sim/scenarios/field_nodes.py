@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 import trio
 
-from gossipcache.ids import Address
+from gossipcache.model.ids import Address
 from sim.faults import Kill, Pause, PowerLoss, StreamsBlocked
 from sim.scenarios.seeing import state_on
 from sim.whole import check

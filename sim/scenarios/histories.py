@@ -8,10 +8,10 @@ from functools import partial
 
 import trio
 
-from gossipcache.dht.records.rules import TaskRecord
+from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import GossipcacheError
-from gossipcache.ids import task_id_of
-from gossipcache.signed.manifest import Manifest, SignedManifest, sign_manifest
+from gossipcache.model.ids import task_id_of
+from gossipcache.protocol.manifest import Manifest, SignedManifest, sign_manifest
 from sim.faults import AnyFault, Kill, Loss, Partition, Pause, PowerLoss, Restart
 from sim.histories import Seen, check
 from sim.whole.caller import CalledNode

@@ -8,10 +8,10 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
-from gossipcache.config import Role
 from gossipcache.errors import IntegrityError
-from gossipcache.ids import NodeId
-from gossipcache.net.messages.announcements import Announce, AnnounceBatch, AnnounceReply
+from gossipcache.model.config import Role
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.messages.schedule import Announce, AnnounceBatch, AnnounceReply
 from gossipcache.schedule.signing import sign_announcement
 from sim.faults import (
     AnyFault,

@@ -10,7 +10,7 @@ from itertools import count
 import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound, TimedOut
-from gossipcache.ids import task_id_of
+from gossipcache.model.ids import task_id_of
 from sim.faults import AnyFault, Kill, Pause
 from sim.whole.scenario import Stage, scenario
 from sim.whole.world import World

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import trio
 
-from gossipcache.dht.membership.last_members import WRITE_INTERVAL_S
+from gossipcache.dht.membership.snapshot import WRITE_INTERVAL_S
 from sim.faults import (
     AddressChange,
     ClockSkew,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from gossipcache.results import ExportResult
+from gossipcache.model.results import ExportResult
 from sim.faults import Kill, Loss, Partition, Pause, Restart
 from sim.whole import check
 from sim.whole.scenario import Stage, scenario

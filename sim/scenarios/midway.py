@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from gossipcache.results import ExportResult, Progress
+from gossipcache.model.results import ExportResult, Progress
 from sim.whole.world import World
 
 

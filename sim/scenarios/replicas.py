@@ -6,10 +6,10 @@ from contextlib import suppress
 
 import trio
 
-from gossipcache.config import RecordConfig
 from gossipcache.dht.ring import Ring
 from gossipcache.errors import Conflict, NotReady, TaskNotFound, TimedOut
-from gossipcache.ids import NodeId, task_id_of
+from gossipcache.model.config import RecordConfig
+from gossipcache.model.ids import NodeId, task_id_of
 from gossipcache.requests import ImportRequest
 from sim.faults import (
     DatagramsBlocked,

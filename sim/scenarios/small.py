@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from gossipcache.errors import GossipcacheError, TaskNotFound
-from gossipcache.results import ExportResult
+from gossipcache.model.results import ExportResult
 from sim.faults import Kill, LyingParent, Restart
 from sim.whole.machine import NodeKilled
 from sim.whole.scenario import Stage, scenario

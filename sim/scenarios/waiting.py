@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from gossipcache.config import TransferConfig
+from gossipcache.model.config import TransferConfig
 from sim.network.fabric import LinkProfile
 from sim.scenarios.broadcast import RATE_BYTES_S, SCHEDULERS, SEED, SETTLE_S
 from sim.whole.scenario import Stage, scenario

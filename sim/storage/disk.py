@@ -1,4 +1,4 @@
-"""A disk in memory: `gossipcache.filesystem.Disk` with unsynced writes, power loss and faults.
+"""A disk in memory: `Disk` with unsynced writes, power loss and faults.
 
     disk = SimDisk()
     ...                       # write, sync some of it
@@ -19,7 +19,7 @@ from pathlib import PurePath
 from typing import Literal
 
 from gossipcache.errors import NoSpace
-from gossipcache.filesystem import DiskFile, FileStamp, OpenMode
+from gossipcache.system.filesystem import DiskFile, FileStamp, OpenMode
 from sim.storage import tree
 from sim.storage.condition import DEFAULT_CAPACITY_BYTES, DiskCondition
 from sim.storage.file import SimFile
@@ -174,7 +174,7 @@ class SimDisk(DiskCondition):
             defect.bit += defect.sync_delay_s > 0.0
         inode.sync()
 
-    # `gossipcache.filesystem.Disk`.
+    # `gossipcache.system.filesystem.Disk`.
 
     def open(self, path: PurePath, mode: OpenMode) -> SimFile:
         """Opens a regular file; never follows a link in the last part."""

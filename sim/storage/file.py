@@ -1,4 +1,4 @@
-"""An open file of a simulated disk: `gossipcache.filesystem.DiskFile`."""
+"""An open file of a simulated disk: `gossipcache.system.filesystem.DiskFile`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING
 
 from gossipcache.errors import IntegrityError
-from gossipcache.filesystem import Buffer, DiskFile, FileStamp
+from gossipcache.system.filesystem import Buffer, DiskFile, FileStamp
 from sim.storage.medium import FileInode
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""An open folder of a simulated disk: `gossipcache.filesystem.DiskFolder`."""
+"""An open folder of a simulated disk: `gossipcache.system.filesystem.DiskFolder`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import errno
 from pathlib import PurePath
 from typing import TYPE_CHECKING
 
-from gossipcache.filesystem import DiskFile, DiskFolder, FileStamp, OpenMode, RenameMode
+from gossipcache.system.filesystem import DiskFile, DiskFolder, FileStamp, OpenMode, RenameMode
 from sim.storage import tree
 from sim.storage.medium import FolderInode, Inode, LinkInode
 

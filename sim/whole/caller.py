@@ -13,21 +13,20 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import NoSpace, UsageError
-from gossipcache.filesystem import Buffer, Disk, FileStamp
-from gossipcache.node.exporting import Provided
-from gossipcache.node.import_batches import SINGLES_AT_ONCE
-from gossipcache.node.importing import Source
+from gossipcache.model.results import ExportResult, ImportResult, Outcome, ReportProgress
+from gossipcache.node.commands.export import Provided
+from gossipcache.node.commands.import_ import Source
+from gossipcache.node.commands.import_batch import SINGLES_AT_ONCE
 from gossipcache.node.node import Node
-from gossipcache.node.services import ReportProgress
 from gossipcache.requests import MAX_SMALL_BYTES, ExportRequest, FetchRequest, ImportRequest
-from gossipcache.results import ExportResult, ImportResult, Outcome
-from gossipcache.supervision import each, settled
+from gossipcache.system.concurrency import each, settled
+from gossipcache.system.filesystem import Buffer, Disk, FileStamp
+from gossipcache.transfer.files.atomic_write import OutputOptions
 from gossipcache.transfer.files.batch import Target, place_small
 from gossipcache.transfer.files.ingest import found_at, open_source
 from gossipcache.transfer.files.ingest_tree import find_tree, tree_parts
-from gossipcache.transfer.files.output import OutputOptions
-from gossipcache.transfer.files.placing import output_beside, place
-from gossipcache.transfer.files.times import pack_times
+from gossipcache.transfer.files.materialize import output_beside, place
+from gossipcache.transfer.files.mtimes import pack_times
 
 Tell = Callable[[int, Outcome], None]
 

@@ -9,10 +9,10 @@ from collections.abc import Iterable
 from functools import partial
 
 from gossipcache.errors import GossipcacheError, TaskNotFound
-from gossipcache.ids import task_id_of
+from gossipcache.model.ids import task_id_of
+from gossipcache.model.results import ExportResult
 from gossipcache.requests import TaskQuery
-from gossipcache.results import ExportResult
-from gossipcache.transfer.store.catalogue import LinkStamp
+from gossipcache.transfer.store.index import LinkStamp
 from sim.whole.caller import CalledNode
 from sim.whole.machine import NodeKilled
 from sim.whole.witness import Task

@@ -13,13 +13,13 @@ from typing import Any
 
 import trio
 
-from gossipcache.env import ByteStream
 from gossipcache.errors import ProtocolError
-from gossipcache.filesystem import DiskFile
-from gossipcache.metrics import Metrics
-from gossipcache.net.bulk import BulkStream
 from gossipcache.net.frames import FrameError, FrameLimits
 from gossipcache.net.interface import Arrived, Pay
+from gossipcache.net.websocket import BulkStream
+from gossipcache.system.env import ByteStream
+from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.metrics import Metrics
 from sim.network.pipe import SEGMENT_BYTES, Heavy
 from sim.network.stream import SimStream
 from sim.whole.security import PlainSecurity

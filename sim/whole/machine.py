@@ -13,13 +13,13 @@ from typing import Any, TypeVar
 import outcome
 import trio
 
-from gossipcache.config import NodeConfig
-from gossipcache.env import Env, Lane
+from gossipcache.auth.credentials import FILE_NAME, Credentials, decode_credentials
+from gossipcache.auth.trust import Cluster, Trust
+from gossipcache.model.config import NodeConfig
 from gossipcache.net.interface import ChannelHandler
-from gossipcache.node.assembly import Assembly, MakeSecurity
-from gossipcache.signed.credentials import FILE_NAME, Credentials, decode_credentials
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.trust import Cluster, Trust
+from gossipcache.node.wiring import Assembly, MakeSecurity
+from gossipcache.protocol.signing import Identity
+from gossipcache.system.env import Env, Lane
 from gossipcache.transfer.files.chunks import inline_lane
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import CURRENT_STREAM, WALL_EPOCH_S
@@ -42,7 +42,7 @@ class NodeKilled(Exception):
 
 
 class SimWorkers:
-    """`gossipcache.env.Workers`: runs work inline, then lets its virtual cost pass."""
+    """`gossipcache.system.env.Workers`: runs work inline, then lets its virtual cost pass."""
 
     def __init__(self, disk: SimDisk) -> None:
         self._disk = disk

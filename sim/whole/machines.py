@@ -10,11 +10,11 @@ from typing import TypeVar
 
 import trio
 
-from gossipcache.config import ALL_ROLES, NodeConfig, Role, TransferConfig
 from gossipcache.dht.membership.member import Member
-from gossipcache.filesystem import DiskFile
-from gossipcache.ids import Address
-from gossipcache.signed.identity import SEED_BYTES, Identity
+from gossipcache.model.config import ALL_ROLES, NodeConfig, Role, TransferConfig
+from gossipcache.model.ids import Address
+from gossipcache.protocol.signing import SEED_BYTES, Identity
+from gossipcache.system.filesystem import DiskFile
 from sim.chronicle import Chronicle
 from sim.errors import is_of_the_disk, told
 from sim.kernel.clock import SimClock

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import trio
 
-from gossipcache.env import Port
-from gossipcache.ids import Address
-from gossipcache.node.assembly import Assembly
+from gossipcache.model.ids import Address
+from gossipcache.node.wiring import Assembly
+from gossipcache.system.env import Port
 
 
 class MembersOnly(Assembly):

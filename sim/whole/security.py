@@ -14,17 +14,17 @@ from unittest import mock
 
 import trio
 
-from gossipcache.config import ALL_ROLES, Role, WritePolicy
-from gossipcache.env import ByteStream, Env
+from gossipcache.auth.credentials import Credentials
+from gossipcache.auth.trust import Cluster, Trust
 from gossipcache.errors import IntegrityError, NotPermitted, OtherCluster
-from gossipcache.ids import node_id_of
-from gossipcache.net.bulk import BulkStream
+from gossipcache.model.config import ALL_ROLES, Role, WritePolicy
+from gossipcache.model.ids import node_id_of
 from gossipcache.net.interface import Secured
-from gossipcache.net.messages.link import Purpose
-from gossipcache.signed import identity
-from gossipcache.signed.credentials import Credentials
-from gossipcache.signed.identity import SEED_BYTES, Identity, PublicKey
-from gossipcache.signed.policy import (
+from gossipcache.net.websocket import BulkStream
+from gossipcache.protocol import signing as identity
+from gossipcache.protocol.codec import Record, decode, encode
+from gossipcache.protocol.messages.rpc import Purpose
+from gossipcache.protocol.policy import (
     INVITE_BYTES,
     Admission,
     SigningKeys,
@@ -33,12 +33,12 @@ from gossipcache.signed.policy import (
     sign_policy,
     sign_signing_keys,
 )
-from gossipcache.signed.trust import Cluster, Trust
-from gossipcache.signed.wire import Record, decode, encode
+from gossipcache.protocol.signing import SEED_BYTES, Identity, PublicKey
+from gossipcache.system.env import ByteStream, Env
 
 _REMEMBERED_SIGNATURES = 1 << 16
 OVERHEAD_BYTES = 72
-"""As long as what `gossipcache.net.boxes` adds."""
+"""As long as what `gossipcache.net.datagram_crypto` adds."""
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import trio
 
 from gossipcache.dht.membership.member import Member
-from gossipcache.ids import task_id_of
+from gossipcache.model.ids import task_id_of
 from sim.whole.caller import CalledNode
 from sim.whole.machine import Incarnation
 from sim.whole.witness import Task

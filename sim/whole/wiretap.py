@@ -13,12 +13,19 @@ from typing import Any
 import cbor2
 
 from gossipcache.errors import ProtocolError
-from gossipcache.ids import NodeId
+from gossipcache.model.ids import NodeId
 from gossipcache.net.frames import is_piece
-from gossipcache.net.messages.checks import CallBack
-from gossipcache.net.messages.gossip import Ack, Datagram, Gossip, MemberRecord, Ping, PingRequest
-from gossipcache.signed.identity import Signed
-from gossipcache.signed.wire import decode
+from gossipcache.protocol.codec import decode
+from gossipcache.protocol.messages.diagnostics import CallBack
+from gossipcache.protocol.messages.membership import (
+    Ack,
+    Datagram,
+    Gossip,
+    MemberRecord,
+    Ping,
+    PingRequest,
+)
+from gossipcache.protocol.signing import Signed
 from sim.chronicle import Chronicle, Message
 from sim.whole.light import Part, Word
 from sim.whole.security import OVERHEAD_BYTES

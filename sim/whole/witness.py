@@ -14,9 +14,9 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import PurePath
 
-from gossipcache.filesystem import DiskFile
-from gossipcache.ids import task_id_of
-from gossipcache.transfer.store.content import PackedContent
+from gossipcache.model.ids import task_id_of
+from gossipcache.system.filesystem import DiskFile
+from gossipcache.transfer.store.blobs import PackedContent
 from gossipcache.transfer.store.store import Store
 from sim.storage.disk import SimDisk, SimFile
 

@@ -11,11 +11,10 @@ from typing import TypeVar
 
 import trio
 
-from gossipcache.config import ALL_ROLES
 from gossipcache.errors import GossipcacheError, NotReady
-from gossipcache.ids import task_id_of
-from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
-from gossipcache.results import (
+from gossipcache.model.config import ALL_ROLES
+from gossipcache.model.ids import task_id_of
+from gossipcache.model.results import (
     DeleteResult,
     ExportResult,
     ImportResult,
@@ -23,6 +22,7 @@ from gossipcache.results import (
     Progress,
     StatResult,
 )
+from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
 from sim.chronicle import Verb
 from sim.errors import told
 from sim.whole.caller import CalledNode

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from gossipcache.cli import main
-from gossipcache.client.home import Home
+from gossipcache.home.directory import Home
 from tests.fakes.served import Served, served
 
 

@@ -13,14 +13,14 @@ import pytest
 from msgspec.structs import replace
 
 from gossipcache import __version__
+from gossipcache.auth.invites import write_code
 from gossipcache.cli import code_text
 from gossipcache.cli.doctor import Finding, report_lines
 from gossipcache.cli.reference import reference
-from gossipcache.client.home import Home
-from gossipcache.ids import Address
+from gossipcache.home.directory import Home
+from gossipcache.model.ids import Address
+from gossipcache.model.results import Problem, UncheckedTask
 from gossipcache.requests import LimitsChange, TaskLimitsChange, TaskQuery
-from gossipcache.results import Problem, UncheckedTask
-from gossipcache.signed.codes import write_code
 from tests.cli.conftest import Run
 from tests.fakes.node import NODE_ID
 from tests.fakes.served import Served

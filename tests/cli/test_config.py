@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.client.config_file import update_config
-from gossipcache.client.home import Home
-from gossipcache.client.launch import read_settings
+from gossipcache.client.autostart import read_settings
+from gossipcache.home.config_file import update_config
+from gossipcache.home.directory import Home
 from gossipcache.requests import LimitsChange
 from tests.cli.conftest import Run
 from tests.fakes.served import Served

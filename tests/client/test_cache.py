@@ -27,10 +27,9 @@ import pytest
 import trio
 
 from gossipcache import AsyncCache, Cache
+from gossipcache.client.api import ControlClient
 from gossipcache.client.arguments import AnyContent
 from gossipcache.client.batches import import_files
-from gossipcache.client.control import ControlClient
-from gossipcache.client.home import Home
 from gossipcache.errors import (
     Conflict,
     IntegrityError,
@@ -38,9 +37,10 @@ from gossipcache.errors import (
     TaskNotFound,
     UsageError,
 )
-from gossipcache.node.exporting import Provided
+from gossipcache.home.directory import Home
+from gossipcache.model.results import ExportResult, Holder, ImportResult, Progress, StatResult
+from gossipcache.node.commands.export import Provided
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
-from gossipcache.results import ExportResult, Holder, ImportResult, Progress, StatResult
 from tests.fakes.node import NODE_ID, FakeReader
 from tests.fakes.served import Served, served
 

@@ -14,13 +14,13 @@ from typing import Any
 import pytest
 from blake3 import blake3
 
+from gossipcache.client.api import ControlClient
 from gossipcache.client.cache import Cache
-from gossipcache.client.control import ControlClient
 from gossipcache.client.exports import export
-from gossipcache.client.home import Home
 from gossipcache.errors import Conflict, IntegrityError, NoSpace, NotPermitted, UsageError
+from gossipcache.home.directory import Home
 from gossipcache.requests import ExportRequest, FetchRequest, TaskQuery
-from gossipcache.transfer.files.tree import (
+from gossipcache.transfer.files.listing import (
     FileEntry,
     LinkEntry,
     TreeEntry,

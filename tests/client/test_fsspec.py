@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from fsspec.implementations.cached import WholeFileCacheFileSystem
 
-from gossipcache.client.control import ControlClient
+from gossipcache.client.api import ControlClient
 from gossipcache.client.fsspec import CacheFileSystem
-from gossipcache.client.home import Home
 from gossipcache.errors import Conflict, TimedOut
+from gossipcache.home.directory import Home
 from gossipcache.testing import Node, cluster
 from tests.fakes.served import served
 

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.client.control import ControlClient, task_path
-from gossipcache.client.home import Home
+from gossipcache.client.api import ControlClient, task_path
 from gossipcache.client.http import Connection, NoHttp
 from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, TaskNotFound
+from gossipcache.home.directory import Home
 from gossipcache.requests import FetchRequest, ImportRequest, TaskQuery
 from tests.fakes.forked import forked_child
 from tests.fakes.served import served
@@ -116,7 +116,7 @@ def test_what_the_node_may_have_done_is_not_asked_for_twice(tmp_path: Path) -> N
 
 
 def test_idle_clients_make_room_for_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossipcache.daemon.serving.MAX_LOCAL_CONNECTIONS", 2)
+    monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 2)
     with served(Home(tmp_path / "home")) as fake:
         clients = [ControlClient(fake.home) for _ in range(5)]
         for _ in range(3):
@@ -130,8 +130,8 @@ def test_idle_clients_make_room_for_others(tmp_path: Path, monkeypatch: pytest.M
 def test_a_call_that_waits_for_a_place_gets_the_first_that_is_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossipcache.daemon.serving.MAX_LOCAL_CONNECTIONS", 1)
-    monkeypatch.setattr("gossipcache.gateway.http.SLOT_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
+    monkeypatch.setattr("gossipcache.httpd.server.SLOT_TIMEOUT_S", 60.0)
     with served(Home(tmp_path / "home")) as fake, ThreadPoolExecutor(1) as pool:
         waiting: list[Future[dict[str, object]]] = []
 
@@ -148,8 +148,8 @@ def test_a_call_that_waits_for_a_place_gets_the_first_that_is_free(
 def test_a_call_is_refused_while_all_places_are_busy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossipcache.daemon.serving.MAX_LOCAL_CONNECTIONS", 1)
-    monkeypatch.setattr("gossipcache.gateway.http.SLOT_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
+    monkeypatch.setattr("gossipcache.httpd.server.SLOT_TIMEOUT_S", 0.01)
     with served(Home(tmp_path / "home")) as fake:
 
         def parts() -> Iterator[bytes]:

@@ -14,12 +14,12 @@ import pytest
 
 from gossipcache import Cache
 from gossipcache.client.arguments import Importable
-from gossipcache.client.home import Home
 from gossipcache.client.sources import Source
-from gossipcache.disk import OsDisk
 from gossipcache.errors import NotPermitted, UsageError
+from gossipcache.home.directory import Home
 from gossipcache.requests import MAX_SMALL_BYTES, ImportRequest
-from gossipcache.transfer.files.times import pack_times
+from gossipcache.system.disk import OsDisk
+from gossipcache.transfer.files.mtimes import pack_times
 from tests.fakes.served import Served, served
 
 

@@ -11,9 +11,9 @@ from threading import Barrier
 
 import pytest
 
-from gossipcache.disk import OsDisk
 from gossipcache.errors import IntegrityError
-from gossipcache.filesystem import Disk, DiskFile, DiskFolder
+from gossipcache.system.disk import OsDisk
+from gossipcache.system.filesystem import Disk, DiskFile, DiskFolder
 from sim.storage.disk import SimDisk
 
 

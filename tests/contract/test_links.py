@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from gossipcache.errors import NodeUnreachable, NotPermitted, ProtocolError, TimedOut
-from gossipcache.ids import Address
+from gossipcache.model.ids import Address
 from gossipcache.net.interface import Links, PieceChannel
-from gossipcache.net.messages.pieces import TaskOpened, TaskRefused
-from gossipcache.signed.wire import Message
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.messages.transfer import TaskOpened, TaskRefused
 from tests.fakes.identities import node_id
 from tests.fakes.links import Switchboard
 from tests.net.harness import Answer, Ask, LinkNode, make_node, serving

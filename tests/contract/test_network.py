@@ -1,4 +1,4 @@
-"""The contract of `gossipcache.env.Network`, on real sockets and on the simulated network."""
+"""The contract of `Network`, on real sockets and on the simulated network."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ import pytest
 import trio
 import trio.testing
 
-from gossipcache.disk import OsDisk
-from gossipcache.env import ByteStream, DatagramRefused, Network, Port
-from gossipcache.filesystem import Disk
-from gossipcache.ids import Address
-from gossipcache.net.sockets import PATIENCE_S, TrioNetwork
+from gossipcache.model.ids import Address
+from gossipcache.system.disk import OsDisk
+from gossipcache.system.env import ByteStream, DatagramRefused, Network, Port
+from gossipcache.system.filesystem import Disk
+from gossipcache.system.sockets import PATIENCE_S, TrioNetwork
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import Streams

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.client.home import ready_fields
+from gossipcache.home.directory import ready_fields
 from gossipcache.testing import cluster
 from tests.browser import Page, browser
+from tests.e2e.cluster import Node, cluster_in, wait_until
 from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, Door, write_token_file
-from tests.processes.cluster import Node, cluster_in, wait_until
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 WIDE, NARROW = (1200, 640), (390, 700)

@@ -15,10 +15,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from gossipcache.client.control import ControlClient, fields_of, task_path
-from gossipcache.client.home import Home
+from gossipcache.client.api import ControlClient, fields_of, task_path
 from gossipcache.daemon.api import MAX_TIMEOUT_S
-from gossipcache.daemon.serving import FIRST_REQUEST_S, ControlServer, TokenGate
+from gossipcache.daemon.listeners import FIRST_REQUEST_S, ControlServer, TokenGate
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
@@ -29,8 +28,9 @@ from gossipcache.errors import (
     TimedOut,
     UsageError,
 )
-from gossipcache.gateway.http import UPLOAD_BYTES, Request
-from gossipcache.ids import Address
+from gossipcache.home.directory import Home
+from gossipcache.httpd.server import UPLOAD_BYTES, Request
+from gossipcache.model.ids import Address
 from gossipcache.requests import (
     DeleteRequest,
     FetchRequest,
@@ -39,10 +39,10 @@ from gossipcache.requests import (
     TaskLimitsChange,
     TaskQuery,
 )
-from gossipcache.supervision import only_error
+from gossipcache.system.concurrency import only_error
+from tests.e2e.cluster import open_links
 from tests.fakes.node import FakeNode, FakeReader
 from tests.fakes.served import Served, served
-from tests.processes.cluster import open_links
 
 FETCH = FetchRequest(TaskQuery("x"))
 
@@ -124,7 +124,7 @@ def test_upload_streams_the_parts(fake: Served, client: ControlClient) -> None:
 def test_an_upload_may_have_chunks_of_any_size(
     fake: Served, waits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossipcache.gateway.http.UPLOAD_PART_S", 60.0)
+    monkeypatch.setattr("gossipcache.httpd.server.UPLOAD_PART_S", 60.0)
     parts = [bytes([size % 251]) * size for size in (1, 63, 64, 65, UPLOAD_BYTES + 1, 2, 3)]
     connection = raw_connection(fake)
     head = b"POST /v1/tasks?cid=x HTTP/1.1\r\nHost: x\r\nContent-Type: application/octet-stream\r\n"

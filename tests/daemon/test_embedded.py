@@ -15,12 +15,12 @@ import trio
 
 from gossipcache import Cache, open_node
 from gossipcache.client.arguments import Importable
-from gossipcache.client.home import Home
-from gossipcache.client.launch import read_settings
+from gossipcache.client.autostart import read_settings
 from gossipcache.daemon.embedded import running_node
-from gossipcache.daemon.serving import ControlServer
+from gossipcache.daemon.listeners import ControlServer
 from gossipcache.errors import HomeInUse, NodeUnreachable, NotPermitted, UsageError
-from gossipcache.signed.identity import Identity
+from gossipcache.home.directory import Home
+from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
 
 EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "library.py"

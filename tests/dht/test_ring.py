@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossipcache.dht.ring import Ring
-from gossipcache.ids import NodeId, TaskId
+from gossipcache.model.ids import NodeId, TaskId
 
 
 def node(number: int) -> NodeId:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from gossipcache.signed.credentials import Credentials
-from gossipcache.signed.identity import Identity, Signed
-from gossipcache.signed.policy import Policy, amended, sign_policy
-from gossipcache.signed.trust import Authority, authority_of, first_credentials, new_cluster
-from gossipcache.signed.wire import decode
+from gossipcache.auth.credentials import Credentials
+from gossipcache.auth.trust import Authority, authority_of, first_credentials, new_cluster
+from gossipcache.protocol.codec import decode
+from gossipcache.protocol.policy import Policy, amended, sign_policy
+from gossipcache.protocol.signing import Identity, Signed
 
 
 class FakeCluster:

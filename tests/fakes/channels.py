@@ -10,12 +10,12 @@ from typing import Any
 import trio
 
 from gossipcache.errors import NodeUnreachable, ProtocolError
-from gossipcache.filesystem import DiskFile
-from gossipcache.ids import Address, NodeId
+from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.interface import Arrived, Pay, Peer
-from gossipcache.net.messages.pieces import PieceMessage
-from gossipcache.pacing import SLICE_BYTES
-from gossipcache.signed.wire import Message, decode, encode
+from gossipcache.protocol.codec import Message, decode, encode
+from gossipcache.protocol.messages.transfer import PieceMessage
+from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.rate_limit import SLICE_BYTES
 
 _MESSAGES: Any = PieceMessage
 Item = bytes | tuple[int, bytes]

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 
 import trio
 
-from gossipcache.env import Env, Lane
-from gossipcache.filesystem import Disk
+from gossipcache.system.env import Env, Lane
+from gossipcache.system.filesystem import Disk
 from gossipcache.transfer.files.chunks import inline_lane
 
 R = TypeVar("R")
@@ -20,7 +20,7 @@ START_S = 1_800_000_000.0
 
 
 class InlineWorkers:
-    """`gossipcache.env.Workers`: runs work at once, after letting others run."""
+    """`gossipcache.system.env.Workers`: runs work at once, after letting others run."""
 
     async def run(self, work: Callable[[], R]) -> R:
         """Runs `work`."""

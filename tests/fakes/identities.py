@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 from functools import cache
 
-from gossipcache.ids import NodeId
-from gossipcache.signed.identity import Identity
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.signing import Identity
 
 
 @cache

@@ -26,10 +26,10 @@ from gossipcache.errors import (
     TimedOut,
     from_code,
 )
-from gossipcache.ids import Address, NodeId
+from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.interface import ChannelHandler, Handler, Peer
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.wire import Message, decode, encode
+from gossipcache.protocol.codec import Message, decode, encode
+from gossipcache.protocol.signing import Identity
 from tests.fakes.channels import FakeChannel, Wire, channel_pair
 
 M = TypeVar("M", bound=Message)

@@ -5,18 +5,18 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from gossipcache.ids import task_id_of
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.manifest import (
+from gossipcache.auth.trust import LOOPBACK
+from gossipcache.model.ids import task_id_of
+from gossipcache.protocol.manifest import (
     Manifest,
     SignedManifest,
     SignedTombstone,
     sign_manifest,
     sign_tombstone,
 )
-from gossipcache.signed.trust import LOOPBACK
-from gossipcache.transfer.digest_tree import DigestTree, piece_digest
+from gossipcache.protocol.signing import Identity
 from gossipcache.transfer.files.ingest import Ingested
+from gossipcache.transfer.merkle import DigestTree, piece_digest
 
 PUBLISHER = Identity(b"p" * 32)
 PIECE = 1000

@@ -10,7 +10,6 @@ from typing import Literal
 import trio
 from msgspec.structs import replace
 
-from gossipcache.config import WritePolicy
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -19,23 +18,9 @@ from gossipcache.errors import (
     TaskNotFound,
     TimedOut,
 )
-from gossipcache.filesystem import BytesFile, DiskFile
-from gossipcache.ids import Address, task_id_of
-from gossipcache.metrics import Metrics
-from gossipcache.node.exporting import Provided
-from gossipcache.node.importing import Source
-from gossipcache.node.node import Node
-from gossipcache.node.reading import Reader
-from gossipcache.node.services import ReportProgress
-from gossipcache.requests import (
-    DeleteRequest,
-    FetchRequest,
-    ImportRequest,
-    LimitsChange,
-    TaskLimitsChange,
-    TaskQuery,
-)
-from gossipcache.results import (
+from gossipcache.model.config import WritePolicy
+from gossipcache.model.ids import Address, task_id_of
+from gossipcache.model.results import (
     AskedNode,
     ClockView,
     ClusterTask,
@@ -65,6 +50,7 @@ from gossipcache.results import (
     Progress,
     ReachView,
     RecoveryView,
+    ReportProgress,
     RingResult,
     RingShare,
     RottenTask,
@@ -76,8 +62,22 @@ from gossipcache.results import (
     VerifyResult,
     Version,
 )
-from gossipcache.results import Source as NamedSource
-from gossipcache.transfer.files.placing import OpenContent
+from gossipcache.model.results import Source as NamedSource
+from gossipcache.node.commands.export import Provided
+from gossipcache.node.commands.import_ import Source
+from gossipcache.node.commands.read import Reader
+from gossipcache.node.node import Node
+from gossipcache.requests import (
+    DeleteRequest,
+    FetchRequest,
+    ImportRequest,
+    LimitsChange,
+    TaskLimitsChange,
+    TaskQuery,
+)
+from gossipcache.system.filesystem import BytesFile, DiskFile
+from gossipcache.system.metrics import Metrics
+from gossipcache.transfer.files.materialize import OpenContent
 
 NODE_ID = "ab" * 16
 CHUNK_BYTES = 1000

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 import trio
 import trio.testing
 
-from gossipcache.client.home import Home, RunningNode
-from gossipcache.daemon.serving import ControlServer, HttpPort
+from gossipcache.daemon.listeners import ControlServer, HttpPort
+from gossipcache.home.directory import Home, RunningNode
 from tests.fakes.node import FakeNode
 
 

@@ -11,14 +11,14 @@ from pathlib import Path
 
 import click
 
+from bench.netns import reason_against
 from gossipcache.errors import UsageError
-from gossipcache.units import parse_duration
+from gossipcache.model.units import parse_duration
 from tests.faults.checker import check_history
 from tests.faults.history import History
 from tests.faults.injection import FAULT_GROUPS, FAULT_KINDS
 from tests.faults.runner import RunConfig, run_faults
 from tests.faults.summary import format_summary
-from tests.machines import reason_against
 
 FAULT_NAMES = ", ".join([*FAULT_GROUPS, *FAULT_KINDS])
 

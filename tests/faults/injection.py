@@ -10,8 +10,8 @@ from functools import partial
 from itertools import product
 from typing import Literal
 
+from bench.netns import Machine
 from tests.faults.testbed import Host, Testbed
-from tests.machines import Machine
 
 
 @contextmanager

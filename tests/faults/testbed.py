@@ -14,11 +14,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from bench.netns import GOSSIPCACHE, Machine, Network, network_of
 from gossipcache import Cache
 from gossipcache.errors import GossipcacheError
+from tests.e2e.cluster import Node, open_links
 from tests.faults.history import ResourceSample
-from tests.machines import GOSSIPCACHE, Machine, Network, network_of
-from tests.processes.cluster import Node, open_links
 
 MAX_SCHEDULERS = 5
 PORT = 7101

@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 
 from gossipcache.testing import cluster
+from tests.e2e.cluster import wait_until
 from tests.gateway.conftest import WRITE_TOKEN, Door, write_token_file
 from tests.gateway.test_oci import digest_of
-from tests.processes.cluster import wait_until
 
 LIMIT_S = 300.0
 """Bazel needs two minutes for its first build on a busy machine."""

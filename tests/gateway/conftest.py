@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.client.home import Home, ready_fields
+from gossipcache.home.directory import Home, ready_fields
 from gossipcache.testing import Node, cluster
-from tests.processes.cluster import wait_until
+from tests.e2e.cluster import wait_until
 
 LIMIT_S = 30.0
 READ_TOKEN = "token-for-reading"

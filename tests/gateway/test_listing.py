@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from gossipcache.errors import Busy
-from gossipcache.gateway.names import Names
+from gossipcache.gateway.objects.refs import Names
 from tests.fakes.node import FakeNode
 
 

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from gossipcache.daemon.serving import read_certificate
+from gossipcache.daemon.listeners import read_certificate
 from gossipcache.errors import UsageError
 from gossipcache.testing import cluster
 from tests.gateway.conftest import LIMIT_S, Door

@@ -14,9 +14,9 @@ import pytest
 import trio
 import trio.testing
 
-from gossipcache.client.home import Home
 from gossipcache.errors import GossipcacheError, TokenWanted
-from gossipcache.gateway.http import (
+from gossipcache.home.directory import Home
+from gossipcache.httpd.server import (
     AUTH_FAILURE_DELAY_S,
     MAX_UNAUTHENTICATED,
     Exchange,
@@ -24,9 +24,9 @@ from gossipcache.gateway.http import (
     status_of,
 )
 from gossipcache.testing import cluster
+from tests.e2e.cluster import wait_until
 from tests.gateway.conftest import LIMIT_S, READ_TOKEN, Door, write_token_file
-from tests.gateway.test_access import bearer
-from tests.processes.cluster import wait_until
+from tests.gateway.test_auth import bearer
 
 LIMIT = 3
 VALID = b"GET /private HTTP/1.1\r\nHost: x\r\nAuthorization: right\r\n\r\n"
@@ -61,8 +61,8 @@ class Connector:
 @asynccontextmanager
 async def run_server(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Connector]:
     """Serve `/public` to everybody and `/private` to the token "right", with small limits."""
-    monkeypatch.setattr("gossipcache.gateway.http.MAX_UNAUTHENTICATED", LIMIT)
-    monkeypatch.setattr("gossipcache.gateway.http.AUTH_FAILURE_DELAY_S", 2 * LIMIT_S)
+    monkeypatch.setattr("gossipcache.httpd.server.MAX_UNAUTHENTICATED", LIMIT)
+    monkeypatch.setattr("gossipcache.httpd.server.AUTH_FAILURE_DELAY_S", 2 * LIMIT_S)
     large = bytes(16 * 2**20)
 
     async def handle(exchange: Exchange) -> None:
@@ -122,8 +122,8 @@ async def test_server_drops_oldest_connection_of_busiest_address(
 async def test_server_reports_busy_when_authenticated_requests_take_all_slots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("gossipcache.gateway.http.SLOT_TIMEOUT_S", 0.0)
-    monkeypatch.setattr("gossipcache.gateway.http.STALL_S", LIMIT_S)
+    monkeypatch.setattr("gossipcache.httpd.server.SLOT_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("gossipcache.httpd.server.STALL_S", LIMIT_S)
     async with run_server(monkeypatch) as server:
         for _ in range(LIMIT):
             await server.connect(VALID[:-2] + b"Content-Length: 1\r\n\r\n")

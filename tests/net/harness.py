@@ -10,22 +10,22 @@ from typing import Any
 
 import trio
 
-from gossipcache.daemon.machine import real_env
-from gossipcache.dht.membership.decisions import trust_in
-from gossipcache.env import ByteStream, Env, Network, Port
+from gossipcache.auth.credentials import Credentials
+from gossipcache.auth.trust import LOOPBACK, Cluster, Trust
 from gossipcache.errors import IntegrityError, KeyInUse, NotPermitted
-from gossipcache.ids import Address, NodeId
-from gossipcache.metrics import Metrics
+from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.connection import Admit
 from gossipcache.net.interface import Peer
-from gossipcache.net.messages.link import RUN_BYTES, Hello, Purpose
 from gossipcache.net.pool import LinkPool
-from gossipcache.net.sockets import TrioNetwork
 from gossipcache.net.tls import Tls
-from gossipcache.signed.credentials import Credentials
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.trust import LOOPBACK, Cluster, Trust
-from gossipcache.signed.wire import Message, decode, encode
+from gossipcache.node.cluster.policy_sync import trust_in
+from gossipcache.protocol.codec import Message, decode, encode
+from gossipcache.protocol.messages.rpc import RUN_BYTES, Hello, Purpose
+from gossipcache.protocol.signing import Identity
+from gossipcache.system.env import ByteStream, Env, Network, Port
+from gossipcache.system.metrics import Metrics
+from gossipcache.system.real_env import real_env
+from gossipcache.system.sockets import TrioNetwork
 from tests.fakes.authority import FakeCluster
 
 LOCALHOST = Address("127.0.0.1", 0)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import trio
 from trio.testing import MemoryReceiveStream, MemorySendStream, memory_stream_pair
 
-from gossipcache.env import NO_ROOM, ByteStream, Datagrams
-from gossipcache.filesystem import DiskFile
-from gossipcache.ids import Address
+from gossipcache.model.ids import Address
+from gossipcache.system.env import NO_ROOM, ByteStream, Datagrams
+from gossipcache.system.filesystem import DiskFile
 
 
 class MemoryStream(ByteStream):
@@ -74,7 +74,7 @@ class MemoryPort:
 
 
 class MemoryNetwork:
-    """Implements `gossipcache.env.Network`; `streams` holds (dialled, accepted) of each dial."""
+    """Implements `Network`; `streams` holds (dialled, accepted) of each dial."""
 
     def __init__(self) -> None:
         self.streams: list[tuple[MemoryStream, MemoryStream]] = []

@@ -15,19 +15,19 @@ import pytest
 import trio
 from trio_websocket import wrap_client_stream, wrap_server_stream
 
-from gossipcache.disk import OsDisk
-from gossipcache.env import ByteStream, Port
 from gossipcache.errors import NodeUnreachable, ProtocolError
-from gossipcache.filesystem import DiskFile
-from gossipcache.net import sealed
-from gossipcache.net.bulk import RESOURCE
+from gossipcache.net import aead_stream
+from gossipcache.net.aead_stream import SealedStream
 from gossipcache.net.interface import PieceChannel
-from gossipcache.net.messages.pieces import Have, RequestPiece, TaskOpened
-from gossipcache.net.sealed import SealedStream
-from gossipcache.net.sockets import TcpStream, TrioNetwork
-from gossipcache.pacing import SLICE_BYTES
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.wire import encode
+from gossipcache.net.websocket import RESOURCE
+from gossipcache.protocol.codec import encode
+from gossipcache.protocol.messages.transfer import Have, RequestPiece, TaskOpened
+from gossipcache.protocol.signing import Identity
+from gossipcache.system.disk import OsDisk
+from gossipcache.system.env import ByteStream, Port
+from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.rate_limit import SLICE_BYTES
+from gossipcache.system.sockets import TcpStream, TrioNetwork
 from tests.fakes.authority import FakeCluster
 from tests.net.harness import (
     LOCALHOST,
@@ -430,7 +430,7 @@ async def test_half_a_record_of_a_slow_parent_counts_as_received(
     file: DiskFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else a child on a slow line would take its parents for stalled."""
-    monkeypatch.setattr(sealed, "_LOOK_S", 0.01)
+    monkeypatch.setattr(aead_stream, "_LOOK_S", 0.01)
     rest, write = threading.Event(), os.write
 
     def write_in_parts(socket: int, data: memoryview) -> int:

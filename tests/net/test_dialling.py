@@ -10,14 +10,14 @@ import pytest
 import trio
 import trio.testing
 
-from gossipcache.env import ByteStream, Network, Port
 from gossipcache.errors import Busy, NodeUnreachable, NotPermitted
-from gossipcache.ids import Address
+from gossipcache.model.ids import Address
 from gossipcache.net import pool
 from gossipcache.net.interface import Peer, PieceChannel
-from gossipcache.net.messages.dialling import AskDial, AskUpload, DialAsked, DialNode
-from gossipcache.net.messages.pieces import TaskRefused
-from gossipcache.net.sockets import TrioNetwork
+from gossipcache.protocol.messages.rpc import AskDial, AskUpload, DialAsked, DialNode
+from gossipcache.protocol.messages.transfer import TaskRefused
+from gossipcache.system.env import ByteStream, Network, Port
+from gossipcache.system.sockets import TrioNetwork
 from tests.fakes.authority import FakeCluster
 from tests.net.harness import Answer, Ask, LinkNode, env_over, make_node, serving
 from tests.net.memory import MemoryNetwork

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossipcache.net.bulk import frame_header
 from gossipcache.net.frames import (
     Forward,
     FrameError,
@@ -20,7 +19,8 @@ from gossipcache.net.frames import (
     parse_piece_prefix,
     piece_prefix,
 )
-from gossipcache.signed.wire import MAX_MESSAGE_BYTES
+from gossipcache.net.websocket import frame_header
+from gossipcache.protocol.codec import MAX_MESSAGE_BYTES
 
 OPENING = b"HTTP/1.1 101 Switching\r\nUpgrade: websocket\r\n\r\n"
 LIMIT = MAX_MESSAGE_BYTES

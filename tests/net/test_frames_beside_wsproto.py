@@ -13,8 +13,8 @@ from wsproto.connection import Connection, ConnectionType
 from wsproto.events import BytesMessage, CloseConnection, Event, Ping, Pong
 from wsproto.utilities import RemoteProtocolError
 
-from gossipcache.net.bulk import message_frame
 from gossipcache.net.frames import Forward, FrameError, FrameLimits, FrameScanner
+from gossipcache.net.websocket import message_frame
 from tests.net.test_frames import OPENING, scan
 
 PIECE_BYTES = 70_000

@@ -15,19 +15,19 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_stream
 
-from gossipcache.daemon.machine import real_env
-from gossipcache.env import ByteStream
 from gossipcache.errors import ProtocolError
-from gossipcache.ids import Address
+from gossipcache.model.ids import Address
 from gossipcache.net import pool
-from gossipcache.net.bulk import RESOURCE
-from gossipcache.net.control import MAX_CALLS
 from gossipcache.net.interface import Peer
-from gossipcache.net.messages.link import Purpose
 from gossipcache.net.pool import PendingHandshakes
-from gossipcache.net.sockets import TcpStream, TrioNetwork
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.wire import Message
+from gossipcache.net.rpc import MAX_CALLS
+from gossipcache.net.websocket import RESOURCE
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.messages.rpc import Purpose
+from gossipcache.protocol.signing import Identity
+from gossipcache.system.env import ByteStream
+from gossipcache.system.real_env import real_env
+from gossipcache.system.sockets import TcpStream, TrioNetwork
 from tests.net.harness import (
     LOCALHOST,
     Answer,

@@ -10,9 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from gossipcache.budget import VOID_COST, SourceBudgets
-from gossipcache.client import joining
-from gossipcache.env import ByteStream
+from gossipcache.client import enroll
 from gossipcache.errors import (
     Busy,
     GossipcacheError,
@@ -25,14 +23,16 @@ from gossipcache.errors import (
     ProtocolError,
     TimedOut,
 )
-from gossipcache.ids import NodeId
-from gossipcache.net import control, pool
-from gossipcache.net.bulk import BulkStream
+from gossipcache.model.ids import NodeId
+from gossipcache.net import pool, rpc
 from gossipcache.net.interface import Peer, PieceChannel
-from gossipcache.net.messages.pieces import TaskOpened
-from gossipcache.net.sockets import TrioNetwork
-from gossipcache.signed.identity import Identity, Signed
-from gossipcache.signed.wire import decode
+from gossipcache.net.websocket import BulkStream
+from gossipcache.protocol.codec import decode
+from gossipcache.protocol.messages.transfer import TaskOpened
+from gossipcache.protocol.signing import Identity, Signed
+from gossipcache.system.env import ByteStream
+from gossipcache.system.rate_limit import VOID_COST, SourceBudgets
+from gossipcache.system.sockets import TrioNetwork
 from tests.fakes.authority import FakeCluster
 from tests.net.harness import (
     LOCALHOST,
@@ -131,7 +131,7 @@ async def test_errors_of_the_handler_are_raised_at_the_caller(
 async def test_requests_and_notices_that_ended_make_room_for_the_next(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(control, "MAX_CALLS", 2)
+    monkeypatch.setattr(rpc, "MAX_CALLS", 2)
     one, two = make_node(1), make_node(2)
     async with serving(one, two):
         for _ in range(3):
@@ -369,8 +369,8 @@ async def test_whoever_has_no_certificate_may_only_ask_a_scheduler_for_one() -> 
 
     peer, scheduler = make_node(1, cluster=cluster), make_node(2, cluster=cluster, admit=admit)
     async with serving(peer, scheduler):
-        assert await answer_of(scheduler, joining.ALPN) == b"answer"
-        assert await answer_of(peer, joining.ALPN) == b""
+        assert await answer_of(scheduler, enroll.ALPN) == b"answer"
+        assert await answer_of(peer, enroll.ALPN) == b""
         assert await answer_of(scheduler, "gossipcache/1") == b""
 
 

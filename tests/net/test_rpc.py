@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossipcache.errors import Busy, ProtocolError
-from gossipcache.net.control import (
+from gossipcache.net.rpc import (
     MAX_CALLS,
     Abandoned,
     Answered,
@@ -16,8 +16,8 @@ from gossipcache.net.control import (
     RpcCore,
     Send,
 )
-from gossipcache.net.messages.link import Cancel, Failure, Notice, Reply, Request
-from gossipcache.signed.wire import MAX_MESSAGE_BYTES, decode_unsigned, encode
+from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, decode_unsigned, encode
+from gossipcache.protocol.messages.rpc import Cancel, Failure, Notice, Reply, Request
 from tests.net.harness import Answer, Ask
 
 
@@ -94,7 +94,7 @@ def test_an_error_is_told_by_its_code() -> None:
 def test_so_many_requests_may_wait_and_one_that_ends_makes_room(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("gossipcache.net.control.MAX_PENDING", 2)
+    monkeypatch.setattr("gossipcache.net.rpc.MAX_PENDING", 2)
     asker, answerer = core(), core()
     for _ in range(3):
         first, data = asker.request(Ask(text="x"), Answer)

@@ -11,10 +11,10 @@ from typing import TypeVar
 import pytest
 import trio
 
-from gossipcache.daemon.machine import real_env
+from gossipcache.auth.trust import Cluster, Trust
 from gossipcache.net.tls import Tls
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.trust import Cluster, Trust
+from gossipcache.protocol.signing import Identity
+from gossipcache.system.real_env import real_env
 from tests.fakes.authority import FakeCluster
 from tests.fakes.env import InlineWorkers
 from tests.net.harness import tls_of

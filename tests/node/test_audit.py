@@ -9,7 +9,7 @@ import pytest
 
 from gossipcache.requests import PushRequest
 from sim.whole.caller import CalledNode
-from tests.node.cluster import World, forget, importing, in_cluster, query
+from tests.node.harness import World, forget, importing, in_cluster, query
 
 
 def test_a_line_for_each_import_replacement_push_and_deletion(

@@ -10,16 +10,16 @@ from random import Random
 import pytest
 import trio
 
-from gossipcache.config import ALL_ROLES, Role, StoreConfig
 from gossipcache.errors import TaskNotFound
-from gossipcache.results import ImportResult, Outcome
+from gossipcache.model.config import ALL_ROLES, Role, StoreConfig
+from gossipcache.model.results import ImportResult, Outcome
 from sim.faults import Isolation
 from sim.injection.injector import Injector
 from sim.whole.caller import CalledNode
 from sim.whole.security import Authority
-from tests.node.cluster import PIECE_BYTES, World, exporting, importing, in_cluster, query, read
-from tests.node.test_draining import add_peer, drain
-from tests.node.test_evicting import held
+from tests.node.commands.test_drain import add_peer, drain
+from tests.node.content.test_eviction import held
+from tests.node.harness import PIECE_BYTES, World, exporting, importing, in_cluster, query, read
 
 SIZE = 3 * PIECE_BYTES
 DAY_S = 24 * 3600.0

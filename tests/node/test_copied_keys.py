@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from gossipcache.errors import KeyInUse
-from gossipcache.ids import Address, task_id_of
+from gossipcache.model.ids import Address, task_id_of
 from sim.storage.disk import SimDisk
-from tests.node.cluster import World, in_cluster
+from tests.node.harness import World, in_cluster
 
 
 async def copy_machine(world: World, name: str) -> str:

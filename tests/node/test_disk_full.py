@@ -7,15 +7,15 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from gossipcache.config import StoreConfig, TransferConfig
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted
-from gossipcache.ids import task_id_of
-from gossipcache.node.exporting import NOT_KEPT
+from gossipcache.model.config import StoreConfig, TransferConfig
+from gossipcache.model.ids import task_id_of
+from gossipcache.model.results import ExportResult, Outcome
+from gossipcache.node.commands.export import NOT_KEPT
 from gossipcache.requests import ExportRequest
-from gossipcache.results import ExportResult, Outcome
 from sim.storage.medium import Defect
 from sim.whole.world import HOME
-from tests.node.cluster import (
+from tests.node.harness import (
     DATA,
     PIECE_BYTES,
     World,

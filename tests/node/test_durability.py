@@ -8,11 +8,11 @@ from functools import partial
 import pytest
 import trio
 
-from gossipcache.ids import task_id_of
-from gossipcache.node.fetching import announce
+from gossipcache.model.ids import task_id_of
+from gossipcache.node.content.fetch import announce
 from gossipcache.transfer.download.writer import PieceWriter
-from tests.node.cluster import PIECE_BYTES, World, in_cluster
-from tests.node.test_pushing import push
+from tests.node.commands.test_push import push
+from tests.node.harness import PIECE_BYTES, World, in_cluster
 
 SIZE = 3 * PIECE_BYTES
 

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 import trio
 
-from gossipcache.config import StoreConfig
 from gossipcache.errors import GossipcacheError, NoSpace, TaskNotFound
-from gossipcache.net.messages.contents import Contents, GetContents
-from gossipcache.results import ImportResult, NamedNode, Outcome
+from gossipcache.model.config import StoreConfig
+from gossipcache.model.results import ImportResult, NamedNode, Outcome
+from gossipcache.protocol.messages.transfer import Contents, GetContents
 from sim.whole.caller import CalledNode
-from tests.node.cluster import (
+from tests.node.harness import (
     PIECE_BYTES,
     World,
     exporting,

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from gossipcache import open_node
-from gossipcache.disk import OsFile
-from gossipcache.filesystem import BytesFile
-from gossipcache.transfer.files.output import OutputOptions
-from gossipcache.transfer.files.placing import OpenContent, place
+from gossipcache.system.disk import OsFile
+from gossipcache.system.filesystem import BytesFile
+from gossipcache.transfer.files.atomic_write import OutputOptions
+from gossipcache.transfer.files.materialize import OpenContent, place
 from sim.storage.disk import SimDisk
-from tests.node.cluster import DATA, PIECE_BYTES, World, exporting, in_cluster, read
+from tests.node.harness import DATA, PIECE_BYTES, World, exporting, in_cluster, read
 
 
 async def cut_power(world: World, directory: str = "") -> None:

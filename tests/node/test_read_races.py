@@ -15,14 +15,14 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from gossipcache import open_node
-from gossipcache.client.control import ControlClient
+from gossipcache.client.api import ControlClient
 from gossipcache.errors import IntegrityError, TaskNotFound
-from gossipcache.ids import task_id_of
+from gossipcache.model.ids import task_id_of
+from gossipcache.protocol.manifest import sign_manifest
 from gossipcache.requests import FetchRequest
-from gossipcache.signed.manifest import sign_manifest
-from gossipcache.transfer.digest_tree import DigestTree
+from gossipcache.transfer.merkle import DigestTree
 from sim.whole.caller import CalledNode
-from tests.node.cluster import PIECE_BYTES, World, exporting, importing, in_cluster, query, read
+from tests.node.harness import PIECE_BYTES, World, exporting, importing, in_cluster, query, read
 
 OLD, NEW = b"o" * 2 * PIECE_BYTES, b"n" * 2 * PIECE_BYTES
 STORE_CALLS = ("using", "require", "tree", "open_data", "open_complete", "read_whole", "share")

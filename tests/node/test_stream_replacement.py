@@ -8,15 +8,15 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from gossipcache.config import RecordConfig
-from gossipcache.dht.records.rules import TaskRecord
+from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import Conflict
-from gossipcache.ids import TaskId
-from gossipcache.node.fetching import find_one
+from gossipcache.model.config import RecordConfig
+from gossipcache.model.ids import TaskId
+from gossipcache.node.content.fetch import find_one
 from sim.whole.caller import CalledNode
 from sim.whole.world import PIECE_BYTES, World
-from tests.node.cluster import in_cluster, query
-from tests.node.test_replacing import content, move, seen_by
+from tests.node.commands.test_replace import content, move, seen_by
+from tests.node.harness import in_cluster, query
 
 LARGE = 40 * PIECE_BYTES
 
@@ -106,7 +106,7 @@ def test_new_version_survives_when_download_of_old_one_starts_late(size: int) ->
             return found
 
         await move(world, "n0", content(0))
-        with patch("gossipcache.node.exporting.find_one", find_then_replace):
+        with patch("gossipcache.node.commands.export.find_one", find_then_replace):
             await seen_by(world, "n2")
         assert await seen_by(world, "n1") == content(1, size)
 

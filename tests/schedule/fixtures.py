@@ -8,20 +8,25 @@ from typing import Any, cast
 
 import trio
 
-from gossipcache.config import ScheduleConfig
-from gossipcache.ids import NodeId, TaskId
-from gossipcache.metrics import Metrics
-from gossipcache.net.messages.announcements import AnnounceBatch, AnnounceReply, Held
-from gossipcache.net.messages.records import Revision
-from gossipcache.net.messages.sessions import RegisterPeer, SessionReply
-from gossipcache.pieces import bitmap_of, runs_of
+from gossipcache.auth.trust import LOOPBACK
+from gossipcache.model.config import ScheduleConfig
+from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.protocol.bitmap import bitmap_of, runs_of
+from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, open_tombstone
+from gossipcache.protocol.messages.records import Revision
+from gossipcache.protocol.messages.schedule import (
+    AnnounceBatch,
+    AnnounceReply,
+    Held,
+    RegisterPeer,
+    SessionReply,
+)
+from gossipcache.protocol.signing import Identity, Signed
+from gossipcache.schedule.client import AnnounceService
 from gossipcache.schedule.scheduler import Scheduler
-from gossipcache.schedule.scheduling import SchedulerService
-from gossipcache.schedule.service import AnnounceService
-from gossipcache.schedule.task import RecordView, View
-from gossipcache.signed.identity import Identity, Signed
-from gossipcache.signed.manifest import SignedManifest, SignedTombstone, open_tombstone
-from gossipcache.signed.trust import LOOPBACK
+from gossipcache.schedule.server import SchedulerService
+from gossipcache.schedule.swarm_state import RecordView, View
+from gossipcache.system.metrics import Metrics
 from tests.fakes.env import fake_env
 from tests.fakes.identities import identity
 from tests.fakes.links import Switchboard

@@ -8,14 +8,15 @@ from itertools import pairwise
 
 import pytest
 
-from gossipcache.ids import NodeId, TaskId
-from gossipcache.net.messages.announcements import (
+from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.protocol.messages.schedule import (
     AnnounceBatch,
     AnnounceReply,
     DeletedTask,
     Heartbeat,
     HeartbeatReply,
 )
+from gossipcache.protocol.signing import Signed
 from gossipcache.schedule.announcer import (
     HEARTBEAT_GRACE_S,
     MAX_ENTRY_RETRY_S,
@@ -29,7 +30,6 @@ from gossipcache.schedule.announcer import (
     RestoreRecord,
     Send,
 )
-from gossipcache.signed.identity import Signed
 from tests.fakes.identities import identity
 from tests.fakes.manifests import manifest_named, tombstone_of
 from tests.schedule.fixtures import CONFIG, held_of

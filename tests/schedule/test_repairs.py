@@ -5,9 +5,9 @@ from __future__ import annotations
 import trio
 
 from gossipcache.errors import TimedOut
-from gossipcache.ids import TaskId
-from gossipcache.metrics import Metrics
-from gossipcache.schedule.service import Repairs
+from gossipcache.model.ids import TaskId
+from gossipcache.schedule.client import Repairs
+from gossipcache.system.metrics import Metrics
 
 TASKS = [TaskId(bytes([number]) * 32) for number in range(5)]
 

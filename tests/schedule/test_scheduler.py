@@ -7,24 +7,27 @@ from typing import Any
 import pytest
 
 from gossipcache.errors import Busy, NotReady, ProtocolError
-from gossipcache.ids import NodeId
-from gossipcache.net.messages.announcements import (
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.bitmap import bitmap_of, runs_of
+from gossipcache.protocol.codec import encode
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.messages.schedule import (
     AskRelease,
     Heartbeat,
     HeartbeatReply,
     Held,
     HolderEntry,
-)
-from gossipcache.net.messages.sessions import (
     LeaveTask,
     ParentFailure,
     ParentReport,
     ReportPieces,
     SessionReply,
 )
-from gossipcache.pieces import bitmap_of, runs_of
-from gossipcache.schedule import directory
+from gossipcache.protocol.signing import Identity
+from gossipcache.protocol.swarm import SHARES
+from gossipcache.schedule import holder_index
 from gossipcache.schedule import scheduler as scheduler_module
+from gossipcache.schedule.announced_set import HeldSet
 from gossipcache.schedule.assignments import (
     DRY_S,
     EXTRA_PARENTS,
@@ -33,9 +36,7 @@ from gossipcache.schedule.assignments import (
     MAX_CHILDREN,
     PATIENCE_S,
 )
-from gossipcache.schedule.directory import MAX_LOST_HOLDERS, MAX_TOMBSTONE_BYTES, RELEASE_S
-from gossipcache.schedule.gateways import GATEWAY_TIMEOUT_S
-from gossipcache.schedule.held_set import HeldSet
+from gossipcache.schedule.holder_index import MAX_LOST_HOLDERS, MAX_TOMBSTONE_BYTES, RELEASE_S
 from gossipcache.schedule.scheduler import (
     HOPELESS_S,
     KEPT_PARENTS,
@@ -46,11 +47,8 @@ from gossipcache.schedule.scheduler import (
     SESSION_PIECES,
     Push,
 )
-from gossipcache.schedule.task import STARVED_S
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.manifest import SignedManifest
-from gossipcache.signed.wire import encode
-from gossipcache.swarm import SHARES
+from gossipcache.schedule.swarm_state import STARVED_S
+from gossipcache.schedule.zone_stripes import GATEWAY_TIMEOUT_S
 from tests.fakes.identities import identity
 from tests.fakes.manifests import PUBLISHER, manifest_named, tombstone_of
 from tests.schedule.fixtures import CONFIG, Record, Replica, held_of
@@ -243,7 +241,7 @@ class TestAnnouncements:
     def test_a_full_replica_takes_of_each_node_its_share_and_news_of_it(
         self, replica: Replica, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(directory, "MAX_ANNOUNCED", 2)
+        monkeypatch.setattr(holder_index, "MAX_ANNOUNCED", 2)
         other, second, third = identity(3), manifest_named("b"), manifest_named("c")
         assert replica.announce(other, held_of(second, 1)).refused == ()
         for _ in range(2):
@@ -256,7 +254,7 @@ class TestAnnouncements:
     def test_only_complete_copies_of_present_tasks_are_lost_with_their_node(
         self, replica: Replica, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(directory, "MAX_LOST_TASKS", 2)
+        monkeypatch.setattr(holder_index, "MAX_LOST_TASKS", 2)
         partial, deleted, *whole = (manifest_named(name) for name in "bcdef")
         replica.knows(deleted)
         replica.announce(SEED, *map(held_of, (*whole, deleted)), held_of(partial, 3))

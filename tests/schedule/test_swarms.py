@@ -1,8 +1,8 @@
 """The sessions of a replica."""
 
-from gossipcache.ids import NodeId, TaskId
+from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.schedule.scheduler import Swarms
-from gossipcache.schedule.task import Child
+from gossipcache.schedule.swarm_state import Child
 
 TASK = TaskId(bytes(16))
 

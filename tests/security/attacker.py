@@ -12,19 +12,19 @@ from functools import partial
 
 import trio
 
-from gossipcache.daemon.machine import real_env
+from gossipcache.auth.credentials import Credentials
+from gossipcache.auth.trust import LOOPBACK
 from gossipcache.dht.membership.member import Profile, boot_incarnation
-from gossipcache.ids import Address, NodeId, parse_address
-from gossipcache.metrics import Metrics
-from gossipcache.net.boxes import Boxes
-from gossipcache.net.messages.gossip import Gossip, SyncOpen, SyncOpened
+from gossipcache.model.ids import Address, NodeId, parse_address
+from gossipcache.net.datagram_crypto import Boxes
 from gossipcache.net.pool import LinkPool
-from gossipcache.signed.credentials import Credentials
-from gossipcache.signed.identity import Identity, PublicKey, Signed
-from gossipcache.signed.trust import LOOPBACK
-from gossipcache.signed.wire import encode
+from gossipcache.protocol.codec import encode
+from gossipcache.protocol.messages.membership import Gossip, SyncOpen, SyncOpened
+from gossipcache.protocol.signing import Identity, PublicKey, Signed
+from gossipcache.system.metrics import Metrics
+from gossipcache.system.real_env import real_env
+from tests.e2e.cluster import LIMIT_S, Node, wait_until
 from tests.net.harness import LinkNode, tls_of
-from tests.processes.cluster import LIMIT_S, Node, wait_until
 
 MIB = 2**20
 VOLLEY_BYTES, DATAGRAM_COST_BYTES = 64 * 1024, 1024

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.client.home import ready_fields
-from tests.processes.cluster import Node, cluster_in, random_file
+from gossipcache.home.directory import ready_fields
+from tests.e2e.cluster import Node, cluster_in, random_file
 from tests.security.attacker import MIB, rss_bytes
 
 GROWTH_BYTES = 48 * MIB

@@ -6,15 +6,15 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from gossipcache.config import Role
 from gossipcache.errors import GossipcacheError
-from gossipcache.ids import NodeId
-from gossipcache.net.messages.admission import DecisionNews
-from gossipcache.signed.wire import Message
+from gossipcache.model.config import Role
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.messages.enrollment import DecisionNews
 from sim.whole.caller import CalledNode
 from sim.whole.machine import Machine
 from sim.whole.world import World
-from tests.node.cluster import in_cluster
+from tests.node.harness import in_cluster
 
 SIZE = 3000
 CID = "index.db"

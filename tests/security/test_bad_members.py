@@ -9,28 +9,28 @@ import pytest
 import trio
 from msgspec import structs
 
-from gossipcache.config import Role
 from gossipcache.dht.membership.member import Member, Profile, accuse
 from gossipcache.errors import GossipcacheError, NotPermitted
-from gossipcache.ids import Address, task_id_of
-from gossipcache.net.messages.gossip import SyncPush, Verdict
-from gossipcache.net.messages.holding import DropTask, TaskDropped
-from gossipcache.net.messages.records import RecordsWritten, TaskChange, WriteRecords
-from gossipcache.net.messages.registers import (
-    NO_BALLOT,
-    AcceptRegisters,
-    Proposal,
-    RegistersAnswer,
-)
-from gossipcache.signed.identity import Identity, Signed
-from gossipcache.signed.manifest import (
+from gossipcache.model.config import Role
+from gossipcache.model.ids import Address, task_id_of
+from gossipcache.protocol.manifest import (
     SignedManifest,
     SignedTombstone,
     sign_manifest,
     sign_tombstone,
 )
+from gossipcache.protocol.messages.membership import SyncPush, Verdict
+from gossipcache.protocol.messages.paxos import (
+    NO_BALLOT,
+    AcceptRegisters,
+    Proposal,
+    RegistersAnswer,
+)
+from gossipcache.protocol.messages.records import RecordsWritten, TaskChange, WriteRecords
+from gossipcache.protocol.messages.replication import DropTask, TaskDropped
+from gossipcache.protocol.signing import Identity, Signed
 from sim.whole.machine import Machine
-from tests.node.cluster import forget
+from tests.node.harness import forget
 from tests.security.governed import CID, SIZE, Governed, governed
 
 SCHEDULER: tuple[Role, ...] = ("peer", "scheduler")

@@ -6,13 +6,13 @@ from functools import partial
 
 import trio
 
-from gossipcache.budget import BURST_CHECKS, CHECKS_PER_S, VOID_COST
 from gossipcache.dht.membership.effects import SendDatagram
 from gossipcache.errors import Busy
-from gossipcache.ids import Address, task_id_of
-from gossipcache.net.messages.gossip import Gossip, LinkPing, LinkPong, SyncPush
-from gossipcache.net.messages.records import RecordsWritten, TaskChange, WriteRecords
-from gossipcache.signed.identity import Signed
+from gossipcache.model.ids import Address, task_id_of
+from gossipcache.protocol.messages.membership import Gossip, LinkPing, LinkPong, SyncPush
+from gossipcache.protocol.messages.records import RecordsWritten, TaskChange, WriteRecords
+from gossipcache.protocol.signing import Signed
+from gossipcache.system.rate_limit import BURST_CHECKS, CHECKS_PER_S, VOID_COST
 from sim.whole.caller import CalledNode
 from sim.whole.machine import Machine
 from sim.whole.world import PORT

@@ -9,16 +9,16 @@ import pytest
 import trio
 from msgspec import structs
 
-from gossipcache.config import ALL_ROLES
+from gossipcache.auth.trust import replace_signing_key
 from gossipcache.errors import NotPermitted, NotReady, TaskNotFound
-from gossipcache.ids import NodeId, task_id_of
-from gossipcache.net.messages.admission import AskSigningKey, DecisionNews, SigningKeyHeld
-from gossipcache.net.messages.records import RecordsWritten, TaskChange, WriteRecords
-from gossipcache.signed.manifest import sign_tombstone
-from gossipcache.signed.policy import amended, first_policy, sign_policy
-from gossipcache.signed.trust import replace_signing_key
+from gossipcache.model.config import ALL_ROLES
+from gossipcache.model.ids import NodeId, task_id_of
+from gossipcache.protocol.manifest import sign_tombstone
+from gossipcache.protocol.messages.enrollment import AskSigningKey, DecisionNews, SigningKeyHeld
+from gossipcache.protocol.messages.records import RecordsWritten, TaskChange, WriteRecords
+from gossipcache.protocol.policy import amended, first_policy, sign_policy
 from sim.whole.machine import Machine
-from tests.node.cluster import forget
+from tests.node.harness import forget
 from tests.security.governed import CID, SIZE, Governed, governed
 
 

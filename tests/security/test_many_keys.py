@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 import trio
 
-from gossipcache.ids import task_id_of
-from gossipcache.net.messages.sessions import ReportPieces
-from gossipcache.node.evicting import may_drop
-from gossipcache.schedule import directory
+from gossipcache.model.ids import task_id_of
+from gossipcache.node.content.eviction import may_drop
+from gossipcache.protocol.messages.schedule import ReportPieces
+from gossipcache.schedule import holder_index
 from gossipcache.schedule.assignments import DRY_S
 from tests.fakes.identities import identity
 from tests.fakes.manifests import manifest_named
-from tests.node.cluster import World, in_cluster
+from tests.node.harness import World, in_cluster
 from tests.schedule.fixtures import Replica, held_of
 from tests.security.governed import Governed, governed
 from tests.security.test_bad_members import accusation_of, seen
@@ -59,7 +59,7 @@ def test_many_false_holders_do_not_hide_the_publisher() -> None:
 
 
 def test_its_announcements_leave_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(directory, "MAX_ANNOUNCED", 20)
+    monkeypatch.setattr(holder_index, "MAX_ANNOUNCED", 20)
     replica, honest, liar = Replica(), identity(1), identity(2)
     tasks = [held_of(manifest_named(str(number))) for number in range(30)]
     assert len(replica.announce(liar, *tasks).refused) == 10

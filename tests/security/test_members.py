@@ -7,9 +7,11 @@ import socket
 import pytest
 import trio
 
+from gossipcache.auth.trust import LOOPBACK
 from gossipcache.errors import IntegrityError, NotReady
-from gossipcache.ids import Address, NodeId, task_id_of
-from gossipcache.net.messages.announcements import (
+from gossipcache.model.ids import Address, NodeId, task_id_of
+from gossipcache.protocol.messages.membership import SyncPush
+from gossipcache.protocol.messages.schedule import (
     Announce,
     AnnounceBatch,
     AnnounceReply,
@@ -17,11 +19,9 @@ from gossipcache.net.messages.announcements import (
     HeartbeatReply,
     Held,
 )
-from gossipcache.net.messages.gossip import SyncPush
+from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.signing import sign_announcement
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.trust import LOOPBACK
-from tests.processes.cluster import LIMIT_S
+from tests.e2e.cluster import LIMIT_S
 from tests.security.attacker import join, linked, member_record
 from tests.security.conftest import Target
 

@@ -16,20 +16,13 @@ import pytest
 import trio
 
 from gossipcache.errors import NotPermitted
-from gossipcache.ids import Address
-from gossipcache.net.messages.announcements import AskHolders, HoldersReply
-from gossipcache.net.messages.records import ReadRecords, RecordsRead
-from gossipcache.signed.identity import Identity
+from gossipcache.model.ids import Address
+from gossipcache.protocol.messages.records import ReadRecords, RecordsRead
+from gossipcache.protocol.messages.schedule import AskHolders, HoldersReply
+from gossipcache.protocol.signing import Identity
+from tests.e2e.cluster import LIMIT_S, Node, cluster_in, open_links, random_file, wait_until
+from tests.e2e.cluster import Cluster as Nodes
 from tests.fakes.authority import FakeCluster
-from tests.processes.cluster import (
-    LIMIT_S,
-    Node,
-    cluster_in,
-    open_links,
-    random_file,
-    wait_until,
-)
-from tests.processes.cluster import Cluster as Nodes
 from tests.security.attacker import boxes, gossip, join, key_of, linked, member_record, shoot, udp
 from tests.security.tap import Tap, tapped
 

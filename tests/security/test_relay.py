@@ -8,12 +8,12 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from gossipcache.env import ByteStream
+from gossipcache.auth.credentials import Credentials
 from gossipcache.errors import NodeUnreachable, OtherCluster
-from gossipcache.net.sockets import TrioNetwork
 from gossipcache.net.tls import Side
-from gossipcache.signed.credentials import Credentials
-from gossipcache.signed.identity import Identity
+from gossipcache.protocol.signing import Identity
+from gossipcache.system.env import ByteStream
+from gossipcache.system.sockets import TrioNetwork
 from tests.fakes.authority import FakeCluster
 from tests.net.harness import LOCALHOST, Answer, Ask, LinkNode, make_node, serving, tls_of
 

@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from gossipcache.errors import Conflict
-from gossipcache.ids import task_id_of
-from gossipcache.net.messages.records import RecordsWritten, TaskChange, WriteRecords
-from gossipcache.signed.manifest import RENEWAL_DOMAIN, Manifest, Renewal
-from gossipcache.signed.wire import encode
-from tests.node.cluster import World, in_cluster
+from gossipcache.model.ids import task_id_of
+from gossipcache.protocol.codec import encode
+from gossipcache.protocol.manifest import RENEWAL_DOMAIN, Manifest, Renewal
+from gossipcache.protocol.messages.records import RecordsWritten, TaskChange, WriteRecords
+from tests.node.harness import World, in_cluster
 from tests.security.governed import CID, SIZE, Governed, governed
 
 TASK_ID = task_id_of(CID, "")

@@ -8,13 +8,13 @@ from functools import partial
 import pytest
 import trio
 
-from gossipcache.config import StoreConfig
 from gossipcache.errors import NoSpace
-from gossipcache.ids import task_id_of
-from gossipcache.node.copies import bring
+from gossipcache.model.config import StoreConfig
+from gossipcache.model.ids import task_id_of
+from gossipcache.node.content.replication import bring
 from gossipcache.requests import PushRequest
 from sim.whole.caller import CalledNode
-from tests.node.cluster import PIECE_BYTES, query
+from tests.node.harness import PIECE_BYTES, query
 from tests.security.governed import Governed, governed
 
 SIZE = 2 * PIECE_BYTES

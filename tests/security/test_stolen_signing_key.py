@@ -8,10 +8,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from gossipcache.auth.credentials import Credentials
+from gossipcache.auth.trust import FOUNDER, Authority, replace_signing_key
 from gossipcache.errors import NotPermitted
-from gossipcache.signed.credentials import Credentials
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.trust import FOUNDER, Authority, replace_signing_key
+from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
 from tests.net.harness import make_node, serving, tls_of
 from tests.net.memory import stream_pair

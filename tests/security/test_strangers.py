@@ -8,11 +8,11 @@ from contextlib import ExitStack, suppress
 import cbor2
 import pytest
 
-from gossipcache.client.home import socket_name
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.trust import LOOPBACK
+from gossipcache.auth.trust import LOOPBACK
+from gossipcache.home.directory import socket_name
+from gossipcache.protocol.signing import Identity
+from tests.e2e.cluster import LIMIT_S, wait_until
 from tests.net.test_hostile import HOSTILE, TLS_HELLO, UPGRADE
-from tests.processes.cluster import LIMIT_S, wait_until
 from tests.security.attacker import (
     await_end,
     boxes,

@@ -12,12 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.client.control import ControlClient
-from gossipcache.client.home import Home
-from gossipcache.client.http import Connection, with_file
-from gossipcache.disk import OsDisk
+from gossipcache.client.api import ControlClient
+from gossipcache.client.http import Connection
+from gossipcache.direct.sender import Parcel, Reader
 from gossipcache.errors import NotPermitted, SourceChanged
-from gossipcache.handover.sending import Parcel, Reader
+from gossipcache.home.directory import Home
+from gossipcache.system.disk import OsDisk
+from gossipcache.system.fd_passing import with_file
 from gossipcache.transfer.files.ingest_tree import find_tree, read_tree
 from tests.fakes.served import Served, served
 
@@ -70,9 +71,9 @@ def test_a_user_who_keeps_all_places_busy_keeps_no_other_user_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     users = count(1000)
-    monkeypatch.setattr("gossipcache.gateway.http.user_of", lambda _option: next(users))
-    monkeypatch.setattr("gossipcache.daemon.serving.MAX_LOCAL_CONNECTIONS", 1)
-    monkeypatch.setattr("gossipcache.gateway.http.SLOT_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("gossipcache.httpd.server.user_of", lambda _option: next(users))
+    monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
+    monkeypatch.setattr("gossipcache.httpd.server.SLOT_TIMEOUT_S", 0.01)
     with served(Home(tmp_path / "home")) as fake:
 
         def parts() -> Iterator[bytes]:
@@ -101,7 +102,7 @@ def test_nobody_hands_files_to_a_node_of_another_user_by_mistake(
     fake: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As root would with `sudo -E`, which keeps HOME."""
-    monkeypatch.setattr("gossipcache.client.http.user_of", lambda _option: 1000)
+    monkeypatch.setattr("gossipcache.system.fd_passing.user_of", lambda _option: 1000)
     unnamed = ControlClient(Home(fake.home.path, is_default=True))
     with pytest.raises(NotPermitted, match="is that of user 1000"):
         unnamed.call("GET", "/health")

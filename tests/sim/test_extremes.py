@@ -7,10 +7,10 @@ from random import Random
 import cbor2
 
 from gossipcache.errors import IntegrityError, ProtocolError
-from gossipcache.net.messages.admission import DecisionNews
-from gossipcache.net.messages.gossip import MEMBER_DOMAIN
-from gossipcache.signed.identity import Identity, verify
-from gossipcache.signed.wire import decode, encode
+from gossipcache.protocol.codec import decode, encode
+from gossipcache.protocol.messages.enrollment import DecisionNews
+from gossipcache.protocol.messages.membership import MEMBER_DOMAIN
+from gossipcache.protocol.signing import Identity, verify
 from sim.injection.extremes import extreme, spoilt
 
 

@@ -32,7 +32,7 @@ from sim.faults import (
 from sim.injection import Injector
 from sim.kernel.entropy import WALL_EPOCH_S
 from sim.whole.world import World
-from tests.node.cluster import in_cluster
+from tests.node.harness import in_cluster
 
 NO_STATE = {ClonedKey, ExtremeValues, FlashJoin, SlowLoris, Stall}
 """They bring somebody who goes again, or stop a process for moments."""

@@ -7,7 +7,7 @@ from pathlib import Path, PurePath
 
 import pytest
 
-from gossipcache.disk import OsDisk
+from gossipcache.system.disk import OsDisk
 from sim.storage.disk import SimDisk
 from tests.transfer.samples import Shop
 

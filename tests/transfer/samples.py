@@ -8,16 +8,16 @@ from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Any
 
-from gossipcache.config import StoreConfig
-from gossipcache.filesystem import Disk, DiskFile
-from gossipcache.ids import TaskId
-from gossipcache.signed.manifest import SignedManifest
+from gossipcache.model.config import StoreConfig
+from gossipcache.model.ids import TaskId
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.system.filesystem import Disk, DiskFile
+from gossipcache.transfer.files.atomic_write import OutputOptions
 from gossipcache.transfer.files.chunks import OnProgress, ignore_progress, inline_lane
 from gossipcache.transfer.files.ingest import Ingested, StreamIngest, ingest_file
 from gossipcache.transfer.files.ingest_tree import TreeStream, find_tree, tree_parts
-from gossipcache.transfer.files.output import OutputOptions
-from gossipcache.transfer.files.placing import Method, OpenContent, place
-from gossipcache.transfer.store.content import Staging
+from gossipcache.transfer.files.materialize import Method, OpenContent, place
+from gossipcache.transfer.store.blobs import Staging
 from gossipcache.transfer.store.recovery import open_store
 from gossipcache.transfer.store.scrub import check_pieces
 from gossipcache.transfer.store.store import Store

@@ -9,14 +9,14 @@ from typing import TypeVar
 
 import trio
 
-from gossipcache.config import TransferConfig
 from gossipcache.errors import TaskNotFound
-from gossipcache.ids import NodeId
-from gossipcache.metrics import Metrics
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.manifest import SignedManifest
-from gossipcache.swarm import NO_BORDER, Border, PieceReport, Swarm
-from gossipcache.transfer.download.client import Downloader
+from gossipcache.model.config import TransferConfig
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.signing import Identity
+from gossipcache.protocol.swarm import NO_BORDER, Border, PieceReport, Swarm
+from gossipcache.system.metrics import Metrics
+from gossipcache.transfer.download.runner import Downloader
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.upload.server import PieceServer
 from sim.storage.disk import SimDisk

@@ -7,8 +7,8 @@ import itertools
 import random
 from dataclasses import dataclass, field
 
-from gossipcache.config import TransferConfig
-from gossipcache.ids import NodeId
+from gossipcache.model.config import TransferConfig
+from gossipcache.model.ids import NodeId
 from gossipcache.transfer.download.core import DownloadCore, Standstill
 from gossipcache.transfer.download.events import (
     CancelPiece,

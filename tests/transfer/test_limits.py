@@ -9,8 +9,8 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from gossipcache.config import TransferConfig
-from gossipcache.ids import NodeId
+from gossipcache.model.config import TransferConfig
+from gossipcache.model.ids import NodeId
 from gossipcache.requests import LimitsChange
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.upload.slots import AT_ONCE, FIRST_OVERTIME_S

@@ -9,13 +9,13 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from gossipcache.config import SwimConfig
 from gossipcache.dht.membership.broadcast import BroadcastQueue
 from gossipcache.dht.membership.effects import Effect, RequestJoin, RequestSync
 from gossipcache.dht.membership.member import LastMember, Member
 from gossipcache.dht.membership.table import MemberTable
 from gossipcache.dht.membership.timers import Timers
-from gossipcache.ids import Address, NodeId
+from gossipcache.model.config import SwimConfig
+from gossipcache.model.ids import Address, NodeId
 
 FLOOD = 24
 """With this much news at once (many joins, a healed partition), push/pull is faster than gossip,

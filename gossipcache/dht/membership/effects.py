@@ -9,8 +9,8 @@ from __future__ import annotations
 import msgspec
 
 from gossipcache.dht.membership.member import Member
-from gossipcache.ids import Address, NodeId
-from gossipcache.net.messages.gossip import Datagram
+from gossipcache.model.ids import Address, NodeId
+from gossipcache.protocol.messages.membership import Datagram
 
 
 class SendDatagram(msgspec.Struct, frozen=True):

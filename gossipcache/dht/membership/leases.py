@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from gossipcache.dht.membership.table import MemberTable
-from gossipcache.ids import NodeId
+from gossipcache.model.ids import NodeId
 
 LEASE_INTERVALS = 4
 """A lease ends after this many probe intervals. Each contact hears the peer every third one."""

@@ -9,8 +9,9 @@ from heapq import nsmallest
 from typing import TypeVar
 
 from gossipcache.errors import IntegrityError, NotPermitted
-from gossipcache.ids import Address, NodeId, is_unicast
-from gossipcache.net.messages.gossip import (
+from gossipcache.model.ids import Address, NodeId, is_unicast
+from gossipcache.protocol.codec import PROTOCOL_MAX, PROTOCOL_MIN, decode, encode, encode_plain
+from gossipcache.protocol.messages.membership import (
     ACCUSATION_DOMAIN,
     MEMBER_DOMAIN,
     Accusation,
@@ -19,10 +20,9 @@ from gossipcache.net.messages.gossip import (
     State,
     Verdict,
 )
-from gossipcache.signed.identity import Identity, Signed
-from gossipcache.signed.identity import verify as verify_signature
-from gossipcache.signed.policy import unchecked_admission
-from gossipcache.signed.wire import PROTOCOL_MAX, PROTOCOL_MIN, decode, encode, encode_plain
+from gossipcache.protocol.policy import unchecked_admission
+from gossipcache.protocol.signing import Identity, Signed
+from gossipcache.protocol.signing import verify as verify_signature
 
 K = TypeVar("K")
 T = TypeVar("T")

@@ -1,6 +1,8 @@
 """Failure detection: direct, indirect and connection probes, and help with the probes of others.
 
 SWIM (Das et al., 2002), with nacks and local health (Lifeguard, Dadgar et al., 2018).
+
+Local health: whether this node itself is slow (Lifeguard, LHA-Probe).
 """
 
 from __future__ import annotations
@@ -9,15 +11,14 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from gossipcache.config import SwimConfig
-from gossipcache.dht.membership.datagram_writer import DatagramWriter
+from gossipcache.dht.membership.broadcast import DatagramWriter
 from gossipcache.dht.membership.effects import Effect, PingLink
-from gossipcache.dht.membership.health import LocalHealth
 from gossipcache.dht.membership.member import Member
 from gossipcache.dht.membership.table import MemberTable
 from gossipcache.dht.membership.timers import TimerKey, Timers
-from gossipcache.ids import Address, NodeId
-from gossipcache.net.messages.gossip import Ack, Nack, Ping, PingRequest
+from gossipcache.model.config import SwimConfig
+from gossipcache.model.ids import Address, NodeId
+from gossipcache.protocol.messages.membership import Ack, Nack, Ping, PingRequest
 
 MAX_RELAYS = 256
 _NACK_SHARE = 0.8
@@ -213,3 +214,25 @@ class Prober:
             sequence = self._rng.getrandbits(32)
             if sequence not in self._probes and sequence not in self._relays:
                 return sequence
+
+
+class LocalHealth:
+    """A score from 0 (healthy) to `limit`. Probe intervals and timeouts grow with it."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self.score = 0
+
+    @property
+    def factor(self) -> int:
+        """The factor for probe intervals and timeouts."""
+        return self.score + 1
+
+    def worsen(self, by: int = 1) -> None:
+        """A probe failed, helpers stayed silent, or this node was suspected or delayed."""
+        self.score = min(self.score + by, self._limit)
+
+    def improve(self) -> None:
+        """A probe was answered in time."""
+        if self.score:
+            self.score -= 1

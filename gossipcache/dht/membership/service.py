@@ -1,4 +1,7 @@
-"""Shell: runs `SwimCore` on Trio."""
+"""Shell: runs `SwimCore` on Trio.
+
+Keeps connections to three schedulers, so that they can reach this node behind a firewall.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +9,13 @@ import logging
 import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
 import trio
 
-from gossipcache.budget import SourceBudgets
-from gossipcache.config import NodeConfig
+from gossipcache.auth.trust import Trust
 from gossipcache.dht.membership.effects import (
     Effect,
     MemberChanged,
@@ -31,10 +34,9 @@ from gossipcache.dht.membership.member import (
     boot_incarnation,
     worth_remembering,
 )
+from gossipcache.dht.membership.push_pull import Syncing
 from gossipcache.dht.membership.swim import SwimCore
-from gossipcache.dht.membership.syncing import Syncing
 from gossipcache.dht.ring import Ring
-from gossipcache.env import DatagramRefused, Datagrams, Env
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
@@ -43,10 +45,12 @@ from gossipcache.errors import (
     NotReady,
     ProtocolError,
 )
-from gossipcache.ids import Address, NodeId, node_id_of
-from gossipcache.metrics import Metrics
+from gossipcache.model.config import NodeConfig
+from gossipcache.model.ids import Address, NodeId, node_id_of
+from gossipcache.model.results import Problem
 from gossipcache.net.interface import Links, Peer, Security
-from gossipcache.net.messages.gossip import (
+from gossipcache.protocol.codec import Message, decode, encode
+from gossipcache.protocol.messages.membership import (
     Datagram,
     Gossip,
     LeaseRenewal,
@@ -55,12 +59,12 @@ from gossipcache.net.messages.gossip import (
     LinkPong,
     Phase,
 )
-from gossipcache.net.messages.link import REFUSED
-from gossipcache.results import Problem
-from gossipcache.signed.identity import Identity, PublicKey
-from gossipcache.signed.trust import Trust
-from gossipcache.signed.wire import Message, decode, encode
-from gossipcache.supervision import attempt, contained, keep_running
+from gossipcache.protocol.messages.rpc import REFUSED
+from gossipcache.protocol.signing import Identity, PublicKey
+from gossipcache.system.concurrency import attempt, contained, keep_running
+from gossipcache.system.env import DatagramRefused, Datagrams, Env
+from gossipcache.system.metrics import Metrics
+from gossipcache.system.rate_limit import SourceBudgets
 
 LEAVE_TIMEOUT_S = 1.5
 LEAVE_LINGER_S = 0.25
@@ -536,3 +540,29 @@ class Transport:
                 self._senders.popitem(last=False)
             return message
         return None
+
+
+PING_INTERVAL_S = 20.0
+"""Often enough for a firewall, which forgets connections that carry nothing."""
+PING_TIMEOUT_S = 5.0
+
+
+async def keep_contacts(links: Links, membership: MembershipService, me: NodeId) -> None:
+    """Pings the contacts of this node over connections, until cancelled. This happens at once if
+    the contacts or the address of this node have changed."""
+
+    def contacts() -> tuple[Address | None, list[NodeId]]:
+        return membership.resolve(me), membership.contacts(me)
+
+    async def ping(node: NodeId) -> None:
+        with suppress(GossipcacheError):
+            await links.request(node, LinkPing(), LinkPong, PING_TIMEOUT_S)
+
+    while True:
+        seen, called = membership.version, contacts()
+        async with trio.open_nursery() as nursery:
+            for node in called[1]:
+                nursery.start_soon(ping, node)
+            with trio.move_on_after(PING_INTERVAL_S):
+                while contacts() == called:
+                    seen = await membership.wait_change(seen)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 
-from gossipcache.config import SwimConfig
-from gossipcache.ids import NodeId
-from gossipcache.net.messages.gossip import Accusation
+from gossipcache.model.config import SwimConfig
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.messages.membership import Accusation
 
 DEATH_QUORUM = 2
 """A suspicion ends early when this many members accuse, at least one of them with the verdict

@@ -14,27 +14,24 @@ import random
 from collections.abc import Hashable, Iterable
 from typing import TypeVar
 
-from gossipcache.budget import STRANGERS, VOID_COST, SourceBudgets
-from gossipcache.config import SwimConfig
-from gossipcache.dht.membership import sync
+from gossipcache.dht.membership import push_pull_codec
 from gossipcache.dht.membership.anti_entropy import FLOOD, AntiEntropy
-from gossipcache.dht.membership.datagram_writer import DatagramWriter
+from gossipcache.dht.membership.broadcast import DatagramWriter
 from gossipcache.dht.membership.effects import (
     Effect,
     MemberChanged,
     RenewLease,
     RequestSync,
 )
-from gossipcache.dht.membership.health import LocalHealth
 from gossipcache.dht.membership.leases import MAX_DIFFERENCES, Leases
 from gossipcache.dht.membership.member import LastMember, Member, Profile, Verifier
-from gossipcache.dht.membership.prober import Prober
+from gossipcache.dht.membership.prober import LocalHealth, Prober
+from gossipcache.dht.membership.state import View
 from gossipcache.dht.membership.timers import TimerKey, Timers
-from gossipcache.dht.membership.view import View
 from gossipcache.errors import IntegrityError, NotPermitted, ProtocolError
-from gossipcache.ids import Address, NodeId
-from gossipcache.metrics import Metrics
-from gossipcache.net.messages.gossip import (
+from gossipcache.model.config import SwimConfig
+from gossipcache.model.ids import Address, NodeId
+from gossipcache.protocol.messages.membership import (
     Accusation,
     Ack,
     Datagram,
@@ -46,7 +43,9 @@ from gossipcache.net.messages.gossip import (
     Ping,
     PingRequest,
 )
-from gossipcache.signed.identity import Identity, Signed
+from gossipcache.protocol.signing import Identity, Signed
+from gossipcache.system.metrics import Metrics
+from gossipcache.system.rate_limit import STRANGERS, VOID_COST, SourceBudgets
 
 T = TypeVar("T", bound=Signed | Accusation)
 
@@ -261,7 +260,7 @@ class SwimCore:
         """Renews the lease of `peer`. Returns the answer."""
         self._leases.renewed(peer, now)
         self.view.answered(peer, now)
-        answer = sync.renewed(self.view, peer, message, self._leases.changes(now))
+        answer = push_pull_codec.renewed(self.view, peer, message, self._leases.changes(now))
         return answer, self._finish(now)
 
     def lease_renewed(self, node: NodeId, answer: LeaseRenewed, now: float) -> list[Effect]:

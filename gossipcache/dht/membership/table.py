@@ -9,7 +9,7 @@ from itertools import islice
 
 from gossipcache.dht.membership.member import DIGEST_BYTES, Member
 from gossipcache.dht.ring import CONTACTS
-from gossipcache.ids import Address, NodeId
+from gossipcache.model.ids import Address, NodeId
 
 
 class MemberTable:

@@ -11,10 +11,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from gossipcache.dht.records.replica import Replica, newest, quorum, replicas_of
+from gossipcache.dht.records.acceptor import Replica, newest, quorum, replicas_of
 from gossipcache.errors import GossipcacheError, TimedOut
-from gossipcache.ids import NodeId, TaskId
-from gossipcache.net.messages.registers import (
+from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.messages.paxos import (
     AcceptRegisters,
     Ballot,
     NumberedRing,
@@ -25,7 +26,6 @@ from gossipcache.net.messages.registers import (
     RegisterAnswer,
     RegistersAnswer,
 )
-from gossipcache.signed.wire import Message
 
 ATTEMPTS = 8
 PAUSE_S = 0.05

@@ -26,12 +26,8 @@ from weakref import WeakValueDictionary
 import trio
 from msgspec.structs import replace
 
-from gossipcache.dht.records.agreement import Agreement
-from gossipcache.dht.records.log import RecordLog
-from gossipcache.dht.records.names import Names
-from gossipcache.dht.records.proposer import Answers, Proposer, Results
-from gossipcache.dht.records.replica import RING, ROW_BYTES, Replica, value_of
-from gossipcache.dht.records.rules import (
+from gossipcache.dht.records.acceptor import RING, ROW_BYTES, Replica, value_of
+from gossipcache.dht.records.mutations import (
     TOMBSTONE_S,
     Write,
     due,
@@ -39,31 +35,23 @@ from gossipcache.dht.records.rules import (
     policy_number,
     was_over,
 )
+from gossipcache.dht.records.name_index import Names
+from gossipcache.dht.records.proposer import Answers, Proposer, Results
+from gossipcache.dht.records.reconfiguration import Agreement
+from gossipcache.dht.records.wal import RecordLog
 from gossipcache.dht.ring import REPLICAS, Ring
-from gossipcache.env import Env
 from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, NotPermitted, NotReady
-from gossipcache.ids import NodeId, TaskId
-from gossipcache.metrics import Metrics
+from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import Links, Peer
-from gossipcache.net.messages.activity import (
+from gossipcache.protocol.codec import Message, encode, fitting
+from gossipcache.protocol.manifest import SignedManifest, open_manifest
+from gossipcache.protocol.messages.diagnostics import (
     MAX_CHANGED,
     ChangedTask,
     ChangesListed,
     ListChanges,
 )
-from gossipcache.net.messages.listing import ListTasks, TaskName, TasksListed
-from gossipcache.net.messages.records import (
-    MAX_TASKS,
-    AwaitVersion,
-    ReadRecords,
-    RecordsRead,
-    RecordsWritten,
-    TaskChange,
-    VersionKnown,
-    WriteRecords,
-    WriteResult,
-)
-from gossipcache.net.messages.registers import (
+from gossipcache.protocol.messages.paxos import (
     AcceptRegisters,
     CopyRegisters,
     Greet,
@@ -74,9 +62,23 @@ from gossipcache.net.messages.registers import (
     RegistersAnswer,
     RegistersCopied,
 )
-from gossipcache.signed.manifest import SignedManifest, open_manifest
-from gossipcache.signed.wire import Message, encode, fitting
-from gossipcache.supervision import keep_running
+from gossipcache.protocol.messages.records import (
+    MAX_TASKS,
+    AwaitVersion,
+    ListTasks,
+    ReadRecords,
+    RecordsRead,
+    RecordsWritten,
+    TaskChange,
+    TaskName,
+    TasksListed,
+    VersionKnown,
+    WriteRecords,
+    WriteResult,
+)
+from gossipcache.system.concurrency import keep_running
+from gossipcache.system.env import Env
+from gossipcache.system.metrics import Metrics
 
 ASK_S = 1.0
 """How long a scheduler waits for the answers of others."""

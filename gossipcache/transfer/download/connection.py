@@ -7,9 +7,12 @@ from collections.abc import Callable
 import trio
 
 from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError, TimedOut
-from gossipcache.ids import NodeId
+from gossipcache.model.ids import NodeId
 from gossipcache.net.interface import Links, PieceChannel
-from gossipcache.net.messages.pieces import (
+from gossipcache.protocol.bitmap import all_pieces, have_messages, pieces_of
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.messages.transfer import (
     MAX_PAGES_AT_ONCE,
     Cancel,
     GetPages,
@@ -22,10 +25,6 @@ from gossipcache.net.messages.pieces import (
     TaskOpened,
     TaskRefused,
 )
-from gossipcache.pieces import all_pieces, have_messages, pieces_of
-from gossipcache.signed.manifest import SignedManifest
-from gossipcache.signed.wire import Message
-from gossipcache.transfer.digest_tree import DigestTree, TreeAssembly
 from gossipcache.transfer.download.events import (
     Event,
     ParentHas,
@@ -37,7 +36,8 @@ from gossipcache.transfer.download.events import (
     PieceRefusedBy,
     SlotOpened,
 )
-from gossipcache.transfer.download.outcome import Cause
+from gossipcache.transfer.download.progress import Cause
+from gossipcache.transfer.merkle import DigestTree, TreeAssembly
 
 Emit = Callable[[Event], None]
 

@@ -22,10 +22,10 @@ from dataclasses import dataclass, field
 from math import inf
 from operator import attrgetter, itemgetter
 
-from gossipcache.config import TransferConfig
-from gossipcache.ids import NodeId
-from gossipcache.pacing import Pace
-from gossipcache.signed.manifest import Manifest
+from gossipcache.model.config import TransferConfig
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.manifest import Manifest
+from gossipcache.system.rate_limit import Pace
 from gossipcache.transfer.download.events import (
     BudgetChanged,
     CancelPiece,
@@ -53,8 +53,8 @@ from gossipcache.transfer.download.events import (
     StoreReady,
     TreeKnown,
 )
-from gossipcache.transfer.download.outcome import Cause, ParentFault
 from gossipcache.transfer.download.picker import Picker
+from gossipcache.transfer.download.progress import Cause, ParentFault
 from gossipcache.transfer.upload.super_seeding import FIRST_OFFERS
 
 OPEN_TIMEOUT_S = 10.0

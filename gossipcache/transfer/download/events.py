@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from gossipcache.ids import NodeId
-from gossipcache.swarm import NO_BORDER, Border
-from gossipcache.transfer.download.outcome import Cause
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.swarm import NO_BORDER, Border
+from gossipcache.transfer.download.progress import Cause
 
 
 class TreeKnown(Struct, frozen=True):

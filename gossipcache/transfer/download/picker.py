@@ -11,9 +11,9 @@ import random
 from collections import deque
 from collections.abc import Collection
 
-from gossipcache.ids import NodeId
-from gossipcache.pieces import pieces_of_shares
-from gossipcache.swarm import Border
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.bitmap import pieces_of_shares
+from gossipcache.protocol.swarm import Border
 
 MAX_NEWS = 32
 """The order of news is kept for this many reports of new pieces."""

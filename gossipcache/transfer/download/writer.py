@@ -13,14 +13,14 @@ from functools import partial
 import trio
 from blake3 import blake3
 
-from gossipcache.env import Workers
 from gossipcache.errors import GossipcacheError, IntegrityError, TaskNotFound
-from gossipcache.filesystem import DiskFile
-from gossipcache.pieces import PieceSet
-from gossipcache.signed.manifest import Manifest, SignedManifest
-from gossipcache.transfer.digest_tree import DigestTree
+from gossipcache.protocol.bitmap import PieceSet
+from gossipcache.protocol.manifest import Manifest, SignedManifest
+from gossipcache.system.env import Workers
+from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.download.events import CheckPiece
 from gossipcache.transfer.files.chunks import write_sparse
+from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.store import Store
 
 WRITERS = 2

@@ -10,15 +10,15 @@ from dataclasses import dataclass, replace
 from pathlib import PurePath
 
 from gossipcache.errors import GossipcacheError, as_typed
-from gossipcache.filesystem import Disk
-from gossipcache.transfer.files.chunks import write_sparse
-from gossipcache.transfer.files.output import (
+from gossipcache.system.filesystem import Disk
+from gossipcache.transfer.files.atomic_write import (
     Attributes,
     Output,
     OutputOptions,
     check_is_no_folder,
 )
-from gossipcache.transfer.files.times import unpack_times
+from gossipcache.transfer.files.chunks import write_sparse
+from gossipcache.transfer.files.mtimes import unpack_times
 
 
 @dataclass(frozen=True, slots=True)

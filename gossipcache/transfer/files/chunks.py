@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from gossipcache.errors import IntegrityError
-from gossipcache.filesystem import DiskFile
+from gossipcache.system.filesystem import DiskFile
 
 if TYPE_CHECKING:
-    from gossipcache.env import Lane  # loads trio, which `gossipcache export` does not need
+    from gossipcache.system.env import Lane  # loads trio, which `gossipcache export` does not need
 
 CHUNK_BYTES = 2**20
 LARGE_CHUNK_BYTES = 4 * 2**20

@@ -16,10 +16,9 @@ from pathlib import PurePath
 
 from blake3 import blake3
 
-from gossipcache.env import Lanes
 from gossipcache.errors import NotPermitted, SourceChanged, UsageError
-from gossipcache.filesystem import Buffer, Disk, DiskFile, FileStamp
-from gossipcache.transfer.digest_tree import DigestTree
+from gossipcache.system.env import Lanes
+from gossipcache.system.filesystem import Buffer, Disk, DiskFile, FileStamp
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
     LARGE_CHUNK_BYTES,
@@ -29,9 +28,10 @@ from gossipcache.transfer.files.chunks import (
     inline_lane,
     write_sparse,
 )
-from gossipcache.transfer.files.placing import Method
-from gossipcache.transfer.store.catalogue import LinkStamp
-from gossipcache.transfer.store.content import Staging
+from gossipcache.transfer.files.materialize import Method
+from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.store.blobs import Staging
+from gossipcache.transfer.store.index import LinkStamp
 
 _MAX_LINKS = 40
 

@@ -15,9 +15,9 @@ import msgspec
 from blake3 import blake3
 
 from gossipcache.errors import NoSpace, ProtocolError, UsageError
-from gossipcache.filesystem import Buffer, Disk, FileStamp, path_bytes
-from gossipcache.signed.manifest import MAX_LISTING_BYTES
-from gossipcache.transfer.digest_tree import DIGEST_BYTES, DigestTree
+from gossipcache.protocol.manifest import MAX_LISTING_BYTES
+from gossipcache.system.filesystem import Buffer, Disk, FileStamp, path_bytes
+from gossipcache.transfer.files.atomic_write import is_hidden
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
     chunks,
@@ -31,9 +31,7 @@ from gossipcache.transfer.files.ingest import (
     found_at,
     open_source,
 )
-from gossipcache.transfer.files.output import is_hidden
-from gossipcache.transfer.files.times import pack_times
-from gossipcache.transfer.files.tree import (
+from gossipcache.transfer.files.listing import (
     FileEntry,
     FolderEntry,
     LinkEntry,
@@ -45,7 +43,9 @@ from gossipcache.transfer.files.tree import (
     listing_digest,
     listing_of,
 )
-from gossipcache.transfer.store.content import Staging
+from gossipcache.transfer.files.mtimes import pack_times
+from gossipcache.transfer.merkle import DIGEST_BYTES, DigestTree
+from gossipcache.transfer.store.blobs import Staging
 
 _UNKNOWN = bytes(DIGEST_BYTES)
 _LENGTH_BYTES = 8

@@ -18,15 +18,16 @@ from pathlib import PurePath
 import msgspec
 from msgspec.structs import replace
 
-from gossipcache.config import StoreConfig
 from gossipcache.errors import GossipcacheError, IntegrityError, VersionUnsupported
-from gossipcache.filesystem import Disk, write_file
-from gossipcache.ids import TaskId
-from gossipcache.journal import READ_ATTEMPTS
-from gossipcache.signed.identity import Signed
-from gossipcache.signed.manifest import Manifest, SignedManifest
-from gossipcache.signed.wire import decode
-from gossipcache.transfer.store.catalogue import (
+from gossipcache.model.config import StoreConfig
+from gossipcache.model.ids import TaskId
+from gossipcache.protocol.codec import decode
+from gossipcache.protocol.manifest import Manifest, SignedManifest
+from gossipcache.protocol.signing import Signed
+from gossipcache.system.filesystem import Disk, write_file
+from gossipcache.system.journal import READ_ATTEMPTS
+from gossipcache.transfer.store.blobs import SealedManifest, padded
+from gossipcache.transfer.store.index import (
     EARLIER,
     LinkStamp,
     Place,
@@ -34,7 +35,6 @@ from gossipcache.transfer.store.catalogue import (
     coming_for,
     new_task,
 )
-from gossipcache.transfer.store.content import SealedManifest, padded
 from gossipcache.transfer.store.scrub import bad_pieces, matching_tree
 from gossipcache.transfer.store.store import Store, may_be_linked, settled
 

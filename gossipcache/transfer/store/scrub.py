@@ -9,11 +9,10 @@ from itertools import count
 
 from blake3 import blake3
 
-from gossipcache.env import Lanes
 from gossipcache.errors import IntegrityError
-from gossipcache.filesystem import DiskFile
-from gossipcache.signed.manifest import Manifest, SignedManifest
-from gossipcache.transfer.digest_tree import DigestTree
+from gossipcache.protocol.manifest import Manifest, SignedManifest
+from gossipcache.system.env import Lanes
+from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
     SEVERAL_LANES_BYTES,
@@ -22,7 +21,8 @@ from gossipcache.transfer.files.chunks import (
     ignore_progress,
     inline_lane,
 )
-from gossipcache.transfer.files.tree import read_listing
+from gossipcache.transfer.files.listing import read_listing
+from gossipcache.transfer.merkle import DigestTree
 
 HOT_BYTES = 2**18
 """Read and hashed at a time. Larger parts would not fit into the processor's cache."""

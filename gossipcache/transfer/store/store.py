@@ -27,29 +27,30 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from gossipcache.config import StoreConfig
 from gossipcache.errors import Conflict, IntegrityError, NoSpace, TaskNotFound
-from gossipcache.filesystem import Disk, DiskFile, FileStamp
-from gossipcache.ids import TaskId
-from gossipcache.pieces import PieceSet
-from gossipcache.signed.manifest import SignedManifest, SignedTombstone
-from gossipcache.transfer.digest_tree import DigestTree
+from gossipcache.model.config import StoreConfig
+from gossipcache.model.ids import TaskId
+from gossipcache.model.units import counted, parse_size_or_percentage
+from gossipcache.protocol.bitmap import PieceSet
+from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
+from gossipcache.system.filesystem import Disk, DiskFile, FileStamp
 from gossipcache.transfer.files.chunks import OnProgress, ignore_progress
-from gossipcache.transfer.store.catalogue import (
-    Catalogue,
-    LinkStamp,
-    Place,
-    StoredTask,
-    new_task,
-    renewed,
-)
-from gossipcache.transfer.store.content import (
+from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.store.blobs import (
     Budget,
     ContentFiles,
     OpenPacks,
     Packing,
     SealedManifest,
     Staging,
+)
+from gossipcache.transfer.store.index import (
+    Catalogue,
+    LinkStamp,
+    Place,
+    StoredTask,
+    new_task,
+    renewed,
 )
 from gossipcache.transfer.store.scrub import (
     bad_pieces,
@@ -58,7 +59,6 @@ from gossipcache.transfer.store.scrub import (
     matching_tree,
     tree_of,
 )
-from gossipcache.units import counted, parse_size_or_percentage
 
 _VERIFY = "run `gossipcache verify`"
 # The audit log, because other loggers collapse repeated events into one line.

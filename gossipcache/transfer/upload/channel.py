@@ -9,14 +9,14 @@ from functools import partial
 
 import trio
 
-from gossipcache.config import TransferConfig
-from gossipcache.env import Workers
 from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError, TaskNotFound
-from gossipcache.filesystem import DiskFile
-from gossipcache.ids import NodeId, TaskId
-from gossipcache.metrics import Metrics
+from gossipcache.model.config import TransferConfig
+from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import PieceChannel
-from gossipcache.net.messages.pieces import (
+from gossipcache.protocol.bitmap import have_messages, pieces_of
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.manifest import Manifest
+from gossipcache.protocol.messages.transfer import (
     MAX_PAGES_AT_ONCE,
     MAX_REQUESTS_AT_ONCE,
     Cancel,
@@ -29,13 +29,13 @@ from gossipcache.net.messages.pieces import (
     TaskOpened,
     TaskRefused,
 )
-from gossipcache.pieces import have_messages, pieces_of
-from gossipcache.signed.manifest import Manifest
-from gossipcache.signed.wire import Message
-from gossipcache.transfer.digest_tree import DigestTree, page_count
-from gossipcache.transfer.download.client import Arrivals
+from gossipcache.system.env import Workers
+from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.metrics import Metrics
+from gossipcache.transfer.download.runner import Arrivals
 from gossipcache.transfer.limits import TransferLimits
-from gossipcache.transfer.store.catalogue import StoredTask
+from gossipcache.transfer.merkle import DigestTree, page_count
+from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store
 from gossipcache.transfer.upload.super_seeding import SuperSeeding
 

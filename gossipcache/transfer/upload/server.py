@@ -7,16 +7,16 @@ from contextlib import ExitStack, contextmanager
 
 import trio
 
-from gossipcache.config import TransferConfig
-from gossipcache.env import Env
 from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError, TaskNotFound
-from gossipcache.ids import NodeId, TaskId
-from gossipcache.metrics import Metrics
+from gossipcache.model.config import TransferConfig
+from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import PieceChannel
-from gossipcache.net.messages.pieces import OpenTask, RefusalCode, TaskRefused
-from gossipcache.transfer.download.client import Arrivals
+from gossipcache.protocol.messages.transfer import OpenTask, RefusalCode, TaskRefused
+from gossipcache.system.env import Env
+from gossipcache.system.metrics import Metrics
+from gossipcache.transfer.download.runner import Arrivals
 from gossipcache.transfer.limits import TransferLimits
-from gossipcache.transfer.store.catalogue import StoredTask
+from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store
 from gossipcache.transfer.upload.channel import Offers, OpenedTask, Upload
 

@@ -16,7 +16,7 @@ from collections import Counter, deque
 from collections.abc import Hashable
 from typing import Generic, TypeVar
 
-from gossipcache.ids import NodeId
+from gossipcache.model.ids import NodeId
 
 T = TypeVar("T", bound=Hashable)
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
-from gossipcache.ids import NodeId
+from gossipcache.model.ids import NodeId
 
 FIRST_OFFERS = 4
 """How many pieces a child is told of at first, and again when it has asked for all but one of

@@ -7,8 +7,7 @@ import random
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from gossipcache.config import ALL_ROLES, Role, SwimConfig
-from gossipcache.dht.membership import sync
+from gossipcache.dht.membership import push_pull_codec
 from gossipcache.dht.membership.effects import (
     Effect,
     PingLink,
@@ -19,10 +18,11 @@ from gossipcache.dht.membership.effects import (
 )
 from gossipcache.dht.membership.member import LastMember, Profile, Verifier, boot_incarnation
 from gossipcache.dht.membership.swim import SwimCore
-from gossipcache.ids import Address, NodeId
-from gossipcache.metrics import Metrics
-from gossipcache.net.messages.gossip import Datagram
-from gossipcache.signed.wire import decode, encode
+from gossipcache.model.config import ALL_ROLES, Role, SwimConfig
+from gossipcache.model.ids import Address, NodeId
+from gossipcache.protocol.codec import decode, encode
+from gossipcache.protocol.messages.membership import Datagram
+from gossipcache.system.metrics import Metrics
 from tests.fakes.env import START_S
 from tests.fakes.identities import identity, node_id
 
@@ -257,17 +257,17 @@ class VirtualCluster:
             return
         one, other = self.cores[asker], self.cores[answerer]
         spread = one.table.live_count > 1
-        opened = sync.open_sync(one.view, CLUSTER_ID)
+        opened = push_pull_codec.open_sync(one.view, CLUSTER_ID)
         self._act(answerer, other.absorb([opened.record], [], self.now))
-        answer = sync.answer_open(other.view, opened)
+        answer = push_pull_codec.answer_open(other.view, opened)
         peer = node_id(answerer)
         self._act(asker, one.absorb([answer.record], [], self.now, payer=peer))
         start = None if answer.equal else b""
         while start is not None:
-            found = sync.diff(other.view, sync.range_from(one.view, start))
+            found = push_pull_codec.diff(other.view, push_pull_codec.range_from(one.view, start))
             assert len(encode(found)) <= 64 * 1024
             self._act(asker, one.absorb(found.records, found.accusations, self.now, spread=spread))
-            for push in sync.pushes(one.view, found.wanted):
+            for push in push_pull_codec.pushes(one.view, found.wanted):
                 assert len(encode(push)) <= 64 * 1024
                 self._act(answerer, other.absorb(push.records, push.accusations, self.now))
             start = found.until or None

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from gossipcache.dht.membership.broadcast import BroadcastQueue, retransmit_limit, size_of
 from gossipcache.dht.membership.member import accuse
-from gossipcache.signed.identity import Signed
-from gossipcache.signed.wire import encode
+from gossipcache.protocol.codec import encode
+from gossipcache.protocol.signing import Signed
 from tests.dht.membership.harness import CLUSTER_ID, profile
 from tests.fakes.identities import identity, node_id
 

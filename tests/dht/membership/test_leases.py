@@ -6,12 +6,12 @@ import random
 
 import pytest
 
-from gossipcache.config import Role
 from gossipcache.dht.membership.effects import MemberChanged, RenewLease, RequestSync, SendDatagram
 from gossipcache.dht.membership.leases import LEASE_INTERVALS, Leases
 from gossipcache.dht.membership.member import accuse
 from gossipcache.dht.membership.table import MemberTable
-from gossipcache.net.messages.gossip import Ack, LeaseRenewed, PingRequest
+from gossipcache.model.config import Role
+from gossipcache.protocol.messages.membership import Ack, LeaseRenewed, PingRequest
 from tests.dht.membership.harness import CLUSTER_ID, VirtualCluster, profile
 from tests.fakes.identities import identity, node_id
 

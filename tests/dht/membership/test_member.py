@@ -15,10 +15,10 @@ from gossipcache.dht.membership.member import (
     next_boot,
 )
 from gossipcache.errors import IntegrityError, ProtocolError
-from gossipcache.ids import Address
-from gossipcache.settings import MAX_ZONE_BYTES
-from gossipcache.signed.identity import Signed
-from gossipcache.signed.policy import MAX_ADMISSION_BYTES
+from gossipcache.home.settings import MAX_ZONE_BYTES
+from gossipcache.model.ids import Address
+from gossipcache.protocol.policy import MAX_ADMISSION_BYTES
+from gossipcache.protocol.signing import Signed
 from tests.dht.membership.harness import CLUSTER_ID, profile
 from tests.fakes.identities import identity, node_id
 

@@ -15,14 +15,11 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from gossipcache.config import ALL_ROLES, NodeConfig, Role
+from gossipcache.auth.trust import LOOPBACK, Trust
 from gossipcache.dht.membership import service
-from gossipcache.dht.membership.contacts import keep_contacts
-from gossipcache.dht.membership.decisions import trust_in
 from gossipcache.dht.membership.member import LastMember
-from gossipcache.dht.membership.service import CUT_OFF, MembershipService
-from gossipcache.dht.membership.syncing import MAX_COPIES, MAX_SYNC_S, MAX_SYNCS, PATIENCE_S
-from gossipcache.env import DatagramRefused
+from gossipcache.dht.membership.push_pull import MAX_COPIES, MAX_SYNC_S, MAX_SYNCS, PATIENCE_S
+from gossipcache.dht.membership.service import CUT_OFF, MembershipService, keep_contacts
 from gossipcache.errors import (
     NodeUnreachable,
     NotPermitted,
@@ -31,11 +28,13 @@ from gossipcache.errors import (
     ProtocolError,
     TimedOut,
 )
-from gossipcache.ids import Address, NodeId
-from gossipcache.metrics import Metrics
-from gossipcache.net.boxes import Boxes
+from gossipcache.model.config import ALL_ROLES, NodeConfig, Role
+from gossipcache.model.ids import Address, NodeId
+from gossipcache.net.datagram_crypto import Boxes
 from gossipcache.net.interface import Peer
-from gossipcache.net.messages.gossip import (
+from gossipcache.node.cluster.policy_sync import trust_in
+from gossipcache.protocol.codec import encode
+from gossipcache.protocol.messages.membership import (
     Gossip,
     LeaseRenewal,
     LinkPing,
@@ -44,10 +43,10 @@ from gossipcache.net.messages.gossip import (
     SyncOpened,
     SyncRange,
 )
-from gossipcache.signed.identity import Identity, Signed
-from gossipcache.signed.policy import amended, sign_policy
-from gossipcache.signed.trust import LOOPBACK, Trust
-from gossipcache.signed.wire import encode
+from gossipcache.protocol.policy import amended, sign_policy
+from gossipcache.protocol.signing import Identity, Signed
+from gossipcache.system.env import DatagramRefused
+from gossipcache.system.metrics import Metrics
 from sim.whole.security import Authority
 from tests.fakes.env import START_S, fake_env
 from tests.fakes.identities import identity, node_id

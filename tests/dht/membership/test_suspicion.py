@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from gossipcache.config import SwimConfig
 from gossipcache.dht.membership.suspicion import Suspicion
-from gossipcache.net.messages.gossip import Accusation, Verdict
+from gossipcache.model.config import SwimConfig
+from gossipcache.protocol.messages.membership import Accusation, Verdict
 from tests.fakes.identities import node_id
 
 

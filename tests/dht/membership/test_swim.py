@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossipcache.budget import BURST_CHECKS, VOID_COST
-from gossipcache.dht.membership.datagram_writer import SEAL_OVERHEAD_BYTES
+from gossipcache.dht.membership.broadcast import SEAL_OVERHEAD_BYTES
 from gossipcache.dht.membership.effects import (
     Effect,
     MemberChanged,
@@ -21,8 +20,9 @@ from gossipcache.dht.membership.effects import (
 from gossipcache.dht.membership.member import MAX_INCARNATION, LastMember, Profile, accuse
 from gossipcache.dht.membership.prober import MAX_RELAYS
 from gossipcache.errors import NotPermitted
-from gossipcache.ids import Address, NodeId
-from gossipcache.net.messages.gossip import (
+from gossipcache.model.ids import Address, NodeId
+from gossipcache.protocol.codec import encode
+from gossipcache.protocol.messages.membership import (
     Accusation,
     Ack,
     Gossip,
@@ -32,9 +32,9 @@ from gossipcache.net.messages.gossip import (
     PingRequest,
     Verdict,
 )
-from gossipcache.signed.identity import Signed
-from gossipcache.signed.policy import Admission, sign_admission
-from gossipcache.signed.wire import encode
+from gossipcache.protocol.policy import Admission, sign_admission
+from gossipcache.protocol.signing import Signed
+from gossipcache.system.rate_limit import BURST_CHECKS, VOID_COST
 from tests.dht.membership.harness import CLUSTER_ID, VirtualCluster, config, profile
 from tests.fakes.identities import identity, node_id
 

@@ -9,15 +9,15 @@ from pathlib import PurePath
 
 import trio
 
-from gossipcache.config import RecordConfig
+from gossipcache.auth.trust import LOOPBACK
+from gossipcache.dht.records.client import Published, RecordService
 from gossipcache.dht.records.server import Surroundings
-from gossipcache.dht.records.service import Published, RecordService
 from gossipcache.dht.ring import Ring
-from gossipcache.ids import NodeId, TaskId, task_id_of
-from gossipcache.metrics import Metrics
+from gossipcache.model.config import RecordConfig
+from gossipcache.model.ids import NodeId, TaskId, task_id_of
 from gossipcache.net.pool import LoopbackLinks
-from gossipcache.signed.manifest import SignedManifest, sign_tombstone
-from gossipcache.signed.trust import LOOPBACK
+from gossipcache.protocol.manifest import SignedManifest, sign_tombstone
+from gossipcache.system.metrics import Metrics
 from sim.storage.disk import SimDisk
 from tests.fakes.env import START_S, fake_env
 from tests.fakes.identities import identity

@@ -22,16 +22,16 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable,
 from dataclasses import dataclass, field
 from typing import Any
 
-from gossipcache.dht.records.agreement import Agreement
+from gossipcache.dht.records.acceptor import Replica, encoded, value_of
+from gossipcache.dht.records.mutations import Write, due
 from gossipcache.dht.records.proposer import Answers, Proposer
-from gossipcache.dht.records.replica import Replica, encoded, value_of
-from gossipcache.dht.records.rules import Write, due
+from gossipcache.dht.records.reconfiguration import Agreement
 from gossipcache.errors import TimedOut
-from gossipcache.ids import NODE_ID_BYTES, NodeId, TaskId, task_id_of
-from gossipcache.net.messages.records import MAX_HISTORY, RecordValue, Revision, TaskChange
-from gossipcache.net.messages.registers import Register
-from gossipcache.signed.identity import Signed
-from gossipcache.signed.wire import Message
+from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId, task_id_of
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.messages.paxos import Register
+from gossipcache.protocol.messages.records import MAX_HISTORY, RecordValue, Revision, TaskChange
+from gossipcache.protocol.signing import Signed
 from sim.histories import Seen, check
 from tests.fakes.env import START_S
 

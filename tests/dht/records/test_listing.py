@@ -7,13 +7,12 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from gossipcache.dht.records import names as names_module
+from gossipcache.dht.records import name_index as names_module
 from gossipcache.errors import NotPermitted, TimedOut
-from gossipcache.ids import task_id_of
+from gossipcache.model.ids import task_id_of
 from gossipcache.net.interface import Peer
-from gossipcache.net.messages.listing import ListTasks, TaskName, TasksListed
-from gossipcache.net.messages.records import ReadRecords
-from gossipcache.signed.wire import ANSWER_BYTES, encode
+from gossipcache.protocol.codec import ANSWER_BYTES, encode
+from gossipcache.protocol.messages.records import ListTasks, ReadRecords, TaskName, TasksListed
 from tests.dht.records.harness import Cluster, Node, cluster_of
 from tests.fakes.env import START_S
 from tests.fakes.identities import node_id

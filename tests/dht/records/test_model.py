@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossipcache.dht.records import proposer
-from gossipcache.dht.records.replica import Replica, replicas_of
+from gossipcache.dht.records.acceptor import Replica, replicas_of
 from tests.dht.records.model import simulate
 
 KINDS = [

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from gossipcache.env import Port
+from gossipcache.system.env import Port
 from sim.network.impairment import Burst, Impairment
 from tests.sim.network.test_network import AT_B, Pair, play, received, send_and_end
 

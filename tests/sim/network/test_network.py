@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from gossipcache.env import ByteStream, DatagramRefused, Port
-from gossipcache.ids import Address
+from gossipcache.model.ids import Address
+from gossipcache.system.env import ByteStream, DatagramRefused, Port
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import Streams

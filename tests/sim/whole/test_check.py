@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.ids import task_id_of
+from gossipcache.model.ids import task_id_of
 from sim.chaos.storm import all_is_well
 from sim.faults import DiskFull, Kill, Restart
 from sim.registry import Drive, Report, Scenario, run

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from gossipcache.metrics import Metrics
+from gossipcache.system.metrics import Metrics
 from sim.faults import HalfOpen, Kill, Restart
 from sim.registry import Drive, Report
 from sim.whole import check

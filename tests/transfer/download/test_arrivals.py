@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from gossipcache.pieces import PieceSet
-from gossipcache.transfer.download.client import Arrivals
+from gossipcache.protocol.bitmap import PieceSet
+from gossipcache.transfer.download.runner import Arrivals
 from tests.fakes.manifests import TASK
 
 

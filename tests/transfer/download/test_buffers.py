@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossipcache.transfer.download.client import Buffers
+from gossipcache.transfer.download.runner import Buffers
 
 PIECE = 2**20
 

@@ -10,10 +10,9 @@ import pytest
 import trio
 
 from gossipcache.errors import NodeUnreachable, ProtocolError
-from gossipcache.ids import NodeId
+from gossipcache.model.ids import NodeId
 from gossipcache.net.interface import Links
-from gossipcache.net.messages.pieces import MAX_PAGES_AT_ONCE, Page, TaskOpened, TaskRefused
-from gossipcache.transfer.digest_tree import FANOUT, DigestTree
+from gossipcache.protocol.messages.transfer import MAX_PAGES_AT_ONCE, Page, TaskOpened, TaskRefused
 from gossipcache.transfer.download.connection import ParentConnection, TreePages
 from gossipcache.transfer.download.events import (
     Event,
@@ -23,6 +22,7 @@ from gossipcache.transfer.download.events import (
     SlotOpened,
 )
 from gossipcache.transfer.files.ingest import Ingested
+from gossipcache.transfer.merkle import FANOUT, DigestTree
 from tests.fakes.manifests import PIECE, manifest_for, manifest_of
 
 PAGES = 2 * MAX_PAGES_AT_ONCE + 3

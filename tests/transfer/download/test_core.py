@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossipcache.config import TransferConfig
-from gossipcache.ids import NodeId
-from gossipcache.pacing import Pace, TokenBucket
-from gossipcache.swarm import Border
+from gossipcache.model.config import TransferConfig
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.swarm import Border
+from gossipcache.system.rate_limit import Pace, TokenBucket
 from gossipcache.transfer.download.core import (
     IDLE_LIMIT_S,
     OPEN_TIMEOUT_S,

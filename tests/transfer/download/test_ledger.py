@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from gossipcache.ids import NodeId
-from gossipcache.pieces import PieceSet
-from gossipcache.swarm import PieceReport
-from gossipcache.transfer.download.client import Ledger
-from gossipcache.transfer.download.outcome import DownloadProgress
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.bitmap import PieceSet
+from gossipcache.protocol.swarm import PieceReport
+from gossipcache.transfer.download.progress import DownloadProgress
+from gossipcache.transfer.download.runner import Ledger
 from tests.fakes.manifests import PIECE, content_of, manifest_for
 
 A, B = (NodeId(name * 16) for name in (b"a", b"b"))

@@ -5,8 +5,8 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossipcache.ids import NodeId
-from gossipcache.swarm import NO_BORDER, Border
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.swarm import NO_BORDER, Border
 from gossipcache.transfer.download.picker import Picker
 
 A, B, C = (NodeId(bytes([byte]) * 16) for byte in b"abc")

@@ -11,16 +11,16 @@ import pytest
 import trio
 import trio.testing
 
-from gossipcache.daemon.machine import ThreadWorkers
-from gossipcache.env import Workers
 from gossipcache.errors import TaskNotFound
-from gossipcache.filesystem import DiskFile
-from gossipcache.ids import NodeId
-from gossipcache.signed.manifest import SignedManifest
-from gossipcache.transfer.digest_tree import DigestTree
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.system.env import Workers
+from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.real_env import ThreadWorkers
 from gossipcache.transfer.download import writer as writer_module
 from gossipcache.transfer.download.events import CheckPiece
 from gossipcache.transfer.download.writer import WRITERS, Checked, PieceWriter, WholeDigest
+from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.store import Store
 from sim.storage.disk import SimDisk
 from tests.fakes.env import InlineWorkers

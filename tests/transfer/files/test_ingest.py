@@ -10,10 +10,10 @@ from pathlib import Path, PurePath
 import pytest
 from blake3 import blake3
 
-from gossipcache.config import StoreConfig
-from gossipcache.daemon.machine import ThreadWorkers
-from gossipcache.disk import OsDisk, OsFile
 from gossipcache.errors import IntegrityError, NoSpace, SourceChanged
+from gossipcache.model.config import StoreConfig
+from gossipcache.system.disk import OsDisk, OsFile
+from gossipcache.system.real_env import ThreadWorkers
 from gossipcache.transfer.files.chunks import LARGE_CHUNK_BYTES, SEVERAL_LANES_BYTES
 from gossipcache.transfer.files.ingest import StreamIngest
 from sim.storage.disk import SimDisk

@@ -11,10 +11,10 @@ import pytest
 
 from gossipcache.errors import ProtocolError, SourceChanged, UsageError
 from gossipcache.transfer.files import ingest_tree as ingest_tree_module
+from gossipcache.transfer.files.atomic_write import Output, OutputOptions, hidden_name
 from gossipcache.transfer.files.ingest import Ingested
 from gossipcache.transfer.files.ingest_tree import TreeStream, find_tree, tree_parts
-from gossipcache.transfer.files.output import Output, OutputOptions, hidden_name
-from gossipcache.transfer.files.tree import decode_listing
+from gossipcache.transfer.files.listing import decode_listing
 from tests.transfer.samples import Shop, ingest_tree
 
 PIECE = 1000

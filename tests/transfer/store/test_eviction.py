@@ -1,7 +1,7 @@
 from __future__ import annotations
 
-from gossipcache.config import StoreConfig
-from gossipcache.ids import TaskId
+from gossipcache.model.config import StoreConfig
+from gossipcache.model.ids import TaskId
 from tests.fakes.manifests import TASK, content_of, manifest_for, tree_of
 from tests.transfer.samples import Shop
 

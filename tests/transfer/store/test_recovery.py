@@ -15,12 +15,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossipcache.config import StoreConfig
 from gossipcache.errors import IntegrityError
-from gossipcache.ids import TaskId
-from gossipcache.transfer.files.output import OutputOptions
-from gossipcache.transfer.files.placing import OpenContent, place
-from gossipcache.transfer.store.catalogue import COMING, coming_id
+from gossipcache.model.config import StoreConfig
+from gossipcache.model.ids import TaskId
+from gossipcache.transfer.files.atomic_write import OutputOptions
+from gossipcache.transfer.files.materialize import OpenContent, place
+from gossipcache.transfer.store.index import COMING, coming_id
 from sim.storage.disk import DiskCrashed, SimDisk
 from sim.storage.medium import Defect
 from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for, tombstone_of, tree_of

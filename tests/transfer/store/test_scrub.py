@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 from blake3 import blake3
 
-from gossipcache.daemon.machine import ThreadWorkers
 from gossipcache.errors import IntegrityError
+from gossipcache.system.real_env import ThreadWorkers
 from gossipcache.transfer.store import scrub
 from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for, tree_of
 from tests.transfer.samples import Shop

@@ -8,14 +8,15 @@ from pathlib import Path, PurePath
 
 import pytest
 
-from gossipcache.config import StoreConfig
-from gossipcache.disk import OsDisk
 from gossipcache.errors import Conflict, IntegrityError, NoSpace, TaskNotFound, VersionUnsupported
-from gossipcache.ids import task_id_of
-from gossipcache.journal import Journal
-from gossipcache.signed.manifest import SignedManifest, renew
-from gossipcache.transfer.digest_tree import DigestTree
-from gossipcache.transfer.store import catalogue, scrub
+from gossipcache.model.config import StoreConfig
+from gossipcache.model.ids import task_id_of
+from gossipcache.protocol.manifest import SignedManifest, renew
+from gossipcache.system.disk import OsDisk
+from gossipcache.system.journal import Journal
+from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.store import index as catalogue
+from gossipcache.transfer.store import scrub
 from sim.storage.disk import SimDisk
 from tests.fakes.manifests import (
     PIECE,

@@ -11,9 +11,11 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from gossipcache.errors import NodeUnreachable
-from gossipcache.filesystem import DiskFile
-from gossipcache.ids import NodeId
-from gossipcache.net.messages.pieces import (
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.bitmap import PieceSet, have_messages, to_bitmap
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.messages.transfer import (
     MAX_PAGES_AT_ONCE,
     MAX_REQUESTS_AT_ONCE,
     Cancel,
@@ -28,13 +30,11 @@ from gossipcache.net.messages.pieces import (
     TaskOpened,
     TaskRefused,
 )
-from gossipcache.pieces import PieceSet, have_messages, to_bitmap
+from gossipcache.protocol.signing import Identity
 from gossipcache.requests import LimitsChange
-from gossipcache.signed.identity import Identity
-from gossipcache.signed.manifest import SignedManifest
-from gossipcache.signed.wire import Message
-from gossipcache.transfer.digest_tree import MAX_PAGE_BYTES, DigestTree
+from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.ingest import Ingested
+from gossipcache.transfer.merkle import MAX_PAGE_BYTES, DigestTree
 from gossipcache.transfer.upload import server
 from gossipcache.transfer.upload.channel import IDLE_TIMEOUT_S
 from gossipcache.transfer.upload.server import OPEN_TIMEOUT_S, UNREADABLE_S

@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossipcache.ids import NodeId
+from gossipcache.model.ids import NodeId
 from gossipcache.transfer.upload.slots import (
     AT_ONCE,
     MAX_PER_CHILD,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossipcache.ids import NodeId
+from gossipcache.model.ids import NodeId
 from gossipcache.transfer.upload.super_seeding import (
     FIRST_OFFERS,
     LATEST,

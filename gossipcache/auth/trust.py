@@ -1,0 +1,475 @@
+"""Decides which nodes take part in the cluster, and with which roles.
+
+`Trust` is what one node knows of the schedulers' decisions. Certificates, member records and open
+connections are all judged by `Trust.judge`.
+
+Certificates (X.509 with Ed25519 keys) have three levels:
+
+    root key (recovery file)  ->  signing key (on each scheduler)  ->  node key
+
+A node's certificate names its public key (`CN`), its roles (`OU`) and its invite (`O`).
+Certificates do not expire, because a machine may be off for a year or have a wrong clock; they are
+revoked instead. `cryptography.x509` takes 70 ms to import, so it is imported on first use.
+"""
+
+from __future__ import annotations
+
+import base64
+import datetime
+import hashlib
+import ssl
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from gossipcache.auth.credentials import Credentials
+from gossipcache.errors import IntegrityError, NotPermitted, ProtocolError
+from gossipcache.model.config import ALL_ROLES, Role, WritePolicy
+from gossipcache.model.ids import NodeId, node_id_of
+from gossipcache.protocol.codec import encode
+from gossipcache.protocol.policy import (
+    INVITE_BYTES,
+    Admission,
+    Policy,
+    SigningKeys,
+    first_policy,
+    open_admission,
+    open_policy,
+    open_signing_keys,
+    sign_admission,
+    sign_policy,
+    sign_signing_keys,
+)
+from gossipcache.protocol.signing import Identity, PublicKey, Signed
+
+if TYPE_CHECKING:
+    from cryptography import x509
+
+MAX_ADMISSIONS = 50_000
+"""More than there can be members. The oldest one is forgotten, and checked again if its node
+shows it."""
+ASK_FOR_CODE = "run `gossipcache cluster invite` on a member, and `gossipcache join CODE` here"
+CLUSTER_ID_BYTES = 8
+FOUNDER = bytes(INVITE_BYTES)
+"""The invite of the node that made the cluster."""
+_FIRST_DAY = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+_LAST_DAY = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
+_SERIAL_BYTES = 16
+_ED25519_HEAD = bytes.fromhex("302a300506032b6570032100")
+"""What stands before the public key in a certificate (RFC 8410)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """A cluster's id (8 bytes) and its root key. Without a root key, anybody on this machine takes
+    part."""
+
+    cluster_id: bytes
+    root_key: PublicKey = b""
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether only admitted nodes take part."""
+        return bool(self.root_key)
+
+
+LOOPBACK = Cluster(b"loopback")
+"""The cluster of nodes that belong to no cluster and listen on loopback only."""
+
+
+@dataclass(frozen=True, slots=True)
+class Admitted:
+    """What an admission or a checked certificate says about a node."""
+
+    node_id: NodeId
+    roles: frozenset[str]
+    invite: bytes = b""
+    signing_key: PublicKey = b""
+
+
+class Trust:
+    """The decisions of the schedulers, as far as this node knows them."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.signed_keys: Signed | None = None
+        self.signed_policy: Signed | None = None
+        self.keys: SigningKeys | None = None
+        self.policy: Policy | None = None
+        self._admissions: dict[NodeId, tuple[bytes, Admitted]] = {}
+
+    @property
+    def number(self) -> int:
+        """Grows with each decision; 0: none is known."""
+        return ((self.keys.number if self.keys else 0) << 32) + self.policy_number
+
+    @property
+    def policy_number(self) -> int:
+        """The number of the newest known policy; 0: none, as on loopback."""
+        return 0 if self.policy is None else self.policy.number
+
+    @property
+    def signing_keys(self) -> tuple[PublicKey, ...]:
+        """The keys whose signatures count, the current one first."""
+        return () if self.keys is None else self.keys.keys
+
+    def enact(self, signed_keys: Signed | None, signed_policy: Signed | None) -> bool:
+        """Accepts decisions if they are newer than the known ones, and returns whether any is.
+        Raises `IntegrityError` or `ProtocolError`, and then accepts none of them."""
+        if not self.cluster.is_closed:
+            return False
+        before = self.keys, self.signed_keys
+        has_new_keys = self._take_keys(signed_keys)
+        try:
+            return self._take_policy(signed_policy) or has_new_keys
+        except (IntegrityError, ProtocolError):
+            self.keys, self.signed_keys = before
+            raise
+
+    def _take_keys(self, signed: Signed | None) -> bool:
+        if signed is None or signed == self.signed_keys:
+            return False
+        keys = open_signing_keys(signed, self.cluster.root_key, self.cluster.cluster_id)
+        # If two schedulers replace the key at once, all nodes choose the same one.
+        if self.keys is not None and self.signed_keys is not None:
+            known = self.keys.number, self.signed_keys.payload
+            if (keys.number, signed.payload) <= known:
+                return False
+        self.keys, self.signed_keys = keys, signed
+        return True
+
+    def _take_policy(self, signed: Signed | None) -> bool:
+        if signed is None or signed == self.signed_policy:
+            return False
+        policy = open_policy(signed, self.signing_keys, self.cluster.cluster_id)
+        # If two schedulers have signed two with one number, all nodes choose the same one.
+        known = None if self.policy is None else self._rank(self.policy, self.signed_policy)
+        if known is not None and self._rank(policy, signed) <= known:
+            return False
+        self.policy, self.signed_policy = policy, signed
+        return True
+
+    def _rank(self, policy: Policy, signed: Signed | None) -> tuple[bool, int, bytes]:
+        assert signed is not None
+        is_current = signed.key == self.signing_keys[0]
+        return is_current, policy.number, signed.payload
+
+    def judge(self, admitted: Admitted) -> frozenset[str]:
+        """The roles that a node may have now. Raises `NotPermitted` if it may not be here."""
+        if not self.cluster.is_closed:
+            return admitted.roles
+        if admitted.signing_key not in self.signing_keys:
+            # A connection can be older than the node's present certificate.
+            admitted = self.newest(admitted.node_id) or admitted
+        if admitted.signing_key not in self.signing_keys:
+            raise NotPermitted("the node's certificate was replaced by a newer one", ASK_FOR_CODE)
+        if self._is_revoked(admitted.node_id, admitted.invite):
+            raise NotPermitted("the node was revoked", ASK_FOR_CODE)
+        return admitted.roles
+
+    def _is_revoked(self, node: NodeId, invite: bytes) -> bool:
+        policy = self.policy
+        return policy is not None and (
+            node in policy.revoked_nodes or invite in policy.revoked_invites
+        )
+
+    def has_revoked(self, node: NodeId) -> bool:
+        """Whether a node was put out, by itself or with all nodes of its invite."""
+        admitted = self.newest(node)
+        return self._is_revoked(node, b"" if admitted is None else admitted.invite)
+
+    def may_write(self, node: NodeId, publisher: NodeId) -> bool:
+        """Whether `node` may delete or replace what `publisher` has published. Schedulers may do
+        this after `publisher` was revoked, to free the names that it has taken."""
+        if self.policy is None or self.policy.write == "anyone" or node == publisher:
+            return True
+        writer = self.newest(node)
+        return (
+            writer is not None
+            and "scheduler" in writer.roles
+            and not self._is_revoked(node, writer.invite)
+            and self.has_revoked(publisher)
+        )
+
+    def grant(self, node: NodeId, claimed: frozenset[str], admission: bytes) -> frozenset[str]:
+        """The roles that `node` may have now, out of `claimed`, by the `admission` in its member
+        record. Raises `NotPermitted`."""
+        if not self.cluster.is_closed:
+            return claimed
+        return claimed & self.judge(self.admitted(node, admission))
+
+    def newest(self, node: NodeId) -> Admitted | None:
+        """What the last valid admission of a member said."""
+        known = self._admissions.get(node)
+        return None if known is None else known[1]
+
+    def share_of(self, node: NodeId) -> bytes | None:
+        """The invite by which a peer came. All peers of an invite together may use a share of what
+        all nodes share. None: no such limit holds, since schedulers are trusted."""
+        if not self.cluster.is_closed:
+            return None
+        known = self.newest(node)
+        if known is None:
+            return b""  # All unknown nodes have one share.
+        return None if "scheduler" in known.roles else known.invite
+
+    def is_scheduler(self, node: NodeId) -> bool:
+        """Return whether `node` is known to hold a valid admission as a scheduler.
+
+        Without a cluster, every node can admit itself as one.
+        """
+        if not self.cluster.is_closed:
+            return True
+        admitted = self.newest(node)
+        try:
+            return admitted is not None and "scheduler" in self.judge(admitted)
+        except NotPermitted:
+            return False
+
+    def has_renewed(self, node: NodeId) -> bool:
+        """Whether a member shows an admission by the current signing key."""
+        newest = self.newest(node)
+        return newest is not None and newest.signing_key == self.signing_keys[0]
+
+    def admitted(self, node: NodeId, admission: bytes) -> Admitted:
+        """What `admission` says about `node`. Raises `NotPermitted` if it is not valid."""
+        known = self._admissions.get(node)
+        if (
+            known is not None
+            and known[0] == admission
+            and known[1].signing_key in self.signing_keys
+        ):
+            return known[1]
+        try:
+            found, key = open_admission(admission, self.signing_keys, self.cluster.cluster_id, node)
+        except (IntegrityError, ProtocolError) as error:
+            raise NotPermitted(f"a node without a valid admission ({error.message})") from error
+        admitted = _admitted(found, key)
+        self._admissions[node] = admission, admitted
+        if len(self._admissions) > MAX_ADMISSIONS:  # One code is enough for any number of keys.
+            del self._admissions[next(iter(self._admissions))]
+        return admitted
+
+
+def _admitted(admission: Admission, key: PublicKey) -> Admitted:
+    return Admitted(NodeId(admission.node_id), frozenset(admission.roles), admission.invite, key)
+
+
+# Certificates
+
+
+@dataclass(frozen=True, slots=True)
+class Authority:
+    """What a scheduler has to admit nodes."""
+
+    cluster: Cluster
+    root: str
+    """The root certificate (PEM)."""
+    signing_key: Identity
+    signing_certificate: str
+
+    def admit(self, key: PublicKey, roles: Iterable[Role], invite: bytes) -> tuple[str, bytes]:
+        """The certificates (PEM) and the admission of the node with the public `key`."""
+        sorted_roles = tuple(sorted(roles))
+        admission = Admission(self.cluster.cluster_id, node_id_of(key), sorted_roles, invite)
+        own = _certificate(
+            key, self.signing_key, self.signing_key.public_key, roles=sorted_roles, invite=invite
+        )
+        return own + self.signing_certificate, sign_admission(admission, self.signing_key)
+
+
+def authority_of(credentials: Credentials) -> Authority | None:
+    """The authority of a scheduler. None for a node without the signing key."""
+    if not credentials.signing_seed:
+        return None
+    return Authority(
+        Cluster(credentials.cluster_id, credentials.root_key),
+        credentials.root,
+        Identity(credentials.signing_seed),
+        credentials.signing_certificate,
+    )
+
+
+def new_cluster(
+    root_seed: bytes, signing_seed: bytes, founder: Identity, write: WritePolicy = "publisher"
+) -> Credentials:
+    """Makes a cluster. Returns the credentials of its first node. The seeds are secret random bytes
+    (32 each); `root_seed` belongs into the recovery file."""
+    root, signing_key = Identity(root_seed), Identity(signing_seed)
+    root_pem = _certificate(root.public_key, root, root.public_key, ca_depth=1)
+    cluster = Cluster(root_hash(root_pem)[:CLUSTER_ID_BYTES], root.public_key)
+    keys = SigningKeys(cluster_id=cluster.cluster_id, number=1, keys=(signing_key.public_key,))
+    return first_credentials(
+        Authority(cluster, root_pem, signing_key, signing_certificate(root, signing_key)),
+        founder,
+        signing_keys=sign_signing_keys(keys, root),
+        policy=sign_policy(first_policy(cluster.cluster_id, write), signing_key),
+        signing_seed=signing_seed,
+    )
+
+
+def first_credentials(
+    authority: Authority,
+    node: Identity,
+    *,
+    signing_keys: Signed,
+    policy: Signed,
+    signing_seed: bytes,
+) -> Credentials:
+    """The credentials of a scheduler that admits itself."""
+    chain, admission = authority.admit(node.public_key, ALL_ROLES, FOUNDER)
+    return Credentials(
+        cluster_id=authority.cluster.cluster_id,
+        root_key=authority.cluster.root_key,
+        root=authority.root,
+        chain=chain,
+        admission=admission,
+        signing_keys=encode(signing_keys),
+        policy=encode(policy),
+        roles=tuple(sorted(ALL_ROLES)),
+        signing_seed=signing_seed,
+        signing_certificate=authority.signing_certificate,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class NewSigningKey:
+    """What the root key signs when the signing key is replaced."""
+
+    seed: bytes
+    certificate: str
+    both: Signed
+    """The old key counts too, until all nodes have new certificates."""
+    alone: Signed
+    """Only the new key counts."""
+
+
+def replace_signing_key(root_seed: bytes, seed: bytes, present: SigningKeys) -> NewSigningKey:
+    """Signs a new signing key, made of `seed`, by the root key of the recovery file."""
+    root, key = Identity(root_seed), Identity(seed)
+
+    def keys(number: int, *counting: PublicKey) -> Signed:
+        statement = SigningKeys(cluster_id=present.cluster_id, number=number, keys=counting)
+        return sign_signing_keys(statement, root)
+
+    return NewSigningKey(
+        seed,
+        signing_certificate(root, key),
+        both=keys(present.number + 1, key.public_key, present.keys[0]),
+        alone=keys(present.number + 2, key.public_key),
+    )
+
+
+def signing_certificate(root: Identity, signing_key: Identity) -> str:
+    """The certificate (PEM) of a signing key."""
+    return _certificate(signing_key.public_key, root, root.public_key, ca_depth=0)
+
+
+def loopback_credentials(node: Identity) -> Credentials:
+    """Credentials for nodes that belong to no cluster.
+
+    The keys above them are no secret: each node signs its own certificate. So any user of this
+    machine takes part, and connections run the same code as in every other cluster.
+    """
+    root, signing_key = (Identity(name.ljust(32, b".")) for name in (b"loopback root", b"loopback"))
+    root_pem = _certificate(root.public_key, root, root.public_key, ca_depth=1)
+    authority = Authority(LOOPBACK, root_pem, signing_key, signing_certificate(root, signing_key))
+    chain, _ = authority.admit(node.public_key, ALL_ROLES, FOUNDER)
+    return Credentials(LOOPBACK.cluster_id, b"", root_pem, chain, b"", b"", b"", ())
+
+
+def root_hash(root_pem: str) -> bytes:
+    """The SHA-256 of a root certificate, which names the cluster."""
+    return hashlib.sha256(ssl.PEM_cert_to_DER_cert(root_pem)).digest()
+
+
+def root_key(root_pem: str) -> PublicKey:
+    """The public key in a root certificate."""
+    return ssl.PEM_cert_to_DER_cert(root_pem).partition(_ED25519_HEAD)[2][:32]
+
+
+def read_certificate(der: bytes | None) -> tuple[PublicKey, Admitted]:
+    """Return the key and the claims of the certificate that a TLS handshake has verified.
+
+    TLS proves possession of the certified key, not of the key in the subject's name, so the two
+    must match. Otherwise the holder of a retired signing key could impersonate any member.
+
+    Raises `NotPermitted` if there is no certificate, or if it is not a node's.
+    """
+    from cryptography import x509
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.asymmetric import ed25519
+    from cryptography.x509.oid import NameOID
+
+    def values(name: x509.Name, oid: x509.ObjectIdentifier) -> list[str]:
+        return [str(attribute.value) for attribute in name.get_attributes_for_oid(oid)]
+
+    try:
+        certificate = x509.load_der_x509_certificate(der or b"")
+        (subject,) = values(certificate.subject, NameOID.COMMON_NAME)
+        (invite,) = values(certificate.subject, NameOID.ORGANIZATION_NAME)
+        (issuer,) = values(certificate.issuer, NameOID.COMMON_NAME)
+        roles = frozenset(values(certificate.subject, NameOID.ORGANIZATIONAL_UNIT_NAME))
+        key = _key_of(subject)
+        admitted = Admitted(node_id_of(key), roles, bytes.fromhex(invite), _key_of(issuer))
+        is_proven = certificate.public_key() == ed25519.Ed25519PublicKey.from_public_bytes(key)
+    except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm) as error:
+        raise NotPermitted("cannot authenticate node: it has no node certificate") from error
+    if not is_proven:
+        raise NotPermitted("cannot authenticate node: its certificate names another node's key")
+    return key, admitted
+
+
+def _name_of(key: PublicKey) -> str:
+    """52 characters; a `CN` has at most 64."""
+    return base64.b32encode(key).decode().rstrip("=").lower()
+
+
+def _key_of(name: str) -> PublicKey:
+    return base64.b32decode(name.upper() + "====")
+
+
+def _certificate(
+    key: PublicKey,
+    issuer: Identity,
+    issuer_key: PublicKey,
+    *,
+    ca_depth: int | None = None,
+    roles: Iterable[str] = (),
+    invite: bytes = b"",
+) -> str:
+    """A certificate (PEM) for `key`. `ca_depth`: how many levels it may sign; None for a node."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives import serialization
+    from cryptography.hazmat.primitives.asymmetric import ed25519
+    from cryptography.x509.oid import NameOID
+
+    fields = [(NameOID.COMMON_NAME, _name_of(key)), (NameOID.ORGANIZATION_NAME, invite.hex())]
+    fields += [(NameOID.ORGANIZATIONAL_UNIT_NAME, role) for role in roles]
+    subject = _x509_name(x509, fields)
+    is_ca = ca_depth is not None
+    public_key = ed25519.Ed25519PublicKey.from_public_bytes(key)
+    by = ed25519.Ed25519PublicKey.from_public_bytes(issuer_key)
+    usage = x509.KeyUsage(not is_ca, False, False, False, False, is_ca, is_ca, False, False)
+    serial = hashlib.sha256(issuer_key + repr((key, fields)).encode()).digest()[:_SERIAL_BYTES]
+    builder = (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(_x509_name(x509, [(NameOID.COMMON_NAME, _name_of(issuer_key))]))
+        .public_key(public_key)
+        .serial_number(int.from_bytes(serial) | 1)
+        .not_valid_before(_FIRST_DAY)
+        .not_valid_after(_LAST_DAY)
+        .add_extension(x509.BasicConstraints(is_ca, ca_depth), critical=True)
+        .add_extension(usage, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(by), critical=False)
+    )
+    signer = ed25519.Ed25519PrivateKey.from_private_bytes(issuer.seed)
+    return builder.sign(signer, None).public_bytes(serialization.Encoding.PEM).decode()
+
+
+def _x509_name(x509_module: Any, fields: Iterable[tuple[Any, str]]) -> x509.Name:
+    return x509_module.Name(  # type: ignore[no-any-return]
+        [x509_module.NameAttribute(field, text) for field, text in fields if text]
+    )

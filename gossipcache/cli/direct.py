@@ -1,0 +1,207 @@
+"""gossipcache send and get: from one machine to another, without a cluster."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from gossipcache.cli import (
+    LIFETIME,
+    ProgressBar,
+    Shared,
+    code_text,
+    example,
+    pass_shared,
+    shared_options,
+    tell,
+)
+from gossipcache.errors import UsageError
+from gossipcache.model.units import format_size
+
+if TYPE_CHECKING:
+    from gossipcache.auth.invites import HandoverCode
+
+listen_option = click.option(
+    "--listen",
+    metavar="HOST:PORT",
+    is_flag=False,
+    flag_value="",
+    help="Wait here and show a line for the sender, if only this machine can be reached.",
+)
+ttl_option = click.option(
+    "--ttl", type=LIFETIME, default="1d", show_default=True, help="How long the code works."
+)
+
+
+@click.command("send", epilog=example("send weights.bin", "send - < weights.bin"))
+@click.argument("paths", metavar="PATH", nargs=-1, required=True)
+@click.option(
+    "--listen",
+    metavar="HOST:PORT",
+    help="Where the other machine reaches this one. Default: port 7111 of all addresses.",
+)
+@click.option("--to", "code", metavar="CODE", help="Send to a machine that runs `get --listen`.")
+@click.option("--follow-links", is_flag=True, help="Send what links in a folder point to.")
+@ttl_option
+@shared_options
+@pass_shared
+def send_command(
+    shared: Shared,
+    paths: tuple[str, ...],
+    listen: str | None,
+    code: str | None,
+    follow_links: bool,
+    ttl: float,
+) -> None:
+    """Send a file, a folder or stdin (-) to another machine. No node and no cluster is needed.
+
+    Prints the line to run there, `gossipcache get CODE`, and waits until the other machine has
+    everything. The code works once, for the first receiver that uses it. Press Ctrl-C to cancel.
+
+    All that travels is encrypted, and only who has the code can get it. If the connection breaks,
+    run the same line there again: it goes on where it stopped.
+    """
+    from gossipcache.direct.rendezvous import call, wait
+    from gossipcache.direct.sender import Parcel, give, read_stdin
+
+    path, *more = paths
+    if more:
+        raise UsageError(
+            f"{more[0]!r} is one word too many",
+            f"run `gossipcache send {shlex.quote(path)}` here, and on the other machine the line"
+            " that it shows; put several files into a folder",
+        )
+    with ProgressBar("send", enabled=shared.shows_progress, say=shared.say) as bar:
+        stdin = read_stdin(bar) if path == "-" else None
+        parcel = Parcel(path, follow_links=follow_links, stdin=stdin)
+        if parcel.skipped:
+            skipped = ", ".join(parcel.skipped[:3])
+            shared.say(f"warning: not sent, since they are no files: {skipped}")
+        session = partial(give, parcel=parcel, progress=bar)
+        if code is not None:
+            hint = "leave out --to, and run the line that this command then shows on the other one"
+            taker = call(
+                _handover_code(code), session, shared.say, hint, home=str(shared.home.path)
+            )
+        else:
+            if stdin is not None:
+                shared.say(
+                    "the other machine writes a file named stdin; `-O -` there writes to a pipe"
+                )
+            taker = wait(listen, session, shared.say, partial(_show, shared, "get {}"), ttl)
+    size, name = parcel.size, "stdin" if path == "-" else path
+    shared.show(
+        {"path": path if path == "-" else os.path.abspath(path), "size": size, "receiver": taker},
+        lambda: [f"{taker} has all of {name}: {format_size(size)}"],
+    )
+
+
+@click.command("get", epilog=example("get gs1-…", "get gs1-… -O - | tar x"))
+@click.argument("code", required=False)
+@click.option(
+    "-O",
+    "--output",
+    metavar="PATH",
+    help="- for stdout. Default: the sender's name, in this folder.",
+)
+@click.option("--overwrite", is_flag=True, help="Replace files of the same name; all others stay.")
+@click.option(
+    "--merge", is_flag=True, help="Write a directory's files into the existing directory PATH."
+)
+@click.option("--times", is_flag=True, help="Files keep their modification times.")
+@listen_option
+@ttl_option
+@shared_options
+@pass_shared
+def get_command(
+    shared: Shared,
+    code: str | None,
+    output: str | None,
+    overwrite: bool,
+    merge: bool,
+    times: bool,
+    listen: str | None,
+    ttl: float,
+) -> None:
+    """Get what another machine sends by `gossipcache send`.
+
+    CODE is what the other machine shows, a file that holds it, or - for stdin. If PATH is a
+    directory, the download is stored inside it. A directory is merged into an existing one only
+    with --merge -O PATH. A pipe or device receives a file as a stream, which is left incomplete if
+    the transfer fails.
+
+    If this is interrupted, run it again to resume, even with a new code. Exit 3 if the code was
+    used or has expired, 4 if the sender cannot be reached, 5 if it stops responding, 8 if the
+    output exists, 10 if another receiver is using the code.
+    """
+    from gossipcache.client.exports import is_stdout, open_stream, own_umask
+    from gossipcache.direct.receiver import Pipe, take, take_stream
+    from gossipcache.direct.rendezvous import call, wait
+    from gossipcache.transfer.files.atomic_write import OutputOptions
+
+    if (code is None) == (listen is None):
+        raise UsageError(
+            "one code is needed",
+            "run `gossipcache send PATH` on the other machine, and here the line that it shows",
+        )
+    if merge and output is None:
+        raise UsageError("cannot merge: no directory is named", "add -O PATH")
+    options = OutputOptions(umask=own_umask(), overwrite=overwrite, times=times)
+    stream = None if output is None else open_stream(output, overwrite=overwrite)
+    with ProgressBar("get", enabled=shared.shows_progress, say=shared.say) as bar:
+        session = partial(take, output=output, options=options, progress=bar, merge=merge)
+        if output is not None and stream is not None:
+            pipe = Pipe(stream, output)
+            session = partial(take_stream, output=pipe, progress=bar)
+        if code is not None:
+            hint = (
+                "open its port in the firewall there, or run `gossipcache get --listen` here if the"
+                " other machine can reach this one"
+            )
+            result = call(
+                _handover_code(code), session, shared.say, hint, home=str(shared.home.path)
+            )
+        else:
+            show = partial(_show, shared, "send --to {} PATH")
+            result = wait(listen, session, shared.say, show, ttl, at_once=1)
+    for warning in result["warnings"]:
+        shared.say(f"warning: {warning}")
+    if output is None or not is_stdout(output):
+        shared.show(result, lambda: [_line(result)])
+    elif shared.wants_json:
+        tell(json.dumps(result))
+
+
+def _handover_code(text: str) -> HandoverCode:
+    """Reads a code. Raises `UsageError` with a hint for codes of other commands."""
+    from gossipcache.auth.invites import read_handover_code
+
+    code = code_text(text).strip()
+    if code.startswith("gc1"):
+        raise UsageError("this code is for a cluster", f"`gossipcache join {code}`")
+    start = code.lower().find("gs1")  # The user may give the whole line.
+    if start < 0 and code == text:
+        raise UsageError(
+            f"{text!r} is no code of `gossipcache send`",
+            f"`gossipcache export {shlex.quote(text)} PATH` gets a task from the cache",
+        )
+    return read_handover_code(code[max(start, 0) :])
+
+
+def _show(shared: Shared, command: str, code: HandoverCode) -> None:
+    """Prints the line for the other machine."""
+    line = f"gossipcache {command.format(code)}"
+    shared.say("run this on the other machine; Ctrl-C here ends the code:")
+    click.echo(json.dumps({"run": line, "code": str(code)}) if shared.wants_json else line)
+
+
+def _line(result: dict[str, Any]) -> str:
+    seconds, size = result["seconds"], result["size"]
+    resumed = result["resumed_bytes"]
+    kept = f", {format_size(resumed)} were here already" if resumed else ""
+    return f"wrote {result['path']}: {format_size(size)} in {seconds:.2f} s{kept}"

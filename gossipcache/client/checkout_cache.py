@@ -1,0 +1,305 @@
+"""The read-only files and directories that `Cache.get` returns, shared by all programs of a user.
+
+```
+TASK_ID/DIGEST-SIZE/NAME       the output
+TASK_ID/DIGEST-SIZE/.lock      held while it is written or removed; its mtime is the last `get`
+TASK_ID/DIGEST-SIZE/.mtime     the output's modification time when it was created
+TASK_ID/DIGEST-SIZE/.orphaned  its mtime is when we noticed that the store lacks the content
+```
+
+docs/python.md says how long an output stays. Outputs are removed by their owner's processes,
+because a system-wide node runs as another user.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import shutil
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from gossipcache.client.api import ControlClient
+from gossipcache.errors import GossipcacheError, NoSpace, TimedOut, from_os_error
+from gossipcache.home.directory import FileLock
+from gossipcache.model.ids import task_id_of
+from gossipcache.model.results import StoreLookup
+from gossipcache.requests import MAX_TOGETHER, TaskQuery
+
+ORPHAN_TTL_S = 3600.0
+MAX_VERSIONS = 2
+MAX_TASKS_OVER_QUOTA = 2
+PRUNE_INTERVAL_S = 10.0
+MAX_TASKS_ALWAYS_SCANNED = 100
+_TRASH_PREFIX = ".trash-"
+_WRITERS = 0o222
+
+LookUp = Callable[[Sequence[str]], StoreLookup]
+"""Look up task ids, in hex, in the node's store."""
+
+
+@dataclass(frozen=True, slots=True)
+class KeptOutput:
+    """One version of one task."""
+
+    directory: Path
+    task_id: str
+    digest_prefix: str
+    size_bytes: int
+    last_get_ns: int
+    is_complete: bool
+
+
+class KeptOutputs:
+    """The outputs in one directory."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def get_or_create(
+        self,
+        task: TaskQuery,
+        size_bytes: int,
+        write: Callable[[Path], object],
+        look_up: LookUp,
+        timeout_s: float | None,
+    ) -> Path:
+        """Return the output with `task.digest`, and prune the others.
+
+        If it does not exist, `write(path)` must create it durably. Other processes and threads
+        wait for that, up to `timeout_s`. Raises `TimedOut` and the errors of `write`.
+        """
+        assert task.digest is not None
+        task_id = task_id_of(task.cid, task.tag).hex()
+        directory = self.path / task_id / f"{_shorten_digest(task.digest)}-{size_bytes}"
+        path, is_new = directory / _file_name(task.cid), False
+        try:
+            with _lock(directory, math.inf if timeout_s is None else timeout_s):
+                if is_new := not _is_intact(path):
+                    staged = directory / ".staged"
+                    _remove(staged)  # A killed process may have left it behind.
+                    write(staged)
+                    _protect(staged)
+                    (directory / ".mtime").write_text(str(staged.stat().st_mtime_ns))
+                    path.unlink(missing_ok=True)  # rename(2) ignores two links to one file.
+                    staged.rename(path)
+                with suppress(OSError):
+                    _touch(directory / ".lock")
+                    (directory / ".orphaned").unlink()
+        except NoSpace:
+            self._prune_after_get(task_id, look_up, is_new=True)
+            raise
+        except OSError as error:
+            raise from_os_error(error) from error
+        self._prune_after_get(task_id, look_up, is_new=is_new)
+        return path
+
+    def _prune_after_get(self, task_id: str, look_up: LookUp, *, is_new: bool) -> None:
+        # A scan after every call would make getting many small files quadratic.
+        with suppress(GossipcacheError, OSError):
+            stamp = self.path / ".pruned"
+            is_due = not stamp.exists() or abs(_age_s(stamp)) >= PRUNE_INTERVAL_S
+            if is_due or (is_new and len(os.listdir(self.path)) <= MAX_TASKS_ALWAYS_SCANNED):
+                outputs = self.scan()
+                with suppress(OSError):  # A full disk must not prevent pruning.
+                    _touch(stamp)
+            elif is_new:
+                outputs = self._scan_task(task_id)
+            else:
+                return
+            self.prune(outputs, look_up(list_task_ids(outputs)))
+
+    def scan(self) -> list[KeptOutput]:
+        """Return all outputs, including those that are still being written."""
+        task_ids = (name for name in _list(self.path) if re.fullmatch("[0-9a-f]{64}", name))
+        return [output for task_id in task_ids for output in self._scan_task(task_id)]
+
+    def _scan_task(self, task_id: str) -> list[KeptOutput]:
+        outputs = []
+        for name in _list(self.path / task_id):
+            if (match := re.fullmatch("([0-9a-f]+)-([0-9]+)", name)) is None:
+                continue
+            directory, last_get_ns = self.path / task_id / name, 0
+            with suppress(FileNotFoundError):
+                last_get_ns = (directory / ".lock").stat().st_mtime_ns
+            is_complete = any(not entry.startswith(".") for entry in _list(directory))
+            outputs.append(
+                KeptOutput(directory, task_id, match[1], int(match[2]), last_get_ns, is_complete)
+            )
+        return outputs
+
+    def prune(self, outputs: Sequence[KeptOutput], store: StoreLookup) -> None:
+        """Remove those of `outputs` that have expired. Look up `store` after the scan."""
+        self._remove_outputs(_select_expired(outputs, store))
+
+    def remove_orphans(self, look_up: LookUp, *, dry_run: bool = False) -> list[KeptOutput]:
+        """Remove and return all outputs whose content is not in the store."""
+        outputs = self.scan()
+        store = look_up(list_task_ids(outputs))
+        orphans = [output for output in outputs if not _is_stored(output, store)]
+        if not dry_run:
+            self._empty_trash()  # A killed process may have left some.
+            orphans = self._remove_outputs(orphans)
+        return [output for output in orphans if output.is_complete]
+
+    def remove_task(self, task: TaskQuery) -> None:
+        """Remove all versions of a task."""
+        self._remove_outputs(self._scan_task(task_id_of(task.cid, task.tag).hex()))
+
+    def _remove_outputs(self, outputs: Iterable[KeptOutput]) -> list[KeptOutput]:
+        """Remove and return those outputs that no `get` has used since the scan."""
+        removed = []
+        for output in outputs:
+            directory = output.directory
+            with suppress(GossipcacheError, OSError), _lock(directory, 0):
+                if output.last_get_ns in (0, (directory / ".lock").stat().st_mtime_ns):
+                    # Rename first, so that `get` never finds a half-removed directory.
+                    directory.rename(self.path / f"{_TRASH_PREFIX}{os.urandom(8).hex()}")
+                    removed.append(output)
+                    directory.parent.rmdir()
+        if removed:
+            self._empty_trash()
+        return removed
+
+    def _empty_trash(self) -> None:
+        for name in _list(self.path):
+            if name.startswith(_TRASH_PREFIX):
+                shutil.rmtree(self.path / name, ignore_errors=True)
+
+
+def look_up_tasks(client: ControlClient, task_ids: Sequence[str]) -> StoreLookup:
+    """Return which content the node stores for these tasks."""
+    digests: dict[str, str] = {}
+    deleted: tuple[str, ...] = ()
+    quota_bytes = 0
+    for start in range(0, len(task_ids), MAX_TOGETHER):
+        body = {"task_ids": task_ids[start : start + MAX_TOGETHER]}
+        page = msgspec.convert(client.call("POST", "/v1/lookup", body=body), StoreLookup)
+        digests |= page.digests
+        deleted += page.deleted
+        quota_bytes = page.quota_bytes
+    return StoreLookup(digests, quota_bytes, deleted)
+
+
+def _select_expired(outputs: Sequence[KeptOutput], store: StoreLookup) -> Iterator[KeptOutput]:
+    """Yield the outputs to remove, and start the clock for new orphans."""
+    versions = Counter[str]()
+    over_quota: set[str] = set()
+    free_bytes = store.quota_bytes
+    for output in sorted(outputs, key=lambda output: output.last_get_ns, reverse=True):
+        if not output.is_complete or output.task_id in store.deleted:
+            yield output
+            continue
+        versions[output.task_id] += 1
+        marker = output.directory / ".orphaned"
+        if _is_stored(output, store):
+            with suppress(OSError):
+                marker.unlink()
+            free_bytes -= output.size_bytes
+            continue
+        # Content larger than the quota is never stored, so its absence means nothing.
+        has_ttl = output.size_bytes <= store.quota_bytes or versions[output.task_id] > 1
+        if versions[output.task_id] > MAX_VERSIONS or (has_ttl and _has_expired(marker)):
+            yield output
+        elif output.size_bytes <= free_bytes:
+            free_bytes -= output.size_bytes
+        elif output.task_id in over_quota or len(over_quota) < MAX_TASKS_OVER_QUOTA:
+            over_quota.add(output.task_id)
+        else:
+            yield output
+
+
+def _has_expired(marker: Path) -> bool:
+    with suppress(OSError):
+        if marker.exists():
+            return _age_s(marker) >= ORPHAN_TTL_S
+        _touch(marker)
+    return False
+
+
+def _is_stored(output: KeptOutput, store: StoreLookup) -> bool:
+    return _shorten_digest(store.digests.get(output.task_id, "")) == output.digest_prefix
+
+
+def list_task_ids(outputs: Iterable[KeptOutput]) -> list[str]:
+    """Return the task ids of these outputs, each once."""
+    return list(dict.fromkeys(output.task_id for output in outputs))
+
+
+def _shorten_digest(digest: str) -> str:
+    return digest.partition(":")[2][:32]
+
+
+@contextmanager
+def _lock(directory: Path, timeout_s: float) -> Iterator[None]:
+    """Create and lock the directory of an output. Raises `TimedOut`."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            lock = FileLock(directory / ".lock")
+        except (FileNotFoundError, NotADirectoryError):
+            # Another process may have pruned the empty directory that we had just created.
+            lock = FileLock(directory / ".lock")
+        with lock:
+            if not lock.acquire(deadline - time.monotonic()):
+                raise TimedOut(
+                    f"cannot lock {directory}: another process has been writing it"
+                    f" for {timeout_s:g} s"
+                )
+            if lock.is_at(directory / ".lock"):  # Otherwise it was removed while we waited.
+                yield
+                return
+
+
+def _list(directory: Path) -> list[str]:
+    try:
+        return os.listdir(directory)
+    except OSError:
+        return []
+
+
+def _touch(path: Path) -> None:
+    now_ns = time.time_ns()  # The kernel's own timestamps are too coarse to order calls.
+    path.touch()
+    os.utime(path, ns=(now_ns, now_ns))
+
+
+def _age_s(path: Path) -> float:
+    return time.time() - path.stat().st_mtime
+
+
+def _file_name(cid: str) -> str:
+    """The last part of `cid` as the name of a file. Programs go by its extension."""
+    name = re.sub(r"[^\w.+=@-]", "-", cid.rstrip("/").rpartition("/")[2]).lstrip(".")
+    return name.encode()[-200:].decode(errors="ignore") or "content"
+
+
+def _is_intact(path: Path) -> bool:
+    """Return whether the output exists, and was not written to through another hard link."""
+    try:
+        return path.is_dir() or path.with_name(".mtime").read_text() == str(path.stat().st_mtime_ns)
+    except FileNotFoundError:
+        return False
+
+
+def _protect(output: Path) -> None:
+    """Makes all files of an output read-only, but not the folders, so that users can delete the
+    output."""
+    for path in output.rglob("*") if output.is_dir() else (output,):
+        mode = path.lstat().st_mode
+        if path.is_file() and not path.is_symlink() and mode & _WRITERS:
+            path.chmod(mode & ~_WRITERS)
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)

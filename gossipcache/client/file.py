@@ -1,0 +1,182 @@
+"""A task as an open file."""
+
+from __future__ import annotations
+
+import io
+import os
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+from gossipcache.client.api import ControlClient, naming, task_path
+from gossipcache.requests import TaskQuery
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
+
+FIRST_WINDOW_BYTES = 256 * 1024
+"""How much is read for the first small read."""
+MAX_WINDOW_BYTES = 8 * 2**20
+"""How much is read ahead for small reads in a row."""
+NO_PLACE = 2**62
+"""No content is this long."""
+
+
+class Content(NamedTuple):
+    """What a range was read from."""
+
+    size: int
+    digest: str
+
+
+def read_range(
+    client: ControlClient,
+    write: Callable[[bytes], object],
+    cid: str,
+    query: Mapping[str, object],
+    start: int,
+    stop: int | None,
+    digest: str | None = None,
+) -> Content:
+    """Hands the bytes from `start` to before `stop` to `write`, part by part. `query`: see
+    docs/control.md. Raises `Conflict` if the content of the task does not have this `digest`."""
+    path = task_path(cid, "content")
+    with client.content(path, query=query, start=start, stop=stop, digest=digest) as content:
+        for part in content:
+            write(part)
+        ended = content.finish()
+        return Content(ended["total"], ended["digest"])
+
+
+class TaskFile(io.RawIOBase):
+    """A task of a node as a file.
+
+    A long read is one request. For small reads a window of the content is kept in memory, which
+    grows while the reads follow each other. No connection is held between two reads.
+    """
+
+    def __init__(
+        self,
+        find_node: Callable[[], ControlClient],
+        task: TaskQuery,
+        path: str | None = None,
+        *,
+        whole: bool = True,
+    ) -> None:
+        """`find_node` is asked before each request: a node that idled may have ended meanwhile.
+        For `path` and `whole` see `Cache.open`."""
+        super().__init__()
+        self._whole = whole
+        self._path = path
+        self._find_node = find_node
+        self._task = task
+        self._offset = 0
+        self._window = memoryview(b"")
+        self._window_start = 0
+        self._window_bytes = FIRST_WINDOW_BYTES
+        """How much the next window holds."""
+        self._read_to = 0
+        """Where the last request ended."""
+        self._content: Content | None = None
+        self._is_seen = False
+        """Whether the user knows the size or any byte. Until then the task may be replaced."""
+        if whole:  # This begins to fetch the content. The first read waits for it.
+            self._load_window(at_once=True)
+        else:  # A range after the end tells the size, and nothing has to be fetched for it.
+            self._request(lambda _part: None, NO_PLACE, NO_PLACE + 1)
+
+    def readable(self) -> bool:
+        """True."""
+        return True
+
+    def seekable(self) -> bool:
+        """True."""
+        return True
+
+    def fileno(self) -> int:
+        """Raises `io.UnsupportedOperation`."""
+        raise io.UnsupportedOperation("no descriptor; for mmap and the like, use the path of `get`")
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        """Moves to `offset` from the start, the place reached, or the end."""
+        bases = {os.SEEK_SET: 0, os.SEEK_CUR: self._offset, os.SEEK_END: self._size}
+        if whence not in bases or bases[whence] + offset < 0:
+            raise ValueError(f"cannot seek to {offset} with whence {whence}")
+        self._is_seen |= whence == os.SEEK_END
+        self._offset = bases[whence] + offset
+        return self._offset
+
+    def tell(self) -> int:
+        """The place reached."""
+        return self._offset
+
+    def readinto(self, buffer: WriteableBuffer) -> int:
+        """Fills `buffer` as far as there is content. Raises errors of the node."""
+        view = memoryview(buffer).cast("B")
+        count = max(0, min(len(view), self._size - self._offset))
+        if not count:
+            return 0
+        if not 0 <= self._offset - self._window_start < len(self._window):
+            follows = 0 < self._offset == self._read_to
+            window_bytes = 2 * self._window_bytes if follows else FIRST_WINDOW_BYTES
+            self._window_bytes = min(window_bytes, MAX_WINDOW_BYTES)
+            if count >= self._window_bytes:
+                return self._read_long(view[:count])
+            self._load_window()
+        start = self._offset - self._window_start
+        found = self._window[start : start + count]
+        view[: len(found)] = found
+        return self._given(len(found))
+
+    def readall(self) -> bytes:
+        """All from the place reached to the end."""
+        found = io.BytesIO()  # it gives its bytes away without a copy
+        if self._offset < self._size:
+            self._request(found.write, self._offset, None)
+            self._given(found.tell())
+        return found.getvalue()
+
+    @property
+    def _size(self) -> int:
+        assert self._content is not None
+        return self._content.size
+
+    def _read_long(self, view: memoryview) -> int:
+        filled = 0
+
+        def write(part: bytes) -> None:
+            nonlocal filled
+            view[filled : filled + len(part)] = part
+            filled += len(part)
+
+        self._request(write, self._offset, self._offset + len(view))
+        return self._given(filled)
+
+    def _given(self, count: int) -> int:
+        self._offset += count
+        self._is_seen = True
+        return count
+
+    def _load_window(self, *, at_once: bool = False) -> None:
+        found = io.BytesIO()
+        stop = self._offset + self._window_bytes
+        self._request(found.write, self._offset, stop, at_once=at_once)
+        self._window, self._window_start = found.getbuffer(), self._offset
+
+    def _request(
+        self,
+        write: Callable[[bytes], object],
+        start: int,
+        stop: int | None,
+        *,
+        at_once: bool = False,
+    ) -> None:
+        """Reads from `start` to before `stop` or the end. All requests read the same content."""
+        known = self._content
+        digest = known.digest if self._is_seen and known else None
+        query = naming(self._task)
+        query |= {"path": self._path, "sparse": not self._whole, "at_once": at_once}
+        client, cid = self._find_node(), self._task.cid
+        self._content = read_range(client, write, cid, query, start, stop, digest)
+        if known is not None and known.digest != self._content.digest:
+            self._window = memoryview(b"")  # of the replaced content
+        self._read_to = self._size if stop is None else stop

@@ -1,0 +1,68 @@
+"""The metrics of a node as Prometheus reads them.
+
+Import this module only when somebody asks for the page, since `prometheus_client` takes a while to
+load.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import accumulate
+from typing import TypeVar
+
+from prometheus_client import CollectorRegistry, ProcessCollector
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+from prometheus_client.exposition import choose_encoder
+from prometheus_client.registry import Collector
+
+from gossipcache.system.metrics import BOUNDS_S, METRICS, Histogram, Key, Metric, Metrics
+
+_BOUNDS = (*(f"{bound:g}" for bound in BOUNDS_S), "+Inf")
+
+Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
+V = TypeVar("V")
+
+
+def metrics_page(metrics: Metrics, accept: str) -> tuple[bytes, str]:
+    """The page and its content type. `accept`: the header of the request."""
+    registry = CollectorRegistry()
+    registry.register(_NodeCollector(metrics))
+    ProcessCollector(registry=registry)
+    encode, content_type = choose_encoder(accept)
+    return encode(registry), content_type
+
+
+class _NodeCollector(Collector):
+    """Hands the metrics of a node to `prometheus_client`."""
+
+    def __init__(self, metrics: Metrics) -> None:
+        self._metrics = metrics
+
+    def collect(self) -> Iterator[Family]:
+        """All metrics, in the order of their list."""
+        for metric in METRICS:
+            about = metric.full_name, metric.help
+            if metric.kind == "counter":
+                counter = CounterMetricFamily(*about, labels=metric.labels)
+                for labels, count in _series(metric, self._metrics.counters, 0):
+                    counter.add_metric(labels, count)
+                yield counter
+            elif metric.kind == "gauge":
+                gauge = GaugeMetricFamily(*about, labels=metric.labels)
+                for labels, value in _series(metric, self._metrics.gauges, 0.0):
+                    gauge.add_metric(labels, value)
+                yield gauge
+            else:
+                family = HistogramMetricFamily(*about, labels=metric.labels)
+                for labels, histogram in _series(metric, self._metrics.histograms, Histogram()):
+                    buckets = zip(_BOUNDS, accumulate(histogram.counts), strict=True)
+                    family.add_metric(labels, list(buckets), histogram.sum_s)
+                yield family
+
+
+def _series(metric: Metric, values: Mapping[Key, V], first: V) -> list[tuple[Key, V]]:
+    """The values of a metric, each with its labels. A metric without labels is there from the
+    start, with the value `first`, so that Prometheus sees the first change."""
+    if not metric.labels:
+        return [((), values.get((metric.name,), first))]
+    return [(key[1:], value) for key, value in sorted(values.items()) if key[0] == metric.name]

@@ -1,0 +1,119 @@
+"""The members of last time: a small file in a node's home, by which a restart finds the cluster.
+
+Without this file a node would depend on its seeds. A seed may be retired, and after a power loss
+no node runs that the others could join. With the file each node calls those that it knew.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from pathlib import PurePath
+from typing import Protocol
+
+import trio
+
+from gossipcache.dht.membership.member import MAX_LAST_MEMBERS, LastMember
+from gossipcache.errors import GossipcacheError
+from gossipcache.model.ids import NODE_ID_BYTES, NodeId, parse_address
+from gossipcache.system.env import Env
+from gossipcache.system.filesystem import write_file
+
+FILE_NAME = "members.json"
+SETTLE_S = 0.2
+"""Wait this long after a change, since news of several members often comes together."""
+WRITE_INTERVAL_S = 2.0
+"""The file is not written more often than this."""
+RETRY_S = 30.0
+"""Pause after a failed write."""
+_VERSION = 1
+_MAX_FILE_BYTES = 64 * 1024
+
+_log = logging.getLogger(__name__)
+
+
+class _Membership(Protocol):
+    version: int
+
+    def last_members(self) -> tuple[LastMember, ...]: ...
+
+    async def wait_change(self, seen: int) -> int: ...
+
+
+class LastMembers:
+    """Reads the file when the node starts, and keeps it up to date while the node runs."""
+
+    def __init__(self, env: Env, path: PurePath, cluster_id: bytes) -> None:
+        """`cluster_id`: a file of another cluster is not used."""
+        self._env = env
+        self._path = path
+        self._cluster_id = cluster_id
+        self._written: tuple[LastMember, ...] | None = None
+        """What the file holds; None if it has to be written anew."""
+
+    async def load(self) -> tuple[LastMember, ...]:
+        """The members of last time; none if there is no file, or only a damaged one."""
+        try:
+            self._written = await self._env.workers.run(self._read)
+            return self._written or ()
+        except (OSError, ValueError, KeyError, TypeError, GossipcacheError) as error:
+            _log.warning("cannot read the members of last time in %s (%s)", self._path, error)
+        return ()
+
+    async def keep(self, membership: _Membership) -> None:
+        """Writes the file whenever other members are to be remembered, until cancelled."""
+        has_failed = False
+        while True:
+            seen = membership.version
+            await trio.sleep(SETTLE_S)
+            members = membership.last_members()
+            if members == self._written:
+                await membership.wait_change(seen)
+                continue
+            try:
+                await self._env.workers.run(lambda wanted=members: self._write(wanted))  # type: ignore[misc]
+            except (OSError, GossipcacheError) as error:
+                if not has_failed:
+                    _log.warning("cannot write %s (%s); trying on", self._path, error)
+                has_failed = True
+                await trio.sleep(RETRY_S)
+            else:
+                has_failed = False
+                self._written = members
+                await trio.sleep(WRITE_INTERVAL_S)
+
+    def _read(self) -> tuple[LastMember, ...] | None:
+        disk = self._env.disk
+        if disk.stamp(self._path) is None:
+            return ()
+        file = disk.open(self._path, "read")
+        try:
+            fields = json.loads(file.read_at(0, _MAX_FILE_BYTES))
+        finally:
+            file.close()
+        if fields["version"] != _VERSION or fields["cluster"] != self._cluster_id.hex():
+            return None
+        return tuple(map(_member_of, fields["members"][:MAX_LAST_MEMBERS]))
+
+    def _write(self, members: tuple[LastMember, ...]) -> None:
+        fields = {
+            "version": _VERSION,
+            "cluster": self._cluster_id.hex(),
+            "members": [
+                {
+                    "id": member.node_id.hex(),
+                    "address": str(member.address),
+                    "was_alive": member.was_alive,
+                }
+                for member in members
+            ],
+        }
+        write_file(self._env.disk, self._path, json.dumps(fields, indent=1).encode() + b"\n")
+
+
+def _member_of(fields: dict[str, object]) -> LastMember:
+    node_id = bytes.fromhex(str(fields["id"]))
+    if len(node_id) != NODE_ID_BYTES:
+        raise ValueError("a node id of the wrong length")
+    address = parse_address(str(fields["address"]))
+    return LastMember(NodeId(node_id), address, bool(fields["was_alive"]))

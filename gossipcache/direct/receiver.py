@@ -1,0 +1,402 @@
+"""The receiver's part of a handover.
+
+Received parts stand in a hidden folder beside the output, and a later try continues from there. At
+the end the content is moved to the output, as in an export. A pipe gets the content at once.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import hashlib
+import os
+import shlex
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from functools import partial
+from itertools import cycle
+from pathlib import PurePath
+from typing import Any
+
+import trio
+
+from gossipcache.client.api import OnProgress
+from gossipcache.client.exports import NO_TIMES, check_place
+from gossipcache.direct.rendezvous import Partner, event
+from gossipcache.errors import Conflict, NoSpace, ProtocolError, SourceChanged, UsageError
+from gossipcache.home.directory import absolute_path
+from gossipcache.model.units import format_size
+from gossipcache.protocol.manifest import MAX_LISTING_BYTES
+from gossipcache.protocol.messages.direct import (
+    PART_BYTES,
+    AllSent,
+    Held,
+    Offer,
+    Part,
+    PartDigest,
+    Taken,
+)
+from gossipcache.system.concurrency import in_thread
+from gossipcache.system.disk import OsDisk, OsFile
+from gossipcache.system.filesystem import path_bytes, path_text
+from gossipcache.system.real_env import ThreadLane
+from gossipcache.transfer.files.atomic_write import OutputOptions, hidden_name
+from gossipcache.transfer.files.chunks import write_sparse
+from gossipcache.transfer.files.listing import Listing, decode_listing
+from gossipcache.transfer.files.materialize import OpenContent, claimed_tree, place
+from gossipcache.transfer.merkle import piece_digest
+
+_STAGED = "staged-content"
+_LISTING = "staged-listing"
+"""The listing that describes the layout of `_STAGED`. Empty for a single file."""
+
+
+class Arrival:
+    """What has arrived, in a hidden folder beside the output. It stays there after `close`. An
+    export into the same folder removes it a day later."""
+
+    def __init__(self, target: PurePath, offer: Offer) -> None:
+        """Raises `Conflict` if another process receives the same at this moment, or something else
+        has the name of the hidden folder."""
+        self._disk = OsDisk()
+        folder = target if os.path.isdir(target) else target.parent
+        # The name depends on the output alone, so that any later sender finds the partial download.
+        token = hashlib.sha256(path_bytes(str(target))).hexdigest()[:16]
+        self._name = hidden_name(token)
+        self._folder = self._disk.open_folder(folder)
+        try:
+            self._hidden = self._folder.make_folder(self._name)
+        except FileExistsError:
+            self._hidden = self._folder.open_folder(self._name)
+            # Another user who may write to `folder` could give this name to something else, which
+            # `remove` would then remove.
+            if not self._hidden.is_own() or {*self._hidden.list_names()} - {_STAGED, _LISTING}:
+                raise Conflict(
+                    f"{folder / self._name} is in the way", "move it away, or name another output"
+                ) from None
+        self.file = self._lock_content(target)
+        if self.file.stamp().links > 1:
+            # An interrupted `get` has linked it to its output, which we must not overwrite.
+            with closing(self.file):
+                self._hidden.remove(_STAGED)
+            self.file = self._lock_content(target)
+        missing = min(offer.size, offer.disk_bytes) - self.file.size()
+        if missing > (free := self._disk.free_bytes(folder)):
+            if not self.file.size():
+                self.remove()
+            raise NoSpace(
+                f"{format_size(missing)} do not fit on the disk of {folder}, which has"
+                f" {format_size(free)} left",
+                "free space there, or name an output on another disk",
+            )
+
+    def _lock_content(self, target: PurePath) -> OsFile:
+        file = self._open(_STAGED)
+        try:
+            fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            if error.errno == errno.EWOULDBLOCK:
+                file.close()
+                raise Conflict(
+                    f"another process receives {target}", "wait for it, or name another output"
+                ) from error
+        return file
+
+    def _open(self, name: str) -> OsFile:
+        return self._hidden.open(name, "write" if self._hidden.stamp(name) else "create")
+
+    def adopt_layout(self, listing: bytes, size: int) -> None:
+        """Rearrange the partial download for content of `size` bytes that starts with `listing`.
+
+        A file that grew, shrank, appeared or vanished shifts all files behind it. An interruption
+        is harmless, because every part is compared with the sender's afterwards.
+        """
+        with closing(self._open(_LISTING)) as saved:
+            old_listing = saved.read_at(0, saved.size())
+            if old_listing != listing:
+                moves = _plan_moves(old_listing, listing, self.file.size())
+                for source, destination, count in moves:
+                    trio.from_thread.check_cancelled()
+                    self.write(destination, memoryview(self.file.read_at(source, count)))
+                saved.write_at(0, memoryview(listing))
+                saved.truncate(len(listing))
+        self.file.write_at(0, memoryview(listing))
+        self.file.truncate(min(self.file.size(), size))
+
+    def write(self, offset: int, data: memoryview) -> None:
+        """Write `data` over whatever an earlier attempt left there, keeping zeros sparse."""
+        if offset + len(data) > (size := self.file.size()):
+            self.file.truncate(offset + len(data))
+        write_sparse(
+            self.file.write_at,
+            offset,
+            data,
+            lambda start, count: start >= size or self.file.punch(start, count),
+        )
+
+    def digest(self, offset: int) -> bytes:
+        """Return the digest of the part at `offset`."""
+        return piece_digest(self.file.read_at(offset, PART_BYTES))
+
+    def remove(self) -> None:
+        """Removes all that has arrived."""
+        self._hidden.clear()
+        self.file.close()  # On NFS, a removed file stays in its folder as long as it is open.
+        self._folder.remove(self._name)
+
+    def close(self) -> None:
+        """Releases the files."""
+        for opened in (self.file, self._hidden, self._folder):
+            opened.close()
+
+
+def _locate_files(listing: bytes) -> dict[bytes, range]:
+    """Map each path to the offsets of its bytes in the content; empty without a valid listing."""
+    extents, start = {}, len(listing)
+    with suppress(ProtocolError):
+        for entry in decode_listing(listing).files():
+            extents[entry.path] = range(start, start + entry.size)
+            start += entry.size
+    return extents
+
+
+def _plan_moves(
+    old_listing: bytes, new_listing: bytes, held_bytes: int
+) -> Iterator[tuple[int, int, int]]:
+    """Yield the (source, destination, count) copies that turn the old layout into the new one."""
+    old_extents = _locate_files(old_listing)
+    new_extents = _locate_files(new_listing) if old_extents else {}
+    moves = []
+    for path, new in new_extents.items():
+        old = old_extents.get(path, range(0))
+        size = min(len(old), len(new), held_bytes - old.start)
+        moves += [
+            (old.start + at, new.start + at, min(PART_BYTES, size - at))
+            for at in range(0, size, PART_BYTES)
+        ]
+    # Both listings are sorted by path, so as in memmove(3) this order overwrites no source.
+    yield from (move for move in moves if move[1] < move[0])
+    yield from (move for move in reversed(moves) if move[1] > move[0])
+
+
+async def take(
+    partner: Partner,
+    output: str | None,
+    options: OutputOptions,
+    progress: OnProgress,
+    *,
+    merge: bool = False,
+) -> dict[str, Any]:
+    """Receive a file or directory, and write it to `output`.
+
+    With `merge`, a directory is written into `output` itself. Raises `Conflict`, `NoSpace`,
+    `NotPermitted`, `UsageError`, and `SourceChanged` if the sender can no longer read it.
+    """
+    started = time.monotonic()
+    offer = await partner.receive(Offer)
+    if offer.listing_size > min(offer.size, MAX_LISTING_BYTES):
+        raise ProtocolError("a listing that is too long")
+    target = PurePath(_target(offer, output, overwrite=options.overwrite, merge=merge))
+    listing = await partner.receive_bytes(offer.listing_size)
+    # Work that grows with the content runs in threads, so that heartbeats continue.
+    if listing:
+        await in_thread(lambda: _check_tree(decode_listing(listing), target, options))
+    with closing(Arrival(target, offer)) as arrival:
+        try:
+            await trio.to_thread.run_sync(arrival.adopt_layout, listing, offer.size)
+            resumed_bytes = await _receive_parts(partner, offer, arrival, progress)
+            if not merge:
+                _refuse_directory(str(target))  # One may have appeared during the transfer.
+            content = OpenContent(
+                arrival.file,
+                offer.size,
+                offer.listing_size,
+                is_tree=offer.listing_size > 0,
+                is_own=True,
+                executable=offer.executable,
+                times=offer.times,
+            )
+            await trio.to_thread.run_sync(_write_output, content, target, options)
+        except NoSpace:
+            arrival.remove()  # A full disk would harm other programs.
+            raise
+        await in_thread(arrival.remove)
+    await partner.send_last(Taken())  # The output is complete even if this fails.
+    return {
+        "path": str(target),
+        "size": offer.size,
+        "seconds": time.monotonic() - started,
+        "resumed_bytes": resumed_bytes,
+        "sender": partner.name,
+        "warnings": [NO_TIMES] if options.times and not offer.times else [],
+    }
+
+
+def _write_output(content: OpenContent, target: PurePath, options: OutputOptions) -> None:
+    place(
+        OsDisk(),
+        content,
+        target,
+        options,
+        token=os.urandom(8).hex(),
+        progress=lambda _done_bytes: trio.from_thread.check_cancelled(),
+    )
+
+
+class Pipe:
+    """An output that gets the content as a stream. After a lost connection, the stream continues
+    where it stopped."""
+
+    def __init__(self, descriptor: int, name: str) -> None:
+        self._descriptor = descriptor
+        self.name = name
+        self.size = 0
+        """How much was written."""
+        self.digests: list[bytes] = []
+        """The digests of the parts written so far."""
+
+    def write(self, part: memoryview) -> None:
+        """Append the next part."""
+        self.digests.append(piece_digest(part))
+        unwritten = part
+        while unwritten:
+            count = os.write(self._descriptor, unwritten)
+            self.size += count
+            unwritten = unwritten[count:]
+
+
+async def take_stream(partner: Partner, output: Pipe, progress: OnProgress) -> dict[str, Any]:
+    """Receives a file, and writes it into `output`. Raises `UsageError` for a folder, and
+    `SourceChanged` if the sender cannot read the file any more."""
+    started = time.monotonic()
+    offer = await partner.receive(Offer)
+    if offer.listing_size:
+        raise UsageError(
+            "a folder comes, and a pipe takes a file only",
+            "name a place for the folder with -O PATH, or send it by"
+            " `tar c FOLDER | gossipcache send -`",
+        )
+    resumed_bytes = output.size
+    await partner.send(Held(parts=len(output.digests)))
+    for digest in output.digests:
+        await partner.send(PartDigest(digest=digest))
+    buffer = memoryview(bytearray(PART_BYTES))
+    at = output.size
+    part_or_end: Any = Part | AllSent
+    while isinstance(message := await partner.receive(part_or_end), Part):
+        if message.offset != at or at + message.size > offer.size:
+            raise SourceChanged("the sender has other content by now", "run the command again")
+        part = buffer[: message.size]
+        if message.is_hole:
+            part[:] = bytes(len(part))
+        else:
+            await partner.receive_into(part)
+        # The reader of a pipe can pause for long.
+        await trio.to_thread.run_sync(output.write, part, abandon_on_cancel=True)
+        at += message.size
+        partner.moved_bytes += message.size
+        progress(event("get", at, offer.size))
+    _check_end(message, at, offer)
+    await partner.send_last(Taken())
+    return {
+        "path": output.name,
+        "size": offer.size,
+        "seconds": time.monotonic() - started,
+        "resumed_bytes": resumed_bytes,
+        "sender": partner.name,
+        "warnings": [],
+    }
+
+
+def _check_end(message: AllSent, at: int, offer: Offer) -> None:
+    """Raises `SourceChanged` or `ProtocolError` if the content is not whole."""
+    if message.problem:
+        raise SourceChanged(
+            f"the sender cannot go on: {message.problem}", "run `gossipcache send` there again"
+        )
+    if at != offer.size:
+        raise ProtocolError("the content ended early")
+
+
+def _check_tree(listing: Listing, target: PurePath, options: OutputOptions) -> None:
+    """Raise `Conflict` if files at `target` are in the way of those in `listing`."""
+    if os.path.isdir(target):
+        claimed_tree(OsDisk(), listing, target, options, token=os.urandom(8).hex())[0].close()
+
+
+async def _receive_parts(
+    partner: Partner, offer: Offer, arrival: Arrival, progress: OnProgress
+) -> int:
+    """Report the parts that we hold and receive the others. Return the number of bytes reused."""
+    held_bytes = arrival.file.size()
+    held = range(offer.listing_size, held_bytes, PART_BYTES)
+    await partner.send(Held(parts=len(held)))
+    for index, offset in enumerate(held):
+        await partner.send(PartDigest(digest=arrival.digest(offset)))
+        progress(event("compare", (index + 1) * PART_BYTES, len(held) * PART_BYTES))
+    at, received_bytes = offer.listing_size, 0
+    buffers = cycle([memoryview(bytearray(PART_BYTES)) for _ in range(2)])
+    part_or_end: Any = Part | AllSent
+    with closing(ThreadLane()) as writing:
+        while isinstance(message := await partner.receive(part_or_end), Part):
+            end = message.offset + message.size
+            # The sender may skip only what we hold.
+            if not at <= message.offset <= max(at, held_bytes) or end > offer.size:
+                raise ProtocolError("a part that does not fit")
+            if not message.is_hole:
+                buffer = next(buffers)[: message.size]
+                await partner.receive_into(buffer)
+                writing.do(partial(arrival.write, message.offset, buffer))
+            elif message.offset < held_bytes:
+                writing.do(partial(arrival.write, message.offset, memoryview(bytes(message.size))))
+            at = end
+            received_bytes += message.size
+            partner.moved_bytes += message.size
+            progress(event("get", at, offer.size))
+        writing.finish()
+    _check_end(message, max(at, held_bytes), offer)
+    arrival.file.truncate(offer.size)  # Zeros at the end were not written.
+    return offer.size - offer.listing_size - received_bytes
+
+
+def _refuse_directory(path: str) -> None:
+    """Raise `Conflict` if `path` is a directory, where a sender could plant a git hook, say."""
+    if os.path.isdir(path):
+        raise Conflict(
+            f"cannot create {path}: a directory of that name exists",
+            f"name another output with -O, or write into it with --merge -O {shlex.quote(path)}",
+        )
+
+
+def _target(offer: Offer, output: str | None, *, overwrite: bool, merge: bool) -> str:
+    """The path of the output. As with cp(1), a folder at `output` gets the file or folder."""
+    name = path_text(offer.name)
+    if "/" in name or "\0" in name or name in (".", ".."):
+        raise ProtocolError("the sender gives a name that no file can have")
+    if output is not None and merge and offer.listing_size:
+        path = absolute_path(output)
+    elif output is None or os.path.isdir(output):
+        folder = output or ""
+        path = absolute_path(os.path.join(folder, name))
+        if name.startswith((".", "-")):  # such as .bashrc, which the user may not expect
+            kind = "a hidden name" if name.startswith(".") else "which commands take for an option"
+            raise UsageError(
+                f"the sender calls it {name}, {kind}",
+                f"add -O {shlex.quote(os.path.join(folder or '.', name))}",
+            )
+        if offer.listing_size:
+            _refuse_directory(path)
+        if output is None and os.path.lexists(path) and not overwrite:
+            raise Conflict(
+                f"{path} exists", "add --overwrite, or name a folder or another output by -O PATH"
+            )
+    elif output.endswith("/"):
+        raise UsageError(f"there is no folder {output}", "make it first, or leave out the slash")
+    else:
+        path = absolute_path(output)
+    if os.path.lexists(path) and os.path.isdir(path) != (offer.listing_size > 0):
+        kinds = ("a folder", "a file") if os.path.isdir(path) else ("a file", "a folder")
+        raise Conflict(f"{path} is {kinds[0]}, and {kinds[1]} comes", "name another output")
+    check_place(path, overwrite=overwrite)
+    return path

@@ -1,0 +1,527 @@
+"""How two machines meet by a code.
+
+Both machines derive the same certificate authority from the secret in the code. So they can use the
+encryption between nodes (`gossipcache.net.tls`).
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import hashlib
+import ipaddress
+import math
+import os
+import socket
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, TypeVar
+
+import trio
+
+from gossipcache.auth.invites import SECRET_BYTES, HandoverCode
+from gossipcache.auth.trust import Cluster, Trust, new_cluster
+from gossipcache.errors import (
+    GossipcacheError,
+    NodeUnreachable,
+    NotPermitted,
+    OtherCluster,
+    ProtocolError,
+    TaskNotFound,
+    TimedOut,
+    UsageError,
+    VersionUnsupported,
+)
+from gossipcache.model.ids import Address, parse_address
+from gossipcache.net.tls import Tls
+from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, Message, decode, encode
+from gossipcache.protocol.messages.direct import ACCEPTED, HEARTBEAT, LENGTH_BYTES, REFUSED, VERSION
+from gossipcache.protocol.signing import SEED_BYTES, Identity
+from gossipcache.system.concurrency import beside, only_error
+from gossipcache.system.env import ByteStream
+from gossipcache.system.filesystem import BytesFile
+from gossipcache.system.real_env import real_env
+from gossipcache.system.sockets import TcpStream, interface_hosts, reachable
+
+DEFAULT_PORT = 7111
+"""Another one is taken if this is in use."""
+MAX_ADDRESSES = 6
+"""In a code. Each makes the code longer."""
+CONNECT_S = 10.0
+"""How long an address may take to answer, and a caller to prove that it has the code."""
+IDLE_TIMEOUT_S = 30.0
+"""How long to wait for a peer that sends neither data nor heartbeats."""
+HEARTBEAT_INTERVAL_S = 5.0
+CONFIRM_TIMEOUT_S = 10.0
+"""After a refusal, how long the code stays valid for a receiver that was sent everything."""
+_UNUSABLE = 0x01 | 0x08 | 0x20 | 0x40
+"""Flags of an IPv6 address (if_addr.h): temporary, failed, deprecated, tentative."""
+
+_NO_PARTNER = (OSError, trio.BrokenResourceError, GossipcacheError)
+"""What a caller without the code leads to."""
+
+M = TypeVar("M", bound=Message)
+R = TypeVar("R")
+Say = Callable[[str], None]
+
+
+class ConnectionLost(NodeUnreachable):
+    """The other side has gone; it may come again."""
+
+
+class PeerUnresponsive(TimedOut, ConnectionLost):
+    """The peer has sent nothing for `IDLE_TIMEOUT_S`."""
+
+
+class _CodeInUse(NotPermitted):
+    """The code is bound to another caller."""
+
+
+class Partner:
+    """The other machine, after it has proved to know the code."""
+
+    def __init__(self, stream: ByteStream, public_key: bytes) -> None:
+        self.stream = stream
+        self.public_key = public_key
+        self.name = stream.remote.host.removeprefix("::ffff:")
+        self.moved_bytes = 0
+        """How much of the content came or went."""
+        self.was_sent_all = False
+        """Whether all content went to this peer, so that only its confirmation is missing."""
+        self.is_stalled: Callable[[], bool] = lambda: False
+        """While this is true we send no heartbeats, so that the peer times out."""
+        self._send_lock = trio.Lock()
+        self._header = b""
+        """The bytes received so far of the next length prefix."""
+
+    async def run_session(self, session: Callable[[Partner], Awaitable[R]]) -> R:
+        """Run `session` while sending heartbeats, then close the connection."""
+        try:
+            return await beside(self._send_heartbeats, partial(session, self))
+        finally:
+            await trio.aclose_forcefully(self.stream)
+
+    async def _send_heartbeats(self) -> None:
+        with suppress(ConnectionLost):  # The session notices this by itself.
+            while True:
+                await trio.sleep(HEARTBEAT_INTERVAL_S)
+                async with self._send_lock:
+                    if not self.is_stalled():
+                        await self.send_bytes(HEARTBEAT)
+
+    @contextmanager
+    def _watched(self) -> Iterator[None]:
+        try:
+            yield
+        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+            raise self._lost() from error
+
+    def _lost(self) -> ConnectionLost:
+        return ConnectionLost(
+            f"the connection to {self.name} broke",
+            "see what it says there, then run the same command again: what has arrived is kept",
+        )
+
+    def _timeout_error(self) -> PeerUnresponsive:
+        return PeerUnresponsive(
+            f"{self.name} has not responded for {IDLE_TIMEOUT_S:g} s",
+            "check whether the command there is suspended, or its disk or network hangs; then run"
+            " the same command again to resume",
+        )
+
+    async def send(self, message: Message, data: memoryview | bytes = b"") -> None:
+        """Send a message, followed by `data`. Raises `ConnectionLost`."""
+        encoded = encode(message)
+        head = len(encoded).to_bytes(LENGTH_BYTES) + encoded
+
+        async def write() -> None:
+            async with self._send_lock:
+                with self._watched():
+                    await self.stream.send_file(BytesFile(data), 0, len(data), head)
+
+        # A slow peer blocks the write just as a frozen one does; only its heartbeats differ.
+        failure: ConnectionLost = self._timeout_error()
+
+        async def watch_heartbeats() -> None:
+            nonlocal failure
+            try:
+                await self._skip_heartbeats()
+                await trio.sleep(IDLE_TIMEOUT_S)  # A response can overtake the end of the write.
+            except ConnectionLost as error:
+                failure = error
+            scope.cancel()
+
+        with trio.CancelScope() as scope:
+            return await beside(watch_heartbeats, write)
+        raise failure
+
+    async def send_last(self, message: Message) -> None:
+        """Send the final message, if the peer is still there, and wait for it to disconnect."""
+        # Closing a socket with unread heartbeats resets it, which could discard the message.
+        with suppress(ConnectionLost), trio.move_on_after(IDLE_TIMEOUT_S):
+            await self.send(message)
+            await self._skip_heartbeats()
+
+    async def send_bytes(self, data: bytes) -> None:
+        """Send bytes without a length prefix."""
+        with self._watched():
+            await self.stream.send_all(data)
+
+    async def receive(self, kind: type[M]) -> M:
+        """The next message, which must be of this kind."""
+        await self._skip_heartbeats()
+        size, self._header = int.from_bytes(self._header), b""
+        if size > MAX_MESSAGE_BYTES:
+            raise ProtocolError("a message that is too long")
+        return decode(await self.receive_bytes(size), kind)
+
+    async def _skip_heartbeats(self) -> None:
+        """Read until `_header` is the length prefix of a message. Safe to cancel."""
+        while len(self._header) < LENGTH_BYTES:
+            self._header += await self.receive_bytes(1)
+            if self._header == HEARTBEAT:
+                self._header = b""
+
+    async def receive_bytes(self, size: int) -> bytes:
+        """Exactly so many bytes."""
+        data = bytearray(size)
+        await self.receive_into(memoryview(data))
+        return bytes(data)
+
+    async def receive_into(self, buffer: memoryview) -> None:
+        """Fill `buffer`. Raises `ConnectionLost`."""
+        idle_s = 0.0
+        with self._watched():
+            while buffer:
+                unopened_bytes = self.stream.unopened_bytes
+                with trio.move_on_after(HEARTBEAT_INTERVAL_S) as poll:
+                    count = await self.stream.receive_into(buffer)
+                    if not count:
+                        raise self._lost()
+                    buffer = buffer[count:]
+                # On a slow link, one encrypted record can take longer than the timeout.
+                is_idle = poll.cancelled_caught and self.stream.unopened_bytes == unopened_bytes
+                idle_s = idle_s + HEARTBEAT_INTERVAL_S if is_idle else 0.0
+                if idle_s >= IDLE_TIMEOUT_S:
+                    raise self._timeout_error()
+
+
+def event(phase: str, done_bytes: int, total_bytes: int) -> dict[str, Any]:
+    """A progress event as those of the control API."""
+    return {"phase": phase, "done_bytes": done_bytes, "total_bytes": total_bytes}
+
+
+Session = Callable[[Partner], Awaitable[R]]
+"""The work of one machine after the connection is made."""
+
+
+def call(code: HandoverCode, session: Session[R], say: Say, hint: str, *, home: str = "") -> R:
+    """Runs `session` with the machine that waits for `code`. If the connection breaks, calls again
+    as long as this brings something.
+
+    The code is bound to its first caller: one user on one machine, with one `home`.
+
+    Raises `TaskNotFound` if nobody waits for this code any more, `NotPermitted` if somebody waits
+    with another one or it is bound to another caller, `PeerUnresponsive`, and `NodeUnreachable`
+    with this `hint`.
+    """
+
+    async def run(security: Tls) -> R:
+        partner = await _dial(code, security, hint)
+        while True:
+            try:
+                return await partner.run_session(session)
+            except ConnectionLost as error:
+                if not partner.moved_bytes:
+                    raise
+                say(f"{error.message}: reconnecting")
+                try:
+                    partner = await _dial(code, security, hint)
+                except NodeUnreachable:
+                    raise error from None  # The hint about firewalls would mislead here.
+
+    key_path = _caller_key_path(code, home)
+    result = _run(partial(run, _security(code.secret, _load_caller_key(key_path))))
+    with suppress(OSError):
+        os.unlink(key_path)
+    return result
+
+
+def _caller_key_path(code: HandoverCode, home: str) -> str:
+    name = hashlib.blake2b(os.fsencode(home), key=code.secret, digest_size=16).hexdigest()
+    directory = os.environ.get("TMPDIR") or "/var/tmp"  # Unlike /tmp, it survives a reboot.
+    return os.path.join(directory, f"gossipcache-{os.geteuid()}-{name}.key")
+
+
+def _load_caller_key(path: str) -> bytes:
+    """Return the key seed that an earlier process saved at `path`, or save a new one there.
+
+    If the file is unusable, the new key serves this process only.
+    """
+    seed = os.urandom(SEED_BYTES)
+    with (
+        suppress(OSError),
+        open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+b") as file,
+    ):
+        if os.fstat(file.fileno()).st_uid == os.geteuid():
+            fcntl.flock(file, fcntl.LOCK_EX)
+            if len(saved := file.read(SEED_BYTES)) == SEED_BYTES:
+                return saved
+            file.seek(0)
+            file.write(seed)
+    return seed
+
+
+def wait(
+    listen: str | None,
+    session: Session[R],
+    say: Say,
+    show: Callable[[HandoverCode], None],
+    ttl_s: float,
+    *,
+    at_once: float = math.inf,
+) -> R:
+    """Calls `show` with a new code, and waits for a machine that calls by it. Returns the result of
+    the first `session` that succeeds; the code then expires. Only the first caller may connect
+    again; others are refused, and reported through `say`.
+
+    `listen` is an address as the user gives it. `at_once` is how many sessions may run: one that
+    has lost its connection can take a while to notice. Raises `TimedOut` after `ttl_s`, unless a
+    session runs, and `UsageError` if this machine cannot listen there.
+    """
+
+    # Who calls starts faster without it.
+    from gossipcache.net.pool import PendingHandshakes, Stranger
+
+    async def run() -> R:
+        listener, addresses = _listener(listen)
+        code = HandoverCode(os.urandom(SECRET_BYTES), addresses)
+        security = _security(code.secret, os.urandom(SEED_BYTES))
+        strangers, sessions = PendingHandshakes(), trio.CapacityLimiter(at_once)
+        results: list[R] = []
+        first: Partner | None = None
+        refused_hosts: set[str] = set()
+        expiry = trio.move_on_after(ttl_s)
+
+        def admit(partner: Partner) -> bool:
+            nonlocal first
+            first = first or partner
+            if partner.public_key == first.public_key:
+                return True
+            if partner.name not in refused_hosts:
+                refused_hosts.add(partner.name)
+                say(f"warning: refused {partner.name}: {first.name} used the code first")
+            if first.was_sent_all:
+                # A thief would never confirm, and nobody else can use the code any more.
+                say(f"warning: {first.name} was sent everything, but has not confirmed it")
+                expiry.relative_deadline = min(expiry.relative_deadline, CONFIRM_TIMEOUT_S)
+            return False
+
+        async def run_limited(partner: Partner) -> R:
+            async with sessions:
+                return await session(partner)
+
+        async def serve(raw: trio.SocketStream) -> None:
+            partner: Partner | None = None
+            with trio.CancelScope() as scope, suppress(*_NO_PARTNER):
+                stream = TcpStream(raw.socket)
+                stranger = Stranger(stream.remote.host, scope.cancel)
+                strangers.enter(stranger)
+                try:
+                    partner = await _proven(stream, security, admit)
+                finally:
+                    strangers.leave(stranger)
+            if partner is None:
+                return  # It does not have the code, or was refused.
+            try:
+                results.append(await partner.run_session(run_limited))
+            except ConnectionLost as error:
+                assert first is not None
+                first.was_sent_all |= partner.was_sent_all
+                if isinstance(error, PeerUnresponsive):
+                    say(f"{error.message}. It can still resume with the same code")
+                elif partner.moved_bytes:
+                    say(f"{partner.name} disconnected early. It can resume with the same code")
+                return
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            show(code)
+            with expiry:
+                await trio.serve_listeners(serve, [listener], handler_nursery=nursery)
+        if first is None:
+            raise TimedOut("nobody has used the code in time, and it has ended", "run it again")
+        if not results:
+            raise TimedOut(f"the code expired before {first.name} finished", "run it again")
+        return results[0]
+
+    return _run(run)
+
+
+def _run(work: Callable[[], Awaitable[R]]) -> R:
+    try:
+        return trio.run(work)
+    except BaseExceptionGroup as group:
+        raise only_error(group) from None
+
+
+def _security(secret: bytes, seed: bytes) -> Tls:
+    """Set up TLS with a CA derived from `secret`, and our own key derived from `seed`."""
+    root_seed, signing_seed = (
+        hashlib.blake2b(secret, person=name, digest_size=SEED_BYTES).digest()
+        for name in (b"handover root", b"handover signing")
+    )
+    identity = Identity(seed)
+    credentials = new_cluster(root_seed, signing_seed, identity)
+    trust = Trust(Cluster(credentials.cluster_id, credentials.root_key))
+    return Tls(real_env(), identity, credentials, trust)
+
+
+async def _proven(
+    raw: TcpStream, security: Tls, admit: Callable[[Partner], bool] | None = None
+) -> Partner:
+    """Check that the other machine knows the code. Only the listening side passes `admit`."""
+    try:
+        with trio.fail_after(CONNECT_S):
+            work = security.accept(raw) if admit else security.connect(raw, "pieces")
+            secured = await work
+            if secured.purpose != "pieces":  # others need no certificate
+                raise ProtocolError("a connection for another purpose")
+            partner = Partner(secured.stream, secured.public_key)
+            # What a caller sends before it hears something can be lost with the end of TLS.
+            if admit:
+                is_accepted = admit(partner)
+                await partner.send_bytes(VERSION + (ACCEPTED if is_accepted else REFUSED))
+            elif await partner.receive_bytes(len(VERSION)) != VERSION:
+                raise VersionUnsupported(
+                    f"{partner.name} has another version of gossipcache", "upgrade the older one"
+                )
+            else:
+                is_accepted = await partner.receive_bytes(len(ACCEPTED)) == ACCEPTED
+            if not is_accepted:
+                raise _CodeInUse(
+                    "cannot use the code: another user or machine has used it first",
+                    "stop the command on the other machine, and run it again for a new code",
+                )
+            return partner
+    except trio.TooSlowError as error:
+        await trio.aclose_forcefully(raw)
+        raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)) from error
+    except BaseException:
+        await trio.aclose_forcefully(raw)
+        raise
+
+
+async def _dial(code: HandoverCode, security: Tls, hint: str) -> Partner:
+    """Calls all addresses at once, and takes the first that answers."""
+    env = real_env()
+    found: list[Partner] = []
+    failures: dict[Address, Exception] = {}
+
+    async def attempt(address: Address) -> None:
+        try:
+            with trio.fail_after(CONNECT_S):
+                raw = await env.network.dial(address)
+            assert isinstance(raw, TcpStream)
+            found.append(await _proven(raw, security))
+        except (OSError, trio.TooSlowError, trio.BrokenResourceError, GossipcacheError) as error:
+            failures[address] = error
+        else:
+            nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for address in code.addresses:
+            nursery.start_soon(attempt, address)
+    if not found:
+        raise _why_none(failures, code, hint)
+    for other in found[1:]:
+        await trio.aclose_forcefully(other.stream)
+    return found[0]
+
+
+def _why_none(
+    failures: dict[Address, Exception], code: HandoverCode, hint: str
+) -> GossipcacheError:
+    for address, error in failures.items():
+        if isinstance(error, VersionUnsupported | _CodeInUse):
+            return error
+        if isinstance(error, OtherCluster):
+            return NotPermitted(
+                f"the code is not valid any more: {address} waits with another one",
+                "copy the line that the other machine shows now",
+            )
+    first = code.addresses[0]  # the one that others use as a rule
+    if isinstance(failures[first], ConnectionRefusedError):
+        return TaskNotFound(
+            f"nobody waits for this code any more ({first} refuses the connection)",
+            "a code ends with its use, after a day, or when its command is stopped: run the command"
+            " there again",
+        )
+    reasons = "; ".join(f"{address}: {_told(error)}" for address, error in failures.items())
+    return NodeUnreachable(f"the other machine cannot be reached ({reasons})", hint)
+
+
+def _told(error: Exception) -> str:
+    if isinstance(error, GossipcacheError):
+        return error.message
+    if isinstance(error, trio.TooSlowError):
+        return "no answer"
+    return getattr(error, "strerror", None) or str(error)
+
+
+def _listener(listen: str | None) -> tuple[trio.SocketListener, tuple[Address, ...]]:
+    """Listens on the address that the user gave, or on all. Also returns how others can call."""
+    wanted = parse_address(listen) if listen else Address("0.0.0.0", DEFAULT_PORT)
+    is_for_all = wanted.host in ("0.0.0.0", "::")
+    try:
+        try:
+            bound = _bound(wanted, is_for_all=is_for_all)
+        except OSError as error:
+            if error.errno == errno.EADDRNOTAVAIL:  # a public address that leads to this machine
+                bound = _bound(wanted, is_for_all=True)
+            elif error.errno == errno.EADDRINUSE and not listen:
+                bound = _bound(Address(wanted.host, 0), is_for_all=True)
+            else:
+                raise
+    except OSError as error:
+        raise UsageError(
+            f"cannot listen on {wanted} ({error.strerror or error})",
+            "give --listen with an address of this machine and a free port",
+        ) from error
+    port = bound.getsockname()[1]
+    hosts = own_hosts() if is_for_all else [wanted.host]
+    listener = trio.SocketListener(trio.socket.from_stdlib_socket(bound))
+    return listener, tuple(Address(host, port) for host in hosts)
+
+
+def _bound(address: Address, *, is_for_all: bool) -> socket.socket:
+    if is_for_all and socket.has_dualstack_ipv6():
+        return socket.create_server(("", address.port), family=socket.AF_INET6, dualstack_ipv6=True)
+    family, _, _, _, where = socket.getaddrinfo(
+        address.host, address.port, type=socket.SOCK_STREAM
+    )[0]
+    return socket.create_server(where[:2], family=family)
+
+
+def own_hosts() -> list[str]:
+    """The addresses at which other machines may reach this one, the most likely ones first."""
+    found = [
+        reachable(Address(host, 0), family).host
+        for host, family in (("0.0.0.0", socket.AF_INET), ("::", socket.AF_INET6))
+    ]
+    for name, host in interface_hosts():
+        if not os.path.exists(f"/sys/class/net/{name}/bridge"):  # leads to containers here
+            found.append(str(host))
+    with suppress(OSError), open("/proc/net/if_inet6") as table:
+        for line in table:
+            digits, _, _, _, flags, _ = line.split()
+            if not int(flags, 16) & _UNUSABLE:
+                found.append(str(ipaddress.IPv6Address(bytes.fromhex(digits))))
+    others = [host for host in dict.fromkeys(found) if _is_for_others(host)]
+    return others[:MAX_ADDRESSES] or ["127.0.0.1"]
+
+
+def _is_for_others(host: str) -> bool:
+    address = ipaddress.ip_address(host)
+    return not (address.is_loopback or address.is_link_local)

@@ -1,0 +1,239 @@
+"""The sender's part of a handover."""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from bisect import bisect_right
+from collections.abc import Generator, Iterable
+from contextlib import closing
+from functools import partial
+from itertools import accumulate, chain, cycle
+from pathlib import PurePath
+from typing import BinaryIO
+
+import trio
+
+from gossipcache.client.api import OnProgress
+from gossipcache.client.exports import spare_file
+from gossipcache.client.sources import Source, check_stdin_position
+from gossipcache.direct.rendezvous import HEARTBEAT_INTERVAL_S, Partner, event
+from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, SourceChanged, UsageError
+from gossipcache.home.directory import absolute_path
+from gossipcache.model.units import format_size
+from gossipcache.protocol.messages.direct import (
+    PART_BYTES,
+    AllSent,
+    Held,
+    Offer,
+    Part,
+    PartDigest,
+    Taken,
+)
+from gossipcache.system.concurrency import in_thread
+from gossipcache.system.disk import OsDisk, OsFile
+from gossipcache.system.filesystem import DiskFile, path_bytes
+from gossipcache.system.real_env import ThreadLane
+from gossipcache.transfer.files.ingest import changed, open_source
+from gossipcache.transfer.files.ingest_tree import find_tree
+from gossipcache.transfer.files.listing import encode_listing
+from gossipcache.transfer.files.mtimes import pack_times
+from gossipcache.transfer.merkle import piece_digest
+
+_ZEROS = bytes(PART_BYTES)
+
+
+def read_stdin(progress: OnProgress) -> BinaryIO:
+    """All that comes from stdin, in a temporary file: a connection may break, and the content is
+    then sent again. Raises `NoSpace`."""
+    check_stdin_position()
+    file, size = spare_file(), 0
+    try:
+        while part := os.read(0, PART_BYTES):
+            size += len(part)
+            while part:
+                part = part[file.write(part) :]
+            progress({"phase": "read", "done_bytes": size, "total_bytes": None})
+    except OSError as error:
+        file.close()
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        raise NoSpace(
+            f"the disk is full after {format_size(size)} from stdin",
+            "set TMPDIR to a folder with more room; the default is /var/tmp",
+        ) from error
+    return file
+
+
+class Parcel:
+    """The file or folder that is sent."""
+
+    def __init__(self, path: str, *, follow_links: bool, stdin: BinaryIO | None = None) -> None:
+        """`stdin`: a file with all that came from there, if the path is `-`. Raises `UsageError`,
+        `NotPermitted`."""
+        self._disk = disk = OsDisk()
+        self._stdin = None if stdin is None else OsFile(os.dup(stdin.fileno()), PurePath("stdin"))
+        self.listing = times = b""
+        """Of a folder: stands before its files in the content."""
+        self.skipped: list[str] = []
+        """Paths that are left out of a folder: sockets, pipes and devices."""
+        if self._stdin is not None:
+            path, files = "stdin", [(PurePath("stdin"), self._stdin.stamp())]
+        elif (source := Source.at(path)).is_folder:
+            found = find_tree(disk, PurePath(path), follow_links=follow_links)
+            self.listing, self.skipped = encode_listing(found.draft), found.skipped
+            times = found.times
+            entries = [found.entries[entry.path] for entry in found.draft.files()]
+            files = [(entry.path, entry.stamp) for entry in entries]
+        else:
+            real_path = PurePath(os.path.realpath(path))
+            stamp = disk.stamp(real_path)
+            if stamp is None or not source.is_plain:
+                raise UsageError(f"{path} is no plain file", "name a file or folder")
+            files, times = [(real_path, stamp)], pack_times([stamp.mtime_ns])
+        for file, _ in files:
+            if self._stdin is None and not os.access(file, os.R_OK):
+                raise NotPermitted(f"{file} cannot be read", "check its owner and mode")
+        self.files = [(file, stamp) for file, stamp in files if stamp.size]
+        sizes = (stamp.size for _, stamp in self.files)
+        *self.starts, self.size = accumulate(sizes, initial=len(self.listing))
+        """Where each file begins in the content, and the length of the content."""
+        self.offer = Offer(
+            name=path_bytes(os.path.basename(absolute_path(path)) or "root"),
+            size=self.size,
+            disk_bytes=sum(min(stamp.size, stamp.blocks_bytes) for _, stamp in self.files),
+            listing_size=len(self.listing),
+            executable=not self.listing and bool(files[0][1].mode & 0o100),
+            times=times,
+        )
+        self.last_step = trio.Semaphore(1)
+        """Several machines can begin to receive. The sender finishes with one at a time, and only
+        the first success counts."""
+
+    def open(self, index: int) -> DiskFile:
+        """One of `files`. Raises `SourceChanged`, `NotPermitted`."""
+        if self._stdin is not None:
+            return OsFile(os.dup(self._stdin.fileno()), PurePath("stdin"))
+        return open_source(self._disk, *self.files[index])
+
+    def check(self) -> None:
+        """Raises `SourceChanged` if any file has changed since it was found."""
+        for path, stamp in self.files:
+            if self._stdin is None and self._disk.stamp(path) != stamp:
+                raise changed(path)
+
+
+class Reader:
+    """Reads the content of a parcel for one receiver."""
+
+    def __init__(self, parcel: Parcel) -> None:
+        self._parcel = parcel
+        self._opened: tuple[int, DiskFile] | None = None
+        """The file that was read last."""
+        self._read_started_s: float | None = None
+
+    def is_stalled(self) -> bool:
+        """Return whether a single read is blocked, as on a hung network file system."""
+        started_s = self._read_started_s
+        return started_s is not None and time.monotonic() - started_s > HEARTBEAT_INTERVAL_S
+
+    def close(self) -> None:
+        """Closes the file that was read last."""
+        if self._opened is not None:
+            self._opened[1].close()
+            self._opened = None
+
+    def holds(self, offset: int, digest: bytes) -> bool:
+        """Return whether the part at `offset` has this digest."""
+        buffer = memoryview(bytearray(min(PART_BYTES, self._parcel.size - offset)))
+        try:
+            self._read(offset, buffer)
+        except GossipcacheError:  # `parts` meets it again.
+            return False
+        return piece_digest(buffer) == digest
+
+    def parts(self, offsets: Iterable[int]) -> Generator[tuple[int, memoryview]]:
+        """Yield each of `offsets` with its part, while a thread reads ahead.
+
+        Raises `SourceChanged`, also after the last part if a file has changed since it was read.
+        """
+        buffers = cycle([memoryview(bytearray(PART_BYTES)) for _ in range(2)])
+        previous: tuple[int, memoryview] | None = None
+        with closing(ThreadLane()) as reading:
+            for offset in offsets:
+                part = next(buffers)[: self._parcel.size - offset]
+                reading.do(partial(self._read, offset, part))  # Waits until `previous` is read.
+                if previous is not None:
+                    yield previous
+                previous = offset, part
+            reading.finish()
+        if previous is not None:
+            yield previous
+        self._parcel.check()
+
+    def _read(self, offset: int, buffer: memoryview) -> None:
+        starts = self._parcel.starts
+        while buffer:
+            index = bisect_right(starts, offset) - 1
+            path, stamp = self._parcel.files[index]
+            start = offset - starts[index]
+            count = min(len(buffer), stamp.size - start)
+            self._read_started_s = time.monotonic()
+            try:
+                if self._file(index).read_into(start, buffer[:count]) != count:
+                    raise changed(path)
+            finally:
+                self._read_started_s = None
+            offset += count
+            buffer = buffer[count:]
+
+    def _file(self, index: int) -> DiskFile:
+        if self._opened is None or self._opened[0] != index:
+            self.close()
+            self._opened = index, self._parcel.open(index)
+        return self._opened[1]
+
+
+async def give(partner: Partner, parcel: Parcel, progress: OnProgress) -> str:
+    """Sends the parcel. Returns the name of the receiver. Raises `SourceChanged`, `NotPermitted`
+    and `ConnectionLost`."""
+    await partner.send(parcel.offer, parcel.listing)
+    held = (await partner.receive(Held)).parts
+    offsets = range(len(parcel.listing), parcel.size, PART_BYTES)
+    missing = []
+    # Reads run in threads, because heartbeats must continue while a part of many files is read.
+    with closing(Reader(parcel)) as reader:
+        partner.is_stalled = reader.is_stalled
+        for index in range(held):
+            digest = (await partner.receive(PartDigest)).digest
+            offset = offsets.start + index * PART_BYTES
+            if offset in offsets and not await in_thread(partial(reader.holds, offset, digest)):
+                missing.append(offset)
+            progress(event("compare", (index + 1) * PART_BYTES, held * PART_BYTES))
+        parts = reader.parts(chain(missing, offsets[held:]))
+        try:
+            while item := await in_thread(lambda: next(parts, None)):
+                offset, part = item
+                # Memoryviews are compared item by item: the first byte decides, or else a copy.
+                is_hole = not part[0] and bytes(part) == _ZEROS[: len(part)]
+                message = Part(offset=offset, size=len(part), is_hole=is_hole)
+                await partner.send(message, b"" if is_hole else part)
+                partner.moved_bytes += len(part)
+                progress(event("send", offset + len(part), parcel.size))
+        except (SourceChanged, NotPermitted) as error:
+            # The message can have the name of a file, which may be no valid text.
+            problem = error.message.encode(errors="replace").decode()
+            await partner.send_last(AllSent(problem=problem))
+            raise
+        finally:
+            parts.close()
+    partner.was_sent_all = True
+    await parcel.last_step.acquire()
+    try:
+        await partner.send(AllSent(problem=""))
+        await partner.receive(Taken)
+    except BaseException:
+        parcel.last_step.release()
+        raise
+    return partner.name

@@ -1,0 +1,371 @@
+"""Mirror the repositories of a Hugging Face Hub without trusting peers.
+
+A commit's listing holds the hashes of its files, and nothing proves the listing itself. So a
+gateway takes a revision only from the origin, or from a name that this node or a scheduler has
+published. Schedulers record the origin's responses under the repository's name, for all gateways.
+Every other node records them under a name of its own.
+
+Files may come from any node, because each is checked against the listing before it is served.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+import msgspec
+import trio
+
+from gossipcache.errors import (
+    ConditionFailed,
+    GossipcacheError,
+    IntegrityError,
+    NodeUnreachable,
+    NoSpace,
+    NotPermitted,
+)
+from gossipcache.gateway.frontend import Shared
+from gossipcache.gateway.huggingface.commits import (
+    COMMIT_TYPE,
+    MAIN,
+    File,
+    Repository,
+    start_git_hash,
+)
+from gossipcache.gateway.huggingface.single_flight import CLAIM, Claims
+from gossipcache.gateway.huggingface.upstream import Origin
+from gossipcache.gateway.objects.blobs import SANDBOX
+from gossipcache.gateway.objects.refs import Standing, Value, unless_gone
+from gossipcache.httpd.server import Exchange, Headers, send_ranged
+from gossipcache.model.ids import task_id_of
+from gossipcache.node.commands.read import Reader
+from gossipcache.requests import TaskQuery
+from gossipcache.system.concurrency import attempt, beside
+
+SHA256 = "sha256"
+ORIGIN = "origin"
+"""The metadata key that marks a response of the origin that can go stale."""
+ORIGIN_AGE_S = 60.0
+"""How long such a response stays fresh."""
+RESPONSE_TIMEOUT_S = 4.0
+"""How long we leave a client without a response. Clients time out after 10 s."""
+PEER_DOWNLOAD_GRACE_S = 60.0
+MIN_PEER_RATE_BYTES_S = 2**20
+"""We stop waiting for a peer that downloads a file from the origin more slowly than this."""
+
+T = TypeVar("T")
+
+
+class Revision(NamedTuple):
+    """What a branch, tag or commit id points to."""
+
+    value: Value
+    version: str | None = None
+    """As in `Standing`. None if the value is not stored under the repository's name."""
+
+
+@dataclass
+class _Refresh:
+    result: Revision
+    done: trio.Event = field(default_factory=trio.Event)
+
+
+class Mirror:
+    """A cache of the origin's revisions and files. Without an origin, every name is trusted."""
+
+    def __init__(self, shared: Shared, origin: Origin | None) -> None:
+        self._node = shared.node
+        self._names = shared.names
+        self._contents = shared.contents
+        self._room = shared.room
+        self._origin = origin
+        self._claims = Claims(shared.node, shared.names)
+        self._refreshes: dict[tuple[Repository, str], _Refresh] = {}
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run the requests to the origin, which may outlast their clients."""
+        async with trio.open_nursery() as self._nursery:
+            if self._origin is not None:
+                await self._nursery.start(self._origin.run)
+            await self._nursery.start(self._claims.run)
+            task_status.started()
+
+    # Revisions
+
+    async def resolve(self, repository: Repository, revision: str) -> Revision | None:
+        """Return what a revision points to, or None if it does not exist.
+
+        Raise the errors of `Origin.commit` if the origin has to be queried.
+        """
+        origin = self._origin
+        if origin is None:
+            return _to_revision(await self._names.find(repository.cid, revision))
+        if (known := await self._find_trusted(repository, revision)) is not None:
+            if self._is_stale(known.value):
+                return await self._refresh(origin, repository, revision, known)
+            return known
+        publisher = await self._names.find_publisher(repository.cid, revision, wait_for_ring=True)
+        is_by_peer = publisher is not None and not self._names.is_trusted(publisher)
+        if is_by_peer and await self._is_absent(origin, repository):
+            return _to_revision(await self._names.find(repository.cid, revision))
+        cid = repository.cid if self._is_scheduler else self._own_cid(repository)
+        fetch = partial(self._fetch_revision, origin, repository, revision)
+        value = await self._claims.once(cid, fetch, tag=revision)
+        return await self._find_trusted(repository, revision) or await self._record(
+            repository, revision, Revision(value)
+        )
+
+    async def find_stored(self, repository: Repository, revision: str) -> Revision | None:
+        """Return a revision as the cluster stores it, or None if the origin takes precedence."""
+        if self._origin is not None:
+            if (known := await self._find_trusted(repository, revision)) is not None:
+                return known
+            try:
+                if not await self._is_absent(self._origin, repository):
+                    return None
+            except GossipcacheError:
+                return None
+        return _to_revision(await self._names.find(repository.cid, revision))
+
+    async def check_upload(self, repository: Repository) -> None:
+        """Raise `NotPermitted` if other gateways would ignore an upload through this node."""
+        if self._origin is None or self._is_scheduler:
+            return
+        known = await self._find_trusted(repository, MAIN)
+        is_mirrored = known is not None and ORIGIN in known.value.metadata
+        with suppress(GossipcacheError):  # An outage of the origin must not block uploads.
+            is_mirrored = is_mirrored or not await self._is_absent(self._origin, repository)
+        if is_mirrored:
+            raise NotPermitted(
+                f"cannot upload to {repository.path}: {self._origin.address} has this repository",
+                "use another name, or upload through the gateway of a scheduler",
+            )
+
+    async def _find_trusted(self, repository: Repository, revision: str) -> Revision | None:
+        """Return a trusted upload, or else the latest recorded response of the origin."""
+        shared = _to_revision(await self._names.find_trusted(repository.cid, revision))
+        if shared is not None and not self._is_stale(shared.value):
+            return shared
+        own = _to_revision(await self._names.find_trusted(self._own_cid(repository), revision))
+        if own is None or (shared is not None and shared.value.modified_at > own.value.modified_at):
+            return shared
+        return Revision(own.value)
+
+    async def _record(self, repository: Repository, revision: str, found: Revision) -> Revision:
+        """Store a response of the origin, for all gateways if possible, and return it as stored.
+
+        Raise `ConditionFailed` if the repository's name no longer has `found.version`.
+        """
+        put = partial(self._names.put, value=found.value, tag=revision)
+        if found.version is not None and self._is_scheduler:
+            with suppress(NotPermitted):
+                return Revision(found.value, await put(repository.cid, instead_of=found.version))
+        with suppress(NotPermitted):  # If a peer owns this name, we query the origin each time.
+            await put(self._own_cid(repository))
+        return Revision(found.value)
+
+    async def _refresh(
+        self, origin: Origin, repository: Repository, revision: str, known: Revision
+    ) -> Revision:
+        """Follow a branch of the origin. Return `known` if the origin is slow or fails."""
+        key = repository, revision
+
+        async def update(refresh: _Refresh) -> None:
+            try:
+                with suppress(GossipcacheError):
+                    # Recording the time first keeps other gateways from querying too.
+                    value = msgspec.structs.replace(known.value, modified_at=self._now())
+                    refresh.result = await self._record(*key, Revision(value, known.version))
+                    latest = await self._fetch_revision(origin, *key, value)
+                    if latest is not value:
+                        version = refresh.result.version
+                        refresh.result = await self._record(*key, Revision(latest, version))
+            finally:
+                del self._refreshes[key]
+                refresh.done.set()
+
+        if (refresh := self._refreshes.get(key)) is None:
+            refresh = self._refreshes[key] = _Refresh(known)
+            assert self._nursery is not None, "the gateway does not run"
+            self._nursery.start_soon(
+                attempt, self._node.metrics, "refreshing a mirrored branch", update, refresh
+            )
+        with trio.move_on_after(RESPONSE_TIMEOUT_S):
+            await refresh.done.wait()
+        return refresh.result
+
+    async def _fetch_revision(
+        self, origin: Origin, repository: Repository, revision: str, known: Value | None = None
+    ) -> Value:
+        """Store the listing that the origin has at a revision, unless it is the `known` one."""
+        commit = await origin.commit(repository.at_origin(), revision)
+        if known is not None and known.metadata["commit"] == commit.id:
+            return known  # Other fields, such as the download count, change all the time.
+        content = await self._contents.put_bytes(msgspec.json.encode(commit))
+        value = Value(
+            digest=content.digest,
+            size=content.size,
+            modified_at=self._now(),
+            type=COMMIT_TYPE,
+            metadata={"commit": commit.id, "kind": "heads"},
+        )
+        if revision == commit.id:
+            return value
+        if await self._find_trusted(repository, commit.id) is None:
+            try:
+                await self._record(repository, commit.id, Revision(value, "none"))
+            except ConditionFailed:
+                await self._record(repository, commit.id, Revision(value))
+        return msgspec.structs.replace(value, metadata=value.metadata | {ORIGIN: origin.address})
+
+    async def _is_absent(self, origin: Origin, repository: Repository) -> bool:
+        """Return whether the origin lacks a repository, so that peers may use its name.
+
+        We record that it does, so that their uploads stay available during an outage.
+        """
+        cid = self._own_cid(repository, "absent")
+        known = await self._names.find_trusted(cid)
+        if known is None:
+            if await origin.has_repository(repository.at_origin()):
+                return False
+        elif self._is_stale(known.value):
+            exists = False
+            with trio.move_on_after(RESPONSE_TIMEOUT_S), suppress(GossipcacheError):
+                exists = await origin.has_repository(repository.at_origin())
+            if exists:
+                await self._names.delete(cid)
+                return False
+        else:
+            return True
+        value = Value(digest="", size=0, modified_at=self._now(), metadata={ORIGIN: origin.address})
+        with suppress(NotPermitted):
+            await self._names.put(cid, value)
+        return True
+
+    def _own_cid(self, repository: Repository, purpose: str = "revisions") -> str:
+        return f"hub/nodes/{self._node.node_id.hex()}/{purpose}/{repository.kind}/{repository.id}"
+
+    @property
+    def _is_scheduler(self) -> bool:
+        return self._node.services.decisions.trust.is_scheduler(self._node.node_id)
+
+    def _is_stale(self, value: Value) -> bool:
+        return ORIGIN in value.metadata and value.modified_at + ORIGIN_AGE_S < self._now()
+
+    def _now(self) -> float:
+        # Not the local clock, because other gateways judge staleness by the times that we record.
+        return self._node.services.records.clock.now()
+
+    # Files
+
+    def must_verify(self, file: File) -> bool:
+        """Return whether `file` has to be served by `send_file`.
+
+        That includes uploads if there is an origin: a scheduler's upload replaces a public model,
+        but a peer may have published a false manifest for one of its files.
+        """
+        return file.size > 0 and (bool(file.source) or self._origin is not None)
+
+    async def send_file(
+        self, exchange: Exchange, repository: Repository, path: str, file: File, headers: Headers
+    ) -> None:
+        """Respond with a file, or a range of it, once all of it is verified.
+
+        Aborting a wrong response before its last byte would not do: clients keep what they have
+        received, and request the rest. Raise `IntegrityError` and the errors of `Origin.parts`.
+        """
+        digest, etag = file.digest, f'"{file.etag}"'
+        if file.source:
+            digest = await _keep_alive(exchange, partial(self._fetch_file, repository, path, file))
+        else:
+            file = File(file.size, digest)  # The SHA-256 is known, so we skip the blob id.
+            await self._room.evict_for_read(digest, file.size)
+        query = TaskQuery(digest)
+        # We verify what we have opened, because a peer may have replaced the task meanwhile.
+        async with self._node.reader(query) as reader:
+            verify = partial(_verify_file, reader, file)
+            await _keep_alive(exchange, partial(unless_gone, self._node, query, verify))
+            await send_ranged(
+                exchange,
+                file.size,
+                etag,
+                [SANDBOX, *headers],
+                lambda start, stop: aclosing(reader.chunks(start, stop)),
+            )
+
+    async def _fetch_file(self, repository: Repository, path: str, file: File) -> str:
+        """Get a file from other nodes, or else from the origin, and return its SHA-256 digest."""
+        # The name maps a git blob id to a digest. It is no reference, so the file can be evicted.
+        name = f"hub/files/{file.etag}"
+
+        def get_digest(value: Value) -> str:
+            return file.digest or f"sha256:{value.metadata.get(SHA256)}"
+
+        async def is_available(digest: str) -> bool:
+            query = TaskQuery(digest)
+            try:
+                content = await self._contents.find(digest)
+                if content is None or content.size != file.size:
+                    return False
+                await self._room.evict_for_read(digest, file.size)
+                async with self._node.reader(query) as reader:
+                    await unless_gone(self._node, query, partial(_verify_file, reader, file))
+            except NoSpace:
+                raise  # A download from the origin is an import, and would delete build results.
+            except GossipcacheError:
+                return False
+            return True
+
+        async def download() -> Value:
+            if self._origin is None:
+                raise NodeUnreachable(f"no node has {path!r} yet", "set gateway.hub_origin")
+            digest, referrers = file.digest or None, (task_id_of(name, ""),)
+            async with aclosing(self._origin.parts(repository.at_origin(), path, file)) as parts:
+                content = await self._contents.put(parts, digest, referrers, no_wait=True)
+            found = {SHA256: content.digest.partition(":")[2]}
+            return Value(digest="", size=0, modified_at=self._now(), metadata=found)
+
+        if file.digest and await is_available(file.digest):
+            return file.digest
+        value = await self._claims.once(
+            name,
+            download,
+            is_valid=lambda value: is_available(get_digest(value)),
+            peer_timeout_s=PEER_DOWNLOAD_GRACE_S + file.size / MIN_PEER_RATE_BYTES_S,
+        )
+        return get_digest(value)
+
+
+def _to_revision(ref: Standing | None) -> Revision | None:
+    if ref is None or ref.value.type == CLAIM:
+        return None
+    return Revision(ref.value, ref.version)
+
+
+async def _verify_file(reader: Reader, file: File) -> None:
+    """Raise `IntegrityError` unless the content has its SHA-256 and the file's size and blob id."""
+    if reader.size != file.size:
+        raise IntegrityError(f"size mismatch for {file.etag}: expected {file.size} bytes")
+    await reader.wait_complete()
+    if file.blob:
+        blob_hash = start_git_hash(file.size)
+        async for chunk in reader.chunks():
+            blob_hash.update(chunk)
+        if (found := blob_hash.hexdigest()) != file.blob:
+            raise IntegrityError(f"blob id mismatch: expected {file.blob}, found {found}")
+
+
+async def _keep_alive(exchange: Exchange, work: Callable[[], Awaitable[T]]) -> T:
+    """Run `work`, and send interim responses so that the client does not time out."""
+
+    async def send_interim_responses() -> None:
+        with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+            while True:
+                await trio.sleep(RESPONSE_TIMEOUT_S)
+                await exchange.ask_for_patience()
+
+    return await beside(send_interim_responses, work)

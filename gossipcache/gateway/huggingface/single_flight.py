@@ -1,0 +1,183 @@
+"""Work that one node does for the whole cluster, such as a download from the internet.
+
+The result is a name. Before it is there, a claim stands under the name. A conditional write settles
+which node has the claim and does the work. If the members cannot reach this node any more, or if it
+has started again, another node takes over. A peer can occupy the name, so a node that cannot get
+the claim in time does the work without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from gossipcache.dht.membership.member import COUNTER_BITS
+from gossipcache.errors import (
+    Busy,
+    ConditionFailed,
+    GossipcacheError,
+    NodeUnreachable,
+    NotPermitted,
+    NotReady,
+    TimedOut,
+)
+from gossipcache.gateway.objects.refs import Names, Value
+from gossipcache.model.results import MemberView
+from gossipcache.node.node import Node
+from gossipcache.requests import TaskQuery
+from gossipcache.system.concurrency import contained
+
+CLAIM = "application/vnd.gossipcache.claim"
+"""The media type of a claim."""
+CHECK_S = 1.5
+"""How often those who wait look whether the node with the claim lives."""
+MISSED = 3
+"""After so many looks in vain, another node takes over."""
+NODE = "node"
+START = "start"
+"""The time of the node's start, as other members know it. Its work ends with the process."""
+TURN_S = 0.1
+"""For each work that a node does already, it leaves new work to the others for this long."""
+RETRY_S = 1.0
+"""The pause after a write that failed."""
+AT_ONCE = 8
+"""Most work that a node does at the same time."""
+
+Work = Callable[[], Awaitable[Value]]
+Validator = Callable[[Value], Awaitable[bool]]
+
+
+class Claims:
+    """Does work, or waits for the node that does."""
+
+    def __init__(self, node: Node, names: Names) -> None:
+        self._node = node
+        self._names = names
+        self._places = trio.CapacityLimiter(AT_ONCE)
+        self._jobs: dict[tuple[str, str], _Job] = {}
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Runs the work, which goes on when its client has gone."""
+        async with trio.open_nursery() as self._nursery:
+            task_status.started()
+            await trio.sleep_forever()
+
+    async def once(
+        self,
+        cid: str,
+        work: Work,
+        *,
+        tag: str = "",
+        is_valid: Validator | None = None,
+        peer_timeout_s: float = 0.0,
+    ) -> Value:
+        """Return the name's value. If there is no valid one, one node runs `work` for a new one.
+
+        The claims and values of peers count only for `peer_timeout_s`, so by default not at all.
+        Raise the errors of `work`.
+        """
+        job = self._jobs.get((cid, tag))
+        if job is None:
+            job = self._jobs[cid, tag] = _Job()
+            assert self._nursery is not None, "the gateway does not run"
+            result = partial(self._result, cid, tag, work, is_valid, peer_timeout_s)
+            self._nursery.start_soon(self._run_job, job, cid, tag, result)
+        await job.done.wait()
+        if isinstance(job.outcome, GossipcacheError):
+            raise job.outcome
+        return job.outcome
+
+    async def _run_job(self, job: _Job, cid: str, tag: str, result: Work) -> None:
+        try:
+            with contained(self._node.metrics, f"the work for {cid}"):
+                try:
+                    job.outcome = await result()
+                except GossipcacheError as error:
+                    job.outcome = error
+        finally:
+            del self._jobs[cid, tag]
+            job.done.set()
+
+    async def _result(
+        self, cid: str, tag: str, work: Work, is_valid: Validator | None, peer_timeout_s: float
+    ) -> Value:
+        missed, known = 0, 0
+        deadline = trio.current_time() + peer_timeout_s
+        while True:
+            publisher = await self._names.find_publisher(cid, tag)
+            is_by_peer = publisher is not None and not self._names.is_trusted(publisher)
+            if is_by_peer and trio.current_time() >= deadline:
+                break
+            try:
+                standing = await self._names.find(cid, tag, publisher) if publisher else None
+            except GossipcacheError:
+                break  # The value is malformed, or its holders are gone.
+            if standing is not None and standing.value.type == CLAIM:
+                missed = 0 if self._is_at_work(standing.value) else missed + 1
+                if missed < MISSED:
+                    query = TaskQuery(cid, tag)
+                    news = await self._node.next_version(query, known, timeout_s=CHECK_S)
+                    known = known if news.version is None else news.version.version
+                    continue
+            elif standing is not None and (is_valid is None or await is_valid(standing.value)):
+                return standing.value
+            await trio.sleep(TURN_S * self._places.borrowed_tokens)
+            async with self._places:
+                me = self._node.services.me.hex()
+                own = next(_signs_of(one) for one in self._node.members() if one.id == me)
+                claim = Value(digest="", size=0, modified_at=0, type=CLAIM, metadata=own)
+                before = "none" if standing is None else standing.version
+                try:
+                    version = await self._names.put(cid, claim, tag, instead_of=before)
+                except ConditionFailed:
+                    continue  # Another node was faster.
+                except NotPermitted:
+                    break
+                return await self._work(cid, tag, version, work)
+        async with self._places:
+            return await work()
+
+    async def _work(self, cid: str, tag: str, claim: str, work: Work) -> Value:
+        """Puts the result in place of the version `claim`. Other nodes wait until that has gone."""
+        try:
+            value = await work()
+            with suppress(ConditionFailed):  # Another node has taken over.
+                await _insist(partial(self._names.put, cid, value, tag, instead_of=claim))
+            return value
+        except Exception:
+            with suppress(GossipcacheError):
+                await _insist(partial(self._names.delete, cid, tag, version=claim))
+            raise
+
+    def _is_at_work(self, claim: Value) -> bool:
+        """Whether another node has the claim, and can be reached. A claim of this node itself is
+        from before its last start, since `once` waits for work that runs here."""
+        me = self._node.services.me.hex()
+        others = (member for member in self._node.members() if member.id != me)
+        return any(other.reachable and _signs_of(other) == claim.metadata for other in others)
+
+
+def _signs_of(member: MemberView) -> dict[str, str]:
+    """What a claim says about the member that made it."""
+    return {NODE: member.id, START: str(member.incarnation >> COUNTER_BITS)}
+
+
+async def _insist(write: Callable[[], Awaitable[object]]) -> None:
+    """Writes until schedulers answer."""
+    while True:
+        with suppress(Busy, NodeUnreachable, NotReady, TimedOut):
+            await write()
+            return
+        await trio.sleep(RETRY_S)
+
+
+class _Job:
+    """Work for a name on this node."""
+
+    def __init__(self) -> None:
+        self.done = trio.Event()
+        self.outcome: Value | GossipcacheError = GossipcacheError("the work failed")

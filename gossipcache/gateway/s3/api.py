@@ -1,0 +1,685 @@
+"""The protocol of Amazon S3, for aws, boto3, rclone, s3fs and pyarrow.
+
+An object is a name, `s3/BUCKET/KEY`. A bucket is there as soon as an object is in it; `mb` makes an
+empty one. Nothing is kept of a multipart upload: the id of the upload holds its headers, and the
+ETag of a part is the digest of its content. So the requests of an upload can go to different nodes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import aclosing, suppress
+from email.utils import formatdate
+from functools import partial
+from urllib.parse import quote, unquote
+from xml.parsers import expat
+from xml.sax.saxutils import escape
+
+import msgspec
+
+from gossipcache.errors import (
+    ConditionFailed,
+    Conflict,
+    GossipcacheError,
+    IntegrityError,
+    NotPermitted,
+    TaskNotFound,
+    UsageError,
+)
+from gossipcache.gateway.auth import Right
+from gossipcache.gateway.frontend import Dialect, is_modified_since, names_etag
+from gossipcache.gateway.objects.refs import OCTETS, Content, Value
+from gossipcache.gateway.s3.chunked import CHECKSUM_HEADERS, AwsChunks, Checksums
+from gossipcache.gateway.s3.operations import (
+    STORED_HEADERS,
+    S3Error,
+    check_delete_entry,
+    identify_operation,
+    unsupported_error,
+)
+from gossipcache.gateway.s3.sigv4 import (
+    ChunkSignatures,
+    Claim,
+    UrlClaim,
+    move_query_headers,
+    read_claim,
+    read_url_claim,
+)
+from gossipcache.httpd.server import (
+    Exchange,
+    Request,
+    byte_range,
+    read_json,
+    read_number,
+    status_of,
+)
+from gossipcache.model.ids import TaskId, task_id_of
+from gossipcache.model.units import format_utc
+from gossipcache.requests import MAX_SMALL_BYTES
+from gossipcache.system.concurrency import each
+from gossipcache.system.filesystem import Buffer
+
+XML = ("content-type", "application/xml")
+MAX_XML_BYTES = 4 * 2**20
+MAX_XML_ELEMENTS = 100_000
+"""Enough for 10,000 parts, each with all its checksums."""
+MAX_XML_TEXT = 4096
+"""The longest key has 1,024 bytes."""
+XML_STEP_BYTES = 64 * 1024
+"""In so many bytes of a document, an element must begin."""
+MAX_KEYS = 1000
+"""Most keys in one list, or in one request to delete them."""
+MAX_PARTS = 10_000
+AT_ONCE = 32
+"""So many names or parts of one request are worked on at the same time."""
+NO_TAGS = b"<Tagging><TagSet></TagSet></Tagging>"
+NAMESPACE = ' xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
+_BUCKET = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
+_SHA256 = re.compile(r"[0-9a-f]{64}")
+_CONTROLS = {code: f"&#{code};" for code in range(32)}
+
+
+class UploadHeaders(msgspec.Struct):
+    """What the first request of a multipart upload says about the object."""
+
+    type: str
+    metadata: dict[str, str]
+    salt: str
+    """Makes the ids of two uploads differ."""
+
+
+class S3(Dialect):
+    """`/s3/`."""
+
+    async def answer(self, exchange: Exchange) -> None:
+        """Answers a request."""
+        request = move_query_headers(exchange.request)
+        path = unquote(request.target.partition("?")[0]).lstrip("/")
+        bucket, _, key = path.partition("/")[2].partition("/")
+        if not bucket:
+            identify_operation(request, "service")
+            await self._list_buckets(exchange)
+        elif not _BUCKET.fullmatch(bucket):
+            hint = "use 3 to 63 small letters, digits, dots and dashes"
+            raise S3Error(400, "InvalidBucketName", f"{bucket!r} cannot be a bucket", hint)
+        elif not key:
+            await self._answer_bucket(exchange, identify_operation(request, "bucket"), bucket)
+        else:
+            await self._answer_object(exchange, identify_operation(request, "object"), bucket, key)
+
+    async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
+        """Answers with an error as a document of XML."""
+        status, fields = _describe_error(error)
+        await exchange.respond(status, _document("Error", fields, namespace=""), [XML])
+
+    # Signatures
+
+    def given_right(self, request: Request) -> Right | None:
+        """The rights of the token that signed the request, or came with the request."""
+        signer = self._signer(request)
+        return super().given_right(request) if signer is None else signer[0]
+
+    def _signer(self, request: Request) -> tuple[Right, str, Claim | UrlClaim] | None:
+        """The right of the token that signed the request, the token, and the signature. None if
+        there is no signature, or if nobody needs one. Raises `S3Error` if it is wrong."""
+        if self.access.tokens is None:
+            return None
+        try:
+            claim = read_claim(request) or read_url_claim(request)
+        except ValueError as error:
+            raise S3Error(400, "AuthorizationHeaderMalformed", str(error)) from error
+        if claim is None:
+            return None
+        # Not `now`: a client on this machine signs by the local clock, even if that is wrong.
+        if not claim.begins_at <= self.node.services.env.wall_time() <= claim.ends_at:
+            raise S3Error(403, "RequestTimeTooSkewed", "the signature is too old", "set the clock")
+        found = [(right, token, claim) for right, token in self.access.tokens if claim.is_by(token)]
+        if not found:
+            hint = "the secret key must be a token of this gateway"
+            raise S3Error(403, "SignatureDoesNotMatch", "no token made this signature", hint)
+        return found[0]
+
+    # Buckets
+
+    async def _answer_bucket(self, exchange: Exchange, operation: str, bucket: str) -> None:
+        match operation:
+            case "GetBucketTagging":
+                await exchange.respond(200, NO_TAGS, [XML])
+            case "GetBucketVersioning":
+                await exchange.respond(200, _document("VersioningConfiguration", ""), [XML])
+            case "GetBucketLocation":
+                await self._check_bucket(bucket)
+                await exchange.respond(200, _document("LocationConstraint", ""), [XML])
+            case "ListMultipartUploads":
+                await exchange.respond(200, _document("ListMultipartUploadsResult", ""), [XML])
+            case "ListObjects":
+                await self._list_objects(exchange, bucket)
+            case "HeadBucket":
+                await self._check_bucket(bucket)
+                await exchange.respond(200, b"", [])
+            case "CreateBucket":
+                await self._read_document(exchange, _headers(exchange))
+                if await self._made_at(bucket) is None:
+                    value = Value(digest="", size=0, modified_at=self.now())
+                    await self.names.put(_cid(bucket), value)
+                await exchange.respond(200, b"", [("location", f"/{bucket}")])
+            case "DeleteBucket":
+                async for _ in self.names.entries(_cid(bucket, "")):
+                    raise S3Error(409, "BucketNotEmpty", f"something is in {bucket}")
+                # A bucket that an upload has made has no name, and goes with its last object.
+                await self.names.delete(_cid(bucket))
+                await exchange.respond(204, b"", [])
+            case "DeleteObjects":
+                await self._delete_objects(exchange, bucket)
+            case _:
+                raise AssertionError(operation)
+
+    async def _made_at(self, bucket: str) -> float | None:
+        """When the bucket was made, or the time of an object in it. None: there is no bucket."""
+        if found := await self.names.find(_cid(bucket)):
+            return found.value.modified_at
+        async for entry in self.names.entries(_cid(bucket, "")):
+            if entry.value is not None:
+                return entry.value.modified_at
+        return None
+
+    async def _check_bucket(self, bucket: str) -> None:
+        if await self.names.find(_cid(bucket)) is None and not await self.names.any(
+            _cid(bucket, "")
+        ):
+            raise _no_bucket(bucket)
+
+    async def _list_buckets(self, exchange: Exchange) -> None:
+        names = [entry.cid async for entry in self.names.entries("s3/", delimiter="/")]
+        rows = []
+        for name in dict.fromkeys(name.split("/")[1] for name in names):
+            made_at = await self._made_at(name)
+            if made_at is not None:
+                rows.append(
+                    _element("Bucket", _text("Name", name), _text("CreationDate", _date(made_at)))
+                )
+        owner = "<Owner><ID>gossipcache</ID><DisplayName>gossipcache</DisplayName></Owner>"
+        fields = owner + _element("Buckets", *rows)
+        await exchange.respond(200, _document("ListAllMyBucketsResult", fields), [XML])
+
+    async def _list_objects(self, exchange: Exchange, bucket: str) -> None:
+        """ListObjects, and ListObjectsV2 (`list-type=2`)."""
+        query = exchange.request.query
+        prefix, delimiter = query.get("prefix", ""), query.get("delimiter", "")
+        is_first = query.get("list-type") != "2"
+        token = query.get("continuation-token", "")
+        after = query.get("marker" if is_first else "start-after", "")
+        limit = query.get("max-keys", str(MAX_KEYS))
+        wanted = read_number(limit)
+        if wanted is None:
+            raise S3Error(400, "InvalidArgument", f"max-keys is {limit!r}")
+        count = min(wanted, MAX_KEYS)
+        coded = quote if query.get("encoding-type") == "url" else str
+        base = _cid(bucket, "")
+        rows: list[str] = []
+        last, is_truncated = "", False
+        try:
+            begin = _decoded(token).decode() if token else after
+        except ValueError as error:
+            raise S3Error(400, "InvalidArgument", "the continuation-token is not ours") from error
+        entries = self.names.entries(
+            base + prefix, after=base + begin if begin else "", delimiter=delimiter
+        )
+        async with aclosing(entries):
+            async for entry in entries:
+                if len(rows) >= count:
+                    is_truncated = count > 0
+                    break
+                last = entry.cid.removeprefix(base)
+                if entry.value is None:
+                    rows.append(_element("CommonPrefixes", _text("Prefix", coded(last))))
+                else:
+                    rows.append(_contents(coded(last), entry.value))
+        if not rows:
+            await self._check_bucket(bucket)
+        fields = [
+            _text("Name", bucket),
+            _text("Prefix", coded(prefix)),
+            _text("MaxKeys", count),
+            _text("IsTruncated", "true" if is_truncated else "false"),
+        ]
+        if delimiter:
+            fields.append(_text("Delimiter", coded(delimiter)))
+        if coded is quote:
+            fields.append(_text("EncodingType", "url"))
+        if is_first:
+            fields.append(_text("Marker", coded(after)))
+            fields += [_text("NextMarker", coded(last))] if is_truncated else []
+        else:
+            fields.append(_text("KeyCount", len(rows)))
+            fields += [_text("StartAfter", coded(after))] if after else []
+            fields += [_text("ContinuationToken", token)] if token else []
+            fields += (
+                [_text("NextContinuationToken", _encoded(last.encode()))] if is_truncated else []
+            )
+        await exchange.respond(200, _document("ListBucketResult", *fields, *rows), [XML])
+
+    async def _delete_objects(self, exchange: Exchange, bucket: str) -> None:
+        objects, options = await self._read_xml(exchange, _headers(exchange), "Object", "Delete")
+        keys = [one.get("Key", "") for one in objects]
+        if not 0 < len(keys) <= MAX_KEYS or "" in keys:
+            raise S3Error(400, "MalformedXML", f"the request does not name 1 to {MAX_KEYS} keys")
+        is_quiet = any(one.get("Quiet") == "true" for one in options)
+        rows: list[str] = []
+
+        async def delete(entry: dict[str, str]) -> None:
+            key = _text("Key", entry["Key"])
+            try:
+                check_delete_entry(entry)
+                conditions = {"if-match": entry["ETag"]} if "ETag" in entry else {}
+                await self._delete(_cid(bucket, entry["Key"]), conditions)
+            except GossipcacheError as error:
+                rows.append(_element("Error", key, _describe_error(error)[1]))
+            else:
+                if not is_quiet:
+                    rows.append(_element("Deleted", key))
+
+        unique = {tuple(entry.items()): entry for entry in objects}
+        await each(unique.values(), delete, at_once=AT_ONCE)
+        await exchange.respond(200, _document("DeleteResult", *rows), [XML])
+
+    # Objects
+
+    async def _answer_object(
+        self, exchange: Exchange, operation: str, bucket: str, key: str
+    ) -> None:
+        headers, cid = _headers(exchange), _cid(bucket, key)
+        match operation:
+            case "GetObjectTagging":
+                await exchange.respond(200, NO_TAGS, [XML])
+            case "GetObject" | "HeadObject":
+                await self._send(exchange, await self._value(bucket, key))
+            case "CopyObject":
+                source = await self._copied(headers)
+                value = msgspec.structs.replace(source, modified_at=self.now())
+                if headers.get("x-amz-metadata-directive") == "REPLACE":
+                    kind, metadata = _described(headers)
+                    value = msgspec.structs.replace(value, type=kind, metadata=metadata)
+                instead_of = await self.condition(headers, cid)
+                await self.names.put(cid, value, instead_of=instead_of)
+                fields = _text("LastModified", _date(value.modified_at)), _text("ETag", value.etag)
+                await exchange.respond(200, _document("CopyObjectResult", *fields), [XML])
+            case "PutObject":
+                instead_of = await self.condition(headers, cid)
+                content = await self._receive(exchange, (task_id_of(cid, ""),))
+                kind, metadata = _described(headers)
+                value = await self.store(
+                    cid, content, kind=kind, metadata=metadata, instead_of=instead_of
+                )
+                await exchange.respond(200, b"", [("etag", value.etag)])
+            case "DeleteObject":
+                await self._delete(cid, headers)
+                await exchange.respond(204, b"", [])
+            case _:
+                await self._answer_upload(exchange, operation, bucket, key)
+
+    async def _delete(self, cid: str, conditions: Mapping[str, str]) -> None:
+        version = await self.condition(conditions, cid)
+        if version is None:
+            await self.names.delete(cid)
+        elif version != "none":
+            with suppress(Conflict):
+                if await self.names.delete(cid, version=version):
+                    return
+            raise ConditionFailed("the object has changed")
+
+    async def _value(self, bucket: str, key: str) -> Value:
+        found = await self.names.find(_cid(bucket, key))
+        if found is None:
+            raise TaskNotFound(f"there is no {key!r} in {bucket}", "put it there first")
+        return found.value
+
+    async def _send(self, exchange: Exchange, value: Value) -> None:
+        request = exchange.request
+        if "partNumber" in request.query and value.parts:
+            raise unsupported_error("'partNumber'")
+        if not _evaluate_read_conditions(request.headers, value):
+            await exchange.respond(304, b"", [("etag", value.etag)])
+            return
+        headers = {"content-type": value.type, **_kept(value.metadata)}
+        headers["last-modified"] = formatdate(value.modified_at, usegmt=True)
+        # A presigned URL can override these response headers.
+        for name in ("content-type", *STORED_HEADERS):
+            if text := request.query.get(f"response-{name}"):
+                headers[name] = text
+        await self.contents.send(exchange, value.contents, value.etag, list(headers.items()))
+
+    async def _copied(self, headers: Mapping[str, str]) -> Value:
+        """The object that the request copies."""
+        name = unquote(headers["x-amz-copy-source"].partition("?")[0])
+        bucket, _, key = name.lstrip("/").partition("/")
+        value = await self._value(bucket, key)
+        if not _evaluate_read_conditions(headers, value, "x-amz-copy-source-"):
+            raise ConditionFailed("the source has not changed")
+        return value
+
+    # Multipart uploads
+
+    async def _answer_upload(
+        self, exchange: Exchange, operation: str, bucket: str, key: str
+    ) -> None:
+        match operation:
+            case "CreateMultipartUpload":
+                salt = self.node.services.env.entropy(8).hex()
+                headers = msgspec.json.encode(UploadHeaders(*_described(_headers(exchange)), salt))
+                fields = [_text("Bucket", bucket), _text("Key", key)]
+                fields.append(_text("UploadId", _encoded(headers)))
+                document = _document("InitiateMultipartUploadResult", *fields)
+                await exchange.respond(200, document, [XML])
+            case "UploadPartCopy":
+                part = await self._copy_part(_headers(exchange))
+                fields = [_text("LastModified", _date(self.now())), _text("ETag", _part_etag(part))]
+                await exchange.respond(200, _document("CopyPartResult", *fields), [XML])
+            case "UploadPart":
+                part = await self._receive(exchange, ())
+                await exchange.respond(200, b"", [("etag", _part_etag(part))])
+            case "CompleteMultipartUpload":
+                await self._complete(exchange, bucket, key)
+            case "AbortMultipartUpload":
+                await exchange.respond(204, b"", [])
+            case _:
+                raise AssertionError(operation)
+
+    async def _copy_part(self, headers: Mapping[str, str]) -> Content:
+        value = await self._copied(headers)
+        wanted = headers.get("x-amz-copy-source-range")
+        start, stop = byte_range(wanted, value.size) or (0, value.size)
+        if wanted not in (None, f"bytes={start}-{stop - 1}"):  # The source may be shorter by now.
+            message = f"the source has {value.size} bytes, and not all of {wanted}"
+            raise S3Error(416, "InvalidRange", message, "begin the copy again")
+        at = 0
+        for content in value.contents:
+            if (start, stop) == (at, at + content.size):
+                return content
+            at += content.size
+        async with self.contents.chunks(value.contents, start, stop) as parts:
+            return await self.contents.put(parts, needed_by=())
+
+    async def _complete(self, exchange: Exchange, bucket: str, key: str) -> None:
+        """Puts the parts together. Copies nothing."""
+        request, cid = exchange.request, _cid(bucket, key)
+        upload = _read_upload_id(request.query["uploadId"])
+        # Here the x-amz-checksum-* headers describe the object, not the request's body.
+        headers = _headers(exchange)
+        checksums = {name: headers.pop(name) for name in CHECKSUM_HEADERS if name in headers}
+        (records,) = await self._read_xml(exchange, headers, "Part")
+        numbers = [read_number(one.get("PartNumber", "").strip()) or 0 for one in records]
+        if numbers != sorted(set(numbers)) or not 0 < len(numbers) <= MAX_PARTS:
+            raise S3Error(400, "InvalidPartOrder", "the parts are not in order")
+        digests = ["sha256:" + one.get("ETag", "").strip().strip('"') for one in records]
+        known = [digest for digest in digests if _SHA256.fullmatch(digest.removeprefix("sha256:"))]
+        found = await self.contents.find_all(known)
+        parts = tuple(found[digest] for digest in digests if digest in found)
+        if len(parts) < len(digests):
+            raise S3Error(400, "InvalidPart", "a part is not here", "send all parts again")
+        whole = hashlib.sha256("".join(digests).encode()).hexdigest()
+        value = Value(
+            digest=digests[0] if len(parts) == 1 else f"sha256:{whole}",
+            size=sum(part.size for part in parts),
+            modified_at=self.now(),
+            type=upload.type,
+            metadata=upload.metadata,
+            parts=parts if len(parts) > 1 else (),
+        )
+        if headers.get("x-amz-mp-object-size", str(value.size)) != str(value.size):
+            raise UsageError(f"invalid x-amz-mp-object-size: the parts have {value.size} bytes")
+        await self._verify_stored(parts, checksums)
+        await self.names.put(cid, value, instead_of=await self.condition(headers, cid))
+        fields = _text("Bucket", bucket), _text("Key", key), _text("ETag", value.etag)
+        document = _document("CompleteMultipartUploadResult", _text("Location", request.target),
+                             *fields)  # fmt: skip
+        await exchange.respond(200, document, [XML])
+
+    # Bodies
+
+    async def _receive(self, exchange: Exchange, needed_by: tuple[TaskId, ...]) -> Content:
+        """Puts the body of a request into the cache, if that is what the client says it is.
+        `needed_by`: see `Contents.receive`."""
+        headers = _headers(exchange)
+        payload_hash = headers.get("x-amz-content-sha256", "")
+        digest = f"sha256:{payload_hash}" if _SHA256.fullmatch(payload_hash) else None
+        is_large = int(headers.get("content-length", 0)) > MAX_SMALL_BYTES
+        is_optional = is_large and "expect" in headers  # The client waits, and need not send it.
+        if digest and is_optional and (kept := await self.contents.kept(digest)):
+            await self._verify_stored([kept], headers)
+            return kept
+        async with aclosing(self._checked_body(exchange, headers)) as body:
+            return await self.contents.put(body, digest, needed_by)
+
+    async def _verify_stored(self, contents: Sequence[Content], headers: Mapping[str, str]) -> None:
+        """Raise `IntegrityError` unless `contents` match the checksums in `headers`, if any."""
+        checksums = Checksums(headers)
+        if checksums.is_empty:
+            return
+        async with self.contents.chunks(contents, 0, sum(one.size for one in contents)) as parts:
+            async for part in parts:
+                await self.node.services.env.workers.run(partial(checksums.update, part))
+        checksums.check({})
+
+    async def _checked_body(
+        self, exchange: Exchange, headers: Mapping[str, str]
+    ) -> AsyncGenerator[Buffer, None]:
+        """Yield the decoded body, then verify it. The caller verifies x-amz-content-sha256."""
+        run = self.node.services.env.workers.run
+        payload_hash = headers.get("x-amz-content-sha256", "")
+        checksums, chunks, size = Checksums(headers), None, 0
+        # Clients that do not sign their requests omit x-amz-content-sha256.
+        is_chunked = "aws-chunked" in headers.get("content-encoding", "")
+        if payload_hash.startswith("STREAMING-") or (is_chunked and not payload_hash):
+            signatures = None
+            is_signed = payload_hash.startswith("STREAMING-AWS4")
+            if is_signed and (signer := self._signer(exchange.request)):
+                _, token, claim = signer
+                signatures = ChunkSignatures(claim, token) if isinstance(claim, Claim) else None
+            chunks = AwsChunks(signatures)
+        async with aclosing(exchange.body()) as parts:
+            async for part in parts:
+                data = part if chunks is None else await run(partial(chunks.read, part))
+                if not checksums.is_empty:
+                    await run(partial(checksums.update, data))
+                size += len(data)
+                yield data  # noqa: ASYNC119 (no cancel scope)
+        checksums.check({} if chunks is None else chunks.end())
+        if int(headers.get("x-amz-decoded-content-length", size)) != size:
+            message = f"invalid x-amz-decoded-content-length: the body has {size} bytes"
+            raise S3Error(400, "IncompleteBody", message, "send it again")
+
+    async def _read_document(self, exchange: Exchange, headers: Mapping[str, str]) -> bytes:
+        data = bytearray()
+        async with aclosing(self._checked_body(exchange, headers)) as parts:
+            async for part in parts:
+                data += part
+                if len(data) > MAX_XML_BYTES:
+                    message = f"cannot read the document: it exceeds {MAX_XML_BYTES} bytes"
+                    raise S3Error(400, "MaxMessageLengthExceeded", message)
+        payload_hash = headers.get("x-amz-content-sha256", "")
+        if _SHA256.fullmatch(payload_hash) and hashlib.sha256(data).hexdigest() != payload_hash:
+            raise IntegrityError("the document is not what was signed", "send it again")
+        return bytes(data)
+
+    async def _read_xml(
+        self, exchange: Exchange, headers: Mapping[str, str], *names: str
+    ) -> list[list[dict[str, str]]]:
+        """Return the elements with each of these names in the request's XML body."""
+        data = await self._read_document(exchange, headers)
+        return await self.node.services.env.workers.run(partial(_records, data, *names))
+
+
+def _describe_error(error: GossipcacheError) -> tuple[int, str]:
+    """Return the HTTP status and the XML elements that report `error`."""
+    status, name = status_of(error), "InternalError"
+    match error:
+        case S3Error():
+            status, name = error.status, error.name
+        case NotPermitted():
+            status, name = 403, "AccessDenied"
+        case ConditionFailed():
+            name = "PreconditionFailed"
+        case TaskNotFound():
+            name = "NoSuchKey"
+        case IntegrityError():
+            status, name = 400, "BadDigest"
+        case UsageError():
+            name = "InvalidRequest"
+        case _ if status == 503:
+            name = "ServiceUnavailable"
+    return status, _text("Code", name) + _text("Message", str(error))
+
+
+def _headers(exchange: Exchange) -> dict[str, str]:
+    """Return the request's headers, including those in the query of a presigned URL."""
+    return move_query_headers(exchange.request).headers
+
+
+def _evaluate_read_conditions(headers: Mapping[str, str], value: Value, prefix: str = "") -> bool:
+    """Return False if the client already has `value` (RFC 9110, 13.2.2).
+
+    Raises `ConditionFailed` if it requires another value. `prefix` precedes each header's name.
+    """
+    if (wanted := headers.get(f"{prefix}if-match")) is not None:
+        has_changed = not names_etag(wanted, value.etag)
+    else:
+        has_changed = bool(is_modified_since(headers.get(f"{prefix}if-unmodified-since"), value))
+    if has_changed:
+        raise ConditionFailed("the object has changed")
+    if (known := headers.get(f"{prefix}if-none-match")) is not None:
+        return not names_etag(known, value.etag)
+    return is_modified_since(headers.get(f"{prefix}if-modified-since"), value) is not False
+
+
+def _kept(headers: Mapping[str, str]) -> dict[str, str]:
+    """The headers that an object can have."""
+    return {
+        name: text
+        for name, text in headers.items()
+        if name in STORED_HEADERS or name.startswith("x-amz-meta-")
+    }
+
+
+def _described(headers: Mapping[str, str]) -> tuple[str, dict[str, str]]:
+    """The type of an object, and the other headers that are kept with it."""
+    kept = _kept(headers)
+    codings = [one.strip() for one in kept.pop("content-encoding", "").split(",")]
+    if coding := ",".join(one for one in codings if one not in ("", "aws-chunked")):
+        kept["content-encoding"] = coding
+    return headers.get("content-type", OCTETS), kept
+
+
+def _cid(bucket: str, *key: str) -> str:
+    return "/".join(("s3", bucket, *key))
+
+
+def _part_etag(part: Content) -> str:
+    return f'"{part.digest.removeprefix("sha256:")}"'
+
+
+def _read_upload_id(text: str) -> UploadHeaders:
+    try:
+        return read_json(_decoded(text), UploadHeaders)
+    except ValueError as error:
+        raise S3Error(404, "NoSuchUpload", "there is no such upload", "begin a new one") from error
+
+
+def _encoded(data: bytes) -> str:
+    """Text that can stand in a URL and in XML as it is."""
+    return urlsafe_b64encode(data).decode().rstrip("=")
+
+
+def _decoded(text: str) -> bytes:
+    """The reverse. Raises `ValueError`."""
+    return urlsafe_b64decode(text + "=" * (-len(text) % 4))
+
+
+def _no_bucket(bucket: str) -> S3Error:
+    hint = f"`aws s3 mb s3://{bucket}` makes it, and so does the first object"
+    return S3Error(404, "NoSuchBucket", f"there is no bucket {bucket!r}", hint)
+
+
+# XML
+
+
+def _text(name: str, value: object) -> str:
+    """An element with text. Control characters stand in it as numbers, or they would be lost."""
+    return _element(name, escape(str(value)).translate(_CONTROLS))
+
+
+def _element(name: str, *inner: str) -> str:
+    return f"<{name}>{''.join(inner)}</{name}>"
+
+
+def _document(name: str, *inner: str, namespace: str = NAMESPACE) -> bytes:
+    text = f'<?xml version="1.0" encoding="UTF-8"?>\n<{name}{namespace}>{"".join(inner)}</{name}>'
+    return text.encode()
+
+
+def _contents(key: str, value: Value) -> str:
+    fields = {
+        "Key": key,
+        "LastModified": _date(value.modified_at),
+        "ETag": value.etag,
+        "Size": value.size,
+        "StorageClass": "STANDARD",
+    }
+    return _element("Contents", *(_text(name, text) for name, text in fields.items()))
+
+
+def _date(at: float) -> str:
+    return format_utc(at).replace(" ", "T")
+
+
+def _records(data: bytes, *names: str) -> list[list[dict[str, str]]]:
+    """For each name, the texts in all elements of this name, by the names of their children.
+    Entities are refused, since they can grow without bound. So is what keeps the parser busy for
+    long."""
+    parser = expat.ParserCreate(namespace_separator=" ")
+    parser.buffer_text = True  # Otherwise each line comes alone.
+    found: dict[str, list[dict[str, str]]] = {name: [] for name in names}
+    path: list[str] = [""]
+    count = 0
+
+    def malformed(what: str) -> S3Error:
+        return S3Error(400, "MalformedXML", f"the document {what}")
+
+    def refuse(*_about: object) -> None:
+        raise malformed("has a DTD")
+
+    def begin(tag: str, _attributes: object) -> None:
+        nonlocal count
+        count += 1
+        if count > MAX_XML_ELEMENTS:
+            raise malformed("has too many elements")
+        path.append(tag.rpartition(" ")[2])
+        if path[-2] in found:
+            found[path[-2]][-1][path[-1]] = ""
+        if path[-1] in found:
+            found[path[-1]].append({})
+
+    def read(text: str) -> None:
+        if path[-2] in found:
+            record = found[path[-2]][-1]
+            record[path[-1]] += text
+            if len(record[path[-1]]) > MAX_XML_TEXT:
+                raise malformed("has a text that is too long")
+
+    parser.StartDoctypeDeclHandler = refuse
+    parser.StartElementHandler = begin
+    parser.EndElementHandler = lambda _tag: path.pop()
+    parser.CharacterDataHandler = read
+    try:
+        for start in range(0, len(data), XML_STEP_BYTES):
+            before, step = count, data[start : start + XML_STEP_BYTES]
+            parser.Parse(step, False)
+            if count == before and len(step) == XML_STEP_BYTES:
+                raise malformed("has an element that is too long")
+        parser.Parse(b"", True)
+    except expat.ExpatError as error:
+        raise malformed(f"is no XML ({error})") from error
+    return list(found.values())

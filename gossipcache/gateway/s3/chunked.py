@@ -1,0 +1,163 @@
+"""Bodies of S3 requests: the encoding `aws-chunked`, and checksums.
+
+Each chunk begins with a line `SIZE;chunk-signature=SIGNATURE`. Headers can follow the last one,
+whose size is 0. See "Transferring Payload in Multiple Chunks" in the API reference of Amazon S3.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from base64 import b64encode
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Protocol
+
+from gossipcache.errors import IntegrityError, UsageError
+from gossipcache.gateway.s3.sigv4 import ChunkSignatures
+from gossipcache.system.filesystem import Buffer
+
+MAX_LINE_BYTES = 1024
+MAX_TRAILERS = 16
+"""Headers behind the content."""
+_HEAD = re.compile(rb"([0-9a-fA-F]{1,12})(?:;chunk-signature=([0-9a-f]{64}))?\s*")
+
+
+class AwsChunks:
+    """Takes the content out of the chunks. `signatures`: None if they need not be checked."""
+
+    def __init__(self, signatures: ChunkSignatures | None) -> None:
+        self._signatures = signatures
+        self._line = b""
+        """The beginning of a line whose end has not come."""
+        self._left = 0
+        """Missing bytes of the current chunk."""
+        self._signature = ""
+        self._hash = hashlib.sha256()
+        self._is_last = False
+        self._trailers: dict[str, str] = {}
+
+    def read(self, data: Buffer) -> bytes:
+        """The content in the next part of the body. Raises `UsageError`, `IntegrityError`."""
+        found, rest = [], memoryview(data)
+        while rest:
+            if self._left:
+                part, rest = rest[: self._left], rest[self._left :]
+                found.append(part)
+                self._left -= len(part)
+                if self._signatures is not None:
+                    self._hash.update(part)
+                    if not self._left:
+                        self._check_chunk(self._signatures)
+                continue
+            head = bytes(rest[:MAX_LINE_BYTES])
+            end = head.find(b"\n") + 1
+            self._line += head[:end] if end else head
+            rest = rest[end or len(head) :]
+            if end:
+                self._read_line(self._line.strip())
+                self._line = b""
+            elif len(self._line) > MAX_LINE_BYTES:
+                raise UsageError("a chunk has no length")
+        return b"".join(found)
+
+    def end(self) -> dict[str, str]:
+        """The headers that came behind the content. Raises `IntegrityError` if some of it is
+        missing."""
+        if not self._is_last:
+            raise IntegrityError("the end of the content is missing", "send it again")
+        signature = self._trailers.pop("x-amz-trailer-signature", "")
+        if self._signatures is not None and self._trailers:
+            _check(self._signatures.check_trailers(self._trailers, signature))
+        return self._trailers
+
+    def _read_line(self, line: bytes) -> None:
+        if not line:
+            return  # the end of a chunk, or of the body
+        if self._is_last:
+            name, _, value = line.decode("latin-1").partition(":")
+            self._trailers[name.strip().lower()] = value.strip()
+            if len(self._trailers) > MAX_TRAILERS:
+                raise UsageError("too many headers follow the content")
+            return
+        head = _HEAD.fullmatch(line)
+        if head is None:
+            raise UsageError("a chunk has no length")
+        self._left, self._signature = int(head[1], 16), (head[2] or b"").decode()
+        self._is_last = not self._left
+        if self._is_last and self._signatures is not None:
+            self._check_chunk(self._signatures)
+
+    def _check_chunk(self, signatures: ChunkSignatures) -> None:
+        _check(signatures.check_chunk(self._hash.hexdigest(), self._signature))
+        self._hash = hashlib.sha256()
+
+
+def _check(is_right: bool) -> None:
+    if not is_right:
+        raise IntegrityError("a part of the content has a wrong signature", "send it again")
+
+
+class _Hash(Protocol):
+    def update(self, data: Buffer, /) -> None: ...
+    def digest(self) -> bytes: ...
+
+
+class _Crc:
+    """A CRC with the interface of `hashlib`."""
+
+    def __init__(self, model: str, size_bytes: int) -> None:
+        import anycrc  # Only S3 uploads need this extension module.
+
+        self._model = anycrc.Model(model)
+        self._size_bytes = size_bytes
+        self._value: int = self._model.calc(b"")
+
+    def update(self, data: Buffer) -> None:
+        self._value = self._model.calc(data, self._value)
+
+    def digest(self) -> bytes:
+        return self._value.to_bytes(self._size_bytes, "big")
+
+
+_CHECKSUMS: dict[str, Callable[[], _Hash]] = {
+    "content-md5": hashlib.md5,
+    "x-amz-checksum-crc32": partial(_Crc, "CRC32-ISO-HDLC", 4),
+    "x-amz-checksum-crc32c": partial(_Crc, "CRC32-ISCSI", 4),
+    "x-amz-checksum-crc64nvme": partial(_Crc, "CRC64-NVME", 8),
+    "x-amz-checksum-md5": hashlib.md5,
+    "x-amz-checksum-sha1": hashlib.sha1,
+    "x-amz-checksum-sha256": hashlib.sha256,
+    "x-amz-checksum-sha512": hashlib.sha512,
+}
+CHECKSUM_HEADERS = tuple(name for name in _CHECKSUMS if name.startswith("x-amz-"))
+
+
+class Checksums:
+    """The checksums that a request's `headers` carry, or announce as a trailer."""
+
+    def __init__(self, headers: Mapping[str, str]) -> None:
+        self._expected = [(name, headers[name]) for name in _CHECKSUMS if name in headers]
+        self._trailers = {headers["x-amz-trailer"]} if "x-amz-trailer" in headers else set()
+        names = self._trailers.union(name for name, _ in self._expected)
+        self._hashes = {name: _CHECKSUMS[name]() for name in names}
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is nothing to verify."""
+        return not self._hashes
+
+    def update(self, data: Buffer) -> None:
+        """Adds the next bytes."""
+        for one in self._hashes.values():
+            one.update(data)
+
+    def check(self, trailers: Mapping[str, str]) -> None:
+        """Raise `IntegrityError` on a mismatch, or `UsageError` on unexpected `trailers`."""
+        if trailers.keys() != self._trailers:
+            raise UsageError(
+                "invalid trailers: they differ from x-amz-trailer", "announce the one that you send"
+            )
+        for name, expected in (*self._expected, *trailers.items()):
+            if b64encode(self._hashes[name].digest()).decode() != expected:
+                raise IntegrityError(f"the content has another {name}", "send it again")

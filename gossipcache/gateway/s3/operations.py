@@ -1,0 +1,227 @@
+"""The S3 operations that we support, and the parameters that each accepts.
+
+S3 selects features by query parameters and headers, so ignoring an unknown one can destroy data:
+a PUT with `x-amz-write-offset-bytes` means "append". We accept only what we implement or can
+safely ignore, and refuse the rest.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Literal
+
+from gossipcache.errors import GossipcacheError
+from gossipcache.gateway.s3.chunked import CHECKSUM_HEADERS
+from gossipcache.httpd.server import Request
+
+Resource = Literal["service", "bucket", "object"]
+Allowlist = Mapping[str, str]
+"""Maps each accepted name to a regular expression for its accepted values."""
+
+STORED_HEADERS = (
+    "cache-control", "content-disposition", "content-encoding", "content-language", "expires",
+)  # fmt: skip
+"""Headers that are stored with an object, besides Content-Type and `x-amz-meta-*`."""
+
+_CHECKED_HEADERS = ("x-amz-", "if-", "content-range", "trailer")
+"""Prefixes of the headers that need an entry. Proxies and SDKs add others freely."""
+_METADATA_HEADER = re.compile(r"x-amz-meta-[\w!#$%&'*+.^`|~-]+", re.ASCII)
+_ANY = ".*"
+
+
+class S3Error(GossipcacheError):
+    """An error with an S3 error code."""
+
+    def __init__(self, status: int, name: str, message: str, hint: str | None = None) -> None:
+        super().__init__(message, hint)
+        self.status = status
+        self.name = name
+
+
+@dataclass(frozen=True)
+class Operation:
+    """An operation, named as in the S3 API reference."""
+
+    name: str
+    method: str
+    resource: Resource
+    selectors: tuple[str, ...] = ()
+    """The query parameters and headers that distinguish it from the operations after it."""
+    query: Allowlist = field(default_factory=dict)
+    headers: Allowlist = field(default_factory=dict)
+
+
+def _allow(*names: str) -> dict[str, str]:
+    return dict.fromkeys(names, _ANY)
+
+
+_COMMON_QUERY = _allow("AWSAccessKeyId", "Expires", "Signature", "x-id")
+_COMMON_HEADERS = {
+    **_allow("x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-expires"),
+    **_allow("x-amz-security-token", "x-amz-signature", "x-amz-signedheaders"),
+    **_allow("x-amz-api-version", "x-amz-request-payer", "x-amz-te", "x-amz-user-agent"),
+    "x-amz-content-sha256": (
+        "[0-9a-f]{64}|UNSIGNED-PAYLOAD|STREAMING-UNSIGNED-PAYLOAD-TRAILER"
+        "|STREAMING-AWS4-HMAC-SHA256-PAYLOAD(-TRAILER)?"
+    ),
+}
+_CHECKSUMS = _allow(*CHECKSUM_HEADERS, "x-amz-sdk-checksum-algorithm")
+_BODY = {
+    **_CHECKSUMS,
+    "x-amz-decoded-content-length": "[0-9]{1,20}",
+    "x-amz-trailer": "|".join(CHECKSUM_HEADERS),
+}
+# These ACLs grant nothing beyond what tokens do.
+_ACL = {"x-amz-acl": "|private|bucket-owner-read|bucket-owner-full-control"}
+_NEW_OBJECT = {
+    **_ACL,
+    **_allow("x-amz-meta-*", "x-amz-checksum-algorithm", "x-amz-storage-class"),
+    "x-amz-tagging": "",
+}
+_WRITE_CONDITIONS = _allow("if-match", "if-none-match", "if-unmodified-since")
+_READ_CONDITIONS = _WRITE_CONDITIONS | _allow("if-modified-since")
+_COPY_SOURCE = {
+    "x-amz-copy-source": r"[^?]+(\?versionId=null)?",
+    **_allow(*(f"x-amz-copy-source-{name}" for name in _READ_CONDITIONS)),
+}
+# In a bucket without versioning, this is the version of every object.
+_VERSION = {"versionId": "null"}
+_LISTING = {**_allow("delimiter", "prefix"), "encoding-type": "url"}
+_READ_QUERY = {
+    **_VERSION,
+    **_allow(*(f"response-{name}" for name in ("content-type", *STORED_HEADERS))),
+    "partNumber": "1",
+}
+_READ_HEADERS = _READ_CONDITIONS | _allow("if-range", "x-amz-checksum-mode")
+
+OPERATIONS = (
+    Operation("ListBuckets", "GET", "service", query=_allow("max-buckets")),
+    Operation("GetBucketLocation", "GET", "bucket", ("location",)),
+    Operation("GetBucketTagging", "GET", "bucket", ("tagging",)),
+    Operation("GetBucketVersioning", "GET", "bucket", ("versioning",)),
+    Operation(
+        "ListMultipartUploads",
+        "GET",
+        "bucket",
+        ("uploads",),
+        query=_LISTING | _allow("key-marker", "max-uploads", "upload-id-marker"),
+    ),
+    Operation(
+        "ListObjects",
+        "GET",
+        "bucket",
+        query={
+            **_LISTING,
+            **_allow("continuation-token", "fetch-owner", "marker", "max-keys", "start-after"),
+            "list-type": "2",
+        },
+        headers=_allow("x-amz-optional-object-attributes"),
+    ),
+    Operation("HeadBucket", "HEAD", "bucket"),
+    Operation(
+        "CreateBucket",
+        "PUT",
+        "bucket",
+        headers={
+            **_ACL,
+            **_BODY,
+            "x-amz-bucket-object-lock-enabled": "(?i)false",
+            "x-amz-object-ownership": _ANY,
+        },
+    ),
+    Operation("DeleteBucket", "DELETE", "bucket"),
+    Operation("DeleteObjects", "POST", "bucket", ("delete",), headers=_BODY),
+    Operation("GetObjectTagging", "GET", "object", ("tagging",), query=_VERSION),
+    Operation("GetObject", "GET", "object", query=_READ_QUERY, headers=_READ_HEADERS),
+    Operation("HeadObject", "HEAD", "object", query=_READ_QUERY, headers=_READ_HEADERS),
+    Operation(
+        "UploadPartCopy",
+        "PUT",
+        "object",
+        ("uploadId", "partNumber", "x-amz-copy-source"),
+        headers=_COPY_SOURCE | _allow("x-amz-copy-source-range"),
+    ),
+    Operation("UploadPart", "PUT", "object", ("uploadId", "partNumber"), headers=_BODY),
+    Operation(
+        "CopyObject",
+        "PUT",
+        "object",
+        ("x-amz-copy-source",),
+        headers={
+            **_COPY_SOURCE,
+            **_NEW_OBJECT,
+            **_WRITE_CONDITIONS,
+            "x-amz-metadata-directive": "COPY|REPLACE",
+            # No object has tags or annotations to copy.
+            **_allow("x-amz-object-annotation-directive", "x-amz-tagging-directive"),
+        },
+    ),
+    Operation("PutObject", "PUT", "object", headers=_BODY | _NEW_OBJECT | _WRITE_CONDITIONS),
+    Operation(
+        "CreateMultipartUpload",
+        "POST",
+        "object",
+        ("uploads",),
+        headers=_NEW_OBJECT | _allow("x-amz-checksum-type", "x-amz-sdk-checksum-algorithm"),
+    ),
+    Operation(
+        "CompleteMultipartUpload",
+        "POST",
+        "object",
+        ("uploadId",),
+        headers={
+            **_WRITE_CONDITIONS,
+            **_allow("x-amz-checksum-type", "x-amz-mp-object-size"),
+            # This excludes a composite checksum, which ends with "-" and the number of parts.
+            **dict.fromkeys(CHECKSUM_HEADERS, "[^-]*"),
+        },
+    ),
+    Operation("AbortMultipartUpload", "DELETE", "object", ("uploadId",)),
+    Operation("DeleteObject", "DELETE", "object", query=_VERSION, headers=_WRITE_CONDITIONS),
+)
+
+_DELETE_ENTRY = _allow("ETag", "Key") | {"VersionId": "null"}
+
+
+def identify_operation(request: Request, resource: Resource) -> str:
+    """Return the name of the operation that `request` invokes.
+
+    Headers that a presigned URL carries in its query must have been moved to `request.headers`.
+    Raises `S3Error` if the operation, or any of its parameters, is not supported.
+    """
+    headers = {
+        "x-amz-meta-*" if _METADATA_HEADER.fullmatch(name) else name: value
+        for name, value in request.headers.items()
+        if name.startswith(_CHECKED_HEADERS)
+    }
+    names = request.query.keys() | headers.keys()
+    for operation in OPERATIONS:
+        is_match = (operation.method, operation.resource) == (request.method, resource)
+        if is_match and names.issuperset(operation.selectors):
+            selectors = _allow(*operation.selectors)
+            _check_allowed(request.pairs, {**_COMMON_QUERY, **selectors, **operation.query})
+            _check_allowed(headers.items(), {**_COMMON_HEADERS, **operation.headers})
+            return operation.name
+    _check_allowed(request.pairs, _COMMON_QUERY)
+    raise S3Error(405, "MethodNotAllowed", f"invalid method for this resource: {request.method}")
+
+
+def check_delete_entry(entry: Mapping[str, str]) -> None:
+    """Raise `S3Error` if an `Object` element of DeleteObjects has an unsupported child."""
+    _check_allowed(entry.items(), _DELETE_ENTRY)
+
+
+def _check_allowed(parameters: Iterable[tuple[str, str]], allowed: Allowlist) -> None:
+    for name, value in parameters:
+        if name not in allowed:
+            raise unsupported_error(repr(name))
+        if not re.fullmatch(allowed[name], value, re.DOTALL):
+            raise unsupported_error(f"this value of {name!r}")
+
+
+def unsupported_error(feature: str) -> S3Error:
+    """Build the error with which S3 refuses a feature that it lacks."""
+    message = f"cannot serve the request: {feature} is not supported"
+    return S3Error(501, "NotImplemented", message, "send the request without it")

@@ -1,5 +1,0 @@
-"""Sends a file or folder to another machine, over one connection and without a cluster.
-
-One side waits and shows a code, and the other side calls it by this code (`meeting`). Either side
-can be the one that sends. `gossipcache.net.messages.handover` describes what they say.
-"""

@@ -1,0 +1,83 @@
+"""Edit `config.toml`, the only place where settings persist."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from gossipcache.errors import NotPermitted, UsageError
+from gossipcache.home.directory import Home, write_private
+from gossipcache.home.settings import load_settings, parse_config, to_toml_value
+
+
+def read_config_text(home: Home) -> str:
+    """Return the text of `config.toml`, which is empty if the file does not exist."""
+    try:
+        return home.config_path.read_text(encoding="utf-8")
+    except FileNotFoundError:
+        return ""
+    except NotADirectoryError as error:
+        raise UsageError(f"{home.path} is not a folder", "give another --home") from error
+    except (OSError, UnicodeDecodeError) as error:
+        raise UsageError(f"cannot read {home.config_path} ({error})", "correct the file") from error
+
+
+def update_config(
+    home: Home, changes: Mapping[str, object], check: Callable[[str, str], None] | None = None
+) -> None:
+    """Set keys in `config.toml` atomically, keeping its comments. A value of None removes the key.
+
+    `check` receives the old and the new text, and may raise to reject the change. Raises
+    `UsageError` if the result would be invalid, and `NotPermitted` if the file is read-only.
+    """
+    name = str(home.config_path)
+    values = {key: to_toml_value(key, value) for key, value in changes.items() if value is not None}
+    with home.editing_config():
+        old_text = read_config_text(home)
+        old = parse_config(old_text, name)
+        new = {key: value for key, value in old.items() if key not in changes} | values
+        if new == old:
+            return
+        new_text = _edit_toml(old_text, {key: values.get(key) for key in changes})
+        if parse_config(new_text, name) != new:
+            raise UsageError(f"cannot edit {name}: its layout is not supported", "edit it by hand")
+        load_settings({}, {}, new_text, name)
+        if check is not None:
+            check(old_text, new_text)
+        _replace_file(home.config_path, new_text)
+
+
+def _edit_toml(text: str, changes: Mapping[str, object]) -> str:
+    import tomlkit  # Slow to import, and most starts change nothing.
+
+    document = tomlkit.parse(text)
+    for key, value in changes.items():
+        table: Any = document
+        name = key
+        if "." in key and key not in document:
+            group, _, name = key.partition(".")
+            if group not in document and value is not None:
+                document[group] = tomlkit.table()
+            table = document.get(group, {})
+        if value is not None:
+            table[name] = value
+        elif name in table:
+            del table[name]
+    return tomlkit.dumps(document)
+
+
+def _replace_file(path: Path, text: str) -> None:
+    target = Path(os.path.realpath(path))  # Keep a symlink, as into a repository of dotfiles.
+    mode = stat.S_IMODE(target.stat().st_mode) if target.exists() else None
+    # rename(2) would replace a read-only file, so we have to check for ourselves.
+    if mode is not None and not (mode & 0o222 and os.access(target, os.W_OK)):
+        raise NotPermitted(
+            f"cannot write {path}: it is read-only",
+            "make it writable, or change it where it is managed",
+        )
+    write_private(target, text.encode())
+    if mode is not None and mode != stat.S_IMODE(target.stat().st_mode):
+        target.chmod(mode)

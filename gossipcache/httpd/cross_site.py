@@ -1,0 +1,50 @@
+"""Keep web pages from using a node's TCP ports through the user's browser."""
+
+from __future__ import annotations
+
+from gossipcache.errors import NotPermitted
+from gossipcache.httpd.server import Request, with_port
+from gossipcache.model.ids import Address, is_numeric, is_unicast
+
+
+def check_host(request: Request, address: Address) -> None:
+    """Raise `NotPermitted` unless the Host header names the listener at `address`.
+
+    This defeats DNS rebinding, in which a page makes its own host name resolve to this machine.
+    """
+    host = with_port(request.headers.get("host", "").lower(), request.scheme)
+    names = [address.host, *(("localhost", "127.0.0.1", "::1") if address.is_loopback else ())]
+    if host in {str(Address(name, address.port)) for name in names}:
+        return
+    is_wildcard = is_numeric(address.host) and not is_unicast(address.host)
+    if is_wildcard and is_numeric(host.rpartition(":")[0].strip("[]")):
+        return  # Rebinding needs a name.
+    raise NotPermitted(f"invalid Host header: {host!r}", "use the address in `node status`")
+
+
+def check_same_origin(request: Request, *, allow_links: bool = False) -> None:
+    """Raise `NotPermitted` if a browser sent the request on behalf of another site.
+
+    `allow_links` permits top-level navigation. A page can navigate without a click, so allow it
+    only where a GET has no effect outside the cluster.
+    """
+    headers = request.headers
+    host = with_port(headers.get("host", "").lower(), request.scheme)
+    origin = headers.get("origin")
+    # We ignore the scheme, because a reverse proxy may terminate TLS.
+    is_foreign = (
+        origin is not None and with_port(origin.lower().partition("://")[2], request.scheme) != host
+    )
+    # Browsers omit Origin from links, frames, images and scripts.
+    is_cross_site = headers.get("sec-fetch-site") in ("cross-site", "same-site")
+    is_link = (
+        headers.get("sec-fetch-mode") == "navigate"
+        and headers.get("sec-fetch-dest", "document") == "document"
+    )
+    # A prefetch that a page triggers can claim "Sec-Fetch-Site: none", like a typed address.
+    is_prefetch = "sec-purpose" in headers
+    if is_foreign or is_prefetch or (is_cross_site and not (allow_links and is_link)):
+        raise NotPermitted(
+            "cannot serve the request: a page of another site sent it",
+            "paste the address into the browser's address bar, or use another client",
+        )

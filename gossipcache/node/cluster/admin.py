@@ -1,0 +1,136 @@
+"""What a user of a scheduler decides for the whole cluster: invites and revocations."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from gossipcache.auth.invites import (
+    MAX_ADDRESSES,
+    PEER,
+    SCHEDULER,
+    SCHEDULER_IF_FEW,
+    make_token,
+    write_code,
+)
+from gossipcache.auth.trust import replace_signing_key, root_hash
+from gossipcache.errors import NotPermitted, TaskNotFound, UsageError
+from gossipcache.model.config import Role
+from gossipcache.model.ids import Address, NodeId, parse_node_id
+from gossipcache.model.results import ClusterView, InviteView, RecoveryView
+from gossipcache.node.audit import note
+from gossipcache.node.context import Services
+from gossipcache.protocol.policy import INVITE_BYTES
+from gossipcache.protocol.signing import SEED_BYTES
+
+_ROLES: dict[Role | None, int] = {
+    "peer": PEER, "scheduler": PEER | SCHEDULER, None: PEER | SCHEDULER_IF_FEW,
+}  # fmt: skip
+
+
+def cluster_view(services: Services) -> ClusterView:
+    """The settings and revocations, as far as this node knows them."""
+    trust, credentials = services.decisions.trust, services.decisions.credentials
+    policy = trust.policy
+    is_scheduler = credentials is not None and "scheduler" in credentials.roles
+    cluster_id = trust.cluster.cluster_id.hex()
+    if policy is None:
+        return ClusterView(cluster_id, 0, "anyone", "off", "open", False, (), (), ())
+    lists = (policy.revoked_nodes, policy.closed_invites, policy.revoked_invites)
+    revoked, closed, with_nodes = (tuple(item.hex() for item in items) for items in lists)
+    return ClusterView(
+        cluster_id, policy.number, policy.write, policy.encryption, policy.admission,
+        is_scheduler, revoked, closed, with_nodes,
+    )  # fmt: skip
+
+
+async def invite(
+    services: Services, role: Role | None, ttl_s: float | None, addresses: Sequence[Address] = ()
+) -> InviteView:
+    """Makes a code. `role` None: the first five nodes become schedulers, later ones peers.
+    `ttl_s` None: the code has no end. `addresses`: where newcomers ask, if not at the schedulers of
+    today. Raises `NotPermitted`, `NotReady`, and `UsageError` for too many addresses."""
+    if len(addresses) > MAX_ADDRESSES:
+        raise UsageError(
+            f"a code has room for {MAX_ADDRESSES} addresses", "give a name that stands for all"
+        )
+    authority = services.decisions.authority
+    invite_id = services.env.entropy(INVITE_BYTES)
+    ends_at = None if ttl_s is None else services.env.wall_time() + ttl_s
+    token = make_token(authority.signing_key, invite_id, _ROLES[role], ends_at)
+    code = write_code(root_hash(authority.root), token, addresses or entrances(services))
+    end = None if ends_at is None else int(ends_at)
+    note(services, "invite", invite=invite_id, role=role or "auto")
+    return InviteView(code, invite_id.hex(), role or "auto", end)
+
+
+def entrances(services: Services) -> list[Address]:
+    """This node's address and those of some other live schedulers, which newcomers can ask."""
+    membership = services.membership
+    others = [membership.member(node) for node in services.others()]
+    schedulers = [one.node_id for one in others if one and one.is_scheduler]
+    found = [membership.resolve(node) for node in (services.me, *schedulers)]
+    return [address for address in found if address is not None][:MAX_ADDRESSES]
+
+
+async def recover(services: Services, root_seed: bytes, without: Sequence[str]) -> RecoveryView:
+    """Replaces the signing key by the root key of the recovery file, and puts out the nodes
+    `without` (ids or names). See `Decisions.recover`."""
+    present = services.decisions.trust.keys
+    if present is None:
+        raise NotPermitted("this node belongs to no cluster", "run `gossipcache cluster init`")
+    revoked = [_node(services, name) for name in without]
+    seed = services.env.entropy(SEED_BYTES)
+    new = await services.env.workers.run(lambda: replace_signing_key(root_seed, seed, present))
+    renewed = await services.decisions.recover(new, revoked)
+    note(services, "replace the signing key", without=",".join(without))
+    return RecoveryView(*renewed)
+
+
+def _node(services: Services, name: str) -> NodeId:
+    """The node with this name or id. Members that have been away for a day are not listed, and can
+    be named by their id. Raises `TaskNotFound`."""
+    if (node_id := parse_node_id(name)) is not None:
+        return node_id
+    nodes = [each.node_id for each in services.membership.members() if each.name == name]
+    if len(nodes) != 1:
+        why = "several members have this name" if nodes else "no invite and no member"
+        raise TaskNotFound(
+            f"{name!r}: {why}",
+            "`gossipcache members` shows the ids of all nodes that were there today; give the id of"
+            " any other one",
+        )
+    return nodes[0]
+
+
+def _check_revocable(services: Services, node: NodeId, name: str) -> None:
+    """Raises `NotPermitted` for a scheduler."""
+    known = services.decisions.trust.newest(node)
+    if known is not None and "scheduler" in known.roles:
+        raise NotPermitted(
+            f"{name} is a scheduler, so it has the key that signs certificates, and could"
+            " admit itself again",
+            "run `gossipcache cluster recover FILE --without NODE` with the recovery file",
+        )
+
+
+async def revoke(services: Services, name: str, *, with_nodes: bool) -> None:
+    """Closes the invite `name`, and with `with_nodes` puts out all nodes that came by it. Or puts
+    out the node with this id or name. Raises `TaskNotFound` if there is neither, and `NotPermitted`
+    if a scheduler would be put out."""
+    decisions, members = services.decisions, services.membership.members()
+    if re.fullmatch(f"[0-9a-f]{{{2 * INVITE_BYTES}}}", name):
+        kind = "revoked_invites" if with_nodes else "closed_invites"
+        # The name of a node can look like an invite. Then both go.
+        named = [member for member in members if member.name == name]
+        came = [member for member in members if with_nodes and member.invite.hex() == name]
+        for member in (*named, *came):
+            _check_revocable(services, member.node_id, member.name)
+        nodes = [member.node_id for member in named]
+        await decisions.decide(**{kind: [bytes.fromhex(name)]}, revoked_nodes=nodes)
+        note(services, "revoke an invite", invite=name, with_nodes=with_nodes)
+        return
+    node = _node(services, name)
+    _check_revocable(services, node, name)
+    await decisions.decide(revoked_nodes=[node])
+    note(services, "revoke a node", revoked=node, name=name)

@@ -1,0 +1,217 @@
+"""`node drain`: copies tasks without another copy to other nodes, so that this node can leave."""
+
+from __future__ import annotations
+
+import trio
+
+from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, NoSpace, NotPermitted
+from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.results import DrainResult, OnlyHere, SoleCopy
+from gossipcache.net.interface import Peer
+from gossipcache.node.content.eviction import drop_if_over, find_expired, has_other_copies
+from gossipcache.node.content.fetch import announce
+from gossipcache.node.content.replication import (
+    able_nodes,
+    answering_holders,
+    other_holders,
+    spread,
+    why_no_more,
+)
+from gossipcache.node.context import MAX_NAMED, Meter, Services, task_name
+from gossipcache.protocol.messages.replication import SuccessorRequest, SuccessorResponse
+from gossipcache.system.concurrency import each
+from gossipcache.transfer.store.index import StoredTask
+
+TASKS_AT_ONCE = 64
+TRIES = 3
+"""Each try makes one copy more. If another holder wants to leave too, the replicas may allow
+neither of them."""
+FLUSH_TIMEOUT_S = 5.0
+SUCCESSOR_TIMEOUT_S = 2.0
+SUCCESSOR_RETRY_S = 0.2
+SUCCESSOR_WAIT_S = 10.0
+LOOK_S = 2.0
+"""How long `only_here` may take."""
+LOOKS_AT_ONCE = 32
+
+
+async def drain(services: Services, meter: Meter) -> DrainResult:
+    """Brings each task to as many other nodes as should have it, or as are alive. On return no
+    other node counts on this node's copies, and this node takes no further ones. End it then.
+
+    Raises `NoSpace` with the names of the tasks that no other node can take, `NotPermitted` if
+    this is the last scheduler of other members, and `Busy` if this runs already. If it fails or is
+    cancelled, the node keeps running.
+    """
+    try:
+        services.draining.acquire_nowait()
+    except trio.WouldBlock:
+        raise Busy("the node is being drained already") from None
+    work = _Drain(services, meter)
+    try:
+        await _require_successor(services)
+        result = await work.run()
+        await _require_successor(services)  # It may have died while we were copying.
+        return result
+    except BaseException:
+        services.draining.release()
+        for task_id in work.released:
+            announce(services, task_id)
+        raise
+
+
+async def _require_successor(services: Services) -> None:
+    """Raise `NotPermitted` if other members would be left without a scheduler.
+
+    The caller already holds `services.draining`. So of two schedulers that drain concurrently, at
+    least one learns that the other is leaving.
+    """
+    membership = services.membership
+    # An offline peer needs a scheduler when it returns; an offline scheduler does not.
+    has_dependents = any(
+        member.is_live or (member.is_dead and not member.is_scheduler)
+        for member in membership.members()
+        if member.node_id != services.me
+    )
+    if not (membership.me.is_scheduler and has_dependents):
+        return
+    # A scheduler that has just joined needs a moment to copy its records.
+    with trio.move_on_after(SUCCESSOR_WAIT_S):
+        while others := [node for node in membership.schedulers() if node != services.me]:
+            responses = await services.ask_all(
+                others, SuccessorRequest(), SuccessorResponse, SUCCESSOR_TIMEOUT_S
+            )
+            if any(response.is_staying for response in responses.values()):
+                return
+            await trio.sleep(SUCCESSOR_RETRY_S)
+    raise NotPermitted(
+        "cannot drain this node: no other scheduler would remain for the other members",
+        "run `gossipcache cluster invite --role scheduler` here and the command that it prints on"
+        " a machine that stays, then drain again; to shut the cluster down, use"
+        " `gossipcache node stop`",
+    )
+
+
+async def handle_successor_request(
+    services: Services, _peer: Peer, _request: SuccessorRequest
+) -> SuccessorResponse:
+    """Report whether this node can take over from a draining scheduler."""
+    is_staying = services.membership.me.owns_keys and not services.draining.locked()
+    return SuccessorResponse(is_staying=is_staying)
+
+
+class _Drain:
+    def __init__(self, services: Services, meter: Meter) -> None:
+        self._meter = meter
+        self.released: dict[TaskId, bytes] = {}
+        """The tasks whose copies on other nodes suffice, with the names of their manifests: an
+        import can replace the content. The replicas do not count this node's copy any more."""
+        self._services = services
+        self._done_bytes: dict[TaskId, int] = {}
+        self._copied: dict[TaskId, int] = {}
+        """The sizes of the tasks that other nodes fetched, in bytes."""
+        self._stuck: dict[str, str] = {}
+        """The tasks that no other node can take, by name, and why."""
+
+    async def run(self) -> DrainResult:
+        self._meter.begin("draining", 0)
+        expired = await find_expired(self._services)
+        while tasks := [
+            one
+            for one in self._services.store.tasks()
+            if one.complete
+            and one.manifest_name not in expired
+            and self.released.get(one.task_id) != one.manifest_name
+        ]:
+            self._meter.total_bytes += sum(stored.size for stored in tasks)
+            await each(tasks, self._release, at_once=TASKS_AT_ONCE)
+            if self._stuck:
+                raise _no_place(self._stuck)
+            await self._services.announcer.flush_all(self.released, FLUSH_TIMEOUT_S)
+        return DrainResult(len(self.released), len(self._copied), sum(self._copied.values()))
+
+    async def _release(self, stored: StoredTask) -> None:
+        try:
+            cause = await self._why_needed(stored)
+        except GossipcacheError as error:
+            cause = error.message
+        now = self._services.store.find(stored.task_id)
+        if now is not None and now.manifest_name != stored.manifest_name:
+            return  # An import has replaced the content. The next round copies the new one.
+        if cause and now is not None:  # Otherwise the task was deleted meanwhile.
+            manifest = stored.signed.manifest
+            self._stuck[task_name(manifest.cid, manifest.tag)] = cause
+            return
+        self._services.announcer.drop(stored.task_id)
+        self.released[stored.task_id] = stored.manifest_name
+        self._note(stored, stored.size)
+
+    async def _why_needed(self, stored: StoredTask) -> str:
+        """Copies the task to other nodes if necessary. Returns why this node's copy is still
+        needed, or an empty text."""
+        services, task_id = self._services, stored.task_id
+
+        def note(_node: NodeId, done_bytes: int) -> None:
+            self._note(stored, done_bytes)
+
+        for more in range(TRIES):
+            goal = _possible(services, stored.copies + more)
+            holders = await answering_holders(services, stored.signed, goal)
+            if len(holders) < goal:
+                made = await spread(services, stored.signed, holders, goal, note=note)
+                if len(made.holders) < _possible(services, stored.copies):
+                    is_over = await drop_if_over(services, task_id)
+                    return "" if is_over else why_no_more(services, made)
+                self._copied[task_id] = stored.size
+            if await has_other_copies(services, task_id, _possible(services, stored.copies)):
+                return ""
+        return "other nodes want to drop their copies too"
+
+    def _note(self, stored: StoredTask, done_bytes: int) -> None:
+        before = self._done_bytes.get(stored.task_id, 0)
+        self._done_bytes[stored.task_id] = max(before, done_bytes)
+        self._meter.done_bytes += max(0, done_bytes - before)
+
+
+def _possible(services: Services, copies: int) -> int:
+    """`copies`, or as many as there are other nodes now, but at least one."""
+    return max(1, min(copies, len(able_nodes(services))))
+
+
+def _complete(services: Services) -> list[StoredTask]:
+    return [stored for stored in services.unexpired() if stored.complete]
+
+
+def _no_place(stuck: dict[str, str]) -> NoSpace:
+    names = ", ".join(sorted(stuck)[:MAX_NAMED])
+    if len(stuck) > MAX_NAMED:
+        names += f" and {len(stuck) - MAX_NAMED} more"
+    causes = "; ".join(dict.fromkeys(stuck.values()))
+    return NoSpace(
+        f"the node stays, since other nodes cannot take {names} ({causes})",
+        "start another node or make room on one, and drain again; `gossipcache node stop` ends this"
+        " node all the same",
+    )
+
+
+async def only_here(services: Services) -> OnlyHere:
+    """The tasks of which no other live node has a complete copy. None if no other node is alive."""
+    tasks = _complete(services) if able_nodes(services) else []
+    found: list[SoleCopy] = []
+    looked = 0
+
+    async def look(stored: StoredTask) -> None:
+        nonlocal looked
+        try:
+            others = await other_holders(services, stored.task_id)
+        except NodeUnreachable:
+            return
+        looked += 1
+        if not others:
+            manifest = stored.signed.manifest
+            found.append(SoleCopy(manifest.cid, manifest.tag, manifest.size))
+
+    with trio.move_on_after(LOOK_S):
+        await each(tasks, look, at_once=LOOKS_AT_ONCE)
+    found.sort(key=lambda task: (task.cid, task.tag))
+    return OnlyHere(tuple(found), len(tasks) - looked)

@@ -1,0 +1,110 @@
+"""`push`: copies a task to nodes that the user chooses."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+import trio
+
+from gossipcache.dht.membership.member import Member
+from gossipcache.errors import UsageError
+from gossipcache.model.ids import NodeId, matches_node
+from gossipcache.model.results import PushedCopy, PushResult
+from gossipcache.node.audit import note_task
+from gossipcache.node.content.availability import is_replaced
+from gossipcache.node.content.fetch import find_manifest
+from gossipcache.node.content.replication import bring
+from gossipcache.node.context import Meter, Services
+from gossipcache.requests import PushRequest
+
+FIND_TIMEOUT_S = 30.0
+TRIES = 3
+"""If the task gets other content meanwhile, the nodes get that, but not without end."""
+SEE_MEMBERS = "`gossipcache members` shows the names, addresses, zones and ids of all nodes"
+
+
+async def push(services: Services, request: PushRequest, meter: Meter) -> PushResult:
+    """Returns when each chosen node has a complete and durable copy, or cannot have one. After
+    `timeout_s` the copies that are not complete count as missing.
+
+    Raises `UsageError` if `to` names no node, `TaskNotFound`, and `TimedOut` if the schedulers of
+    the task do not answer.
+    """
+    started = trio.current_time()
+    nodes = chosen_nodes(services.membership.members(), request.to)
+    deadline = started + (request.timeout_s or math.inf)
+    timeout_s = min(FIND_TIMEOUT_S, request.timeout_s or FIND_TIMEOUT_S)
+    done = dict.fromkeys(nodes, 0)
+
+    def note(node: NodeId, done_bytes: int) -> None:
+        done[node] = done_bytes
+        meter.done_bytes = sum(done.values())
+
+    for _ in range(TRIES):
+        signed = await find_manifest(services, request.task, timeout_s)
+        left_s = max(0.0, deadline - trio.current_time())
+        meter.begin("copying", signed.manifest.size * len(nodes))
+        failures = await bring(
+            services,
+            signed,
+            nodes,
+            wait=not request.no_wait,
+            note=note,
+            timeout_s=left_s,
+            is_wanted=False,
+        )
+        if not failures or not await is_replaced(services, signed):
+            break
+    state = "fetching" if request.no_wait else "complete"
+    copies = [
+        PushedCopy(node.hex(), services.name_of(node), "missing", failures[node].message)
+        if node in failures
+        else PushedCopy(node.hex(), services.name_of(node), state)
+        for node in nodes
+    ]
+    manifest = signed.manifest
+    note_task(services, "push", manifest, to=",".join(request.to), missing=len(failures))
+    return PushResult(
+        cid=manifest.cid,
+        tag=manifest.tag,
+        size=manifest.size,
+        digest=manifest.digest,
+        seconds=trio.current_time() - started,
+        copies=tuple(sorted(copies, key=lambda copy: (copy.name, copy.node))),
+    )
+
+
+def chosen_nodes(members: Iterable[Member], names: Iterable[str]) -> list[NodeId]:
+    """The members that these names mean, each once. See `PushRequest.to`. Raises `UsageError` for
+    a name that means none."""
+    known = list(members)
+    found: dict[NodeId, None] = {}
+    for name in names:
+        found |= dict.fromkeys(_meant(known, name))
+    if not found:
+        raise UsageError("no node is named", "name them with --to: all, a node, or zone=ZONE")
+    return list(found)
+
+
+def _meant(members: list[Member], name: str) -> list[NodeId]:
+    able = [one for one in members if one.is_live and "peer" in one.roles]
+    zone = name.removeprefix("zone=")
+    if name == "all" or zone != name:
+        nodes = [one.node_id for one in able if name == "all" or one.zone == zone]
+        if nodes:
+            return nodes
+        raise UsageError(f"no live node is in zone {zone!r}", SEE_MEMBERS)
+    exact = [
+        one
+        for one in members
+        if matches_node(name, one.node_id.hex(), one.name, str(one.address), one.address.host)
+    ]
+    # A node that was set up anew has a new id, and its old one can still be known.
+    matching = [one for one in exact if one.is_live] or exact
+    if not matching and name:
+        matching = [one for one in members if one.node_id.hex().startswith(name)]
+    if len(matching) == 1:
+        return [matching[0].node_id]
+    why = "several nodes have" if matching else "no node has"
+    raise UsageError(f"{why} the name, id or address {name!r}", SEE_MEMBERS)

@@ -1,0 +1,394 @@
+"""Reads a task's content as a stream or by ranges, from the store or during its download."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from contextlib import aclosing, asynccontextmanager, nullcontext
+from functools import partial
+from typing import Literal
+
+import trio
+from blake3 import blake3
+
+from gossipcache.errors import (
+    Conflict,
+    IntegrityError,
+    NodeUnreachable,
+    TaskNotFound,
+    TimedOut,
+    UsageError,
+)
+from gossipcache.model.ids import task_id_of
+from gossipcache.model.results import FolderFile, Source
+from gossipcache.node.content.availability import is_replaced
+from gossipcache.node.content.fetch import find_current, find_one, joined, keep
+from gossipcache.node.context import USE_OTHERS, Meter, Services, fits, not_found, remembered
+from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
+from gossipcache.requests import TaskQuery
+from gossipcache.system.filesystem import DiskFile, path_text
+from gossipcache.transfer.download.manager import LINGER_S, Joined
+from gossipcache.transfer.files.listing import FileEntry, checked_listing
+from gossipcache.transfer.files.tar import Archive, ContentRange
+from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.store.scrub import read_piece
+
+FIND_TIMEOUT_S = 30.0
+CHUNK_BYTES = 256 * 1024
+KEPT_ENTRIES = 100_000
+AHEAD_BYTES = 16 * 2**20
+"""While a reader waits for a piece, this much of what it reads next is also fetched first."""
+
+
+class Reader:
+    """Reads one task. Each piece is verified before it is returned."""
+
+    def __init__(
+        self,
+        services: Services,
+        signed: SignedManifest,
+        download: Joined | None,
+        meter: Meter,
+        *,
+        checks_digest: bool,
+        began_at: float,
+    ) -> None:
+        """`download`: None if all of the task is in the store. `began_at`: when the user asked
+        (monotonic s).
+
+        `checks_digest`: the user named the digest of the whole. Ranges can be put together, so they
+        must not give all of the content before that digest is verified. Therefore no range gives
+        the piece that arrives last before that. The same holds for each file of a tree and its
+        digest."""
+        self._meter = meter
+        self._checks_digest = checks_digest
+        self._began_at = began_at
+        self._has_given = False
+        """Whether the user has got bytes."""
+        self._services = services
+        self._signed = signed
+        self._manifest = signed.manifest
+        self._download = download
+        self._archive: Archive | None = None
+        self._member: ContentRange | None = None
+        """The only file of a tree that is read."""
+        self._file: DiskFile | None = None
+        self._tree: DigestTree | None = None
+        self._piece: tuple[int, bytes] = (-1, b"")
+
+    @property
+    def kind(self) -> Literal["file", "tree"]:
+        """What the chunks are: a file's bytes, or a tar of the tree."""
+        return "file" if self._member is not None else self._manifest.kind
+
+    @property
+    def waits_for(self) -> str:
+        """See `Progress.waits_for`."""
+        return self._meter.reading().waits_for
+
+    @property
+    def digest(self) -> str:
+        """The digest of all that can be read here."""
+        if self._member is not None and self._member.digest is not None:
+            return f"blake3:{self._member.digest.hex()}"
+        return self._manifest.digest
+
+    @property
+    def size(self) -> int:
+        """The length in bytes of the file, or of the tar archive of a folder."""
+        if self._member is not None:
+            return self._member.size
+        return self._manifest.size if self._archive is None else self._archive.size
+
+    @property
+    def is_here(self) -> bool:
+        """Whether all of the content is in the store."""
+        return self._download is None or self._download.has_all
+
+    async def files(self) -> tuple[FolderFile, ...]:
+        """The files of a folder, by path. Empty for a file."""
+        if self._archive is None:
+            return ()
+        return await self._services.env.workers.run(partial(_files, self._archive))
+
+    async def sources(self) -> tuple[Source, ...]:
+        """The nodes that sent the content, after the whole content was read. Empty for content from
+        the store, or if only one file of a tree was read."""
+        if self._download is None or self._member is not None:
+            return ()
+        outcome = await self._download.written()
+        return self._services.sources_of(outcome.bytes_by_source)
+
+    async def wait_complete(self) -> None:
+        """Wait until all content is stored.
+
+        Raise `IntegrityError` if it does not have the digest that its cid or the query names.
+        """
+        if self._download is not None:
+            await self._download.written()
+
+    async def read(self, offset: int, count: int) -> bytes:
+        """Up to `count` bytes from `offset`. Fewer only at the end."""
+        found = [chunk async for chunk in self.chunks(offset, min(offset + count, self.size))]
+        return b"".join(found)
+
+    async def chunks(self, start: int = 0, stop: int | None = None) -> AsyncGenerator[bytes, None]:
+        """The bytes from `start` to before `stop`, in order.
+
+        When all was asked for, the digest of the whole is verified before the last chunk.
+        """
+        end = self.size if stop is None else min(stop, self.size)
+        for part in self._parts(start, end):
+            if isinstance(part, bytes):
+                self._note_first_bytes()
+                yield part
+                continue
+            async with aclosing(self._checked(part)) as chunks:
+                async for chunk in chunks:
+                    self._note_first_bytes()
+                    yield chunk  # noqa: ASYNC119 (no cancel scope)
+
+    def _note_first_bytes(self) -> None:
+        if not self._has_given:
+            self._has_given = True
+            waited_s = trio.current_time() - self._began_at
+            self._services.metrics.observe("first_byte_seconds", waited_s)
+
+    async def _checked(self, part: ContentRange) -> AsyncGenerator[bytes, None]:
+        """The bytes of `part`. The last ones of a file of a tree come only if the file is what the
+        listing says."""
+        if part.file is not None:
+            async with aclosing(self._content(part.offset, part.end)) as chunks:
+                async for chunk in chunks:
+                    await self._check_file(part, part.file)
+                    yield chunk  # noqa: ASYNC119 (no cancel scope)
+            return
+        state, last = blake3(), b""
+        async with aclosing(self._content(part.offset, part.end)) as chunks:
+            async for chunk in chunks:
+                if last:
+                    yield last  # noqa: ASYNC119 (no cancel scope)
+                last = chunk
+                if part.digest is not None:
+                    state.update(chunk)
+        if part.digest is not None and state.digest() != part.digest:
+            raise IntegrityError("a file in the tree is not what the listing says")
+        yield last
+
+    async def _check_file(self, part: ContentRange, file: ContentRange) -> None:
+        """Verifies a whole file of which `part` is about to be given, where that is necessary.
+
+        The end of a file is given early while other pieces of this file are missing. Otherwise the
+        end is given only if the file is right. If the end was given early, this holds for all
+        other parts.
+        """
+        if self._archive is None or not self._checks_digest or self._is_whole_checked:
+            return
+        given, is_end = self._archive.ends_given, part.end == file.end
+        if given.get(file.offset) or not (is_end or file.offset in given):
+            return
+        size = self._manifest.piece_size
+        pieces = range(file.offset // size, -(-file.end // size))
+        is_here = self._download is None or self._download.has(pieces)
+        if is_here:
+            async for _ in self._checked(file):
+                pass
+        given[file.offset] = is_here
+
+    @property
+    def _is_whole_checked(self) -> bool:
+        """Whether all of the content is here and has the digest that its manifest names."""
+        stored = self._services.store.named(self._signed.task_id, self._signed.name)
+        return stored is not None and stored.complete and stored.digest_checked
+
+    def _parts(self, start: int, end: int) -> Iterable[bytes | ContentRange]:
+        if self._member is not None:
+            return (self._member.part(start, end),) if start < end else ()
+        if self._archive is not None:
+            return self._archive.parts(start, end)
+        return (ContentRange(start, end - start),) if start < end else ()
+
+    async def _content(self, start: int, stop: int) -> AsyncGenerator[bytes, None]:
+        piece_size = self._manifest.piece_size
+        pieces = range(start // piece_size, -(-stop // piece_size))
+        for index in pieces:
+            if self._piece[0] != index:
+                await self._wait_for(index, pieces.stop)
+                load = partial(self._load, index)
+                self._piece = (index, await self._services.env.workers.run(load))
+            piece = self._piece[1]
+            if index == self._manifest.piece_count - 1 and start == 0 and self._download:
+                await self._download.written()
+            base = index * piece_size
+            low, high = max(start - base, 0), min(stop - base, len(piece))
+            for offset in range(low, high, CHUNK_BYTES):
+                yield piece[offset : min(offset + CHUNK_BYTES, high)]
+
+    async def _wait_for(self, index: int, stop: int) -> None:
+        """Returns when piece `index` may be given. The pieces before `stop` are read next."""
+        if self._download is None:
+            return
+        ahead = max(1, AHEAD_BYTES // self._manifest.piece_size)
+        self._download.wish(range(index, min(stop, index + ahead)))
+        await self._download.wait_piece(index)
+        if self._checks_digest and self._download.has_all:
+            await self._download.written()
+
+    def _load(self, index: int) -> bytes:
+        file, tree = self._open_content()
+        return read_piece(file, self._manifest, tree, index)
+
+    def _open_content(self) -> tuple[DiskFile, DigestTree]:
+        """Once open, the file stays readable also if other content takes the place of this one."""
+        if self._file is None or self._tree is None:
+            store = self._services.store
+            self._tree, self._file = store.tree(self._signed), store.open_data(self._signed)
+        return self._file, self._tree
+
+    async def open(self, path: str | None) -> None:
+        """Reads the listing of a tree, so that the size of its archive is known. With `path`, only
+        this file of the tree is read. Raises `TaskNotFound` if there is none.
+
+        A client reads a large archive by many requests. The archives that were read last are
+        therefore kept, up to `KEPT_ENTRIES`.
+        """
+        if self._download is None:
+            await self._services.env.workers.run(self._open_content)
+        if self._manifest.kind != "tree":
+            return
+        kept, name = self._services.archives, self._signed.name
+        self._archive = kept.pop(name, None)
+        if self._archive is None:
+            size = self._manifest.listing_size
+            found = [chunk async for chunk in self._content(0, size)]
+            self._archive = await self._services.env.workers.run(
+                lambda: Archive(checked_listing(b"".join(found), self._manifest), size)
+            )
+        kept[name] = self._archive
+        while len(kept) > 1 and sum(len(one.entries) for one in kept.values()) > KEPT_ENTRIES:
+            del kept[next(iter(kept))]
+        if path is not None:
+            self._member = self._archive.find(path)
+            if self._member is None:
+                raise TaskNotFound(
+                    f"the folder {self._manifest.cid!r} has no file {path!r}",
+                    "give the path inside the folder, as in 'data/part-1.parquet'",
+                )
+
+    def close(self) -> None:
+        """Releases the file; runs in a worker."""
+        if self._file is not None:
+            self._file.close()
+
+
+def _files(archive: Archive) -> tuple[FolderFile, ...]:
+    found: list[FolderFile] = []
+    for entry in archive.entries:
+        path = path_text(entry.path)
+        file = entry if isinstance(entry, FileEntry) else archive.find(path)
+        if file is not None:
+            found.append(FolderFile(path, file.size))
+    return tuple(found)
+
+
+@asynccontextmanager
+async def reader(
+    services: Services,
+    query: TaskQuery,
+    *,
+    path: str | None = None,
+    whole: bool = True,
+    local: bool,
+    timeout_s: float | None,
+) -> AsyncIterator[Reader]:
+    """Opens a task for reading. Downloads missing pieces into the store at the same time.
+
+    `path`: the only file to read, in a folder. `whole`: also fetch what is not read. Raises the
+    errors of `export`. `timeout_s` limits the whole block.
+    """
+    began_at = trio.current_time()
+    with remembered(services, query):
+        with trio.move_on_after(timeout_s or float("inf")) as scope:
+            while True:
+                signed, is_here = await _find(services, query, timeout_s, local=local)
+                _check_path(signed, path)
+                meter = Meter("export", signed.manifest.size)
+                download = joined(
+                    services,
+                    signed,
+                    meter=meter,
+                    check=query.digest is not None,
+                    whole=whole,
+                    linger_s=LINGER_S,
+                )
+                found = None
+                try:
+                    async with (
+                        nullcontext() if is_here else download as joint,
+                        _opened(services, query, path, signed, joint, meter, began_at) as found,
+                    ):
+                        yield found
+                    break
+                except (Conflict, IntegrityError, NodeUnreachable, TaskNotFound) as error:
+                    # A node downloads one version of a task at a time.
+                    if found is None and await services.downloads.other_ended(signed):
+                        continue
+                    if not await is_replaced(services, signed):
+                        raise
+                    if found is not None:
+                        raise Conflict(
+                            f"cannot read {query.cid!r}: it was replaced during the read",
+                            "read it again",
+                        ) from error
+        if scope.cancelled_caught:
+            raise TimedOut(f"reading {query.cid!r} took over {timeout_s:g} s")
+
+
+def _check_path(signed: SignedManifest, path: str | None) -> None:
+    if path is not None and signed.manifest.kind != "tree":
+        raise UsageError(f"{signed.manifest.cid!r} is a file, not a folder", "leave out path")
+
+
+async def _find(
+    services: Services, query: TaskQuery, timeout_s: float | None, *, local: bool
+) -> tuple[SignedManifest, bool]:
+    """The manifest of the task, and whether all of it is in the store. Small content comes with the
+    manifest and is stored at once."""
+    running = services.downloads.running(task_id_of(query.cid, query.tag))
+    if local or (running is not None and not fits(query, running)):
+        running = None
+    if running is not None and is_digest_cid(query.cid):
+        return running, False
+    stored = await find_current(services, query, local=local)
+    if stored is not None and stored.complete and not stored.suspect:
+        return stored.signed, True
+    if stored is not None and running is not None and running.name == stored.manifest_name:
+        return running, False
+    if local:
+        raise not_found(query, "it is not complete on this node", USE_OTHERS)
+    find_s = min(FIND_TIMEOUT_S, timeout_s or FIND_TIMEOUT_S)
+    signed, small = await find_one(services, query, find_s)
+    return signed, small is not None and bool(await keep(services, {signed.task_id: small}))
+
+
+@asynccontextmanager
+async def _opened(
+    services: Services,
+    query: TaskQuery,
+    path: str | None,
+    signed: SignedManifest,
+    download: Joined | None,
+    meter: Meter,
+    began_at: float,
+) -> AsyncIterator[Reader]:
+    checks_digest = query.digest is not None or signed.manifest.is_content_addressed
+    found = Reader(
+        services, signed, download, meter, checks_digest=checks_digest, began_at=began_at
+    )
+    services.store.touch(signed.task_id, services.records.clock.confirmed())
+    try:
+        await found.open(path)
+        with services.store.using(signed.task_id):
+            yield found
+    finally:
+        with trio.CancelScope(shield=True):
+            await services.env.workers.run(found.close)

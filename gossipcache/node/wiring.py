@@ -1,0 +1,424 @@
+"""Creates the services of a node, connects them, and runs them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+
+import trio
+
+from gossipcache.auth import credentials as credentials_file
+from gossipcache.auth.credentials import Credentials
+from gossipcache.auth.trust import LOOPBACK, Cluster, Trust
+from gossipcache.dht.membership.service import MembershipService, keep_contacts
+from gossipcache.dht.membership.snapshot import FILE_NAME, LastMembers
+from gossipcache.dht.records.client import RecordService
+from gossipcache.dht.records.server import Surroundings
+from gossipcache.errors import TaskNotFound, VersionUnsupported
+from gossipcache.model.config import NodeConfig
+from gossipcache.model.ids import Address, NodeId, TaskId
+from gossipcache.net.connection import Wire
+from gossipcache.net.interface import Peer
+from gossipcache.net.pool import LinkPool, LoopbackLinks
+from gossipcache.node.cluster.admin import entrances
+from gossipcache.node.cluster.enrollment import Newcomers
+from gossipcache.node.cluster.health_checks import (
+    handle_ask_call_back,
+    handle_ask_clock,
+    handle_call_back,
+)
+from gossipcache.node.cluster.policy_sync import Decisions, trust_in
+from gossipcache.node.commands.delete import accept_tombstone, handle_drop, keep_deletions
+from gossipcache.node.commands.drain import handle_successor_request
+from gossipcache.node.commands.follow import Following
+from gossipcache.node.commands.import_ import (
+    note_unpublished,
+    publish_taken,
+    settle_all,
+    settle_unpublished,
+    take_along,
+)
+from gossipcache.node.content.availability import handle_ask_cause, judge
+from gossipcache.node.content.eviction import drop_if_over, handle_show_copy
+from gossipcache.node.content.fetch import announce, handle_get_contents
+from gossipcache.node.content.maintenance import keep_in_order, scrub
+from gossipcache.node.content.replication import keep_copies
+from gossipcache.node.content.replication_queue import Deliveries
+from gossipcache.node.context import Services
+from gossipcache.protocol.codec import PROTOCOL_MAX
+from gossipcache.protocol.manifest import SignedManifest, open_tombstone
+from gossipcache.protocol.messages.diagnostics import AskCallBack, AskCause, AskClock, CallBack
+from gossipcache.protocol.messages.replication import DropTask, ShowCopy, SuccessorRequest
+from gossipcache.protocol.messages.transfer import GetContents
+from gossipcache.protocol.signing import Identity, Signed
+from gossipcache.schedule.client import AnnounceService
+from gossipcache.schedule.server import SchedulerService
+from gossipcache.system.concurrency import contained, keep_running
+from gossipcache.system.env import Env, Port
+from gossipcache.system.metrics import Metrics
+from gossipcache.system.rate_limit import SourceBudgets
+from gossipcache.transfer.download.manager import Downloads
+from gossipcache.transfer.download.runner import Downloader
+from gossipcache.transfer.limits import TransferLimits
+from gossipcache.transfer.store.store import Store
+from gossipcache.transfer.upload.server import PieceServer
+
+_log = logging.getLogger(__name__)
+
+MakeSecurity = Callable[[Env, Identity, Credentials | None, Trust], Wire]
+"""Makes what encrypts and proves identities between nodes."""
+SETTLE_FIRST_S = 1.0
+"""How long the start of a node waits until its tasks are published."""
+TAKEN_FIRST_S = 5.0
+"""The same, if the node has just joined a cluster and brings tasks along."""
+ADDRESS_CHECK_S = 2.0
+"""How often a node looks whether its machine has another address."""
+COPY_CHECK_S = 1.0
+"""How often a copy of a member looks whether that member has ended."""
+
+
+class Assembly:
+    """All services of one node. `run` runs them."""
+
+    def __init__(
+        self,
+        env: Env,
+        config: NodeConfig,
+        identity: Identity,
+        credentials: Credentials | None,
+        make_security: MakeSecurity,
+        metrics: Metrics,
+        store: Store,
+    ) -> None:
+        self._config = config
+        cluster = LOOPBACK
+        if credentials is not None:
+            cluster = Cluster(credentials.cluster_id, credentials.root_key)
+        trust = trust_in(credentials, Trust(cluster))
+        self._security = security = make_security(env, identity, credentials, trust)
+        budget = SourceBudgets()
+        pool = LinkPool(
+            env,
+            identity,
+            trust,
+            security,
+            metrics,
+            budget,
+            admit=lambda stream: self._newcomers.answer(stream),
+        )
+        me = Peer(
+            identity.node_id,
+            identity.public_key,
+            frozenset(config.roles),
+            PROTOCOL_MAX,
+            config.listen or Address("localhost", 0),
+        )
+        links = LoopbackLinks(pool, me)
+        self._pool = pool
+        self._decisions = decisions = Decisions(
+            env,
+            identity,
+            trust,
+            credentials,
+            links,
+            metrics,
+            config.home / credentials_file.FILE_NAME,
+            schedulers=self._schedulers,
+            others=self._others,
+            on_change=self._reconsider,
+            on_renewed=self._use_certificate,
+        )
+        self._newcomers = Newcomers(
+            env,
+            decisions,
+            metrics,
+            lambda: self._membership.schedulers(),
+            lambda: entrances(self.services),
+        )
+        self._membership = MembershipService(
+            env,
+            config,
+            identity,
+            trust,
+            security,
+            links,
+            metrics,
+            credentials.admission if credentials else b"",
+            decisions.meet,
+            budget,
+        )
+        pool.members = self._membership
+        self._last_members = LastMembers(env, config.home / FILE_NAME, cluster.cluster_id)
+        self._records = RecordService(
+            env,
+            config.records,
+            identity.node_id,
+            cluster.cluster_id,
+            links,
+            metrics,
+            Surroundings(
+                ring=self._membership.ring,
+                is_alive=self._membership.is_alive,
+                schedulers=self._membership.schedulers,
+                is_sole_scheduler=self._is_sole_scheduler,
+                may_write=trust.may_write,
+                share_of=trust.share_of,
+                reach_policy=decisions.reach,
+                copies=lambda task_id, name: self._scheduler.copies(task_id, name),
+                on_over=lambda task_id: self._scheduler.generation_over(task_id),
+                on_void=lambda node, count: budget.blame(node, count, trio.current_time()),
+            ),
+            config.home / f"records-{cluster.cluster_id.hex()}",
+            is_scheduler="scheduler" in config.roles,
+        )
+        self._scheduler = SchedulerService(
+            env,
+            config.schedule,
+            identity.node_id,
+            cluster.cluster_id,
+            links,
+            metrics,
+            record_of=self._records.local,
+            ring=self._membership.ring,
+            is_alive=self._membership.is_alive,
+            zone_of=self._membership.zone_of,
+        )
+        announcer = AnnounceService(
+            env,
+            config.schedule,
+            identity,
+            cluster.cluster_id,
+            links,
+            metrics,
+            ring=self._membership.ring,
+            is_alive=self._membership.is_alive,
+            on_deleted=self._on_deleted,
+            restore=self._restore,
+        )
+        limits = TransferLimits(config.transfer)
+        downloader = Downloader(
+            env,
+            config.transfer,
+            links,
+            store,
+            metrics,
+            limits,
+            lambda *facts: judge(self.services, *facts),
+        )
+        server = PieceServer(
+            identity.node_id,
+            env,
+            config.transfer,
+            store,
+            metrics,
+            downloader.arrivals,
+            limits,
+            self._records.clock.confirmed,
+        )
+        links.handle_channels(server.serve)
+        self.services = Services(
+            env=env,
+            config=config,
+            identity=identity,
+            cluster=cluster,
+            metrics=metrics,
+            links=links,
+            membership=self._membership,
+            decisions=decisions,
+            records=self._records,
+            announcer=announcer,
+            store=store,
+            downloads=Downloads(
+                downloader,
+                announcer.session,
+                lambda task_id: announce(self.services, task_id),
+            ),
+            limits=limits,
+        )
+        links.handle(DropTask, partial(handle_drop, self.services))
+        links.handle(ShowCopy, partial(handle_show_copy, self.services))
+        links.handle(SuccessorRequest, partial(handle_successor_request, self.services))
+        name_holders = self._scheduler.name_holders
+        links.handle(GetContents, partial(handle_get_contents, self.services, name_holders))
+        links.handle(AskClock, partial(handle_ask_clock, self.services))
+        links.handle(AskCallBack, partial(handle_ask_call_back, self.services))
+        self._membership.hear(CallBack, partial(handle_call_back, self.services))
+        lost_holders = self._scheduler.lost_holders
+        links.handle(AskCause, partial(handle_ask_cause, self.services, lost_holders))
+        self._deliveries = Deliveries(self.services)
+        self.following = Following(self.services)
+        self._seen: dict[NodeId, Address] = {}
+        """The live members at the last look of `_follow_membership`."""
+
+    async def run(
+        self,
+        port: Port | None,
+        address: Address | None,
+        task_status: trio.TaskStatus[None],
+    ) -> None:
+        """Runs until cancelled. `started` when the verbs may be called."""
+        services = self.services
+        await services.env.workers.run(
+            partial(services.store.forget_tombstones_outside, services.cluster.cluster_id)
+        )
+        async with trio.open_nursery() as nursery:
+            await self.take_part(nursery, port, address)
+            await nursery.start(services.announcer.run)
+            await nursery.start(services.downloads.run)
+            if "scheduler" in self._config.roles:
+                await nursery.start(self._scheduler.run)
+            metrics = services.metrics
+            self._seen = self._live()
+            follow = self._follow_membership
+            nursery.start_soon(keep_running, metrics, "following the members", follow)
+            if self._membership.joined.is_set():
+                await self._become_active(nursery)
+            else:
+                nursery.start_soon(self._become_active, nursery)
+            taken = await take_along(services)
+            await self.following.load()
+            for stored in services.store.tasks():
+                announce(services, stored.task_id)
+            note_unpublished(services)
+            # Users of this node should see their tasks at once. What is not published now follows.
+            with trio.move_on_after(SETTLE_FIRST_S):
+                await settle_all(services)
+            if taken:
+                are_published = trio.Event()
+                nursery.start_soon(self._publish_taken, taken, are_published)
+                with trio.move_on_after(TAKEN_FIRST_S):
+                    await are_published.wait()
+            for what, loop in (
+                ("ending interrupted imports", settle_unpublished),
+                ("keeping the store in order", keep_in_order),
+                ("reading stored tasks back", scrub),
+                ("replacing lost copies", keep_copies),
+                ("looking after deletions", keep_deletions),
+            ):
+                nursery.start_soon(keep_running, metrics, what, partial(loop, services))
+            nursery.start_soon(self._deliveries.run)
+            nursery.start_soon(self.following.run)
+            nursery.start_soon(self._decisions.run)
+            task_status.started()
+
+    async def _publish_taken(self, taken: list[SignedManifest], over: trio.Event) -> None:
+        with contained(self.services.metrics, "publishing tasks that came along"):
+            await publish_taken(self.services, taken)
+        over.set()
+
+    async def take_part(
+        self, nursery: trio.Nursery, port: Port | None, address: Address | None
+    ) -> None:
+        """Starts the connections and the membership in `nursery`."""
+        services = self.services
+        await nursery.start(self._pool.serve, port)
+        datagrams = None if port is None else port.datagrams
+        last_members = () if datagrams is None else await self._last_members.load()
+        await nursery.start(self._membership.run, datagrams, address, last_members)
+        if port is not None:
+            keep = partial(self._last_members.keep, self._membership)
+            metrics = services.metrics
+            nursery.start_soon(keep_running, metrics, "keeping the list of members", keep)
+            if services.cluster.is_closed and "scheduler" in self._config.roles:
+                keep = partial(keep_contacts, services.links, self._membership, services.me)
+                nursery.start_soon(keep_running, metrics, "calling schedulers", keep)
+            if self._config.advertise is None:
+                watch = partial(self._follow_address, port)
+                nursery.start_soon(keep_running, metrics, "following the address", watch)
+
+    # Calls between services
+
+    def _schedulers(self) -> list[NodeId]:
+        """The other live schedulers."""
+        return [node for node in self._membership.schedulers() if node != self.services.me]
+
+    def _is_sole_scheduler(self) -> bool:
+        members = self._membership.members()
+        count = sum(one.is_scheduler and (one.is_live or one.is_dead) for one in members)
+        return count == 1 and self._membership.joined.is_set()
+
+    def _others(self) -> list[NodeId]:
+        return [node for node in self._live() if node != self.services.me]
+
+    def _reconsider(self) -> None:
+        self._membership.reconsider()
+        self._pool.reconsider()
+
+    def _use_certificate(self, credentials: Credentials) -> None:
+        self._security.renew(credentials)
+        self._membership.show_admission(credentials.admission)
+
+    async def _follow_address(self, port: Port) -> None:
+        """Tells the members when this machine gets another address."""
+        while True:
+            await trio.sleep(ADDRESS_CHECK_S)
+            old, new = self._membership.resolve(self.services.me), port.address
+            if old is not None and old != new:
+                _log.warning("this machine has the address %s now, it had %s", new.host, old.host)
+                self._pool.leave_host(old.host)
+                self._membership.move(new)
+
+    async def _follow_membership(self) -> None:
+        """Tells the other services about changes of the ring, and about members that are gone."""
+        while True:
+            seen = self._membership.version
+            before, self._seen = self._seen, self._live()
+            self._records.members_changed()
+            self.services.announcer.on_ring_change()
+            for node, address in before.items():
+                if node not in self._seen:
+                    self._scheduler.member_down(node)
+                elif self._seen[node].host != address.host:
+                    self._pool.follow(node, self._seen[node].host)
+            await self._membership.wait_change(seen)
+
+    def _live(self) -> dict[NodeId, Address]:
+        members = self._membership.members()
+        return {member.node_id: member.address for member in members if member.is_live}
+
+    async def _become_active(self, nursery: trio.Nursery) -> None:
+        """Joins the ring when the node is a member and has copied its records.
+
+        If no seed answers, the node goes on alone after a while. Its records are merged with theirs
+        when the nodes meet. A copy of a member keeps no records: the schedulers count it and the
+        member as one.
+        """
+        with trio.move_on_after(self._config.records.join_wait_s):
+            await self._membership.settled.wait()
+        while self._membership.is_copy:
+            with trio.move_on_after(COPY_CHECK_S):
+                await self._membership.joined.wait()
+        was_tried = trio.Event()
+
+        async def keep_records() -> None:
+            try:
+                await self._records.run()
+            finally:
+                was_tried.set()  # the node serves what it can while its records cannot be read
+
+        async def activate() -> None:
+            await self._records.wait_synced()
+            self._membership.set_active()
+            was_tried.set()
+
+        keep = partial(keep_running, fatal=(VersionUnsupported,))
+        nursery.start_soon(keep, self.services.metrics, "keeping records", keep_records)
+        nursery.start_soon(activate)
+        await was_tried.wait()
+
+    async def _on_deleted(self, tombstone: Signed, manifest: Signed) -> None:
+        """A replica reports a deletion. If this node holds a later generation, the replica has lost
+        the record of that one, and gets it back."""
+        await accept_tombstone(self.services, tombstone, manifest)
+        dead = open_tombstone(tombstone, manifest, self.services.cluster.cluster_id)
+        stored = self.services.store.find(dead.task_id)
+        if stored is not None and stored.generation > dead.tombstone.generation:
+            await self._restore(dead.task_id)
+
+    async def _restore(self, task_id: TaskId) -> None:
+        stored = self.services.store.find(task_id)
+        if stored is None or not stored.published:
+            raise TaskNotFound(f"task {task_id.hex()} is not held here any more")
+        if not await self._records.restore(stored.signed):
+            await drop_if_over(self.services, task_id)

@@ -1,0 +1,677 @@
+"""The real file system behind `gossipcache.system.filesystem.Disk`.
+
+Every call blocks and runs in a worker. Modes are set explicitly, so that neither a lax nor a
+strict umask changes who can read a node's files.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import os
+import shutil
+import stat
+import struct
+import threading
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from functools import cache
+from pathlib import PurePath
+from typing import Literal
+
+from gossipcache.errors import IntegrityError, NoSpace
+from gossipcache.system.filesystem import (
+    Buffer,
+    DiskFile,
+    DiskFolder,
+    FileStamp,
+    OpenMode,
+    RenameMode,
+)
+
+FILE_MODE = 0o600
+FOLDER_MODE = 0o700
+
+WRITE_BYTES = 256 * 1024
+"""What is written at once. For larger writes the page cache takes its memory in large blocks. A
+virtual machine gives free blocks of this size back to its host. To get them again takes up to 15
+times as long as the write."""
+_RENAME_FLAGS: dict[RenameMode, int] = {"replace": 0, "new": 1, "exchange": 2}
+"""RENAME_NOREPLACE and RENAME_EXCHANGE of renameat2(2)."""
+_PUNCH_HOLE = 3
+"""FALLOC_FL_PUNCH_HOLE, with FALLOC_FL_KEEP_SIZE."""
+_ACL_USER, _ACL_GROUP, _ACL_MASK, _ACL_OTHER = 1, 4, 16, 32
+"""Tags of the entries of an ACL that correspond to the mode."""
+_FICLONE = 0x40049409
+_MFD_CLOEXEC = 1
+_NO_MODES = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS))
+_FULL = frozenset((errno.ENOSPC, errno.EDQUOT))
+_NO_CLONE = frozenset(
+    (errno.EOPNOTSUPP, errno.EXDEV, errno.EINVAL, errno.ENOTTY, errno.ENOSYS, errno.ETXTBSY)
+)
+# O_NONBLOCK keeps a named pipe in the place of a file from stopping the worker for ever.
+_OPEN_FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY
+_FOLDER_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+_SYNC_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK
+_SYNCED_AT_ONCE = 8
+"""`sync_all` uses up to this many threads."""
+_NO_RENAMEAT2 = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
+_NO_LINKS = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.EMLINK, errno.ENOSYS, errno.EINVAL))
+
+
+def memory_file() -> int:
+    """A descriptor of a new file that is in memory only (memfd_create(2))."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("gossipcache")
+    # conda builds its Python for old systems. The system itself has the call.
+    return _call_libc("memfd_create", b"gossipcache", _MFD_CLOEXEC)
+
+
+class OsFile:
+    """An open regular file; calls are positional, so that several workers may share it."""
+
+    def __init__(self, descriptor: int, path: PurePath) -> None:
+        self._descriptor = descriptor
+        self._path = path
+        self._writing = threading.Lock()
+        """The kernel lets one writer into a file at a time. Others would spin until then."""
+
+    def read_at(self, offset: int, count: int) -> bytes:
+        """Up to `count` bytes from `offset`; fewer only at the end of the file."""
+        data = os.pread(self._open(), count, offset)
+        while len(data) < count:
+            more = os.pread(self._open(), count - len(data), offset + len(data))
+            if not more:
+                break
+            data += more
+        return data
+
+    def read_into(self, offset: int, buffer: memoryview) -> int:
+        """Fills `buffer` from `offset`; returns the number of bytes, short only at the end."""
+        done = 0
+        while done < len(buffer):
+            count = os.preadv(self._open(), [buffer[done:]], offset + done)
+            if count == 0:
+                break
+            done += count
+        return done
+
+    def write_at(self, offset: int, data: Buffer) -> None:
+        """Writes all of `data` at `offset`. Raises `NoSpace`."""
+        view = memoryview(data).cast("B")
+        with _about(self._path), self._writing:
+            while view:
+                count = os.pwrite(self._open(), view[:WRITE_BYTES], offset)
+                offset += count
+                view = view[count:]
+
+    def copy_from(self, source: DiskFile, start: int, count: int, at: int) -> None:
+        """Copies a part of `source` here, in the kernel if it can, and leaves out holes."""
+        descriptor, end = source.fileno(), start + count
+        if source.size() < end:  # What is missing would look like a hole.
+            raise IntegrityError("a file is shorter than it was")
+        if descriptor is None:
+            self.write_at(at, source.read_at(start, count))
+            return
+        with _about(self._path), self._writing:
+            while start < end:
+                try:
+                    data = os.lseek(descriptor, start, os.SEEK_DATA)
+                except OSError as error:
+                    if error.errno != errno.ENXIO:
+                        raise
+                    data = end  # Only a hole follows.
+                at, start = at + min(data, end) - start, min(data, end)
+                hole = os.lseek(descriptor, start, os.SEEK_HOLE) if start < end else end
+                os.lseek(self._open(), at, os.SEEK_SET)
+                while start < min(hole, end):
+                    done = os.sendfile(self._open(), descriptor, start, min(hole, end) - start)
+                    if not done:
+                        raise IntegrityError("a file is shorter than it was")
+                    start, at = start + done, at + done
+
+    def allocate(self, size: int) -> None:
+        """Reserves room for `size` bytes and makes the file that long. Raises `NoSpace`."""
+        before = self.size()
+        try:
+            with _about(self._path):
+                if size > before:
+                    os.posix_fallocate(self._open(), 0, size)
+        except NoSpace:
+            os.ftruncate(self._open(), before)
+            raise
+        except OSError as error:
+            if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
+                raise
+        self.truncate(size)
+
+    def truncate(self, size: int) -> None:
+        """Makes the file exactly `size` bytes long."""
+        with _about(self._path):
+            os.ftruncate(self._open(), size)
+
+    def punch(self, offset: int, count: int) -> bool:
+        """A hole by fallocate(2); False where the file system makes none."""
+        start, length = ctypes.c_int64(offset), ctypes.c_int64(count)
+        try:
+            with _about(self._path):
+                _call_libc("fallocate", self._open(), _PUNCH_HOLE, start, length)
+        except OSError as error:
+            if error.errno not in (errno.EOPNOTSUPP, errno.ENOSYS):
+                raise
+            return False
+        return True
+
+    def size(self) -> int:
+        """The file's length in bytes."""
+        return os.fstat(self._open()).st_size
+
+    def stamp(self) -> FileStamp:
+        """The stamp of the open file, whatever its names are by now."""
+        return _stamp_of(os.fstat(self._open()))
+
+    def sync(self) -> None:
+        """Returns when all writes are durable."""
+        with _about(self._path):
+            os.fdatasync(self._open())
+
+    def fileno(self) -> int:
+        """The descriptor, for sendfile."""
+        return self._open()
+
+    def close(self) -> None:
+        """Releases the file; a second call does nothing."""
+        descriptor, self._descriptor = self._descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
+
+    def _open(self) -> int:
+        # The number of a closed descriptor may already belong to another file.
+        if self._descriptor < 0:
+            raise OSError(errno.EBADF, "the file is closed", str(self._path))
+        return self._descriptor
+
+
+class OsDisk:
+    """`gossipcache.system.filesystem.Disk` over the operating system (Linux)."""
+
+    def open(self, path: PurePath, mode: OpenMode) -> OsFile:
+        """Opens a regular file; raises `OSError` for a link or anything else."""
+        return _opened_file(path, mode)
+
+    def open_folder(self, path: PurePath) -> OsFolder:
+        """Opens the folder that `path` leads to; links are followed."""
+        with _about(path):
+            return OsFolder(_opened_folder(path, _FOLDER_FLAGS), path)
+
+    def stamp(self, path: PurePath) -> FileStamp | None:
+        """The stamp of `path` itself, never of what a link points to."""
+        return _stamp(path)
+
+    def make_folder(self, path: PurePath) -> None:
+        """Makes `path` and its missing parents, mode 0700."""
+        try:
+            with _about(path):
+                os.mkdir(path, FOLDER_MODE)
+        except FileExistsError:
+            if not os.path.isdir(path):
+                raise
+        except FileNotFoundError:
+            if path.parent == path:
+                raise
+            self.make_folder(path.parent)
+            self.make_folder(path)
+        else:
+            os.chmod(path, FOLDER_MODE)
+
+    def list_folder(self, path: PurePath) -> list[str]:
+        """The names in `path`, sorted."""
+        return sorted(os.listdir(path))
+
+    def rename(self, old: PurePath, new: PurePath) -> None:
+        """Atomically puts `old` in the place of `new`."""
+        with _about(new):
+            os.replace(old, new)
+
+    def link(self, existing: DiskFile, new: PurePath) -> None:
+        """Another name for an open file. Raises `OSError` (EXDEV) across file systems."""
+        with closing(self.open_folder(new.parent)) as folder:
+            folder.link(existing, new.name)
+
+    def read_symlink(self, path: PurePath) -> str:
+        """The text of a symbolic link."""
+        return os.readlink(path)
+
+    def clone(self, source: DiskFile, new: PurePath) -> bool:
+        """A reflink by ioctl FICLONE; False, and nothing at `new`, where there is none."""
+        with closing(self.open_folder(new.parent)) as folder:
+            return folder.clone(source, new.name)
+
+    def set_mode(self, path: PurePath, mode: int) -> None:
+        """chmod(2)."""
+        os.chmod(path, mode)
+
+    def remove(self, path: PurePath) -> None:
+        """Removes a file, a link, or a folder with all that is in it; absence is fine."""
+        try:
+            os.unlink(path)
+        except (FileNotFoundError, NotADirectoryError):
+            return
+        except OSError as error:
+            if error.errno == errno.EROFS and not os.path.lexists(path):
+                return
+            if not isinstance(error, IsADirectoryError | PermissionError):
+                raise
+            if not stat.S_ISDIR(os.lstat(path).st_mode):
+                raise
+            shutil.rmtree(path)
+
+    def sync_folder(self, path: PurePath) -> None:
+        """Returns when the names in `path` are durable."""
+        descriptor = os.open(path, _FOLDER_FLAGS)
+        try:
+            with _about(path):
+                os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+    def sync_all(self, paths: Iterable[PurePath]) -> None:
+        """Syncs a few files and folders at the same moment. For more of them, syncfs(2) syncs each
+        file system, which also waits for the data of other programs. (Linux reports errors of
+        syncfs since 5.8.)"""
+        paths = list(paths)
+        if len(paths) > _SYNCED_AT_ONCE:
+            one_of_each = {os.stat(path).st_dev: path for path in paths}
+            for path in one_of_each.values():
+                _sync_file_system_of(path)
+        elif paths:
+            with ThreadPoolExecutor(len(paths)) as threads:
+                list(threads.map(_sync, paths))
+
+    def free_bytes(self, path: PurePath) -> int:
+        """Room left for this user on the file system of `path`, in bytes."""
+        room = os.statvfs(path)
+        return room.f_bavail * room.f_frsize
+
+    def total_bytes(self, path: PurePath) -> int:
+        """Return the size of the file system of `path`."""
+        stats = os.statvfs(path)
+        return stats.f_blocks * stats.f_frsize
+
+
+class OsFolder:
+    """`DiskFolder`: a descriptor, and calls relative to it (openat(2))."""
+
+    def __init__(self, descriptor: int, path: PurePath) -> None:
+        """`path` is for messages only."""
+        self._descriptor = descriptor
+        self._path = path
+
+    def open(self, name: str, mode: OpenMode) -> OsFile:
+        """Opens a regular file; raises `OSError` for a link or anything else."""
+        return _opened_file(self._path / name, mode, self._open())
+
+    def open_folder(self, name: str) -> OsFolder:
+        """Opens a folder in this one; raises `OSError` for a link or anything else."""
+        with _about(self._path, name):
+            descriptor = _opened_folder(name, _FOLDER_FLAGS | os.O_NOFOLLOW, self._open())
+        return OsFolder(descriptor, self._path / name)
+
+    def make_folder(self, name: str) -> OsFolder:
+        """Makes and opens a folder, mode 0700.
+
+        Another user who may write to this folder could put another folder in its place before it
+        is open. Raises `PermissionError` in this case.
+        """
+        path = self._path / name
+        with _about(path):
+            os.mkdir(name, FOLDER_MODE, dir_fd=self._open())
+            made = self.open_folder(name)
+            try:
+                _set_mode(made._open(), FOLDER_MODE | _set_group_id(made._open()))
+                if not made.is_own() or _names(made._open()):
+                    raise PermissionError(errno.EPERM, "another user changed this folder")
+            except BaseException:
+                made.close()
+                raise
+        return made
+
+    def stamp(self, name: str = ".") -> FileStamp | None:
+        """The stamp of what stands at `name`, never of what a link points to."""
+        return _stamp(name, self._open())
+
+    def list_names(self) -> list[str]:
+        """The names in the folder, sorted."""
+        return sorted(_names(self._open()))
+
+    def is_own(self) -> bool:
+        """Whether the folder belongs to this user."""
+        owner = os.fstat(self._open()).st_uid
+        return owner == os.geteuid() or owner == self._owner_of_new_files()
+
+    def _owner_of_new_files(self) -> int:
+        # A network or FAT file system can show another owner than the user who makes a file.
+        with suppress(OSError), closing(self.open(".owner", "create")) as probe:
+            os.unlink(".owner", dir_fd=self._open())
+            return os.fstat(probe.fileno()).st_uid
+        return -1
+
+    def rename(self, name: str, folder: DiskFolder, new: str, mode: RenameMode) -> None:
+        """Moves a file, link or folder by renameat2(2)."""
+        assert isinstance(folder, OsFolder)
+        with _about(folder._path, new):
+            source, target = self._open(), folder._open()
+            if mode == "replace":
+                os.replace(name, new, src_dir_fd=source, dst_dir_fd=target)
+                return
+            try:
+                _renameat2(source, name, target, new, _RENAME_FLAGS[mode])
+            except OSError as error:
+                if mode == "exchange" or error.errno not in _NO_RENAMEAT2:
+                    raise
+                _rename_to_new(source, name, target, new)
+
+    def link(self, existing: DiskFile, name: str) -> None:
+        """Another name for an open file. Raises `OSError` (EXDEV) across file systems."""
+        with _about(self._path, name):
+            # open(2), O_TMPFILE: the way to name an open file without special rights.
+            path = f"/proc/self/fd/{existing.fileno()}"
+            os.link(path, name, dst_dir_fd=self._open(), follow_symlinks=True)
+
+    def clone(self, source: DiskFile, name: str) -> bool:
+        """A reflink by ioctl FICLONE; False, and nothing at `name`, where there is none."""
+        origin = source.fileno()
+        if origin is None:
+            return False
+        with closing(self.open(name, "create")) as copy:
+            try:
+                with _about(self._path, name):
+                    fcntl.ioctl(copy.fileno(), _FICLONE, origin)
+            except BaseException as error:
+                os.unlink(name, dir_fd=self._open())
+                if isinstance(error, OSError) and error.errno in _NO_CLONE:
+                    return False
+                raise
+        return True
+
+    def symlink(self, target: str, name: str) -> None:
+        """Makes a symbolic link whose text is `target`."""
+        with _about(self._path, name):
+            os.symlink(target, name, dir_fd=self._open())
+
+    def mode_of_new(self, mode: int, umask: int) -> int:
+        """The mode of a new file or folder in this one (acl(5), object creation)."""
+        try:
+            acl = os.getxattr(self._open(), "system.posix_acl_default")
+        except OSError:  # No default ACL, or none on this file system.
+            return mode & ~umask
+        entries: Iterable[tuple[int, int, int]] = struct.iter_unpack("<HHI", acl[4:])
+        permissions = {tag: permission for tag, permission, _id in entries}
+        group = permissions.get(_ACL_MASK, permissions[_ACL_GROUP])
+        return mode & (permissions[_ACL_USER] << 6 | group << 3 | permissions[_ACL_OTHER])
+
+    def set_mode(self, name: str, mode: int) -> None:
+        """fchmod(2); a folder keeps its set-group-id bit."""
+        with _about(self._path, name):
+            flags = os.O_RDONLY | _OPEN_FLAGS
+            descriptor = os.open(name, flags, dir_fd=self._open())
+            try:
+                _set_mode(descriptor, mode | _set_group_id(descriptor))
+            finally:
+                os.close(descriptor)
+
+    def set_mtime(self, name: str, mtime_ns: int) -> None:
+        """utimensat(2); the file counts as read at the same time."""
+        with _about(self._path, name):
+            os.utime(name, ns=(mtime_ns, mtime_ns), dir_fd=self._open(), follow_symlinks=False)
+
+    def remove(self, name: str) -> None:
+        """Removes a file, a link or an empty folder."""
+        with _about(self._path, name):
+            if not _unlinked(name, self._open()):
+                os.rmdir(name, dir_fd=self._open())
+
+    def clear(self) -> None:
+        """Removes all that is in the folder.
+
+        A folder in it first gives its own folders to this one. So neither the stack nor the
+        number of open files grows with the depth of a tree.
+        """
+        left, moved, mark = _names(self._open()), 0, os.urandom(4).hex()
+        with _about(self._path):
+            while left:
+                name = left.pop()
+                if _unlinked(name, self._open()):
+                    continue
+                _make_usable(name, self._open())
+                with closing(self.open_folder(name)) as inner:
+                    for below in _names(inner._open()):
+                        if not _unlinked(below, inner._open()):
+                            _make_usable(below, inner._open())
+                            moved += 1
+                            # The first part tells, after a crash, who made the folder.
+                            left.append(f"{name.partition('~')[0][:100]}~{mark}-{moved}")
+                            inner.rename(below, self, left[-1], "new")
+                os.rmdir(name, dir_fd=self._open())
+
+    def sync(self) -> None:
+        """Returns when the names in the folder are durable."""
+        descriptor = self._open()
+        with _about(self._path):
+            try:
+                os.fsync(descriptor)
+            except OSError as error:
+                if error.errno != errno.EBADF:
+                    raise
+                os.sync()  # The folder cannot be listed; see `_opened_folder`.
+
+    def close(self) -> None:
+        """Releases the folder; a second call does nothing."""
+        descriptor, self._descriptor = self._descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
+
+    def _open(self) -> int:
+        if self._descriptor < 0:
+            raise OSError(errno.EBADF, "the folder is closed", str(self._path))
+        return self._descriptor
+
+
+def _opened_folder(path: PurePath | str, flags: int, folder: int | None = None) -> int:
+    try:
+        return os.open(path, flags, dir_fd=folder)
+    except PermissionError:
+        # Some folders can be written to, but not listed.
+        return os.open(path, flags | os.O_PATH, dir_fd=folder)
+
+
+def _names(folder: int) -> list[str]:
+    """The names in an open folder. Opens the folder anew, since Btrfs lists only what was there
+    when the descriptor was opened."""
+    descriptor = os.open(".", _FOLDER_FLAGS, dir_fd=folder)
+    try:
+        return os.listdir(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _make_usable(name: str, folder: int) -> None:
+    """Gives this user all rights to a folder of their own."""
+    if os.stat(name, dir_fd=folder, follow_symlinks=False).st_mode & 0o700 != 0o700:
+        flags = _FOLDER_FLAGS | os.O_PATH | os.O_NOFOLLOW
+        descriptor = os.open(name, flags, dir_fd=folder)
+        try:
+            os.chmod(f"/proc/self/fd/{descriptor}", FOLDER_MODE)
+        finally:
+            os.close(descriptor)
+
+
+def _opened_file(path: PurePath, mode: OpenMode, folder: int | None = None) -> OsFile:
+    """Opens a regular file, by its last name if it is in the open `folder`."""
+    access = {"read": os.O_RDONLY, "write": os.O_RDWR, "create": os.O_RDWR}[mode]
+    if mode == "create":
+        access |= os.O_CREAT | os.O_EXCL
+    with _about(path):
+        name = path if folder is None else path.name
+        descriptor = os.open(name, access | _OPEN_FLAGS, FILE_MODE, dir_fd=folder)
+    try:
+        found = os.fstat(descriptor).st_mode
+        if not stat.S_ISREG(found):
+            raise OSError(errno.EINVAL, "not a regular file", str(path))
+        if mode == "create" and stat.S_IMODE(found) != FILE_MODE:
+            _set_mode(descriptor, FILE_MODE)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    return OsFile(descriptor, path)
+
+
+def _stamp(name: PurePath | str, folder: int | None = None) -> FileStamp | None:
+    try:
+        found = os.stat(name, dir_fd=folder, follow_symlinks=False)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    return _stamp_of(found)
+
+
+def _stamp_of(found: os.stat_result) -> FileStamp:
+    return FileStamp(
+        kind=_kind(found.st_mode),
+        inode=found.st_ino,
+        size=found.st_size,
+        mtime_ns=found.st_mtime_ns,
+        ctime_ns=found.st_ctime_ns,
+        mode=stat.S_IMODE(found.st_mode),
+        blocks_bytes=found.st_blocks * 512,
+        device=found.st_dev,
+        owner=found.st_uid,
+        links=found.st_nlink,
+    )
+
+
+def _set_mode(descriptor: int, mode: int) -> None:
+    """fchmod(2) of a file or folder that this user has made. It keeps its mode where the file
+    system has no modes, such as FAT, or the mount fixes them."""
+    try:
+        os.fchmod(descriptor, mode)
+    except OSError as error:
+        if error.errno not in _NO_MODES:
+            raise
+
+
+def _set_group_id(descriptor: int) -> int:
+    """The set-group-id bit of a folder: new files in it belong to the group of the folder."""
+    mode = os.fstat(descriptor).st_mode
+    return mode & stat.S_ISGID if stat.S_ISDIR(mode) else 0
+
+
+def _unlinked(name: str, folder: int) -> bool:
+    """Removes a file or link; False for a folder."""
+    try:
+        os.unlink(name, dir_fd=folder)
+    except FileNotFoundError:
+        return True
+    except (IsADirectoryError, PermissionError):
+        if not stat.S_ISDIR(os.stat(name, dir_fd=folder, follow_symlinks=False).st_mode):
+            raise
+        return False
+    return True
+
+
+def _renameat2(source: int, name: str, target: int, new: str, flags: int) -> None:
+    _call_libc("renameat2", source, os.fsencode(name), target, os.fsencode(new), flags)
+
+
+def _rename_to_new(source: int, name: str, target: int, new: str) -> None:
+    """For a file system without RENAME_NOREPLACE: a hard link never replaces anything either."""
+    try:
+        os.link(name, new, src_dir_fd=source, dst_dir_fd=target, follow_symlinks=False)
+    except OSError as error:
+        if error.errno not in _NO_LINKS:
+            raise
+        # A folder, or a file system without hard links: here another program can be faster.
+        if _stamp(new, target) is not None:
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST)) from error
+        os.rename(name, new, src_dir_fd=source, dst_dir_fd=target)
+    else:
+        os.unlink(name, dir_fd=source)
+
+
+def _sync(path: PurePath) -> None:
+    """Syncs a file or a folder. If this user cannot read the file, syncs the whole file system."""
+    try:
+        descriptor = os.open(path, _SYNC_FLAGS)
+    except PermissionError:
+        _sync_file_system_of(path)
+        return
+    try:
+        with _about(path):
+            os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _sync_file_system_of(path: PurePath) -> None:
+    try:
+        descriptor = os.open(path, _SYNC_FLAGS)
+    except PermissionError:
+        descriptor = os.open(path.parent, _SYNC_FLAGS)
+    try:
+        with _about(path):
+            _call_libc("syncfs", descriptor)
+    except OSError as error:
+        if error.errno != errno.ENOSYS:
+            raise
+        os.sync()
+    finally:
+        os.close(descriptor)
+
+
+def _kind(mode: int) -> Literal["file", "directory", "link", "other"]:
+    if stat.S_ISREG(mode):
+        return "file"
+    if stat.S_ISDIR(mode):
+        return "directory"
+    return "link" if stat.S_ISLNK(mode) else "other"
+
+
+class _about:  # noqa: N801 (used as a function; a generator costs three times as much)
+    """Names the path, or a `name` in it, in errors of the system. Raises `NoSpace` if the disk is
+    full."""
+
+    __slots__ = ("_name", "_path")
+
+    def __init__(self, path: PurePath, name: str = "") -> None:
+        self._path = path
+        self._name = name
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if not isinstance(error, OSError):
+            return
+        path = self._path / self._name
+        if error.errno in _FULL:
+            raise NoSpace(f"no room to write {path} ({error.strerror})") from error
+        error.filename = str(path)
+
+
+def _call_libc(name: str, *arguments: object) -> int:
+    """Calls a function of the C library that `os` does not have. Raises `OSError`, with ENOSYS if
+    the library does not have it either."""
+    call = getattr(_libc(), name, None)
+    if call is None:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+    result: int = call(*arguments)
+    if result < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return result
+
+
+@cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None, use_errno=True)

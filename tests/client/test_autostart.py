@@ -1,0 +1,21 @@
+"""A command that starts a node in the background."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from gossipcache.client import autostart
+from gossipcache.errors import GossipcacheError
+from gossipcache.home.directory import Home
+
+
+def test_the_last_words_of_a_node_that_cannot_start_are_told(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = Home(tmp_path)
+    home.log_path.write_text("of an earlier node\n")
+    monkeypatch.setattr("gossipcache.client.autostart.json.dumps", lambda _order: "no JSON")
+    with pytest.raises(GossipcacheError, match=r"while it started \(json.decoder.JSONDecodeError"):
+        autostart.start_background(home, "auto", {})

@@ -1,0 +1,302 @@
+"""The read-only files and folders that `get` gives, from a real node in this program."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from gossipcache import AsyncCache, open_node
+from gossipcache.client.api import ControlClient
+from gossipcache.client.arguments import home_of, outputs_of
+from gossipcache.client.checkout_cache import ORPHAN_TTL_S, KeptOutputs
+from gossipcache.client.exports import own_umask
+from gossipcache.daemon import embedded
+from gossipcache.errors import Conflict, TaskNotFound, TimedOut, UsageError
+from gossipcache.home.directory import FileLock, Home
+from gossipcache.home.host import get_host_name
+from gossipcache.model.ids import task_id_of
+from gossipcache.model.results import StoreLookup
+from gossipcache.requests import TaskQuery
+from gossipcache.testing import cluster
+
+BIG = os.urandom(2 * 2**20)
+"""Large tasks have a file of their own in the store, to which a hard link can be made."""
+
+
+@pytest.fixture
+async def cache(tmp_path: Path) -> AsyncIterator[AsyncCache]:
+    async with open_node(tmp_path / "home") as opened:
+        yield opened
+
+
+async def test_a_path_for_programs_that_take_one(cache: AsyncCache) -> None:
+    await cache.import_bytes(BIG, "models/small.npy", "v1")
+    path = await cache.get("models/small.npy", "v1")
+    assert path.name == "small.npy"
+    assert path.read_bytes() == BIG
+    assert path.stat().st_mode & 0o222 == 0, "read-only"
+    before = path.stat()
+    assert before.st_nlink == 2, "it shares the disk space of the node's copy"
+    assert await cache.get("models/small.npy", "v1") == path
+    assert path.stat().st_ino == before.st_ino
+
+
+async def test_new_content_has_a_new_path(cache: AsyncCache) -> None:
+    await cache.import_bytes(b"old", "x")
+    old = await cache.get("x")
+    await cache.import_bytes(b"new", "x", replace=True)
+    new = await cache.get("x")
+    assert (old.read_bytes(), new.read_bytes()) == (b"old", b"new")
+    await cache.delete("x")
+    with pytest.raises(TaskNotFound):
+        await cache.get("x")
+
+
+async def test_an_empty_digest_fits_no_content(cache: AsyncCache) -> None:
+    """As from a variable that a program forgot to set."""
+    await cache.import_bytes(b"other", "x")
+    with pytest.raises(TaskNotFound):
+        await cache.get("x", digest="")
+    with pytest.raises(TaskNotFound):
+        await cache.read("x", publisher="")
+    with pytest.raises(Conflict):
+        await cache.import_bytes(b"mine", "x", replace=True, if_digest="")
+    with pytest.raises(UsageError, match="the cid is empty"):
+        await cache.import_bytes(b"mine", "")
+
+
+async def test_a_folder_has_read_only_files_and_can_be_deleted(
+    cache: AsyncCache, tmp_path: Path
+) -> None:
+    source = tmp_path / "source"
+    (source / "sub").mkdir(parents=True)
+    (source / "sub" / "a").write_bytes(b"1")
+    (source / "link").symlink_to("sub/a")
+    await cache.import_file(source, "folder")
+    path = await cache.get("folder")
+    assert (path / "link").read_bytes() == b"1"
+    assert (path / "sub" / "a").stat().st_mode & 0o777 == 0o444
+    assert (path / "sub").stat().st_mode & 0o200
+    assert await cache.get("folder") == path
+
+
+async def test_many_processes_at_once_get_one_copy(cache: AsyncCache, tmp_path: Path) -> None:
+    source = tmp_path / "source"
+    source.mkdir()
+    for number in range(50):
+        (source / str(number)).write_bytes(b"%d" % number)
+    await cache.import_file(source, "folder")
+    code = (
+        "import sys; from gossipcache import Cache; path = Cache(sys.argv[1]).get('folder');"
+        "print(path, path.stat().st_ino, len(list(path.iterdir())))"
+    )
+    told = set[bytes]()
+
+    async def ask() -> None:
+        command = [sys.executable, "-c", code, str(tmp_path / "home")]
+        told.add((await trio.run_process(command, capture_stdout=True)).stdout)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(4):
+            nursery.start_soon(ask)
+    (one,) = told
+    assert one.endswith(b" 50\n")
+
+
+def write(path: Path, text: str = "made") -> None:
+    path.write_text(text)
+
+
+def keep(
+    root: Path, cid: str, create: Callable[[Path], None] = write, timeout_s: float | None = None
+) -> Path:
+    task, store = TaskQuery(cid, digest="blake3:01"), StoreLookup({}, 100)
+    return KeptOutputs(root).get_or_create(task, 4, create, lambda _ids: store, timeout_s)
+
+
+def test_the_work_of_a_killed_process_is_done_again(tmp_path: Path) -> None:
+    def fail(path: Path) -> None:
+        path.mkdir()
+        (path / "part").touch()
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        keep(tmp_path, "x", fail)
+    assert keep(tmp_path, "x").read_text() == "made"
+
+
+def test_the_wait_for_another_process_ends(tmp_path: Path) -> None:
+    with FileLock(keep(tmp_path, "x").with_name(".lock")) as lock:
+        assert lock.acquire(0)
+        with pytest.raises(TimedOut):
+            keep(tmp_path, "x", timeout_s=0.01)
+
+
+@pytest.mark.parametrize(
+    ("cid", "name"),
+    [
+        ("a/b.parquet", "b.parquet"),
+        ("sha256:00", "sha256-00"),
+        ("a/..", "content"),
+        (".staged", "staged"),
+        ("a b\n/", "a-b-"),
+        ("é" * 200, "é" * 100),
+    ],
+)
+def test_the_name_is_the_last_part_of_the_cid(tmp_path: Path, cid: str, name: str) -> None:
+    assert keep(tmp_path, cid).name == name
+
+
+def test_without_a_chosen_home_it_is_the_user_s_cache_folder(tmp_path: Path) -> None:
+    code = "from gossipcache import Cache; print(Cache()._outputs, Cache('/h')._outputs)"
+    environment = {"XDG_CACHE_HOME": str(tmp_path), "HOME": str(tmp_path)}
+    done = subprocess.run(
+        [sys.executable, "-c", code],
+        env=environment, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=True,
+    )  # fmt: skip
+    assert done.stdout.split() == [f"{tmp_path}/gossipcache", "/h/files"]
+
+
+def test_a_relative_cache_folder_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some versions of platformdirs give one if XDG_CACHE_HOME is relative."""
+    monkeypatch.setattr("platformdirs.user_cache_dir", lambda *_name, **_how: "none/gossipcache")
+    home = Home(Path("/h"), is_default=True)
+    assert outputs_of(home) == Path("/h/files")
+
+
+def test_outputs_are_in_home_when_hosts_share_user_directory(tmp_path: Path) -> None:
+    home = Home(tmp_path / f"host-{get_host_name()}", is_default=True)
+    assert outputs_of(home) == home.path / "files"
+
+
+def run_json(home: Path, *arguments: str) -> Any:
+    command = [sys.executable, "-m", "gossipcache", "--home", str(home), "--json", *arguments]
+    return json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
+
+
+@pytest.mark.parametrize("is_directory", [False, True])
+async def test_get_keeps_current_and_previous_version_only(
+    cache: AsyncCache, tmp_path: Path, is_directory: bool
+) -> None:
+    (tmp_path / "source").mkdir()
+    paths = []
+    for version in range(4):
+        (file := tmp_path / "source" / "weights").write_text(str(version))
+        await cache.import_file(file.parent if is_directory else file, "policy", replace=True)
+        paths.append(await cache.get("policy"))
+    assert [path.exists() for path in paths] == [False, False, True, True]
+    await cache.delete("policy")
+    assert not list((tmp_path / "home" / "files").rglob("policy"))
+
+
+def test_outputs_are_reported_and_freed_by_commands() -> None:
+    with cluster(nodes=1) as (node,):
+        node.import_bytes(b"old", "policy")
+        old = node.get("policy")
+        node.import_bytes(b"newer", "policy", replace=True)
+        new = node.get("policy")
+        status = run_json(node.home, "node", "status")
+        assert (status["outputs"], status["outputs_bytes"]) == (2, 8)
+        assert run_json(node.home, "gc", "--dry-run")["removed_outputs"] == 1
+        assert old.exists()
+        assert run_json(node.home, "gc")["removed_outputs_bytes"] == 3
+        assert (old.exists(), new.exists()) == (False, True)
+        run_json(node.home, "delete", "policy")
+        assert not new.exists()
+
+
+@pytest.mark.parametrize("is_default_home", [False, True])
+async def test_node_removes_outputs_when_another_client_deletes_task(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_default_home: bool
+) -> None:
+    monkeypatch.setattr(embedded, "PRUNE_OUTPUTS_INTERVAL_S", 0.05)
+    monkeypatch.delenv("GOSSIPCACHE_HOME", raising=False)
+    for name in ("XDG_DATA_HOME", "XDG_CACHE_HOME"):
+        monkeypatch.setenv(name, str(tmp_path / name))
+    home = home_of(None)
+    async with open_node(home.path) as node:
+        cache = AsyncCache(start=False) if is_default_home else node
+        await cache.import_bytes(b"weights", "policy")
+        path = await cache.get("policy")
+        assert path.is_relative_to(tmp_path / "XDG_CACHE_HOME") == is_default_home
+        await trio.to_thread.run_sync(ControlClient(home).call, "DELETE", "/v1/tasks/policy")
+        for _ in range(1000):
+            if not path.exists():
+                break
+            await trio.sleep(0.02)
+        assert not path.exists()
+
+
+async def test_get_keeps_two_outputs_when_content_exceeds_quota(tmp_path: Path) -> None:
+    async with (
+        open_node(tmp_path / "a", listen="127.0.0.1:0") as publisher,
+        open_node(
+            tmp_path / "b",
+            listen="127.0.0.1:0",
+            join=((await publisher.members())[0].address,),
+            settings={"store.quota_bytes": "1MiB"},
+        ) as worker,
+    ):
+        await trio.to_thread.run_sync(run_json, tmp_path / "b", "members", "--expect", "2")
+        paths = []
+        for step in range(3):
+            await publisher.import_bytes(BIG, f"step-{step}")
+            paths.append(await worker.get(f"step-{step}"))
+        await publisher.import_bytes(b"{}", "config")
+        await worker.get("config")
+        assert [path.exists() for path in paths] == [False, True, True]
+        assert paths[1].read_bytes() == BIG
+
+
+def test_prune_removes_output_one_hour_after_content_left_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outputs, now = KeptOutputs(tmp_path), time.time()
+    stored = StoreLookup({task_id_of("x", "").hex(): "blake3:01"}, 100)
+    evicted, too_large = StoreLookup({}, 100), StoreLookup({}, 1)
+    path = keep(tmp_path, "x")
+
+    def survives(store: StoreLookup, after_s: float) -> bool:
+        nonlocal now
+        now += after_s
+        outputs.prune(outputs.scan(), store)
+        return path.exists()
+
+    monkeypatch.setattr(time, "time", lambda: now)
+    monkeypatch.setattr(time, "time_ns", lambda: int(now * 1e9))
+    assert survives(too_large, 100 * ORPHAN_TTL_S)
+    assert survives(stored, 100 * ORPHAN_TTL_S)
+    assert survives(evicted, 100 * ORPHAN_TTL_S)
+    assert survives(evicted, ORPHAN_TTL_S - 1)
+    assert not survives(evicted, 2)
+
+
+def test_prune_spares_output_when_get_returns_it_after_scan(tmp_path: Path) -> None:
+    outputs, path = KeptOutputs(tmp_path), keep(tmp_path, "x")
+    scanned = outputs.scan()
+    keep(tmp_path, "x")
+    outputs.prune(scanned, StoreLookup({}, 100, deleted=(scanned[0].task_id,)))
+    assert path.exists()
+
+
+async def test_get_replaces_output_when_linked_source_was_modified(
+    cache: AsyncCache, tmp_path: Path
+) -> None:
+    source = tmp_path / "source"
+    source.write_bytes(BIG)
+    source.chmod(0o666 & ~own_umask())
+    await cache.import_file(source, "weights", link=True)
+    assert (await cache.get("weights")).samefile(source)
+    source.chmod(0o600)
+    source.write_bytes(b"the next checkpoint")
+    await cache.import_bytes(BIG, "weights")
+    assert (await cache.get("weights")).read_bytes() == BIG

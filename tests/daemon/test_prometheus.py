@@ -1,0 +1,93 @@
+"""Prometheus reads the metrics of a node without a token."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+import trio
+
+from gossipcache.client.autostart import read_settings
+from gossipcache.daemon.embedded import running_node
+from gossipcache.daemon.listeners import ControlServer
+from gossipcache.daemon.prometheus import metrics_page
+from gossipcache.home.directory import Home
+from gossipcache.model.ids import Address
+from gossipcache.system.metrics import METRICS, Metrics
+
+
+@asynccontextmanager
+async def metrics_address(folder: Path) -> AsyncIterator[Address]:
+    """Where a real node serves its metrics."""
+    home = Home(folder)
+    async with (
+        running_node(home, read_settings(home, {}), networked=False) as node,
+        trio.open_nursery() as nursery,
+    ):
+        server = ControlServer(home, node, lambda: None)
+        address = await nursery.start(server.serve_metrics, Address("127.0.0.1", 0))
+        yield address
+        nursery.cancel_scope.cancel()
+
+
+async def get(address: Address, path: str) -> tuple[int, str]:
+    """The status and the text of an answer."""
+
+    def read() -> tuple[int, str]:
+        with closing(HTTPConnection(address.host, address.port)) as connection:
+            connection.request("GET", path)
+            answer = connection.getresponse()
+            return answer.status, answer.read().decode()
+
+    return await trio.to_thread.run_sync(read)
+
+
+async def test_a_real_node_shows_all_metrics(tmp_path: Path) -> None:
+    async with metrics_address(tmp_path / "home") as address:
+        status, page = await get(address, "/metrics")
+        assert status == (await get(address, "/health"))[0] == 200
+    for metric in METRICS:
+        assert f"# TYPE {metric.full_name} {metric.kind}\n" in page
+    assert 'gossipcache_members{state="alive"} 1.0\n' in page
+    assert "gossipcache_pieces_bad_total 0.0\n" in page
+    assert "process_resident_memory_bytes" in page
+    if shutil.which("promtool") is not None:
+        check = subprocess.run(  # noqa: ASYNC221
+            ["promtool", "check", "metrics"],
+            input=page,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert (check.stdout, check.stderr, check.returncode) == ("", "", 0)
+
+
+@pytest.mark.parametrize("path", ["/", "/v1/status", "/v1/tasks", "/metrics/x"])
+async def test_nothing_else_is_served_without_a_token(tmp_path: Path, path: str) -> None:
+    async with metrics_address(tmp_path / "home") as address:
+        assert (await get(address, path))[0] == 404
+
+
+def test_buckets_add_up_to_the_number_of_values() -> None:
+    metrics = Metrics()
+    for seconds in (0.001, 0.002, 5000.0):
+        metrics.observe("verb_seconds", seconds, verb="stat", result="ok")
+    page, content_type = metrics_page(metrics, "")
+    assert content_type.startswith("text/plain")
+    lines = [line for line in page.decode().splitlines() if "verb_seconds" in line]
+    labels = 'result="ok",verb="stat"'
+    for bound, count in (("0.001", 1), ("0.003", 2), ("1000", 2), ("+Inf", 3)):
+        assert f'gossipcache_verb_seconds_bucket{{le="{bound}",{labels}}} {count}.0' in lines
+    assert f"gossipcache_verb_seconds_count{{{labels}}} 3.0" in lines
+
+
+def test_a_node_starts_without_the_library_for_prometheus() -> None:
+    code = "import sys, gossipcache.daemon.process; print('prometheus_client' in sys.modules)"
+    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert ended.stdout == "False\n"

@@ -1,0 +1,240 @@
+"""The members of last time: which are remembered, how their file survives, who is called."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import PurePath
+
+import pytest
+import trio
+import trio.testing
+
+from gossipcache.dht.membership.member import LastMember, Member, worth_remembering
+from gossipcache.dht.membership.snapshot import RETRY_S, LastMembers
+from gossipcache.model.ids import NodeId
+from gossipcache.system.filesystem import write_file
+from sim.storage.disk import SimDisk
+from tests.dht.membership.harness import profile
+from tests.dht.membership.test_service import FakeNetwork, Node, address, until
+from tests.fakes.env import fake_env
+from tests.fakes.identities import identity, node_id
+
+PATH = PurePath("/home/members.json")
+CLUSTER_ID = b"cluster1"
+
+
+def member(number: int, *, roles: tuple[str, ...] = ("scheduler",)) -> Member:
+    signed = profile(number).sign(identity(number), 1, "active")
+    return replace(signed, roles=frozenset(roles))
+
+
+def last(number: int, *, was_alive: bool = True) -> LastMember:
+    return LastMember(node_id(number), address(number), was_alive)
+
+
+class Watched:
+    """A membership whose members a test sets."""
+
+    def __init__(self) -> None:
+        self.version = 0
+        self._members: tuple[LastMember, ...] = ()
+        self._changed = trio.Event()
+
+    def last_members(self) -> tuple[LastMember, ...]:
+        return self._members
+
+    def become(self, *members: LastMember) -> None:
+        self._members, self.version = members, self.version + 1
+        self._changed.set()
+        self._changed = trio.Event()
+
+    async def wait_change(self, seen: int) -> int:
+        while self.version == seen:
+            await self._changed.wait()
+        return self.version
+
+
+def file_on(disk: SimDisk, cluster_id: bytes = CLUSTER_ID) -> LastMembers:
+    return LastMembers(fake_env(disk), PATH, cluster_id)
+
+
+@asynccontextmanager
+async def kept(disk: SimDisk) -> AsyncIterator[Watched]:
+    watched, file = Watched(), file_on(disk)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(file.keep, watched)
+        yield watched
+        nursery.cancel_scope.cancel()
+
+
+def test_live_schedulers_come_first_and_the_number_is_bounded() -> None:
+    me = NodeId(bytes(16))
+    peers = [member(number, roles=("peer",)) for number in range(20)]
+    schedulers = [member(number) for number in range(20, 40)]
+    gone = [member(40).in_state("left"), member(41).in_state("dead")]
+    chosen = worth_remembering(me, [*gone, *peers, *schedulers], [last(50)])
+    assert {each.node_id for each in chosen[:20]} == {each.node_id for each in schedulers}
+    assert len(chosen) == 32
+    few = worth_remembering(me, [*gone, peers[0]], [last(50)])
+    assert [each.was_alive for each in few] == [True, False, False, True]
+    assert few[0].node_id == node_id(0)
+    assert few[3] == last(50), "who has not answered yet is not forgotten"
+
+
+def test_all_nodes_of_a_large_cluster_together_remember_everybody() -> None:
+    everybody = [member(number) for number in range(100)]
+    remembered = {
+        last.node_id
+        for each in everybody
+        for last in worth_remembering(each.node_id, everybody, ())
+    }
+    assert len(remembered) == 100
+
+
+async def test_the_file_survives_a_crash_and_names_its_cluster(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    disk = SimDisk()
+    disk.make_folder(PATH.parent)
+    async with kept(disk) as watched:
+        watched.become(last(1), last(2, was_alive=False))
+        await trio.sleep(1)
+    assert await file_on(disk).load() == (last(1), last(2, was_alive=False))
+    assert await file_on(disk, b"another1").load() == ()
+
+
+async def test_the_file_of_another_cluster_is_written_anew(
+    autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
+) -> None:
+    disk = SimDisk()
+    disk.make_folder(PATH.parent)
+    async with kept(disk) as watched:
+        watched.become(last(1))
+        await trio.sleep(1)
+    moved = file_on(disk, b"another1")
+    assert await moved.load() == ()
+    nursery.start_soon(moved.keep, Watched())
+    await trio.sleep(1)
+    assert await file_on(disk).load() == ()
+    assert await file_on(disk, b"another1").load() == ()
+    nursery.cancel_scope.cancel()
+
+
+SHORT_ID = (
+    b'{"version": 1, "cluster": "%s", "members": '
+    b'[{"id": "00", "address": "10.0.0.1:1", "was_alive": true}]}' % CLUSTER_ID.hex().encode()
+)
+
+
+@pytest.mark.parametrize("damage", [b"", b"{", b"[]", b'{"version": 1}', b"\xff\x00", SHORT_ID])
+async def test_a_damaged_file_does_not_stop_the_start(
+    damage: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    disk = SimDisk()
+    disk.make_folder(PATH.parent)
+    write_file(disk, PATH, damage)
+    assert await file_on(disk).load() == ()
+    assert f"cannot read the members of last time in {PATH}" in caplog.text
+
+
+async def test_a_full_disk_keeps_the_old_file_until_there_is_room(
+    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    disk = SimDisk()
+    disk.make_folder(PATH.parent)
+    async with kept(disk) as watched:
+        watched.become(last(1))
+        await trio.sleep(5)
+        disk.medium.capacity_bytes = 0
+        watched.become(last(2))
+        await trio.sleep(3 * RETRY_S)
+        assert await file_on(disk).load() == (last(1),)
+        disk.medium.capacity_bytes = 2**30
+        await trio.sleep(RETRY_S)
+        assert await file_on(disk).load() == (last(2),)
+        assert caplog.text.count("cannot write") == 1
+        disk.medium.capacity_bytes = 0
+        watched.become(last(3))
+        await trio.sleep(RETRY_S)
+        assert caplog.text.count("cannot write") == 2, "this is another failure"
+
+
+async def test_a_node_finds_its_last_members_without_a_seed(
+    autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
+) -> None:
+    network = FakeNetwork()
+    early, late = Node(network, 1), Node(network, 2)
+    await nursery.start(early.run, (last(2),))
+    await trio.sleep(60)
+    assert not early.service.joined.is_set(), "it waits for who was alive"
+    await nursery.start(late.run, (last(7, was_alive=False),))
+    assert late.service.joined.is_set(), "it does not wait for who was gone"
+    await until(lambda: early.live() == late.live() == 2, limit_s=5)
+    assert {each.node_id for each in late.service.last_members()} == {node_id(1), node_id(7)}
+    nursery.cancel_scope.cancel()
+
+
+async def test_a_member_that_comes_later_is_called_though_others_are_there(
+    autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
+) -> None:
+    network = FakeNetwork()
+    first, second, late = (Node(network, number) for number in (1, 2, 3))
+    await nursery.start(second.run)
+    await nursery.start(first.run, (last(2), last(3)))
+    await until(lambda: first.live() == 2)
+    await trio.sleep(60)
+    await nursery.start(late.run)
+    await until(lambda: first.live() == second.live() == late.live() == 3, limit_s=15)
+    nursery.cancel_scope.cancel()
+
+
+async def test_on_loopback_only_the_member_itself_counts_at_its_address(
+    autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
+) -> None:
+    network = FakeNetwork()
+    stranger, node = Node(network, 2, cluster=None), Node(network, 1, cluster=None)
+    await nursery.start(stranger.run)
+    reused = LastMember(node_id(5), address(2), was_alive=True)
+    await nursery.start(node.run, (reused,))
+    await trio.sleep(60)
+    assert (stranger.live(), node.live()) == (1, 1), "two clusters became one"
+    nursery.cancel_scope.cancel()
+
+
+async def test_on_loopback_a_port_that_changes_hands_joins_no_clusters(
+    autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
+) -> None:
+    network = FakeNetwork()
+    first, second = (
+        Node(network, 1, cluster=None),
+        Node(network, 2, join=(1,), cluster=None),
+    )
+    await nursery.start(first.run)
+    await nursery.start(second.run)
+    await until(lambda: first.live() == 2)
+    second.scope.cancel()
+    await trio.sleep(0.1)
+    stranger = Node(network, 2, cluster=None, key=9)
+    await nursery.start(stranger.run)
+    for number in (3, 4, 5):
+        await nursery.start(Node(network, number, join=(1,), cluster=None).run)
+        await trio.sleep(20)
+    assert (first.live(), stranger.live()) == (4, 1), "two clusters became one"
+    nursery.cancel_scope.cancel()
+
+
+async def test_on_loopback_a_seed_that_answers_ends_the_old_cluster(
+    autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
+) -> None:
+    network = FakeNetwork()
+    old, new = Node(network, 1, cluster=None), Node(network, 2, cluster=None)
+    moving = Node(network, 3, join=(2,), cluster=None)
+    await nursery.start(old.run)
+    await nursery.start(new.run)
+    await nursery.start(moving.run, (last(1),))
+    await trio.sleep(60)
+    assert (old.live(), new.live(), moving.live()) == (1, 2, 2)
+    assert [each.node_id for each in moving.service.last_members()] == [node_id(2)]
+    nursery.cancel_scope.cancel()

@@ -1,0 +1,141 @@
+"""What one scheduler promises, stores and forgets."""
+
+from __future__ import annotations
+
+import pytest
+
+from gossipcache.dht.records import acceptor as replica_module
+from gossipcache.dht.records.acceptor import Replica, newest
+from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.messages.paxos import (
+    AcceptRegisters,
+    Ballot,
+    CopyRegisters,
+    Greet,
+    NumberedRing,
+    PrepareRegisters,
+    Proposal,
+    ReadRegisters,
+    Register,
+    RegisterAnswer,
+    RegistersAnswer,
+    RegistersCopied,
+)
+
+ME, OTHER = NodeId(b"a" * 16), NodeId(b"b" * 16)
+KEY = TaskId(b"k" * 32)
+
+
+def alone() -> Replica:
+    """The only scheduler of a ring."""
+    replica = Replica(ME)
+    replica.begin(b"lineage")
+    return replica
+
+
+def ask(replica: Replica, message: Message) -> RegisterAnswer:
+    """The answer for the record."""
+    answer = replica.receive(message, ME)
+    assert isinstance(answer, RegistersAnswer)
+    return answer.answers[0]
+
+
+def ballot(counter: int) -> Ballot:
+    return Ballot(1, counter, b"", b"lineage")
+
+
+def prepare(replica: Replica, counter: int) -> RegisterAnswer:
+    return ask(replica, PrepareRegisters(ring=replica.ring, keys=(KEY,), ballot=ballot(counter)))
+
+
+def accept(replica: Replica, counter: int, value: bytes) -> RegisterAnswer:
+    proposal = Proposal(KEY, counter, value)
+    message = AcceptRegisters(ring=replica.ring, ballot=ballot(counter), proposals=(proposal,))
+    return ask(replica, message)
+
+
+def test_a_promise_refuses_lower_ballots() -> None:
+    replica = alone()
+    assert prepare(replica, 5).is_ok
+    assert not prepare(replica, 5).is_ok
+    assert not accept(replica, 4, b"old").is_ok
+    assert accept(replica, 5, b"new").is_ok
+    assert prepare(replica, 6).register.value == b"new"
+
+
+def test_promises_and_values_outlive_a_restart() -> None:
+    replica = alone()
+    prepare(replica, 5)
+    accept(replica, 5, b"value")
+    changes = replica.take_changes()
+    again = Replica(ME)
+    for key, value, _ in changes:
+        assert value is not None
+        again.load(key, value)
+    assert again.ring == replica.ring
+    assert not accept(again, 4, b"old").is_ok
+    assert ask(again, ReadRegisters(ring=again.ring, keys=(KEY,))).register.value == b"value"
+
+
+def test_a_forgotten_record_does_not_come_back_by_a_late_message() -> None:
+    replica = alone()
+    accept(replica, 5, b"value")
+    assert accept(replica, 6, b"").is_ok
+    assert KEY not in replica.registers
+    assert not accept(replica, 5, b"late").is_ok
+    assert replica.state.forgotten == 5
+
+
+def test_a_newer_ring_makes_the_old_one_void() -> None:
+    replica = alone()
+    old = replica.ring
+    later = NumberedRing(2, b"lineage", (ME, OTHER), (old.former,))
+    replica.receive(Greet(ring=later), OTHER)
+    assert replica.ring == later
+    answer = replica.receive(ReadRegisters(ring=old, keys=(KEY,)), OTHER)
+    assert answer == RegistersAnswer(ring=later)
+
+
+def test_a_scheduler_that_lost_its_disk_takes_no_ring_that_names_it() -> None:
+    replica = Replica(ME)
+    assert not replica.adopt(NumberedRing(4, b"lineage", (ME, OTHER)))
+    assert replica.adopt(NumberedRing(5, b"lineage", (OTHER,)))
+    assert replica.state.born == 5
+
+
+def test_between_two_lineages_the_later_version_wins() -> None:
+    here = Register(accepted=Ballot(9, 1, b"", b"one"), version=3)
+    there = Register(accepted=Ballot(2, 1, b"", b"two"), version=4)
+    late = Register(accepted=Ballot(1, 9, b"", b"two"), version=9)
+    assert newest([here, there, late]) == there
+
+
+@pytest.mark.parametrize(("records", "scanned"), [(300, 5000), (6, 1), (6, 5)])
+def test_a_new_replica_gets_all_records_in_several_answers(
+    records: int, scanned: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replica_module, "MAX_SCANNED", scanned)
+    old = alone()
+    for number in range(records):
+        key = TaskId(number.to_bytes(32, "little"))
+        proposal = Proposal(key, 1, bytes(1000))
+        message = AcceptRegisters(ring=old.ring, ballot=ballot(1), proposals=(proposal,))
+        old.receive(message, ME)
+    first = old.ring
+    ring = NumberedRing(2, b"lineage", (ME, OTHER), (first.former,))
+    pages, after = [], b""
+    while True:
+        answer = old.receive(CopyRegisters(ring=ring, after=after), OTHER)
+        assert isinstance(answer, RegistersCopied)
+        pages.append(answer)
+        if not (after := answer.until):
+            break
+    new = Replica(OTHER)
+    new.adopt(first)
+    new.adopt(ring)
+    assert not new.state.is_ready
+    new.take_copies(pages)
+    assert len(pages) > 1
+    assert new.registers.keys() == old.registers.keys()
+    assert new.state.is_ready

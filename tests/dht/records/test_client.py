@@ -1,0 +1,700 @@
+"""Nodes read and write records: through any scheduler, in batches, and while schedulers die."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from copy import deepcopy
+from dataclasses import replace
+from pathlib import PurePath
+
+import pytest
+import trio
+from msgspec.structs import replace as replace_struct
+from trio.testing import MockClock
+
+from gossipcache.dht.records.acceptor import replicas_of
+from gossipcache.dht.records.client import MAX_AWAITED
+from gossipcache.dht.records.mutations import CLOCK_SKEW_MS
+from gossipcache.dht.records.reconfiguration import ALONE_AFTER_S
+from gossipcache.dht.records.server import clock_ahead_s
+from gossipcache.errors import Conflict, NotPermitted, TimedOut
+from gossipcache.model.ids import task_id_of
+from gossipcache.protocol.messages.paxos import (
+    AcceptRegisters,
+    Ballot,
+    CopyRegisters,
+    Greet,
+    PrepareRegisters,
+    RegistersAnswer,
+)
+from gossipcache.protocol.messages.records import MAX_TASKS, AwaitVersion, WriteRecords
+from sim.storage.disk import SimDisk
+from tests.dht.records.harness import Node, cluster_of
+from tests.dht.records.test_wal import Scheduler
+from tests.fakes.env import START_S
+from tests.fakes.manifests import manifest_for, manifest_named
+
+
+async def test_every_node_reads_what_one_has_written(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(4) as cluster:
+        peer = cluster.add(is_scheduler=False)
+        written = await peer.publish("model")
+        assert written.copies == 2
+        assert {await node.read("model") for node in cluster.nodes} == {
+            written.manifest.manifest.digest
+        }
+        assert await peer.read("other") is None
+
+
+async def test_a_node_asks_one_scheduler_and_soon_the_next_if_that_one_is_silent(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        peer = cluster.add(is_scheduler=False)
+        first, *_ = replicas_of(cluster.nodes[0].service.ring.members, task_id_of("model", ""))
+
+        async def time_of(work: Awaitable[object]) -> tuple[float, int]:
+            before, started_at = len(cluster.board.sent), trio.current_time()
+            await work
+            asked = [by for by, _, _ in cluster.board.sent[before:] if by == peer.node_id]
+            return trio.current_time() - started_at, len(asked)
+
+        took_s, asked = await time_of(peer.publish("model"))
+        assert (took_s < 0.1, asked) == (True, 1)
+        took_s, asked = await time_of(peer.read("model"))
+        assert (took_s < 0.1, asked) == (True, 1)
+        cluster.board.silence(first)
+        took_s, _ = await time_of(peer.read("model"))
+        assert 0.2 < took_s < 0.3
+        took_s, _ = await time_of(peer.publish("model", "other", condition="any"))
+        assert 0.5 < took_s < 0.6
+
+
+async def test_each_further_try_of_a_write_says_that_it_is_one(autojump_clock: MockClock) -> None:
+    """Else a write that had succeeded could be done again, over what others wrote since."""
+    async with cluster_of(3) as cluster:
+        for node in cluster.nodes[1:]:
+            cluster.board.refuse(node.node_id)
+        peer = cluster.add(is_scheduler=False)
+        with pytest.raises(TimedOut):
+            await peer.publish("model")
+        sent = [
+            message for _, _, message in cluster.board.sent if isinstance(message, WriteRecords)
+        ]
+        assert len(sent) > 3
+        assert [one.changes[0].seen for one in sent] == [None] + [0] * (len(sent) - 1)
+
+
+async def test_the_same_content_is_adopted_and_other_content_is_a_conflict(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        one, two, _ = cluster.nodes
+        first = await one.publish("model")
+        again = await two.publish("model")
+        assert again.adopted
+        assert again.manifest.name == first.manifest.name
+        with pytest.raises(Conflict, match="other content"):
+            await two.publish("model", "other")
+        replaced = await two.publish("model", "other", condition="any")
+        assert await one.read("model") == replaced.manifest.manifest.digest
+
+
+async def test_a_deletion_ends_a_task_until_the_next_import(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        one, two, three = cluster.nodes
+        old = await one.publish("model")
+        assert await two.delete("model") == 2
+        record = await three.service.read(task_id_of("model", ""), timeout_s=1.0)
+        assert record is not None
+        assert record.tombstone is not None
+        assert record.generation == old.manifest.manifest.generation
+        assert not await one.service.restore(old.manifest)
+        new = await one.publish("model")
+        assert new.manifest.manifest.generation > record.version
+        assert await three.read("model") == new.manifest.manifest.digest
+
+
+async def test_only_the_publisher_replaces_and_deletes_where_the_policy_says_so(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        cluster.anyone = False
+        one, two, _ = cluster.nodes
+        await one.publish("model")
+        with pytest.raises(NotPermitted):
+            await two.publish("model", "other", condition="any")
+        with pytest.raises(NotPermitted):
+            await two.delete("model")
+        await one.publish("model", "other", condition="any")
+        await one.delete("model")
+
+
+async def test_a_peer_of_an_invite_cannot_call_the_content_of_others_false(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        honest = (await cluster.nodes[0].publish("model")).manifest
+        liar, scheduler = cluster.add(is_scheduler=False), cluster.nodes[1]
+        cluster.invites[liar.node_id] = b"invite"
+        for node, is_taken in ((liar, False), (scheduler, True)):
+            other = manifest_for(
+                b"other",
+                cid="model",
+                generation=honest.manifest.generation + 1,
+                publisher=node.identity,
+            )
+            assert await node.service.restore(other, disproves=honest) is is_taken
+
+
+async def test_a_deletion_is_judged_by_the_policy_that_its_signer_knew(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        cluster.anyone, cluster.permissive_policy = False, 7
+        one, two, _ = cluster.nodes
+        await one.publish("model")
+        with pytest.raises(NotPermitted):
+            await two.delete("model", policy_number=6)
+        await two.delete("model", policy_number=7)
+        assert await one.read("model") is None
+
+
+async def test_each_scheduler_of_a_task_hears_that_its_content_is_over(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        one, two, _ = cluster.nodes
+        task_id = task_id_of("model", "")
+        await one.publish("model")
+        await two.publish("model")
+        await trio.sleep(1.0)
+        assert [node.over for node in cluster.nodes] == [[]] * 3, "the same content goes on"
+        await two.publish("model", "other", condition="any")
+        await trio.sleep(1.0)
+        assert [node.over for node in cluster.nodes] == [[task_id]] * 3
+        await one.delete("model")
+        await trio.sleep(1.0)
+        assert [node.over for node in cluster.nodes] == [[task_id] * 2] * 3
+
+
+async def test_a_node_that_awaits_many_tasks_leaves_its_scheduler_free_for_other_questions(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(1) as cluster:
+        peer = cluster.add(is_scheduler=False)
+        await trio.sleep(5.0)
+        for _ in range(2):
+            before, started_at = len(cluster.board.sent), trio.current_time()
+            async with trio.open_nursery() as nursery:
+                for number in range(MAX_AWAITED + 50):
+                    task_id = task_id_of(f"task {number}", "")
+                    nursery.start_soon(peer.service.await_version, task_id, 0)
+            sent = [type(message) for _, _, message in cluster.board.sent[before:]]
+            assert sent.count(AwaitVersion) == MAX_AWAITED
+            assert trio.current_time() - started_at < 31.0
+
+
+async def test_forged_manifests_are_refused_and_charged_to_their_sender(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        liar = cluster.add(is_scheduler=False)
+        version = liar.service.next_version()
+        true, *others = (manifest_named(f"task {n}", generation=version) for n in range(3))
+        forged = [
+            replace(one, signed=replace_struct(one.signed, signature=bytes(64))) for one in others
+        ]
+        assert (await liar.service.publish_many([true, *forged])).keys() == {true.task_id}
+        assert cluster.voids == {liar.node_id: 2}
+
+
+async def test_a_scheduler_that_was_silent_for_a_moment_gets_what_it_missed(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        one, _, silent = cluster.nodes
+        await trio.sleep(5.0)
+        cluster.board.silence(silent.node_id)
+        missed = [(await one.publish(f"task {number}")).manifest.task_id for number in range(5)]
+        await trio.sleep(1.0)
+        assert not any(silent.service.local(task_id) for task_id in missed)
+        cluster.board.revive(silent.node_id)
+        await trio.sleep(3.0)
+        assert all(silent.service.local(task_id) for task_id in missed)
+
+
+async def test_a_write_that_one_scheduler_had_to_refuse_reaches_it_soon(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        one, two, three = cluster.nodes
+        await trio.sleep(5.0)
+        task_id, ring = task_id_of("model", ""), one.service.ring
+        # Another write begins at one replica and ends there.
+        ballot = Ballot(ring.number, 1000, bytes(8), ring.lineage)
+        promise = PrepareRegisters(ring=ring, keys=(task_id,), ballot=ballot)
+        await two.links.request(three.node_id, promise, RegistersAnswer, 1.0)
+        await one.publish("model")
+        assert three.service.local(task_id) is None
+        await trio.sleep(2.0)
+        assert three.service.local(task_id) == one.service.local(task_id)
+        sent = len(cluster.board.sent)
+        await trio.sleep(10.0)
+        assert len(cluster.board.sent) == sent, "and it is repeated once"
+
+
+async def test_a_batch_is_written_whole_though_one_of_its_records_is_refused_at_first(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        one, *others = cluster.nodes
+        refused, taken, ring = manifest_named("a"), manifest_named("b"), one.service.ring
+        ballot = Ballot(ring.number, 1000, bytes(8), ring.lineage)
+        promise = PrepareRegisters(ring=ring, keys=(refused.task_id,), ballot=ballot)
+        for other in others:
+            await one.links.request(other.node_id, promise, RegistersAnswer, 1.0)
+        assert len(await one.service.publish_many([refused, taken])) == 2
+
+
+async def test_records_that_one_scheduler_cannot_take_do_not_hold_up_the_repair_of_others(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(5) as cluster:
+        writer, stuck, away = cluster.nodes[:3]
+        await trio.sleep(5.0)
+        ring = writer.service.ring.members
+        tasks = [manifest_named(f"task {number}") for number in range(400)]
+        of_stuck = [one for one in tasks if stuck.node_id in replicas_of(ring, one.task_id)]
+        others = [one for one in tasks if one not in of_stuck]
+        missed = [one for one in others if away.node_id in replicas_of(ring, one.task_id)][:2]
+        cluster.board.silence(stuck.node_id)
+        assert len(await writer.service.publish_many(of_stuck[: MAX_TASKS + 1])) > MAX_TASKS
+        cluster.board.silence(away.node_id)
+        await writer.service.publish_many(missed)
+        await trio.sleep(2.0)
+        cluster.board.revive(away.node_id)
+        await trio.sleep(10.0)
+        assert all(away.service.local(one.task_id) for one in missed)
+
+
+async def test_many_tasks_take_as_many_messages_as_one(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        peer = cluster.add(is_scheduler=False)
+        version = peer.service.next_version()
+        manifests = [manifest_named(f"task {number}", generation=version) for number in range(40)]
+        before = len(cluster.board.sent)
+        published = await peer.service.publish_many(manifests)
+        assert len(published) == 40
+        assert not any(one.adopted for one in published.values())
+        sent = [message for _, _, message in cluster.board.sent[before:]]
+        assert sum(isinstance(one, WriteRecords) for one in sent) == 1
+        assert sum(isinstance(one, PrepareRegisters | AcceptRegisters) for one in sent) == 4
+        found = await peer.service.read_many([one.task_id for one in manifests])
+        assert all(one is not None and one.manifest is not None for one in found.values())
+        assert len(found) == 40
+
+
+async def test_records_that_do_not_fit_into_one_answer_are_asked_for_again(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(1) as cluster:
+        service = cluster.nodes[0].service
+        long_name = "x" * 1000
+        tasks = [manifest_named(f"{long_name}{number}") for number in range(MAX_TASKS)]
+        assert len(await service.publish_many(tasks)) == MAX_TASKS
+        assert len(await service.read_many([one.task_id for one in tasks])) == MAX_TASKS
+
+
+async def test_writers_of_the_same_tasks_do_not_wait_for_each_other_for_ever(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(1) as cluster:
+        peers = [cluster.add(is_scheduler=False) for _ in range(4)]
+        tasks = [manifest_named("a"), manifest_named("b")]
+        with trio.fail_after(1.0):
+            async with trio.open_nursery() as nursery:
+                for peer in peers:
+                    nursery.start_soon(peer.service.publish_many, tasks)
+                    tasks = tasks[::-1]
+
+
+async def test_what_has_expired_is_no_longer_remembered(autojump_clock: MockClock) -> None:
+    async with cluster_of(1) as cluster:
+        service = cluster.nodes[0].service
+        short = manifest_named("short", expires_at=int(START_S) + 60)
+        await service.publish_many([short])
+        for is_there in (True, False):
+            assert (await service.read(short.task_id, timeout_s=1.0) is not None) == is_there
+            assert (service.last_read(short.task_id) is not None) == is_there
+            await trio.sleep(60.0)
+
+
+async def test_schedulers_that_refuse_are_not_waited_for(autojump_clock: MockClock) -> None:
+    async with cluster_of(3) as cluster:
+        one, *others = cluster.nodes
+        for other in others:
+            cluster.board.refuse(other.node_id)
+        assert one.service._server is not None
+        with trio.fail_after(0.1):
+            greet = Greet(ring=one.service.ring)
+            questions = {other.node_id: greet for other in others}
+            assert await one.service._server.ask(questions, lambda _answers: False) == {}
+
+
+async def test_records_outlive_one_scheduler_after_the_other(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(5) as cluster:
+        tasks = {
+            f"task {number}": await cluster.nodes[0].publish(f"task {number}")
+            for number in range(20)
+        }
+        for node in cluster.nodes[1:4]:
+            node.crash()
+            for cid, published in tasks.items():
+                assert await cluster.nodes[0].read(cid) == published.manifest.manifest.digest
+            await cluster.settle()
+        newcomer = cluster.add()
+        await cluster.settle()
+        for cid, published in tasks.items():
+            assert await newcomer.read(cid) == published.manifest.manifest.digest
+
+
+async def test_a_new_scheduler_copies_many_records_by_few_messages(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        node = cluster.nodes[0]
+        version = node.service.next_version()
+        await node.service.publish_many(
+            [manifest_named(f"task {number}", generation=version) for number in range(300)]
+        )
+        newcomer = cluster.add()
+        before = len(cluster.board.sent)
+        await cluster.settle()
+        assert newcomer.service.record_count > 150
+        copied = [
+            one for _, _, one in cluster.board.sent[before:] if isinstance(one, CopyRegisters)
+        ]
+        assert len(copied) < 50
+
+
+async def test_a_scheduler_starts_with_what_its_disk_has(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(1) as cluster:
+        (node,) = cluster.nodes
+        written = await node.publish("model")
+        node.crash()
+        node.start()
+        cluster.board.revive(node.node_id)
+        cluster.set_live([node.node_id])
+        assert await node.read("model") == written.manifest.manifest.digest
+
+
+async def test_a_scheduler_with_a_damaged_journal_copies_its_records_from_others(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        node, other, _ = cluster.nodes
+        tasks = [(await other.publish(f"task {number}")).manifest for number in range(20)]
+        await trio.sleep(1.0)
+        node.scope.cancel()
+        await trio.sleep(0.1)
+        node.disk.rot(PurePath("/records"), 2000)
+        node.start()
+        await trio.sleep(10.0)
+        assert node.metrics.value("record_journals_damaged") == 1
+        assert all(node.service.local(one.task_id) is not None for one in tasks)
+
+
+async def test_what_has_expired_is_judged_by_the_clocks_of_most_schedulers(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        wrong, *others = cluster.nodes
+        wrong.clock_ahead_s = 3600.0
+        version = others[0].service.next_version()
+        ends_at = int(START_S + trio.current_time()) + 60
+        short = manifest_named("short", generation=version, expires_at=ends_at)
+        await others[0].service.publish_many([short])
+        assert await wrong.read("short") is not None
+        await trio.sleep(61.0)
+        assert await wrong.read("short") is None
+
+
+async def test_a_later_deletion_has_a_later_version_than_the_record_of_another_task(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        (node, *_) = cluster.nodes
+        await node.publish("name")
+        await trio.sleep(0.9)
+        content = (await node.publish("content")).manifest.manifest.generation
+        await trio.sleep(0.01)
+        await node.delete("name")
+        record = await node.service.read(task_id_of("name", ""), timeout_s=10.0)
+        assert record is not None
+        assert record.version > content
+
+
+@pytest.mark.parametrize(
+    ("wall_s", "asked_s", "answered_s", "ahead_s"),
+    [
+        (100, 100.7, 100.9, 0.0),
+        (101, 100.9, 101.2, 0.0),
+        (100, 100.7, 105.7, 0.0),  # The answer was late.
+        (160, 100.5, 100.5, 59.5),
+        (40, 100.5, 100.5, -59.5),
+    ],
+)
+def test_clocks_that_may_agree_do_so(
+    wall_s: int, asked_s: float, answered_s: float, ahead_s: float
+) -> None:
+    assert clock_ahead_s(wall_s, asked_s, answered_s) == ahead_s
+
+
+async def restart_on(disk: SimDisk, node: Node) -> None:
+    """The others do not notice that the process has ended."""
+    node.scope.cancel()
+    await trio.sleep(0.1)
+    node.disk = disk
+    node.start()
+
+
+async def test_schedulers_go_on_when_most_of_them_lose_their_disks_at_once(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(5) as cluster:
+        nodes = sorted(cluster.nodes, key=lambda node: node.node_id)
+        for node in nodes[:3]:
+            await restart_on(SimDisk(), node)
+        with trio.fail_after(30.0):
+            await cluster.settle()
+            written = await nodes[0].publish("model")
+        assert await nodes[4].read("model") == written.manifest.manifest.digest
+
+
+async def test_a_scheduler_waits_some_seconds_before_it_goes_on_without_a_majority(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        one, *others = cluster.nodes
+        everybody = one.service.ring.members
+        for other in others:
+            cluster.board.silence(other.node_id)
+        cluster.set_live([one.node_id])
+        await trio.sleep(ALONE_AFTER_S - 1.0)
+        assert one.service.ring.members == everybody
+        await trio.sleep(5.0)
+        assert one.service.ring.members == (one.node_id,)
+
+
+async def test_a_record_that_all_its_schedulers_lost_comes_back_from_a_holder(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(5) as cluster:
+        *lost, one, other = sorted(cluster.nodes, key=lambda node: node.node_id)
+        members = one.service.ring.members
+        cid = next(
+            cid
+            for cid in map(str, range(1000))
+            if set(replicas_of(members, task_id_of(cid, ""))) == {node.node_id for node in lost}
+        )
+        written = await one.publish(cid)
+        for node in lost:
+            await restart_on(SimDisk(), node)
+        await cluster.settle()
+        assert await other.read(cid) is None
+        assert await one.service.restore(written.manifest)
+        assert await other.read(cid) == written.manifest.manifest.digest
+
+
+async def test_a_holder_gives_later_content_back_to_schedulers_on_old_disks(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        one = cluster.nodes[0]
+        earlier = (await one.publish("model", "earlier")).manifest
+        version = earlier.manifest.generation + 1
+        later = manifest_for(b"later", cid="model", generation=version, publisher=one.identity)
+        for _ in range(2):
+            assert await one.service.restore(later)
+            assert not await one.service.restore(earlier)
+            assert await one.read("model") == later.manifest.digest
+
+
+async def test_a_scheduler_without_its_disk_that_began_a_ring_of_its_own_comes_back(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        other, _, last = sorted(cluster.nodes, key=lambda node: node.node_id)
+        await trio.sleep(120.0)
+        written = await other.publish("model")
+        cluster.board.silence(last.node_id)
+        live, cluster.live = cluster.live, [last.node_id]
+        await restart_on(SimDisk(), last)
+        await trio.sleep(0.5)
+        assert last.service.ring.members == (last.node_id,)
+        cluster.set_live(live)
+        cluster.board.revive(last.node_id)
+        with trio.fail_after(30.0):
+            while last.service.ring.name != other.service.ring.name:  # noqa: ASYNC110
+                await trio.sleep(0.1)
+            await cluster.settle()
+        assert await last.read("model") == written.manifest.manifest.digest
+
+
+async def test_a_scheduler_on_an_old_disk_comes_back_though_nobody_noticed_its_restart(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        one, two, last = sorted(cluster.nodes, key=lambda node: node.node_id)
+        await trio.sleep(30.0)
+        image = last.disk.medium.image()
+        lineage = one.service.ring.lineage
+        for node in (two, last):
+            await restart_on(SimDisk(), node)
+        await trio.sleep(30.0)
+        for live in ([one.node_id, last.node_id], cluster.live):
+            cluster.set_live(live)
+            await trio.sleep(30.0)
+        assert one.service.ring.lineage != lineage
+        assert one.service.is_settled
+        await restart_on(SimDisk(medium=image), last)
+        written = await one.publish("model")
+        await trio.sleep(10.0)
+        assert last.service.ring.name == one.service.ring.name
+        assert last.service.local(written.manifest.task_id) is not None
+
+
+async def test_a_scheduler_on_an_older_disk_gets_the_rest_though_one_is_silent_at_first(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        one, two, last = cluster.nodes
+        await trio.sleep(5.0)
+        image = last.disk.medium.image()
+        written = await one.publish("model")
+        await trio.sleep(5.0)
+        cluster.board.silence(two.node_id)
+        await restart_on(SimDisk(medium=image), last)
+        await trio.sleep(3.0)
+        assert last.service.local(written.manifest.task_id) is None
+        cluster.board.revive(two.node_id)
+        await trio.sleep(5.0)
+        assert last.service.local(written.manifest.task_id) is not None
+
+
+async def test_what_others_write_to_a_scheduler_on_an_old_disk_does_not_hide_what_it_missed(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        one, two, last = cluster.nodes
+        await one.publish("first")
+        await trio.sleep(5.0)
+        image = last.disk.medium.image()
+        missed = await one.publish("model")
+        await trio.sleep(3 * CLOCK_SKEW_MS / 1000)
+        cluster.board.silence(two.node_id)
+        await restart_on(SimDisk(medium=image), last)
+        await one.publish("later")
+        assert last.service.local(missed.manifest.task_id) is None
+        cluster.board.revive(two.node_id)
+        await trio.sleep(5.0)
+        assert last.service.local(missed.manifest.task_id) is not None
+
+
+async def test_two_clusters_that_meet_keep_all_records(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        published = await cluster.nodes[0].publish("theirs")
+        lone = cluster.add()
+        cluster.board.silence(lone.node_id)
+        others, cluster.live = cluster.live, [lone.node_id]
+        await cluster.settle()
+        mine = await lone.publish("mine")
+        cluster.board.revive(lone.node_id)
+        cluster.set_live(others)
+        await cluster.settle()
+        for node in cluster.nodes:
+            assert await node.read("theirs") == published.manifest.manifest.digest
+            assert await node.read("mine") == mine.manifest.manifest.digest
+
+
+async def test_after_a_partition_the_later_version_wins_and_history_has_the_other(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        *others, alone = cluster.nodes
+        await others[0].publish("model")
+        cluster.board.silence(alone.node_id)
+        everybody, cluster.live = cluster.live, [alone.node_id]
+        alone.service.members_changed()
+        while alone.service.ring.members != (alone.node_id,):  # noqa: ASYNC110
+            await trio.sleep(0.1)
+        one = await alone.publish("model", "one", condition="any")
+        cluster.live = sorted(node.node_id for node in others)
+        await cluster.settle()
+        two = await others[0].publish("model", "two", condition="any")
+        cluster.board.revive(alone.node_id)
+        cluster.set_live(everybody)
+        await cluster.settle()
+        await trio.sleep(5.0)
+        for node in cluster.nodes:
+            record = await node.service.read(task_id_of("model", ""), timeout_s=1.0)
+            assert record is not None
+            digests = [line.digest for line in record.history]
+            assert digests[-2:] == [
+                one.manifest.manifest.digest,
+                two.manifest.manifest.digest,
+            ]
+
+
+async def test_a_failed_write_of_the_journal_leaves_no_trace(autojump_clock: MockClock) -> None:
+    async with cluster_of(1) as cluster:
+        (node,) = cluster.nodes
+        node.disk.fail("sync")
+        written = await node.publish("model")
+        assert node.metrics.value("record_journal_failures") == 1
+        assert await node.read("model") == written.manifest.manifest.digest
+
+
+async def test_schedulers_without_a_majority_send_little(autojump_clock: MockClock) -> None:
+    async with cluster_of(5) as cluster:
+        await cluster.nodes[0].publish("model")
+        lost = cluster.nodes[2:]
+        for node in lost:
+            node.crash()
+        for node in lost:
+            node.disk = SimDisk()
+            node.start()
+            cluster.board.revive(node.node_id)
+        cluster.set_live([node.node_id for node in cluster.nodes])
+        before = len(cluster.board.sent)
+        await trio.sleep(5.0)
+        assert len(cluster.board.sent) - before < 5.0 * 5 * 20
+        await trio.sleep(5.0)
+        assert len({node.service.ring for node in cluster.nodes}) == 1
+        assert await lost[0].read("model") is not None
+
+
+async def test_promise_survives_power_loss_when_answered(autojump_clock: MockClock) -> None:
+    async with cluster_of(2) as cluster:
+        proposer, acceptor = cluster.nodes
+        await trio.sleep(5)
+        ring, key = acceptor.service.ring, task_id_of("model", "")
+        ballot = Ballot(ring.number, 7, bytes(8), ring.lineage)
+        prepare = PrepareRegisters(ring=ring, keys=(key,), ballot=ballot)
+        await proposer.links.request(acceptor.node_id, prepare, RegistersAnswer, 1.0)
+        restarted = Scheduler(deepcopy(acceptor.disk).crash())
+        await restarted.log.open()
+        assert restarted.replica.find(key).promised == ballot

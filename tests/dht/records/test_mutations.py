@@ -1,0 +1,338 @@
+"""What schedulers refuse: writes without the right to them, and too many records."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+import trio
+from msgspec.structs import replace as replace_struct
+from trio.testing import MockClock
+
+from gossipcache.dht.records import server
+from gossipcache.dht.records.mutations import CLOCK_SKEW_MS
+from gossipcache.errors import (
+    ClocksDiffer,
+    Conflict,
+    IntegrityError,
+    NoSpace,
+    NotPermitted,
+    TimedOut,
+)
+from gossipcache.model.ids import task_id_of
+from gossipcache.protocol.manifest import SignedManifest, renew, sign_tombstone
+from gossipcache.protocol.messages.records import (
+    MAX_HISTORY,
+    MAX_TASKS,
+    RecordsWritten,
+    TaskChange,
+    WriteRecords,
+)
+from tests.dht.records.harness import Node, cluster_of
+from tests.fakes.env import START_S
+from tests.fakes.manifests import manifest_for, manifest_named
+
+
+async def test_a_change_without_content_changes_no_record(autojump_clock: MockClock) -> None:
+    async with cluster_of(3) as cluster:
+        cluster.anyone = False
+        publisher, liar = cluster.nodes[0], cluster.add(is_scheduler=False)
+        await publisher.publish("model")
+        wanted = TaskChange(task_id=task_id_of("model", ""), write_id=bytes(8), condition="any")
+        request = WriteRecords(changes=(wanted,))
+        answer = await liar.links.request(publisher.node_id, request, RecordsWritten, 5.0)
+        assert answer.results[0].code == "not_permitted"
+        assert await liar.read("model") is not None
+
+
+async def test_a_write_is_repeated_only_while_the_history_tells_whether_it_took_effect(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(1) as cluster:
+        (node,) = cluster.nodes
+        task_id = task_id_of("model", "")
+        for number in range(MAX_HISTORY + 1):
+            await node.publish("model", f"content {number}", condition="any")
+        record = await node.service.read(task_id, timeout_s=5.0)
+        assert record is not None
+        assert record.history[-1].version == record.version
+        oldest = record.history[0].version
+        for seen, code in ((oldest - 1, TimedOut.code), (oldest, "")):
+            mine = manifest_for(
+                b"last", cid="model", generation=record.version + 1, publisher=node.identity
+            )
+            again = TaskChange(
+                task_id=task_id, write_id=bytes(8), manifest=mine.signed, condition="any", seen=seen
+            )
+            request = WriteRecords(changes=(again,))
+            answer = await node.links.request(node.node_id, request, RecordsWritten, 5.0)
+            assert answer.results[0].code == code
+
+
+async def test_many_writes_at_once_hold_up_no_other_writer(autojump_clock: MockClock) -> None:
+    async with cluster_of(3) as cluster:
+        scheduler = cluster.nodes[0].node_id
+        honest, liar = (cluster.add(is_scheduler=False) for _ in range(2))
+        written: list[Node] = []
+
+        async def write(node: Node, number: int) -> None:
+            change = TaskChange(task_id=task_id_of("model", ""), write_id=number.to_bytes(8))
+            request = WriteRecords(changes=(change,))
+            await node.links.request(scheduler, request, RecordsWritten, 5.0)
+            written.append(node)
+
+        async with trio.open_nursery() as nursery:
+            for number in range(100):
+                nursery.start_soon(write, liar, number)
+            await trio.sleep(0.01)
+            before = len(written)
+            nursery.start_soon(write, honest, 100)
+        assert written.index(honest) - before < 5
+
+
+async def test_the_highest_version_occupies_no_name(autojump_clock: MockClock) -> None:
+    async with cluster_of(3) as cluster:
+        cluster.anyone = False
+        honest, liar = (cluster.add(is_scheduler=False) for _ in range(2))
+
+        async def occupy(version: int) -> None:
+            mine = manifest_for(b"junk", cid="nightly", generation=version, publisher=liar.identity)
+            await liar.service.publish(mine, lambda _last: mine, timeout_s=5.0)
+
+        with pytest.raises(ClocksDiffer):
+            await occupy(2**62)
+        await occupy(int(START_S * 1000) + CLOCK_SKEW_MS)
+        await liar.delete("nightly")
+        published = await honest.publish("nightly")
+        assert await liar.read("nightly") == published.manifest.manifest.digest
+
+
+async def test_the_records_of_one_node_leave_room_for_others(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "MAX_RECORDS", 20)
+    async with cluster_of(3) as cluster:
+        honest, liar = (cluster.add(is_scheduler=False) for _ in range(2))
+        for number in range(30):
+            with suppress(NoSpace):
+                await liar.publish(f"junk {number}")
+        with pytest.raises(NoSpace):
+            await liar.publish("more")
+        await honest.publish("model")
+
+
+async def test_the_records_of_one_invite_leave_room_for_others(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "MIN_OF_PEER", 6)
+    monkeypatch.setattr(server, "MAX_OF_PEER", 15)
+    monkeypatch.setattr(server, "MAX_OF_INVITE", 30)
+    async with cluster_of(1) as cluster:
+        honest, neighbour, *liars = (cluster.add(is_scheduler=False) for _ in range(7))
+        cluster.invites |= {liar.node_id: b"liars" for liar in (*liars, neighbour)}
+        cluster.invites[honest.node_id] = b"other"
+        made = [0] * len(liars)
+        for index, liar in enumerate(liars):
+            with suppress(NoSpace):
+                for _ in range(20):
+                    await liar.publish(f"junk {index} {made[index]}")
+                    made[index] += 1
+        assert made == [15, 14, 6, 6, 6]
+        for number in range(15):
+            await honest.publish(f"model {number}")
+        for number in range(6):
+            await neighbour.publish(f"mine {number}")
+
+
+async def test_a_node_that_has_made_too_many_records_may_go_on_after_a_month(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "MIN_OF_PEER", 2)
+    monkeypatch.setattr(server, "MAX_OF_PEER", 5)
+    monkeypatch.setattr(server, "MAX_OF_INVITE", 5)
+    monkeypatch.setattr(server, "TOMBSTONE_S", 600.0)
+    monkeypatch.setattr(server, "FORGET_INTERVAL_S", 60.0)
+    async with cluster_of(1) as cluster:
+        peer = cluster.add(is_scheduler=False)
+        cluster.invites[peer.node_id] = b"invite"
+        for number in range(5):
+            await peer.publish(f"task {number}")
+        with pytest.raises(NoSpace):
+            await peer.publish("one more")
+        await trio.sleep(700.0)
+        for number in range(5):
+            await peer.publish(f"later {number}")
+
+
+async def test_a_node_asks_for_three_copies_of_what_others_published(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        cluster.anyone = False
+        publisher, liar = cluster.nodes[0], cluster.add(is_scheduler=False)
+        standing = (await publisher.publish("model")).manifest
+        with pytest.raises(NotPermitted, match="more than 3 copies"):
+            await liar.service.renew(renew(standing, None, 4, liar.identity), 5.0)
+        await liar.service.renew(renew(standing, None, 3, liar.identity), 5.0)
+        await publisher.service.renew(renew(standing, None, 4, publisher.identity), 5.0)
+
+
+async def test_an_import_finds_only_what_its_condition_allows(autojump_clock: MockClock) -> None:
+    async with cluster_of(3) as cluster:
+        one, two, _ = cluster.nodes
+        with pytest.raises(Conflict, match="no content stands here"):
+            await one.publish("model", condition=f"blake3:{'0' * 64}")
+        first = (await one.publish("model", condition="none")).manifest
+        with pytest.raises(Conflict, match="other content stands here"):
+            await two.publish("model", condition="none")
+        with pytest.raises(Conflict, match="other content stands here"):
+            await two.publish("model", "second", condition=f"blake3:{'0' * 64}")
+        second = await two.publish("model", "second", condition=first.manifest.digest)
+        assert await one.read("model") == second.manifest.manifest.digest
+
+
+async def test_a_later_import_makes_a_task_live_longer_until_it_is_over(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        one, two, _ = cluster.nodes
+        now_s = int(START_S + trio.current_time())
+        version = one.service.next_version()
+        short = manifest_for(
+            b"short", cid="model", generation=version, expires_at=now_s + 60, publisher=one.identity
+        )
+        standing = (await one.service.publish_many([short]))[short.task_id].manifest
+        longer = renew(standing, now_s + 120, 1, two.identity)
+        await two.service.renew(longer, 5.0)
+        await trio.sleep(100.0)
+        assert await one.read("model") is not None
+        await trio.sleep(30.0)
+        assert await one.read("model") is None
+        with pytest.raises(Conflict, match="expired"):
+            await two.service.renew(renew(longer, now_s + 600, 1, two.identity), 5.0)
+
+
+async def test_no_renewal_forgets_who_needs_a_task(autojump_clock: MockClock) -> None:
+    async with cluster_of(3) as cluster:
+        one, two, _ = cluster.nodes
+        version = one.service.next_version()
+        layer = manifest_for(
+            b"layer",
+            cid="layer",
+            generation=version,
+            needed_by=(b"a" * 32,),
+            publisher=one.identity,
+        )
+
+        async def known() -> SignedManifest:
+            record = await one.service.read(layer.task_id, timeout_s=5.0)
+            assert record is not None
+            assert record.manifest is not None
+            return record.manifest
+
+        standing = (await one.service.publish_many([layer]))[layer.task_id].manifest
+        assert renew(standing, None, 1, one.identity, (b"a" * 32,)) is standing
+        await one.service.renew(renew(standing, None, 1, one.identity, (b"b" * 32,)), 5.0)
+        with pytest.raises(Conflict, match="more tasks"):
+            await two.service.renew(renew(standing, None, 1, two.identity, (b"c" * 32,)), 5.0)
+        found = await known()
+        await two.service.renew(renew(found, None, 1, two.identity, (b"c" * 32,)), 5.0)
+        found = await known()
+        assert found.manifest.needed_by == (b"a" * 32, b"b" * 32, b"c" * 32)
+        await one.service.renew(renew(found, None, 1, one.identity, None), 5.0)
+        assert (await known()).manifest.needed_by is None, "it is there for its own sake too"
+
+
+async def test_a_task_that_was_renewed_in_time_is_not_deleted(autojump_clock: MockClock) -> None:
+    """A gateway deletes content without a name, unless it gets one at this moment."""
+    async with cluster_of(3) as cluster:
+        one, two, _ = cluster.nodes
+        seen = one.service.next_version()
+        layer = manifest_for(b"layer", cid="layer", generation=seen, publisher=one.identity)
+        standing = (await one.service.publish_many([layer]))[layer.task_id].manifest
+        again = renew(standing, None, 1, two.identity, is_always_new=True)
+        await two.service.renew(again, 5.0)
+        tombstone = sign_tombstone(standing, one.identity, policy_number=0, deleted_at=0)
+        with pytest.raises(Conflict, match="changed"):
+            await one.service.delete(tombstone, 5.0, seen)
+        renewed = await one.service.read(layer.task_id, timeout_s=5.0)
+        assert renewed is not None
+        await one.service.delete(tombstone, 5.0, renewed.version)
+        assert await one.read("layer") is None
+
+
+async def test_the_record_of_an_expired_task_is_forgotten_after_the_same_time(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "TOMBSTONE_S", 600.0)
+    monkeypatch.setattr(server, "FORGET_INTERVAL_S", 60.0)
+    async with cluster_of(3) as cluster:
+        one = cluster.nodes[0]
+        version, ends_at = one.service.next_version(), int(START_S) + 100
+        short = [
+            manifest_named(f"short {number}", generation=version, expires_at=ends_at)
+            for number in range(MAX_TASKS + 1)
+        ]
+        await one.service.publish_many([*short, manifest_named("kept", generation=version)])
+        await trio.sleep(650.0)
+        assert one.service.record_count == len(short) + 1
+        await trio.sleep(200.0)
+        assert [node.service.record_count for node in cluster.nodes] == [1, 1, 1]
+        assert await one.read("kept") is not None
+
+
+async def test_a_deletion_is_forgotten_after_its_time_and_does_not_come_back(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "TOMBSTONE_S", 600.0)
+    monkeypatch.setattr(server, "FORGET_INTERVAL_S", 60.0)
+    async with cluster_of(3) as cluster:
+        one, two, _ = cluster.nodes
+        await trio.sleep(700.0)
+        old = (await one.publish("model")).manifest
+        await two.delete("model")
+        await trio.sleep(500.0)
+        assert [node.service.record_count for node in cluster.nodes] == [1, 1, 1]
+        await trio.sleep(300.0)
+        assert [node.service.record_count for node in cluster.nodes] == [0, 0, 0]
+        assert not await one.service.restore(old), "its holder has missed the deletion"
+        assert await two.read("model") is None
+
+
+async def test_a_scheduler_whose_clock_is_ahead_forgets_no_task_that_others_need(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "FORGET_INTERVAL_S", 60.0)
+    async with cluster_of(3) as cluster:
+        wrong, one, _ = cluster.nodes
+        version, ends_at = one.service.next_version(), int(START_S) + 10 * 24 * 3600
+        tasks = [
+            manifest_named(f"task {number}", generation=version, expires_at=ends_at)
+            for number in range(20)
+        ]
+        await one.service.publish_many(tasks)
+        wrong.clock_ahead_s = 365 * 24 * 3600.0
+        await trio.sleep(300.0)
+        assert [node.service.record_count for node in cluster.nodes] == [20, 20, 20]
+
+
+async def test_who_renews_or_deletes_what_was_just_replaced_hears_of_a_conflict(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        one, two, _ = cluster.nodes
+        old = (await one.publish("model")).manifest
+        new = (await two.publish("model", "other", condition="any")).manifest
+        stone = sign_tombstone(old, one.identity, policy_number=0, deleted_at=0)
+        with pytest.raises(Conflict, match="replaced"):
+            await one.service.delete(stone, 5.0)
+        with pytest.raises(Conflict, match="replaced"):
+            await one.service.renew(renew(old, None, 2, one.identity), 5.0)
+        assert await one.read("model") == new.manifest.digest
+        assert not cluster.voids
+        forged = sign_tombstone(new, one.identity, policy_number=0, deleted_at=0)
+        signed = replace_struct(forged.signed, signature=bytes(64))
+        with pytest.raises(IntegrityError):
+            await one.service.delete(replace(forged, signed=signed), 5.0)
+        assert cluster.voids == {one.node_id: 1}

@@ -1,0 +1,102 @@
+"""When a new replica has copied enough to answer."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Mapping
+
+import pytest
+from msgspec.structs import replace
+
+from gossipcache.dht.records.acceptor import Replica
+from gossipcache.dht.records.proposer import Answers, Proposer
+from gossipcache.dht.records.reconfiguration import COPY_ALONE_AFTER_S, Agreement
+from gossipcache.model.ids import NodeId
+from gossipcache.protocol.codec import Message
+from gossipcache.protocol.messages.paxos import NumberedRing, RegistersCopied
+
+ONE, TWO, THREE, NEW = (NodeId(name * 16) for name in (b"1", b"2", b"3", b"9"))
+EMPTY = NumberedRing(1, b"lineage", ())
+EARLIER = NumberedRing(2, b"lineage", (ONE, TWO, THREE))
+RING = NumberedRing(3, b"lineage", (*EARLIER.members, NEW), (EARLIER.former,))
+
+
+def replica_on(node: NodeId, *rings: NumberedRing) -> Replica:
+    replica = Replica(node)
+    for ring in rings:
+        assert replica.adopt(ring)
+    return replica
+
+
+class Others:
+    """The schedulers of the earlier ring, as the new replica reaches them."""
+
+    def __init__(self) -> None:
+        self.live = {node: replica_on(node, EMPTY, EARLIER) for node in (ONE, TWO, THREE)}
+
+    async def ask(
+        self, messages: Mapping[NodeId, Message], enough: Callable[[Answers], bool]
+    ) -> Answers:
+        return {
+            node: self.live[node].receive(message, NEW)
+            for node, message in messages.items()
+            if node in self.live
+        }
+
+    async def pause(self, seconds: float) -> None:
+        """No time passes here."""
+
+
+async def test_a_new_replica_waits_some_seconds_for_most_of_the_earlier_ones() -> None:
+    others, new = Others(), replica_on(NEW, EARLIER, RING)
+    del others.live[ONE], others.live[TWO]
+    agreement = Agreement(Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW))
+    await agreement.step(0.0)
+    await agreement.step(COPY_ALONE_AFTER_S - 0.1)
+    assert not new.state.is_ready, "the one that answers can lack a record"
+    await agreement.step(COPY_ALONE_AFTER_S)
+    assert new.state.is_ready
+
+
+async def test_a_new_replica_is_ready_at_once_if_most_of_the_earlier_ones_answer() -> None:
+    others, new = Others(), replica_on(NEW, EARLIER, RING)
+    del others.live[ONE]
+    agreement = Agreement(Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW))
+    await agreement.step(0.0)
+    assert new.state.is_ready
+
+
+@pytest.mark.parametrize("sources", [(ONE,), (ONE, TWO), (ONE, TWO, THREE)], ids=len)
+async def test_new_replica_is_not_ready_when_live_sources_are_silent(
+    sources: tuple[NodeId, ...],
+) -> None:
+    earlier = NumberedRing(2, b"lineage", sources)
+    ring = NumberedRing(3, b"lineage", (*sources, NEW), (earlier.former,))
+    others, new = Others(), replica_on(NEW, earlier, ring)
+    others.live = {}
+    agreement = Agreement(Proposer(new, others, random.Random(1)), lambda: (*sources, NEW))
+    for now in (0.0, COPY_ALONE_AFTER_S, 100 * COPY_ALONE_AFTER_S):
+        await agreement.step(now)
+        assert not new.state.is_ready
+    others.live = {node: replica_on(node, EMPTY, earlier) for node in sources}
+    await agreement.step(101 * COPY_ALONE_AFTER_S)
+    assert new.state.is_ready
+
+
+async def test_new_replica_is_not_ready_when_sources_fall_silent_between_pages() -> None:
+    class FirstPageOnly(Others):
+        async def ask(
+            self, messages: Mapping[NodeId, Message], enough: Callable[[Answers], bool]
+        ) -> Answers:
+            answers = await super().ask(messages, enough)
+            for node, answer in answers.items():
+                if isinstance(answer, RegistersCopied):
+                    answers[node] = replace(answer, until=bytes(32))
+                    del self.live[node]
+            return answers
+
+    new = replica_on(NEW, EARLIER, RING)
+    live = (ONE, TWO, THREE, NEW)
+    agreement = Agreement(Proposer(new, FirstPageOnly(), random.Random(1)), lambda: live)
+    await agreement.step(0.0)
+    assert not new.state.is_ready

@@ -1,0 +1,115 @@
+"""The journal of a scheduler: several writers share one sync, and its failure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import deepcopy
+from dataclasses import replace
+from pathlib import PurePath
+from typing import TypeVar
+
+import trio
+from trio.testing import MockClock
+
+from gossipcache.dht.records.acceptor import Replica
+from gossipcache.dht.records.wal import RecordLog
+from gossipcache.model.ids import TaskId
+from gossipcache.protocol.messages.paxos import Ballot, PrepareRegisters
+from gossipcache.system.metrics import Metrics
+from sim.storage.disk import SimDisk
+from tests.fakes.env import InlineWorkers, fake_env
+from tests.fakes.identities import node_id
+
+R = TypeVar("R")
+
+
+class SlowWorkers(InlineWorkers):
+    async def run(self, work: Callable[[], R]) -> R:
+        """Each write takes a second."""
+        await trio.sleep(1.0)
+        return work()
+
+
+class Scheduler:
+    """A replica and its journal."""
+
+    def __init__(self, disk: SimDisk) -> None:
+        self.replica = Replica(node_id(1))
+        env = replace(fake_env(disk), workers=SlowWorkers())
+        self.log = RecordLog(env, PurePath("/records"), Metrics(), self.replica)
+
+    async def start(self) -> None:
+        await self.log.open()
+        if not self.replica.ring.number:
+            self.replica.begin(bytes(8))
+            await self.log.write()
+
+    def promise(self, number: int, counter: int = 1) -> None:
+        """Changes a record in memory."""
+        ring, key = self.replica.ring, TaskId(bytes([number]) * 32)
+        ballot = Ballot(ring.number, counter, bytes(8), ring.lineage)
+        message = PrepareRegisters(ring=ring, keys=(key,), ballot=ballot)
+        self.replica.receive(message, self.replica.me)
+
+
+async def test_a_failed_write_fails_for_all_that_rests_on_it(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    disk = SimDisk()
+    scheduler = Scheduler(disk)
+    await scheduler.start()
+    failed: list[str] = []
+
+    async def write(who: str) -> None:
+        try:
+            await scheduler.log.write()
+        except OSError:
+            failed.append(who)
+
+    scheduler.promise(1)
+    await scheduler.log.write()
+    before = dict(scheduler.replica.registers)
+    disk.fail("sync")
+    for counter in (2, 3):
+        scheduler.promise(1, counter)
+    nursery.start_soon(write, "the first")
+    await trio.sleep(0.5)
+    nursery.start_soon(write, "a reader of the first change")
+    await trio.sleep(0.1)
+    scheduler.promise(2)
+    nursery.start_soon(write, "the second")
+    await trio.sleep(0.1)
+    scheduler.promise(3)
+    await trio.sleep(2.0)
+    assert sorted(failed) == ["a reader of the first change", "the first", "the second"]
+    assert scheduler.replica.registers == before
+
+
+async def test_a_writer_that_is_cancelled_leaves_its_change_on_the_disk(
+    autojump_clock: MockClock,
+) -> None:
+    disk = SimDisk()
+    scheduler = Scheduler(disk)
+    await scheduler.start()
+    scheduler.promise(1)
+    with trio.move_on_after(0.5):
+        await scheduler.log.write()
+    await scheduler.log.close()
+    restarted = Scheduler(disk)
+    await restarted.start()
+    assert restarted.replica.registers == scheduler.replica.registers != {}
+
+
+async def test_write_waits_for_sync_when_another_writer_took_its_change(
+    nursery: trio.Nursery, autojump_clock: MockClock
+) -> None:
+    disk = SimDisk()
+    scheduler = Scheduler(disk)
+    await scheduler.start()
+    scheduler.promise(1)
+    nursery.start_soon(scheduler.log.write)
+    await trio.sleep(0.5)
+    await scheduler.log.write()
+    restarted = Scheduler(deepcopy(disk).crash())
+    await restarted.log.open()
+    assert restarted.replica.registers == scheduler.replica.registers != {}

@@ -1,0 +1,764 @@
+"""`send` and `get` between two threads, which meet on loopback as two machines do."""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import queue
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from gossipcache.auth.invites import HandoverCode, read_handover_code
+from gossipcache.direct import receiver as receiving
+from gossipcache.direct import rendezvous
+from gossipcache.direct import sender as sending
+from gossipcache.direct.receiver import Pipe, take, take_stream
+from gossipcache.direct.rendezvous import CONNECT_S, ConnectionLost, Partner, Session, call, wait
+from gossipcache.direct.sender import Parcel, give
+from gossipcache.errors import (
+    Conflict,
+    GossipcacheError,
+    NodeUnreachable,
+    NoSpace,
+    NotPermitted,
+    ProtocolError,
+    SourceChanged,
+    TaskNotFound,
+    TimedOut,
+    UsageError,
+)
+from gossipcache.model.ids import Address
+from gossipcache.protocol.messages.direct import PART_BYTES, AllSent, Held, Offer, Part
+from gossipcache.system.disk import OsDisk, OsFile, OsFolder
+from gossipcache.transfer.files.atomic_write import OutputOptions
+
+LIMIT_S = 20.0
+Progress = Callable[[dict[str, Any]], None]
+
+
+@pytest.fixture(autouse=True)
+def key_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    directory = tmp_path_factory.mktemp("keys")
+    with pytest.MonkeyPatch.context() as patch:  # Some tests undo their own patches.
+        patch.setenv("TMPDIR", str(directory))
+        yield directory
+
+
+@pytest.fixture
+def idle_timeout_s(monkeypatch: pytest.MonkeyPatch) -> float:
+    monkeypatch.setattr(rendezvous, "IDLE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(rendezvous, "HEARTBEAT_INTERVAL_S", 0.05)
+    monkeypatch.setattr(sending, "HEARTBEAT_INTERVAL_S", 0.05)
+    return 1.0
+
+
+def ignore(_event: object) -> None:
+    pass
+
+
+class Side:
+    """One of the two machines, which waits for the other one in a thread."""
+
+    def __init__(
+        self, session: Session[Any], ttl_s: float = LIMIT_S, at_once: float = math.inf
+    ) -> None:
+        self.said: list[str] = []
+        self._codes: queue.Queue[HandoverCode] = queue.Queue()
+        self._result: Any = None
+        self._thread = threading.Thread(target=self._run, args=(session, ttl_s, at_once))
+        self._thread.start()
+        self.code = self._codes.get(timeout=LIMIT_S)
+
+    def _run(self, session: Session[Any], ttl_s: float, at_once: float) -> None:
+        try:
+            self._result = wait(
+                "127.0.0.1:0", session, self.said.append, self._codes.put, ttl_s, at_once=at_once
+            )
+        except GossipcacheError as error:
+            self._result = error
+
+    @property
+    def is_waiting(self) -> bool:
+        return self._thread.is_alive()
+
+    def result(self) -> Any:
+        """What the session returned or raised, once it has ended."""
+        self._thread.join(LIMIT_S)
+        assert not self.is_waiting
+        if isinstance(self._result, GossipcacheError):
+            raise self._result
+        return self._result
+
+
+def send(path: Path, progress: Progress = ignore, **options: Any) -> Side:
+    parcel = Parcel(str(path), follow_links=False)
+    return Side(partial(give, parcel=parcel, progress=progress), **options)
+
+
+def get(
+    code: HandoverCode,
+    output: Path | str | None,
+    progress: Progress = ignore,
+    *,
+    overwrite: bool = False,
+    merge: bool = False,
+    home: str = "",
+) -> dict[str, Any]:
+    options = OutputOptions(umask=0o022, overwrite=overwrite)
+    where = None if output is None else str(output)
+    session = partial(take, output=where, options=options, progress=progress, merge=merge)
+    return call(read_handover_code(str(code)), session, ignore, "", home=home)
+
+
+def stop_at(parts: int) -> Progress:
+    """Breaks off when so many parts have moved, as Ctrl-C does."""
+
+    def progress(event: dict[str, Any]) -> None:
+        if event["phase"] != "compare" and event["done_bytes"] >= parts * PART_BYTES:
+            raise KeyboardInterrupt
+
+    return progress
+
+
+def made_file(path: Path, size: int) -> bytes:
+    data = os.urandom(size)
+    path.write_bytes(data)
+    return data
+
+
+@pytest.mark.parametrize("size", [0, 1, PART_BYTES, 2 * PART_BYTES + 1])
+def test_a_file_arrives_and_the_code_ends(tmp_path: Path, size: int) -> None:
+    data = made_file(tmp_path / "program", size)
+    (tmp_path / "program").chmod(0o755)
+    sender = send(tmp_path / "program")
+    result = get(sender.code, tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == data
+    assert (tmp_path / "copy").stat().st_mode & 0o777 == 0o755
+    assert (result["size"], result["resumed_bytes"]) == (size, 0)
+    assert sender.result() == "127.0.0.1"
+    with pytest.raises(TaskNotFound, match="nobody waits for this code any more"):
+        get(sender.code, tmp_path / "second")
+    assert sorted(os.listdir(tmp_path)) == ["copy", "program"]
+
+
+def test_holes_do_not_travel_and_stay_holes(tmp_path: Path) -> None:
+    with open(tmp_path / "disk", "wb") as file:
+        file.write(b"head")
+        file.seek(8 * PART_BYTES)
+        file.write(b"tail")
+        file.truncate(16 * PART_BYTES + 1)
+    get(send(tmp_path / "disk").code, tmp_path / "copy")
+    with open(tmp_path / "copy", "rb") as copy:
+        assert copy.read(5) == b"head\0"
+        assert os.pread(copy.fileno(), 5, 8 * PART_BYTES) == b"tail\0"
+        found = os.fstat(copy.fileno())
+    assert found.st_size == 16 * PART_BYTES + 1
+    assert found.st_blocks * 512 <= 4 * PART_BYTES
+
+
+def test_a_folder_is_put_into_the_folder_that_the_user_names(tmp_path: Path) -> None:
+    photos, target = tmp_path / "photos", tmp_path / "target"
+    (photos / "empty").mkdir(parents=True)
+    (photos / "2024").mkdir()
+    data = made_file(photos / "2024" / "large", PART_BYTES + 5)
+    (photos / "none").touch()
+    (photos / "link").symlink_to("2024/large")
+    target.mkdir()
+    result = get(send(photos).code, target)
+    assert result["path"] == str(target / "photos")
+    assert sorted(os.listdir(target / "photos")) == ["2024", "empty", "link", "none"]
+    assert (target / "photos" / "link").read_bytes() == data
+    assert os.listdir(target) == ["photos"]
+
+
+def test_the_folder_above_a_link_is_the_one_that_the_system_takes(tmp_path: Path) -> None:
+    data = made_file(tmp_path / "file", 10)
+    (tmp_path / "other" / "deep").mkdir(parents=True)
+    (tmp_path / "link").symlink_to("other/deep")
+    get(send(tmp_path / "file").code, tmp_path / "link" / ".." / "out")
+    assert (tmp_path / "other" / "out").read_bytes() == data
+
+
+def test_files_in_the_way_are_told_before_the_rest_comes(tmp_path: Path) -> None:
+    photos, target = tmp_path / "photos", tmp_path / "target"
+    photos.mkdir()
+    made_file(photos / "a", 4 * PART_BYTES)
+    (target / "photos").mkdir(parents=True)
+    (target / "photos" / "a").write_text("mine")
+    (target / "photos" / "b").write_text("mine")
+    sender = send(photos)
+    with pytest.raises(Conflict, match="a exists"):
+        get(sender.code, target / "photos", stop_at(3), merge=True)
+    assert sorted(os.listdir(target / "photos")) == ["a", "b"]
+    result = get(sender.code, target / "photos", overwrite=True, merge=True)
+    assert result["resumed_bytes"] < 3 * PART_BYTES
+    assert (target / "photos" / "a").stat().st_size == 4 * PART_BYTES
+    assert (target / "photos" / "b").read_text() == "mine"
+
+
+def test_an_existing_file_stays_and_the_code_still_works(tmp_path: Path) -> None:
+    data = made_file(tmp_path / "file", 10)
+    (tmp_path / "copy").write_text("mine")
+    sender = send(tmp_path / "file")
+    with pytest.raises(Conflict, match="exists"):
+        get(sender.code, tmp_path / "copy")
+    assert (tmp_path / "copy").read_text() == "mine"
+    assert sender.is_waiting
+    get(sender.code, tmp_path / "copy", overwrite=True)
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+def test_an_interrupted_get_goes_on_where_it_stopped(tmp_path: Path) -> None:
+    data = made_file(tmp_path / "file", 6 * PART_BYTES + 7)
+    sender = send(tmp_path / "file")
+    with pytest.raises(KeyboardInterrupt):
+        get(sender.code, tmp_path / "copy", stop_at(4))
+    assert not (tmp_path / "copy").exists()
+    result = get(sender.code, tmp_path / "copy")
+    assert result["resumed_bytes"] >= 3 * PART_BYTES
+    assert (tmp_path / "copy").read_bytes() == data
+    assert sender.result() == "127.0.0.1"
+    assert "disconnected early" in sender.said[0]
+
+
+def test_another_sender_goes_on_and_replaces_what_has_changed(tmp_path: Path) -> None:
+    data = bytearray(made_file(tmp_path / "file", 6 * PART_BYTES))
+    first = send(tmp_path / "file")
+    with pytest.raises(KeyboardInterrupt):
+        get(first.code, tmp_path / "copy", stop_at(5))
+    data[2 * PART_BYTES] ^= 1
+    (tmp_path / "file").write_bytes(data)
+    result = get(send(tmp_path / "file").code, tmp_path / "copy")
+    assert result["resumed_bytes"] == 4 * PART_BYTES
+    assert (tmp_path / "copy").read_bytes() == data
+    with pytest.raises(SourceChanged):
+        get(first.code, tmp_path / "other")
+    with pytest.raises(SourceChanged):
+        first.result()
+
+
+def test_the_receiver_is_told_of_a_changed_file_whose_name_is_no_text(tmp_path: Path) -> None:
+    file = tmp_path / os.fsdecode(b"caf\xe9")
+    made_file(file, 4 * PART_BYTES)
+
+    def change(event: dict[str, Any]) -> None:
+        if event["phase"] == "send":
+            file.write_bytes(b"other")
+
+    sender = send(file, change)
+    with pytest.raises(SourceChanged, match=r"caf\? changed while it was read"):
+        get(sender.code, tmp_path / "copy")
+    with pytest.raises(SourceChanged):
+        sender.result()
+
+
+def test_what_is_here_completely_does_not_come_again(tmp_path: Path) -> None:
+    data = made_file(tmp_path / "file", 2 * PART_BYTES)
+    sender = send(tmp_path / "file")
+    with pytest.raises(KeyboardInterrupt):
+        get(sender.code, tmp_path / "copy", stop_at(2))
+    assert get(sender.code, tmp_path / "copy")["resumed_bytes"] == 2 * PART_BYTES
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+def test_a_broken_connection_is_made_again(tmp_path: Path) -> None:
+    data = made_file(tmp_path / "file", 4 * PART_BYTES)
+    breaks = iter([True])
+
+    def break_once(event: dict[str, Any]) -> None:
+        if event["done_bytes"] == 2 * PART_BYTES and next(breaks, False):
+            raise ConnectionLost("the cable is out")
+
+    sender = send(tmp_path / "file", break_once)
+    assert get(sender.code, tmp_path / "copy")["resumed_bytes"] >= PART_BYTES
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+def test_a_full_disk_ends_it_and_leaves_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made_file(tmp_path / "file", 3 * PART_BYTES)
+    sender = send(tmp_path / "file")
+    monkeypatch.setattr(OsDisk, "free_bytes", lambda *_: PART_BYTES)
+    with pytest.raises(NoSpace, match=r"12\.0 MiB do not fit"):
+        get(sender.code, tmp_path / "copy")
+    assert os.listdir(tmp_path) == ["file"]
+    monkeypatch.undo()
+
+    def fail(*_: object) -> None:
+        raise NoSpace("the disk is full")
+
+    monkeypatch.setattr(receiving, "write_sparse", fail)
+    with pytest.raises(NoSpace):
+        get(sender.code, tmp_path / "copy")
+    assert os.listdir(tmp_path) == ["file"]
+    monkeypatch.undo()
+    get(sender.code, tmp_path / "copy")
+
+
+def test_who_has_another_code_gets_nothing(tmp_path: Path) -> None:
+    made_file(tmp_path / "file", 10)
+    sender = send(tmp_path / "file")
+    wrong = HandoverCode(bytes(16), sender.code.addresses)
+    with pytest.raises(NotPermitted, match="waits with another one"):
+        get(wrong, tmp_path / "copy")
+    assert sender.is_waiting
+    get(sender.code, tmp_path / "copy")
+
+
+@pytest.mark.parametrize("protocol", ["gossipcache-pieces/1", "gossipcache-join/1"])
+def test_who_has_no_code_gets_no_byte(tmp_path: Path, protocol: str) -> None:
+    made_file(tmp_path / "file", 10)
+    sender = send(tmp_path / "file")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.set_alpn_protocols([protocol])
+    (address,) = sender.code.addresses
+    with (
+        socket.create_connection((address.host, address.port), LIMIT_S) as raw,
+        context.wrap_socket(raw) as stranger,
+        suppress(ConnectionError, ssl.SSLError),
+    ):
+        stranger.sendall(bytes(32))
+        assert stranger.recv(1) == b""
+    assert sender.is_waiting
+    get(sender.code, tmp_path / "copy")
+
+
+def test_a_crowd_of_silent_callers_keeps_out_nobody_with_the_code(tmp_path: Path) -> None:
+    made_file(tmp_path / "file", 10)
+    sender = send(tmp_path / "file")
+    (address,) = sender.code.addresses
+    with ExitStack() as crowd:
+        for _ in range(200):
+            crowd.enter_context(socket.create_connection((address.host, address.port), LIMIT_S))
+        started = time.monotonic()
+        get(sender.code, tmp_path / "copy")
+        assert time.monotonic() - started < CONNECT_S / 2
+
+
+def test_nothing_stays_on_a_network_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On NFS, a folder cannot be removed as long as a file that was removed from it is open."""
+    remove = OsFolder.remove
+
+    def remove_on_nfs(folder: OsFolder, name: str) -> None:
+        opened = (os.path.realpath(file) for file in Path("/proc/self/fd").iterdir())
+        if any(file.startswith(f"{tmp_path / name}/") for file in opened):
+            raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY))
+        remove(folder, name)
+
+    monkeypatch.setattr(OsFolder, "remove", remove_on_nfs)
+    data = made_file(tmp_path / "file", 10)
+    sender = send(tmp_path / "file")
+    get(sender.code, tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == data
+    assert sender.result() == "127.0.0.1"
+    assert sorted(os.listdir(tmp_path)) == ["copy", "file"]
+
+
+def test_no_folder_is_removed_that_another_user_has_put_in_the_way(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made_file(tmp_path / "file", 10)
+    (tmp_path / "moved").mkdir()
+    (tmp_path / "moved" / "work").write_text("of the receiver")
+    sender = send(tmp_path / "file")
+    with monkeypatch.context() as patch:
+        patch.setattr(receiving, "hidden_name", lambda _token: "moved")
+        with pytest.raises(Conflict, match="in the way"):
+            get(sender.code, tmp_path / "copy")
+    assert (tmp_path / "moved" / "work").exists()
+    get(sender.code, tmp_path / "copy")
+
+
+def test_a_code_ends_after_its_time(tmp_path: Path) -> None:
+    made_file(tmp_path / "file", 10)
+    sender = send(tmp_path / "file", ttl_s=0.0)
+    with pytest.raises(TimedOut):
+        sender.result()
+
+
+def test_the_sender_calls_if_only_the_receiver_can_be_reached(tmp_path: Path) -> None:
+    data = made_file(tmp_path / "file", 10)
+    options = OutputOptions(umask=0o022)
+    output = str(tmp_path / "copy")
+    receiver = Side(partial(take, output=output, options=options, progress=ignore))
+    session = partial(
+        give, parcel=Parcel(str(tmp_path / "file"), follow_links=False), progress=ignore
+    )
+    assert call(receiver.code, session, ignore, "") == "127.0.0.1"
+    assert receiver.result()["size"] == 10
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+def test_a_sender_that_lost_its_connection_calls_again(tmp_path: Path) -> None:
+    data = made_file(tmp_path / "file", 4 * PART_BYTES)
+    breaks = iter([True])
+
+    def break_once(event: dict[str, Any]) -> None:
+        if event["done_bytes"] == 3 * PART_BYTES and next(breaks, False):
+            raise ConnectionLost("the cable is out")
+
+    options = OutputOptions(umask=0o022)
+    output = str(tmp_path / "copy")
+    receiver = Side(partial(take, output=output, options=options, progress=ignore), at_once=1)
+    parcel = Parcel(str(tmp_path / "file"), follow_links=False)
+    call(receiver.code, partial(give, parcel=parcel, progress=break_once), ignore, "")
+    assert receiver.result()["resumed_bytes"] >= PART_BYTES
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+def test_of_several_that_begin_one_gets_it(tmp_path: Path) -> None:
+    data = made_file(tmp_path / "file", 4 * PART_BYTES)
+    sender = send(tmp_path / "file")
+    failures: list[GossipcacheError] = []
+
+    def try_to_get(name: str) -> None:
+        try:
+            get(sender.code, tmp_path / name)
+        except GossipcacheError as error:
+            failures.append(error)
+
+    threads = [threading.Thread(target=try_to_get, args=(name,)) for name in "abc"]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert len(failures) == 2
+    (copy,) = (path for path in map(tmp_path.joinpath, "abc") if path.exists())
+    assert copy.read_bytes() == data
+
+
+def test_all_addresses_are_tried(tmp_path: Path) -> None:
+    made_file(tmp_path / "file", 10)
+    sender = send(tmp_path / "file")
+    (good,) = sender.code.addresses
+    others = (Address("127.0.0.1", 1), Address("host.invalid", 1), Address("::1", 1))
+    get(HandoverCode(sender.code.secret, (*others, good)), tmp_path / "copy")
+
+
+def test_an_address_that_does_not_answer_is_named(tmp_path: Path) -> None:
+    code = HandoverCode(bytes(16), (Address("host.invalid", 1),))
+    with pytest.raises(NodeUnreachable, match=r"host\.invalid:1"):
+        get(code, tmp_path / "copy")
+
+
+def test_without_an_output_the_file_keeps_its_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    here = tmp_path / "here"
+    here.mkdir()
+    monkeypatch.chdir(here)
+    made_file(tmp_path / "file", 10)
+    made_file(tmp_path / ".bashrc", 10)
+    assert get(send(tmp_path / "file").code, None)["path"] == str(here / "file")
+    again = send(tmp_path / "file")
+    with pytest.raises(Conflict, match="file exists"):
+        get(again.code, None)
+    get(again.code, None, overwrite=True)
+    hidden = send(tmp_path / ".bashrc")
+    for output in (None, here):
+        with pytest.raises(UsageError, match="hidden name"):
+            get(hidden.code, output)
+    get(hidden.code, ".bashrc")
+    assert sorted(os.listdir(here)) == [".bashrc", "file"]
+
+
+@pytest.mark.parametrize("name", [b"..", b"a/b", b"a\0"])
+def test_a_sender_cannot_write_elsewhere(tmp_path: Path, name: bytes) -> None:
+    made_file(tmp_path / "file", 10)
+    parcel = Parcel(str(tmp_path / "file"), follow_links=False)
+    parcel.offer = msgspec.structs.replace(parcel.offer, name=name)
+    sender = Side(partial(give, parcel=parcel, progress=ignore), ttl_s=0.5)
+    with pytest.raises(ProtocolError, match="a name that no file can have"):
+        get(sender.code, tmp_path)
+    assert os.listdir(tmp_path) == ["file"]
+    with pytest.raises(TimedOut):
+        sender.result()
+
+
+def interrupt_get(source: Path, output: Path) -> None:
+    """Receive all of `source`, but stop both sides before the output is created."""
+
+    def stop_at_end(event: dict[str, Any]) -> None:
+        if event["phase"] == "get" and event["done_bytes"] == event["total_bytes"]:
+            raise KeyboardInterrupt
+
+    sender = send(source)
+    with pytest.raises(KeyboardInterrupt):
+        get(sender.code, output, stop_at_end)
+    get(sender.code, source.with_name("elsewhere"))
+    sender.result()
+
+
+def test_code_refuses_second_receiver_when_first_is_unfinished(
+    tmp_path: Path, key_directory: Path
+) -> None:
+    data = made_file(tmp_path / "file", 6 * PART_BYTES)
+    sender = send(tmp_path / "file")
+    with pytest.raises(KeyboardInterrupt):
+        get(sender.code, tmp_path / "copy", stop_at(2), home="first")
+    (key,) = key_directory.iterdir()
+    assert key.stat().st_mode & 0o077 == 0
+    with pytest.raises(NotPermitted):
+        get(sender.code, tmp_path / "stolen", home="second")
+    assert any("refused 127.0.0.1" in line for line in sender.said)
+    assert get(sender.code, tmp_path / "copy", home="first")["resumed_bytes"] == 2 * PART_BYTES
+    assert (tmp_path / "copy").read_bytes() == data
+    assert not key.exists()
+
+
+def test_send_fails_when_first_receiver_never_confirms_and_second_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rendezvous, "CONFIRM_TIMEOUT_S", 0.1)
+    made_file(tmp_path / "file", 10)
+    sender = send(tmp_path / "file", ttl_s=2 * LIMIT_S)
+
+    async def steal(partner: Partner) -> None:
+        await partner.receive(Offer)
+        await partner.send(Held(parts=0))
+        await partner.receive_bytes((await partner.receive(Part)).size)
+        await partner.receive(AllSent)
+
+    call(sender.code, steal, ignore, "", home="thief")
+    with pytest.raises(NotPermitted):
+        get(sender.code, tmp_path / "copy")
+    with pytest.raises(TimedOut):
+        sender.result()
+
+
+def test_code_refuses_second_sender_when_receiver_listens(tmp_path: Path) -> None:
+    data = made_file(tmp_path / "file", 3 * PART_BYTES)
+    output, options = str(tmp_path / "copy"), OutputOptions(umask=0o022)
+    receiver = Side(partial(take, output=output, options=options, progress=ignore), at_once=1)
+
+    def send_from(home: str, progress: Progress = ignore) -> None:
+        parcel = Parcel(str(tmp_path / "file"), follow_links=False)
+        call(receiver.code, partial(give, parcel=parcel, progress=progress), ignore, "", home=home)
+
+    with pytest.raises(KeyboardInterrupt):
+        send_from("first", stop_at(2))
+    with pytest.raises(NotPermitted):
+        send_from("second")
+    send_from("first")
+    receiver.result()
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+def test_get_succeeds_when_key_cannot_be_saved(tmp_path: Path, key_directory: Path) -> None:
+    key_directory.rmdir()
+    data = made_file(tmp_path / "file", 10)
+    get(send(tmp_path / "file").code, tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+@pytest.mark.parametrize("overwrite", [False, True])
+@pytest.mark.parametrize("output", [None, "."])
+def test_get_refuses_directory_when_sender_names_existing_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, output: str | None, overwrite: bool
+) -> None:
+    source, existing = tmp_path / "project", tmp_path / "work" / "project"
+    source.mkdir()
+    (source / "hook").write_text("of the sender")
+    existing.mkdir(parents=True)
+    monkeypatch.chdir(existing.parent)
+    sender = send(source)
+    with pytest.raises(Conflict):
+        get(sender.code, output, overwrite=overwrite)
+    assert list(existing.parent.rglob("*")) == [existing]
+    get(sender.code, existing, merge=True)
+    assert os.listdir(existing) == ["hook"]
+
+
+def test_get_refuses_directory_when_it_appears_during_transfer(tmp_path: Path) -> None:
+    source, existing = tmp_path / "project", tmp_path / "work" / "project"
+    source.mkdir()
+    (source / "hook").write_text("of the sender")
+    existing.parent.mkdir()
+    sender = send(source)
+    with pytest.raises(Conflict):
+        get(sender.code, existing.parent, lambda _event: existing.mkdir())
+    assert os.listdir(existing) == []
+    get(sender.code, tmp_path / "copy")
+
+
+@pytest.mark.parametrize("frozen", ["process", "disk"])
+@pytest.mark.usefixtures("idle_timeout_s")
+def test_get_times_out_when_sender_freezes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frozen: str
+) -> None:
+    data = made_file(tmp_path / "file", 2 * PART_BYTES)
+    thawed = threading.Event()
+    read_into = OsFile.read_into
+
+    def freeze(_event: object) -> None:
+        if frozen == "process" and not thawed.is_set():
+            monkeypatch.setattr(rendezvous, "CONNECT_S", 0.1)
+            thawed.wait(LIMIT_S)
+
+    def read_when_thawed(file: OsFile, offset: int, buffer: memoryview) -> int:
+        thawed.wait(LIMIT_S)
+        return read_into(file, offset, buffer)
+
+    if frozen == "disk":
+        monkeypatch.setattr(OsFile, "read_into", read_when_thawed)
+    sender = send(tmp_path / "file", freeze)
+    with pytest.raises(TimedOut) as raised:
+        get(sender.code, tmp_path / "copy")
+    assert raised.value.exit_code == 5
+    monkeypatch.setattr(rendezvous, "CONNECT_S", CONNECT_S)
+    thawed.set()
+    get(sender.code, tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+@pytest.mark.parametrize("size", [1, 8 * PART_BYTES], ids=["awaiting-ack", "blocked-in-write"])
+@pytest.mark.usefixtures("idle_timeout_s")
+def test_send_times_out_when_receiver_freezes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    made_file(tmp_path / "file", size)
+    thawed = threading.Event()
+
+    async def freeze(partner: Partner) -> None:
+        await partner.receive(Offer)
+        monkeypatch.setattr(rendezvous, "CONNECT_S", 0.1)
+        await partner.send(Held(parts=0))
+        thawed.wait(LIMIT_S)
+
+    receiver = Side(freeze)
+    parcel = Parcel(str(tmp_path / "file"), follow_links=False)
+    with pytest.raises(TimedOut):
+        call(receiver.code, partial(give, parcel=parcel, progress=ignore), ignore, "")
+    thawed.set()
+    receiver.result()
+
+
+def test_send_keeps_waiting_when_reader_of_pipe_pauses(
+    tmp_path: Path, idle_timeout_s: float
+) -> None:
+    data = made_file(tmp_path / "file", 6 * PART_BYTES)
+    sender = send(tmp_path / "file")
+    read_end, write_end = os.pipe()
+    with open(read_end, "rb") as reader, ThreadPoolExecutor() as pool:
+
+        def read_after_pause() -> bytes:
+            first = reader.read(1)
+            time.sleep(1.5 * idle_timeout_s)
+            return first + reader.read()
+
+        received = pool.submit(read_after_pause)
+        with open(write_end, "wb"):
+            session = partial(take_stream, output=Pipe(write_end, "-"), progress=ignore)
+            call(sender.code, session, ignore, "")
+        assert received.result() == data
+    sender.result()
+    assert sender.said == []
+
+
+@pytest.mark.parametrize(("owner", "step"), [(Parcel, "check"), (receiving, "place")])
+def test_transfer_keeps_connection_when_step_outlasts_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, idle_timeout_s: float, owner: Any, step: str
+) -> None:
+    original = getattr(owner, step)
+
+    def run_slowly(*args: Any, **kwargs: Any) -> None:
+        time.sleep(1.5 * idle_timeout_s)
+        original(*args, **kwargs)
+
+    monkeypatch.setattr(owner, step, run_slowly)
+    made_file(tmp_path / "file", 10)
+    sender = send(tmp_path / "file")
+    assert get(sender.code, tmp_path / "copy")["resumed_bytes"] == 0
+    sender.result()
+    assert sender.said == []
+
+
+@pytest.mark.parametrize(
+    ("name", "size"),
+    [("a.log", 2000), ("a.log", 1000), ("a.log", 1), ("a.log", None), ("c.new", 9), ("z.log", 9)],
+    ids=["grown", "rewritten", "shrunk", "removed", "added-between", "added-last"],
+)
+def test_get_reuses_unchanged_files_when_one_file_changed(
+    tmp_path: Path, name: str, size: int | None
+) -> None:
+    source, output = tmp_path / "run", tmp_path / "in" / "run"
+    source.mkdir()
+    output.parent.mkdir()
+    made_file(source / "a.log", 1000)
+    made_file(source / "b.bin", 2 * PART_BYTES)
+    made_file(source / "d.bin", 2 * PART_BYTES - 2000)
+    interrupt_get(source, output)
+    if size is None:
+        (source / name).unlink()
+    else:
+        made_file(source / name, size)
+    expected = {path.name: path.read_bytes() for path in source.iterdir()}
+    result = get(send(source).code, output)
+    assert sum(map(len, expected.values())) - result["resumed_bytes"] <= PART_BYTES
+    assert {path.name: path.read_bytes() for path in output.iterdir()} == expected
+    assert os.listdir(output.parent) == ["run"]
+
+
+@pytest.mark.parametrize("can_punch", [True, False])
+@pytest.mark.parametrize(
+    "zeros",
+    [slice(0, PART_BYTES), slice(2**20, 2**21), slice(PART_BYTES, PART_BYTES + 100)],
+    ids=["whole-part", "inside-part", "tail"],
+)
+def test_get_erases_old_bytes_when_new_file_has_zeros(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, zeros: slice, can_punch: bool
+) -> None:
+    if not can_punch:
+        monkeypatch.setattr(OsFile, "punch", lambda *_: False)
+    data = bytearray(made_file(tmp_path / "file", PART_BYTES + 100))
+    interrupt_get(tmp_path / "file", tmp_path / "copy")
+    data[zeros] = bytes(len(data[zeros]))
+    (tmp_path / "file").write_bytes(data)
+    get(send(tmp_path / "file").code, tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == data
+
+
+@pytest.mark.parametrize("size", [0, PART_BYTES, PART_BYTES + 200])
+def test_get_leaves_no_partial_download_when_file_size_changed(tmp_path: Path, size: int) -> None:
+    data = made_file(tmp_path / "file", PART_BYTES + 100).ljust(size, b"x")[:size]
+    interrupt_get(tmp_path / "file", tmp_path / "copy")
+    (tmp_path / "file").write_bytes(data)
+    result = get(send(tmp_path / "file").code, tmp_path / "copy")
+    assert result["resumed_bytes"] == min(size, PART_BYTES)
+    assert (tmp_path / "copy").read_bytes() == data
+    assert sorted(os.listdir(tmp_path)) == ["copy", "elsewhere", "file"]
+
+
+def test_get_keeps_earlier_output_when_its_cleanup_was_interrupted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = made_file(tmp_path / "first", 100), made_file(tmp_path / "second", 100)
+    sender = send(tmp_path / "first")
+
+    def interrupt(_arrival: object) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(receiving.Arrival, "remove", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            get(sender.code, tmp_path / "copy")
+    (tmp_path / "copy").rename(tmp_path / "moved")
+    get(sender.code, tmp_path / "elsewhere")  # This ends the first sender.
+
+    get(send(tmp_path / "second").code, tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == second
+    assert (tmp_path / "moved").read_bytes() == first

@@ -1,0 +1,426 @@
+"""Two commands on two machines make a cluster, by real nodes in network namespaces."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from bench.netns import GOSSIPCACHE, Machine, network_of
+from gossipcache.cli import main
+from gossipcache.client.autostart import start_background
+from gossipcache.errors import TimedOut
+from gossipcache.home.directory import read_seed
+from gossipcache.protocol.signing import Identity
+from tests.e2e.cluster import Node, cluster_in, random_file, wait_until
+
+
+def run(machine: Machine, *arguments: str | Path, exit_code: int = 0) -> Any:
+    """The JSON object that a command prints."""
+    done = machine.gossipcache("--format", "json", *arguments, exit_code=exit_code)
+    return json.loads(done.stdout) if exit_code == 0 else done.stderr
+
+
+def call(node: Node, *arguments: str, exit_code: int = 0) -> Any:
+    """The same by a node that needs no machine of its own."""
+    command = [*GOSSIPCACHE, "--home", str(node.home.path), "--format", "json", *arguments]
+    # The usual port may be taken at any moment: other tests run beside this one.
+    environment = os.environ | {"GOSSIPCACHE_LISTEN": "127.0.0.1:0"}
+    done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
+    assert done.returncode == exit_code, done.stderr
+    return json.loads(done.stdout) if exit_code == 0 else done.stderr
+
+
+def code_in(text: str) -> str:
+    found = re.search(r"gossipcache join (gc1-\w+)", text)
+    assert found is not None, text
+    return found.group(1)
+
+
+def test_two_commands_make_a_cluster(tmp_path: Path) -> None:
+    with network_of(tmp_path, 2) as network:
+        one, two = network.machines
+        for machine, name in ((one, "first"), (two, "second")):
+            file = random_file(machine.folder / name, 300_000)
+            machine.gossipcache("import", "-i", name, file)  # by a lone node
+        said = one.gossipcache("--format", "human", "cluster", "init").stdout
+        joined = two.gossipcache("--format", "human", "join", code_in(said)).stdout
+        assert joined.startswith("joined 2 members")
+        # What the lone nodes had came along.
+        for machine, name, owner in ((two, "first", one), (one, "second", two)):
+            machine.gossipcache("export", "-i", name, "-O", machine.folder / "copy")
+            assert (machine.folder / "copy").read_bytes() == (owner.folder / name).read_bytes()
+        assert run(two, "cluster", "settings", "show")["write"] == "publisher"
+        # Both come back without a flag.
+        for machine in (one, two):
+            machine.gossipcache("node", "stop")
+        for machine in (one, two):
+            machine.gossipcache("node", "start")
+        assert len(run(two, "members", "--expect", "2", "--timeout", "20s")["members"]) == 2
+
+
+def test_a_machine_that_made_a_cluster_by_mistake_brings_its_files_into_the_right_one(
+    tmp_path: Path,
+) -> None:
+    with network_of(tmp_path, 2) as network:
+        one, two = network.machines
+        code = code_in(one.gossipcache("cluster", "init").stdout)
+        two.gossipcache("cluster", "init")
+        file = random_file(two.folder / "file", 9)
+        two.gossipcache("import", "-i", "report", file)
+        refused = two.gossipcache("join", code, exit_code=8).stderr
+        (left,) = re.findall(r"remove (\S+) to leave that cluster", refused)
+        Path(left).unlink()
+        two.gossipcache("join", code)
+        one.gossipcache("export", "report", "copy")
+        assert (one.folder / "copy").read_bytes() == file.read_bytes()
+        two.gossipcache("import", "-i", "report", file)
+
+
+def test_the_copies_of_a_lost_cluster_stay_on_their_machine(tmp_path: Path) -> None:
+    with network_of(tmp_path, 2) as network:
+        one, two = network.machines
+        two.gossipcache("join", code_in(one.gossipcache("cluster", "init").stdout))
+        file = random_file(one.folder / "file", 9)
+        one.gossipcache("import", "-i", "report", "--copies", "2", file)
+        for machine in (one, two):
+            machine.gossipcache("node", "stop")
+        (two.folder / ".local/share/gossipcache/cluster.json").unlink()
+        two.gossipcache("cluster", "init", "--recovery-file", two.folder / "key")
+        assert run(two, "ls", "--all")["tasks"] == [], "it was not meant for the next cluster"
+        two.gossipcache("export", "-i", "report", "--local", "-O", "copy")
+        two.gossipcache("import", "-i", "report", "copy")
+        assert [task["cid"] for task in run(two, "ls", "--all")["tasks"]] == ["report"]
+
+
+def test_an_unfinished_download_does_not_keep_its_name_from_the_next_cluster(
+    tmp_path: Path,
+) -> None:
+    with network_of(tmp_path, 2) as network:
+        one, two = network.machines
+        two.gossipcache("join", code_in(one.gossipcache("cluster", "init").stdout))
+        one.gossipcache("import", "-i", "report", random_file(one.folder / "file", 30_000_000))
+        network.limit(one, 1_000_000)
+        export = ("export", "-i", "report", "-O", "copy")
+        two.run("timeout", "-s", "INT", "4", *GOSSIPCACHE, *export, exit_code=124)
+        two.gossipcache("node", "stop")
+        (two.folder / ".local/share/gossipcache/cluster.json").unlink()
+        two.gossipcache("cluster", "init", "--recovery-file", two.folder / "key")
+        two.gossipcache("import", "-i", "report", random_file(two.folder / "file", 9))
+
+
+def test_init_says_so_if_it_takes_another_port(tmp_path: Path) -> None:
+    with network_of(tmp_path, 1) as network:
+        (machine,) = network.machines
+        listen = "import socket; one = socket.create_server(('', 7101))"
+        script = f"{listen}; print('taken', flush=True); input()"
+        taker = machine.start("sh", "-c", f'sleep 60 | {sys.executable} -c "{script}"')
+        assert taker.stdout is not None
+        assert taker.stdout.readline() == "taken\n"
+        done = machine.gossipcache("cluster", "init")
+        (port,) = re.findall(r"serves at [0-9.]+:(\d+)", done.stdout)
+        assert f"port 7101 is in use, so this node took port {port}." in done.stderr
+
+
+def test_init_takes_another_port_if_a_program_has_the_usual_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with cluster_in(tmp_path) as cluster, socket.create_server(("", 0)) as taker:
+        node = cluster.make()
+        monkeypatch.setattr("gossipcache.cli.cluster.DEFAULT_PORT", taker.getsockname()[1])
+        assert main(["--home", str(node.home.path), "cluster", "init"]) == 0
+        assert "is in use, so this node took port" in capsys.readouterr().err
+        call(node, "node", "stop")
+
+
+def test_the_content_of_a_machine_that_joins_gets_a_new_name_if_its_name_is_taken(
+    tmp_path: Path,
+) -> None:
+    with network_of(tmp_path, 2) as network:
+        one, two = network.machines
+        for machine in (two, one):  # The content of the cluster is the later one.
+            machine.gossipcache("import", "-i", "report", random_file(machine.folder / "mine", 9))
+        joined = two.gossipcache("join", code_in(one.gossipcache("cluster", "init").stdout))
+        (renamed,) = re.findall(r"'report' is '(report-\w{8})' now", joined.stderr)
+        for machine in (one, two):
+            machine.gossipcache("export", "report", "theirs")
+            machine.gossipcache("export", renamed, "own")
+            assert (machine.folder / "theirs").read_bytes() == (one.folder / "mine").read_bytes()
+            assert (machine.folder / "own").read_bytes() == (two.folder / "mine").read_bytes()
+
+
+def test_a_node_leaves_its_neighbours_on_loopback_for_a_cluster(tmp_path: Path) -> None:
+    """They need no code among each other, until one of them makes a cluster."""
+    with cluster_in(tmp_path) as cluster:
+        neighbour, founder, stranger = (cluster.make() for _ in range(3))
+
+        seed = call(neighbour, "node", "start", "--listen", "127.0.0.1:0")["listen"]
+        call(founder, "node", "start", "--listen", "127.0.0.1:0", "--join", seed)
+        call(founder, "members", "--expect", "2", "--timeout", "10s")
+        made = call(founder, "cluster", "init", "--listen", "127.0.0.1:0")
+        alone = call(founder, "members", "--expect", "1", "--timeout", "10s")
+        assert alone["problems"] == []
+        refused = call(stranger, "node", "start", "--join", made["listen"], exit_code=10)
+        assert "gossipcache join" in refused
+        call(neighbour, "join", made["code"])
+        call(founder, "members", "--expect", "2", "--timeout", "10s")
+        for node in (neighbour, founder, stranger):
+            call(node, "node", "stop")
+
+
+def test_a_copied_home_gets_a_new_key_and_joins_again(tmp_path: Path) -> None:
+    with cluster_in(tmp_path) as cluster:
+        founder, original, copy = (cluster.make() for _ in range(3))
+        made = call(founder, "cluster", "init", "--listen", "127.0.0.1:0")
+        call(original, "join", made["code"])
+        call(original, "node", "stop")
+        shutil.copytree(original.home.path, copy.home.path, dirs_exist_ok=True)
+        call(original, "node", "start")
+        copy.home.key_path.unlink()
+        assert "gossipcache join CODE" in call(copy, "node", "start", exit_code=10)
+        assert call(copy, "join", made["code"])["members"] == 3
+        for node in (founder, original, copy):
+            call(node, "node", "stop")
+
+
+def test_a_scheduler_that_joins_its_own_cluster_keeps_the_signing_key(tmp_path: Path) -> None:
+    """As when a user runs the printed line on the wrong machine."""
+    with cluster_in(tmp_path) as cluster:
+        founder, other = cluster.make(), cluster.make()
+        made = call(founder, "cluster", "init", "--listen", "127.0.0.1:0")
+        for code in (made["code"], call(founder, "cluster", "invite")["code"]):
+            assert call(founder, "join", code)["listen"] == made["listen"]
+        # The code of a peer makes no peer of a scheduler that is stopped either.
+        code = call(founder, "cluster", "invite", "--role", "scheduler")["code"]
+        call(other, "join", code)
+        for_peers = call(founder, "cluster", "invite")["code"]
+        wait_until(lambda: has_signing_key(other), "the other one gets the signing key")
+        call(other, "node", "stop")
+        assert call(other, "join", for_peers)["members"] == 2
+        # A node that has lost the others finds them again.
+        call(other, "node", "stop")
+        other.home.forget_members()
+        call(other, "node", "start", "--listen", "127.0.0.1:0")
+        assert len(call(other, "members")["members"]) == 1
+        assert call(other, "join", for_peers)["members"] == 2
+        call(other, "cluster", "invite")
+        for node in (founder, other):
+            call(node, "node", "stop")
+
+
+def test_of_two_inits_at_once_one_makes_the_cluster(tmp_path: Path) -> None:
+    with cluster_in(tmp_path) as cluster:
+        node = cluster.make()
+        init = [*GOSSIPCACHE, "--home", str(node.home.path), "cluster", "init"]
+        init += ["--listen", "127.0.0.1:0"]
+        both = [subprocess.Popen(init, stderr=subprocess.DEVNULL) for _ in range(2)]
+        assert sorted(each.wait(60) for each in both) == [0, 8]
+        credentials = node.home.cluster()
+        assert credentials is not None
+        root = Identity(read_seed(node.home.path / "recovery.key", ""))
+        assert root.public_key == credentials.root_key
+        call(node, "node", "stop")
+
+
+def test_a_start_that_fails_leaves_the_node_as_it_was(tmp_path: Path) -> None:
+    with cluster_in(tmp_path) as cluster:
+        founder, node = cluster.make(), cluster.make()
+        made = call(founder, "cluster", "init", "--listen", "127.0.0.1:0")
+        for one, command in (
+            (node, ["node", "restart"]),
+            (node, ["join", made["code"]]),
+            (cluster.make(), ["cluster", "init"]),
+        ):
+            if not one.home.is_held():
+                call(one, "node", "start", "--quota", "77MB", "--listen", "127.0.0.1:0")
+            call(one, *command, "--listen", "nowhere", exit_code=2)
+            refused = 10 if command == ["node", "restart"] else 2  # It is in no cluster yet.
+            call(one, *command, "--listen", "192.0.2.1:7101", exit_code=refused)
+            assert read_quota_bytes(one) == 77_000_000
+            call(one, *command, "--listen", "127.0.0.1:0")
+            assert read_quota_bytes(one) == 77_000_000
+        for one in cluster.nodes:
+            call(one, "node", "stop")
+
+
+def test_a_slow_start_leaves_the_new_cluster_and_its_recovery_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start_slowly(*arguments: Any) -> str:
+        start_background(*arguments)
+        raise TimedOut("the node did not start in time")
+
+    monkeypatch.setattr("gossipcache.client.autostart.start_background", start_slowly)
+    with cluster_in(tmp_path) as cluster:
+        node = cluster.make()
+        init = ["--home", str(node.home.path), "cluster", "init", "--listen", "127.0.0.1:0"]
+        assert main(init) == TimedOut.exit_code
+        assert (node.home.path / "recovery.key").exists()
+        assert node.home.cluster() is not None
+        assert "127.0.0.1:0" in node.home.config_path.read_text()
+        call(node, "cluster", "invite")
+        call(node, "node", "stop")
+
+
+def read_quota_bytes(node: Node) -> object:
+    running = node.home.running()
+    assert running is not None
+    return running.settings["store.quota_bytes"]
+
+
+def test_a_container_joins_by_the_code_in_a_file_and_needs_the_code_only_once(
+    tmp_path: Path,
+) -> None:
+    with cluster_in(tmp_path) as cluster:
+        founder, container = cluster.make(), cluster.make()
+        made = call(founder, "cluster", "init", "--listen", "127.0.0.1:0")
+        port = made["listen"].rpartition(":")[2]
+        invite = ("cluster", "invite", "--role", "auto", "--address", f"localhost:{port}")
+        code = tmp_path / "code"
+        call(founder, *invite, "-O", str(code))
+        container.spawn(None, "--invite", str(code))
+        container.await_ready()
+        call(founder, "members", "--expect", "2", "--timeout", "10s")
+        container.kill()
+        call(founder, "cluster", "settings", "set", "admission=closed")
+        container.spawn(None, "--invite", str(code))
+        container.await_ready()
+        call(container, "members", "--expect", "2", "--timeout", "10s")
+        # After a new signing key, another code in the same file brings it back.
+        container.kill()
+        call(founder, "members", "--expect", "1", "--timeout", "20s")
+        call(founder, "cluster", "recover", made["recovery_file"])
+        call(founder, "cluster", "settings", "set", "admission=open")
+        call(founder, *invite, "-O", str(code))
+        container.spawn(None, "--invite", str(code))
+        container.await_ready()
+        call(container, "members", "--expect", "2", "--timeout", "10s")
+        call(founder, "node", "stop")
+
+
+def test_a_refused_machine_hears_why(tmp_path: Path) -> None:
+    with network_of(tmp_path, 3) as network:
+        one, two, three = network.machines
+        one.gossipcache("cluster", "init")
+        invite = run(one, "cluster", "invite", "--ttl", "none")
+        two.gossipcache("join", invite["code"])
+        run(one, "cluster", "revoke", invite["invite"])
+        assert "revoked" in run(three, "join", invite["code"], exit_code=10)
+        other = run(one, "cluster", "invite")["code"]
+        run(one, "cluster", "settings", "set", "admission=closed")
+        assert "admits no new nodes" in run(three, "join", other, exit_code=10)
+        run(one, "cluster", "settings", "set", "admission=open")
+        network.drop(one, three)
+        assert "no scheduler" in run(three, "join", other, exit_code=4)
+        network.heal()
+        assert run(three, "join", other)["members"] == 3
+        # The invite is closed, but its node is a member still. Now it goes too.
+        assert run(one, "members", "--expect", "3", "--timeout", "10s")
+        two.gossipcache("import", "-i", "gone", random_file(two.folder / "gone", 1000))
+        run(one, "cluster", "revoke", invite["invite"], "--with-nodes")
+        run(one, "members", "--expect", "2", "--timeout", "10s")
+        assert "was revoked" in run(one, "export", "-i", "gone", "-O", "copy", exit_code=4)
+        content = random_file(one.folder / "secret", 1000)
+        one.gossipcache("import", "-i", "secret", content)
+        two.gossipcache("export", "-i", "secret", "-O", two.folder / "x", exit_code=None)
+        assert not (two.folder / "x").exists()
+
+
+@pytest.mark.parametrize("role", ["peer", "scheduler"])
+def test_a_second_scheduler_can_invite_and_a_peer_cannot(tmp_path: Path, role: str) -> None:
+    with network_of(tmp_path, 3) as network:
+        one, two, three = network.machines
+        one.gossipcache("cluster", "init")
+        two.gossipcache("join", run(one, "cluster", "invite", "--role", role)["code"])
+        if role == "peer":
+            assert "no scheduler" in run(two, "cluster", "invite", exit_code=10)
+            return
+
+        wait_until(lambda: can_invite(two), "the second scheduler gets the signing key")
+        code = run(two, "cluster", "invite")["code"]
+        one.gossipcache("node", "stop")
+        assert run(three, "join", code)["members"] == 2
+
+
+def test_the_signing_key_is_replaced_while_an_export_goes_on(tmp_path: Path) -> None:
+    """One scheduler was stolen: it goes out, and its copy of the key is worth nothing."""
+    with network_of(tmp_path, 4) as network:
+        one, two, three, stolen = network.machines
+        made = run(one, "cluster", "init")
+        recovery = one.folder / "safe"
+        Path(made["recovery_file"]).rename(recovery)
+        for machine in (two, three, stolen):
+            run(machine, "join", made["code"])
+        content = random_file(one.folder / "content", 24 * 2**20)
+        one.gossipcache("import", "-i", "big", content)
+        one.gossipcache("limits", "--upload-rate", "4MiB/s")
+        refused = run(one, "cluster", "revoke", "machine-4", exit_code=10)
+        assert "cluster recover" in refused
+
+        export = two.start(*GOSSIPCACHE, "export", "-i", "big", "-O", "copy")
+        wait_until(lambda: received(two) > 2**20, "the export receives content")
+        done = run(one, "cluster", "recover", recovery, "--without", "machine-4")
+        assert done == {"renewed": 3, "nodes": 3}
+        assert received(two) < 20 * 2**20, "the export was still under way"
+        assert export.wait(60) == 0
+        assert (two.folder / "copy").read_bytes() == content.read_bytes()
+        for machine in (one, two, three):
+            run(machine, "members", "--expect", "3", "--timeout", "10s")
+
+        assert "not valid" in run(stolen, "join", made["code"], exit_code=10)
+        wait_until(lambda: can_invite(three), "the other schedulers get the new key")
+        code = run(three, "cluster", "invite", "--role", "scheduler")["code"]
+        assert "revoked" in run(stolen, "join", code, exit_code=10)
+        # All of it outlives the nodes.
+        for machine in (one, two, three):
+            machine.gossipcache("node", "restart")
+        run(two, "members", "--expect", "3", "--timeout", "20s")
+
+
+def received(machine: Machine) -> int:
+    """The bytes of content that a node has received."""
+    metrics = run(machine, "node", "status")["metrics"]
+    return int(metrics.get("piece_received_bytes", 0))
+
+
+def has_signing_key(node: Node) -> bool:
+    credentials = node.home.cluster()
+    return credentials is not None and bool(credentials.signing_seed)
+
+
+def can_invite(machine: Machine) -> bool:
+    return machine.gossipcache("cluster", "invite", exit_code=None).returncode == 0
+
+
+OLD_SYSTEM = """
+import os, socket
+del os.memfd_create, os.RWF_NOWAIT, socket.TCP_NOTSENT_LOWAT
+socket.__all__.remove("TCP_NOTSENT_LOWAT")
+"""
+
+
+def test_nodes_run_with_a_python_that_was_built_for_old_systems(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As that of conda, which does not know some calls of Linux."""
+    (tmp_path / "sitecustomize.py").write_text(OLD_SYSTEM)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    with cluster_in(tmp_path) as cluster:
+        one, two = cluster.make(), cluster.make()
+        made = call(one, "cluster", "init", "--listen", "127.0.0.1:0")
+        call(two, "join", made["code"])
+        for size in (10, 5_000_000):
+            file = random_file(tmp_path / "file", size)
+            call(one, "import", "-i", f"{size}", str(file))
+            call(two, "export", "-i", f"{size}", "-O", str(tmp_path / f"{size}"))
+            assert (tmp_path / f"{size}").read_bytes() == file.read_bytes()
+        for node in (one, two):
+            call(node, "node", "stop")

@@ -1,0 +1,70 @@
+"""Copies on several real nodes: content outlives its machines, and comes where it is pushed."""
+
+from __future__ import annotations
+
+import filecmp
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+from gossipcache import Cache
+from tests.e2e.cluster import LIMIT_S, Node, cluster_in, random_file, wait_until
+
+
+def run(node: Node, *words: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(node.home.path), *words]
+    return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False)
+
+
+def test_content_outlives_the_nodes_that_leave(tmp_path: Path) -> None:
+    one, two = (random_file(tmp_path / name, 3_000_000) for name in ("one", "two"))
+    with cluster_in(tmp_path / "nodes") as cluster:
+        importer, *others = nodes = cluster.start(3)
+        # Before that, the record could go with the importer, and come back only some seconds later.
+        wait_until(
+            lambda: all(len(node.ring("one")["schedulers"]) == 3 for node in nodes),
+            "all nodes keep records",
+        )
+        assert importer.import_file(one, "one", copies=2)["copies"] == 2
+        importer.kill()
+        (holder,) = [node for node in others if node.list()]
+        (last,) = [node for node in others if node is not holder]
+        holder.import_file(two, "two")
+        done = run(holder, "node", "drain")
+        assert (done.returncode, done.stderr) == (0, "")
+        assert done.stdout.startswith("drained and stopped: copied ")
+        wait_until(lambda: not holder.is_running, "the drained node ends")
+        for source in (one, two):
+            last.export(source.name, tmp_path / "out", overwrite=True)
+            assert filecmp.cmp(source, tmp_path / "out", shallow=False)
+        done = run(last, "node", "drain")
+        assert done.returncode == 9
+        assert "the node stays, since other nodes cannot take 'one', 'two'" in done.stderr
+        assert last.is_running
+
+
+def test_a_push_says_for_each_node_whether_it_has_the_content(tmp_path: Path) -> None:
+    with cluster_in(tmp_path / "nodes") as cluster:
+        here, there = cluster.start(2)
+        here.import_file(random_file(tmp_path / "file", 3_000_000), "model", tag="v1")
+        done = run(here, "push", "model", "-t", "v1", "--to", "all")
+        assert (done.returncode, done.stderr) == (0, "")
+        assert done.stdout == f"{here.name}: complete\n{there.name}: complete\n"
+        assert [task["complete"] for task in there.list()] == [True]
+        there.kill()
+        pushed = Cache(here.home.path).push("model", "v1", to=[here.name, there.id])
+        assert [copy.state for copy in pushed.copies] == ["complete", "missing"]
+        done = run(here, "--json", "push", "model", "-t", "v1", "--to", there.name)
+        assert (done.returncode, json.loads(done.stdout)["copies"][0]["state"]) == (7, "missing")
+        assert "model tag v1 is missing on 1 of the 1 chosen node" in done.stderr
+        assert run(here, "push", "model", "--to", "nobody").returncode == 2
+
+
+def test_drain_exits_10_on_last_scheduler(tmp_path: Path) -> None:
+    with cluster_in(tmp_path) as cluster:
+        scheduler = cluster.add()
+        cluster.add("--role", "peer")
+        scheduler.expect_members(2)
+        assert run(scheduler, "node", "drain").returncode == 10
+        assert scheduler.is_running

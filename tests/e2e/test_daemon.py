@@ -1,0 +1,368 @@
+"""Real node processes: start, stop, signals, locks, auto-start."""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import platform
+import re
+import resource
+import signal
+import stat
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossipcache.cli.node import end_node
+from gossipcache.client.api import ControlClient
+from gossipcache.client.autostart import await_listening
+from gossipcache.home.directory import Home, ready_fields
+from gossipcache.system.daemonize import STACK_BYTES, SYSTEM_CALLS
+from tests.e2e.cluster import LIMIT_S, open_links
+
+CAP_SYS_RESOURCE = 24
+"""The number of the right to raise limits: capabilities(7)."""
+Run = Callable[..., "subprocess.CompletedProcess[str]"]
+
+
+def command(home: Home, *arguments: str) -> list[str]:
+    return [sys.executable, "-P", "-m", "gossipcache", "--home", str(home.path), *arguments]
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Iterator[Home]:
+    home = Home(tmp_path / "home")
+    yield home
+    if home.is_held():
+        subprocess.run(command(home, "node", "stop"), check=True, capture_output=True)
+
+
+@pytest.fixture
+def run(home: Home, tmp_path: Path) -> Run:
+    def run(*arguments: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            command(home, *arguments),
+            capture_output=True, text=True, timeout=LIMIT_S, check=False, cwd=tmp_path,
+        )  # fmt: skip
+
+    return run
+
+
+@pytest.fixture
+def foreground(home: Home) -> Iterator[subprocess.Popen[str]]:
+    arguments = command(home, "node", "run", "--listen", "127.0.0.1:0", "--name", "n")
+    with subprocess.Popen(
+        arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    ) as process:
+        yield process
+        process.kill()
+
+
+def ready_line(process: subprocess.Popen[str]) -> dict[str, str]:
+    assert process.stdout is not None
+    word, *fields = process.stdout.readline().split()
+    assert word == "ready"
+    return dict(field.split("=", 1) for field in fields)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_run_says_ready_and_ends_in_order(
+    foreground: subprocess.Popen[str], home: Home, number: signal.Signals
+) -> None:
+    ready = ready_line(foreground)
+    assert ready["control"] == str(home.control_path)
+    assert ready["listen"].startswith("127.0.0.1:")
+    assert not ready["listen"].endswith(":0")
+    assert stat.S_IMODE(home.key_path.stat().st_mode) == 0o600
+    foreground.send_signal(number)
+    assert foreground.wait(LIMIT_S) == 0
+    assert not home.control_path.exists()
+    assert home.running() is None
+
+
+def test_a_node_works_and_ends_while_nobody_reads_what_it_prints(home: Home, run: Run) -> None:
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+    with suppress(BlockingIOError):
+        while True:
+            os.write(writing, bytes(4096))
+    os.set_blocking(writing, True)
+    arguments = command(home, "node", "run", "--listen", "127.0.0.1:0", "--log-level", "debug")
+    with subprocess.Popen(arguments, stdout=writing, stderr=writing) as node:
+        await_listening(ControlClient(home), LIMIT_S)
+        assert run("node", "status").returncode == 0
+        node.send_signal(signal.SIGTERM)
+        assert node.wait(LIMIT_S) == 0
+    os.close(writing)
+    os.close(reading)
+
+
+def test_a_second_node_on_one_home_is_refused(foreground: subprocess.Popen[str], run: Run) -> None:
+    ready_line(foreground)
+    for verb in ("run", "start"):
+        refused = run("--format", "json", "node", verb, "--name", "other")
+        assert refused.returncode == 1
+        assert json.loads(refused.stderr.splitlines()[-1])["error"]["code"] == "home_in_use"
+    assert run("node", "status").returncode == 0
+
+
+def test_logs_shows_the_last_lines_of_a_node_in_the_background(run: Run) -> None:
+    refused = run("node", "logs")
+    assert refused.returncode == 1
+    assert "no node has run in the background" in refused.stderr
+    run("node", "start")
+    shown = run("node", "logs", "--lines", "1")
+    assert "ready node=" in shown.stdout
+    assert shown.stdout.count("\n") == 1
+
+
+def test_a_node_in_the_foreground_has_its_log_there(
+    foreground: subprocess.Popen[str], run: Run
+) -> None:
+    ready_line(foreground)
+    assert "runs in the foreground, and logs there" in run("node", "logs").stderr
+
+
+def test_start_status_stop(run: Run, home: Home) -> None:
+    started = run("--format", "json", "node", "start", "--name", "bg", "--log-format", "json")
+    assert started.returncode == 0, started.stderr
+    assert json.loads(started.stdout)["name"] == "bg"
+    status = json.loads(run("--format", "json", "node", "status").stdout)
+    assert status["listen"] == json.loads(started.stdout)["listen"]
+    assert os.getsid(status["pid"]) == status["pid"], "a session of its own"
+    assert run("node", "stop").returncode == 0
+    assert run("node", "status").returncode == 4
+    events = [json.loads(line) for line in home.log_path.read_text().splitlines()]
+    assert {"ready", "stopping"} <= {event["event"] for event in events}
+    seed = home.node_seed().hex()
+    assert seed not in home.log_path.read_text()
+
+
+def test_start_tells_why_it_cannot(run: Run) -> None:
+    refused = run("node", "start", "--listen", "0.0.0.0:0")
+    assert refused.returncode == 10
+    assert "cluster init" in refused.stderr
+    assert run("node", "start", "--listen", "nonsense").returncode == 2
+
+
+def test_in_a_cluster_a_node_may_listen_everywhere(run: Run) -> None:
+    assert run("cluster", "init", "--listen", "7101").returncode == 2
+    assert run("cluster", "init", "--listen", "0.0.0.0:0").returncode == 0, "nothing is in the way"
+    assert run("cluster", "init").returncode == 8
+    assert run("node", "stop").returncode == 0
+    started = run("node", "start", "--listen", "0.0.0.0:0", "--advertise", "127.0.0.1:1")
+    assert started.returncode == 0, started.stderr
+
+
+def test_a_lone_node_starts_by_itself_and_gives_way(run: Run, home: Home, tmp_path: Path) -> None:
+    (tmp_path / "file").write_bytes(b"content")
+    imported = run("--format", "json", "import", "-i", "x", "file")
+    assert imported.returncode == 0, imported.stderr
+    assert imported.stderr.startswith("starting a node")
+    running = home.running()
+    assert running is not None
+    assert running.mode == "auto"
+    assert ready_fields(running.ready)["listen"] == "none"
+    assert not inherited(running.pid, tmp_path)
+
+    assert run("node", "start").returncode == 0
+    taken = home.running()
+    assert taken is not None
+    assert taken.mode == "background"
+    exported = run("export", "-i", "x", "-O", "out")
+    assert exported.returncode == 0, exported.stderr
+    assert (tmp_path / "out").read_bytes() == b"content"
+
+
+def inherited(pid: int, outside: Path) -> list[str]:
+    """What the process has open that is neither its own nor in its home."""
+    known = ("anon_inode:", "socket:", "pipe:", "/dev/null", "/dev/urandom", str(outside / "home"))
+    return [link for link in open_links(pid) if not link.startswith(known)]
+
+
+ODD_CALLER = """
+import ctypes, os, resource, signal, sys
+from gossipcache import Cache
+set_disk_priority, set_memory_policy = map(int, sys.argv[2:])
+if set_disk_priority:
+    ctypes.CDLL(None).syscall(set_disk_priority, 1, 0, 3 << 13)  # when disks are idle
+    ctypes.CDLL(None).syscall(set_memory_policy, 2, (ctypes.c_ulong * 1)(1), 64)  # node 0 only
+with open("/proc/self/oom_score_adj", "w") as file:
+    file.write("500")
+os.umask(0)
+for name, low in (("STACK", 2**18), ("CPU", 3600), ("CORE", resource.RLIM_INFINITY)):
+    limit = getattr(resource, f"RLIMIT_{name}")
+    resource.setrlimit(limit, (low, resource.getrlimit(limit)[1]))
+_, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, hard))
+resource.setrlimit(resource.RLIMIT_NOFILE, (2048, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+opened = [open(os.devnull) for _ in range(1100)]  # select(2) knows descriptors below 1,024 only
+Cache(sys.argv[1]).tasks()
+try:
+    os.waitpid(-1, os.WNOHANG)
+except ChildProcessError:
+    print("no child is left to wait for")
+"""
+
+
+def test_a_background_node_inherits_nothing_from_its_caller(home: Home) -> None:
+    calls = SYSTEM_CALLS.get(platform.machine(), (0, 0))
+    done = subprocess.run(
+        [sys.executable, "-c", ODD_CALLER, str(home.path), *map(str, calls)],
+        env=os.environ | {"TOKEN": "secret"}, capture_output=True, text=True, check=True,
+    )  # fmt: skip
+    assert done.stdout == "no child is left to wait for\n"
+    running = home.running()
+    assert running is not None
+    process = Path(f"/proc/{running.pid}")
+    status = dict(line.split(":\t", 1) for line in (process / "status").read_text().splitlines())
+    limits = (process / "limits").read_text().splitlines()
+    assert int(status["SigBlk"], 16) == 0
+    assert not int(status["SigIgn"], 16) & 1 << signal.SIGUSR1 - 1
+    assert os.sched_getaffinity(running.pid) >= os.sched_getaffinity(0)
+    soft = {line[:26].strip(): line[26:].split()[0] for line in limits}
+    hard = {line[:26].strip(): line[26:].split()[1] for line in limits}
+    for name in ("Max file size", "Max cpu time"):
+        assert soft[name] == hard[name]
+    assert soft["Max stack size"] == str(STACK_BYTES)
+    assert soft["Max core file size"] == "0"
+    assert status["Umask"] == "0077"
+    assert (process / "oom_score_adj").read_text() == "0\n"
+    if calls != (0, 0):
+        get_disk_priority = calls[0] + 1
+        assert ctypes.CDLL(None).syscall(get_disk_priority, 1, running.pid) >> 13 != 3
+        assert "bind:" not in (process / "numa_maps").read_text()
+    assert b"secret" not in (process / "environ").read_bytes()
+    assert os.readlink(process / "cwd") == "/"
+
+
+def test_a_background_node_knows_the_way_to_the_internet(home: Home, tmp_path: Path) -> None:
+    """It downloads public models. So it needs the proxy and the authorities of its caller."""
+    given = {"HTTPS_PROXY": "http://proxy:3128", "SSL_CERT_FILE": "ca.pem"}
+    subprocess.run(command(home, "ls"), env=os.environ | given, cwd=tmp_path, check=True)
+    running = home.running()
+    assert running is not None
+    variables = Path(f"/proc/{running.pid}/environ").read_text().split("\0")
+    assert "HTTPS_PROXY=http://proxy:3128" in variables
+    assert f"SSL_CERT_FILE={tmp_path}/ca.pem" in variables
+
+
+def test_a_limit_of_the_first_caller_does_not_bind_the_next(
+    run: Run, home: Home, tmp_path: Path
+) -> None:
+    def limit_files() -> None:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, 100_000))
+
+    subprocess.run(command(home, "ls"), preexec_fn=limit_files, check=True, capture_output=True)
+    (tmp_path / "file").write_bytes(bytes(range(250)) * 1000)
+    imported = run("import", "-i", "x", "file")
+    assert imported.returncode == 0, imported.stderr
+
+
+def test_a_node_names_the_limits_that_it_cannot_raise(run: Run, home: Home) -> None:
+    (capabilities,) = re.findall(r"CapEff:\s(\w+)", Path("/proc/self/status").read_text())
+    if int(capabilities, 16) >> CAP_SYS_RESOURCE & 1:
+        pytest.skip("not run: this user may raise all limits")
+
+    def limit_files() -> None:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (2**30, 2**30))
+
+    subprocess.run(command(home, "ls"), preexec_fn=limit_files, check=True, capture_output=True)
+    assert json.loads(run("--json", "node", "status").stdout)["low_limits"] == {
+        "RLIMIT_FSIZE": 2**30
+    }
+    assert "had lower limits than a node needs" in home.log_path.read_text()
+    assert "lower limits than a node needs (RLIMIT_FSIZE 1073741824)" in run("doctor").stdout
+
+
+@pytest.mark.parametrize("others", [["ls"], ["node", "start"]])
+def test_commands_at_the_same_time_start_one_node(home: Home, others: list[str]) -> None:
+    waiting = [
+        subprocess.Popen(command(home, *words), stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        for words in (others, ["ls"], others)
+    ]
+    outputs = [process.communicate(timeout=LIMIT_S) for process in waiting]
+    assert [process.returncode for process in waiting] == [0, 0, 0]
+    assert sum(err.startswith(b"starting a node") for _, err in outputs) <= 1
+
+
+def test_a_node_that_is_just_starting_ends_in_order(home: Home) -> None:
+    with subprocess.Popen(command(home, "node", "start"), stdout=subprocess.DEVNULL) as starting:
+        while not home.is_held():
+            assert starting.poll() is None
+        end_node(home)
+    assert "daemon: stopping" in home.log_path.read_text()
+
+
+def test_a_lone_node_ends_when_idle(home: Home) -> None:
+    environment = os.environ | {"GOSSIPCACHE_IDLE_END_S": "200ms"}
+    done = subprocess.run(command(home, "ls"), env=environment, capture_output=True, check=False)
+    assert done.returncode == 0
+    assert home.wait_free(LIMIT_S)
+
+
+def test_a_killed_node_leaves_a_home_that_starts_again(run: Run, home: Home) -> None:
+    assert run("node", "start").returncode == 0
+    running = home.running()
+    assert running is not None
+    os.kill(running.pid, signal.SIGKILL)
+    assert home.wait_free(LIMIT_S)
+    assert run("node", "status").returncode == 4
+    assert run("node", "start").returncode == 0
+
+
+def test_the_name_of_a_node_may_have_spaces_and_quotes(run: Run, home: Home) -> None:
+    started = run("--json", "node", "start", "--name", 'the "big" one')
+    assert json.loads(started.stdout)["name"] == 'the "big" one'
+    assert len(json.loads(started.stdout)["node"]) == 32
+
+
+def test_http_on_tcp_needs_token_and_host(run: Run, home: Home) -> None:
+    import http.client
+
+    assert run("node", "start", "--http", "127.0.0.1:0").returncode == 0
+    running = home.running()
+    assert running is not None
+    address = ready_fields(running.ready)["http"]
+    token = {"Authorization": f"Bearer {home.http_token()}"}
+
+    def get(path: str, headers: dict[str, str], method: str = "GET", body: Any = None) -> int:
+        connection = http.client.HTTPConnection(address, timeout=LIMIT_S)
+        connection.request(method, path, body, headers)
+        status = connection.getresponse().status
+        connection.close()
+        return status
+
+    assert get("/v1/status", token) == 200
+    assert get("/v1/status", {}) == 403
+    assert get("/v1/status", {"Authorization": "Bearer wrong"}) == 403
+    assert get("/v1/status", token | {"Host": "evil.example"}) == 403
+    assert get("/v1/status", token | {"Origin": "http://evil.example"}) == 403
+    assert get("/health", {}) == 200
+    assert get("/v1/tasks/x/fetch", token, "POST", b"{}") == 403, "no open file goes over TCP"
+
+
+def test_stop_is_quick_in_the_middle_of_an_import(run: Run, home: Home, tmp_path: Path) -> None:
+    assert run("node", "start").returncode == 0
+    with subprocess.Popen(
+        command(home, "import", "-i", "x", "-"),
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
+    ) as importing:  # fmt: skip
+        assert importing.stdin is not None
+        importing.stdin.write(bytes(1_000_000))
+        importing.stdin.flush()
+        assert run("node", "stop").returncode == 0
+        assert not home.control_path.exists(), "it ended in order: nobody waited for the content"
+        importing.stdin.close()
+        assert importing.wait(LIMIT_S) in (4, 130)
+    assert run("node", "start").returncode == 0
+    assert not ControlClient(home).call("GET", "/v1/tasks")["tasks"], "no half task is shown"

@@ -1,0 +1,172 @@
+"""Real file systems that are full."""
+
+from __future__ import annotations
+
+import filecmp
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossipcache import testing
+from gossipcache.client.autostart import start_background
+from gossipcache.errors import NoSpace, NotPermitted
+from tests.e2e.cluster import LIMIT_S, Node, cluster_in, random_file, wait_until
+
+MIB = 2**20
+SIZE, DISK = 12 * MIB, 24 * MIB
+IN_A_NAMESPACE = ("unshare", "--user", "--map-root-user", "--mount")
+MOUNT = f'mount -t tmpfs -o size={DISK} tmpfs "$0" && exec "$@"'
+
+
+def can_mount(folder: Path) -> bool:
+    """Whether this machine lets its users mount a file system of their own."""
+    command = [*IN_A_NAMESPACE, "sh", "-c", MOUNT, str(folder), "true"]
+    return subprocess.run(command, capture_output=True, check=False).returncode == 0
+
+
+def write_on_and_on(path: Path) -> None:
+    with path.open("wb", buffering=0) as file:
+        while True:
+            file.write(b"x" * 4096)
+
+
+@pytest.fixture
+def small_disk(tmp_path: Path) -> Iterator[Path]:
+    """A file system of its own, which all processes see."""
+    folder = tmp_path / "disk"
+    folder.mkdir()
+    mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK}", "tmpfs", str(folder)]
+    if subprocess.run(mount, capture_output=True, check=False).returncode:
+        pytest.skip("needs root; tests/node has the same on virtual time")
+    yield folder
+    subprocess.run(["umount", "--lazy", str(folder)], check=True)
+
+
+def test_on_a_full_disk_a_node_starts_exports_to_other_disks_and_deletes(
+    small_disk: Path, tmp_path: Path
+) -> None:
+    source = random_file(tmp_path / "source", SIZE)
+    with cluster_in(small_disk) as cluster:
+        node = cluster.add()
+        node.import_file(source, "big")
+        node.kill()
+        with pytest.raises(OSError, match="No space left"):
+            write_on_and_on(small_disk / "ballast")
+
+        cluster.start_again(node)
+        node.export("big", tmp_path / "out")
+        assert filecmp.cmp(source, tmp_path / "out", shallow=False)
+        with pytest.raises(NoSpace, match=str(node.home.path)):
+            node.import_file(random_file(tmp_path / "other", MIB), "other")
+        node.delete("big")
+        node.import_file(tmp_path / "other", "other")
+        wait_until(lambda: node.home.running() is not None, "node.json is written at last")
+
+
+def remount(folder: Path, mode: str) -> None:
+    subprocess.run(["mount", "-o", f"remount,{mode}", str(folder)], check=True)
+
+
+def test_a_node_starts_on_a_read_only_disk_and_writes_when_it_can(
+    small_disk: Path, tmp_path: Path
+) -> None:
+    source = random_file(tmp_path / "source", MIB)
+    with cluster_in(small_disk) as cluster:
+        node = cluster.add()
+        node.import_file(source, "old")
+        node.kill()
+        remount(small_disk, "ro")
+        start_background(node.home, "background", {"listen": "127.0.0.1:0"})
+        try:
+            assert [task["cid"] for task in node.list()] == ["old"]
+            node.export("old", tmp_path / "out")
+            with pytest.raises(NotPermitted, match="Read-only"):
+                node.import_file(source, "new")
+            remount(small_disk, "rw")
+            node.import_file(source, "new")
+        finally:
+            node.client.call("POST", "/v1/stop")
+            assert node.home.wait_free(LIMIT_S)
+
+
+def test_remote_content_reaches_another_disk_while_the_store_is_full(
+    tmp_path: Path,
+) -> None:
+    if not can_mount(tmp_path):
+        pytest.skip("users of this machine may not mount; tests/node has the same on virtual time")
+    output = tmp_path / "out" / "file"
+    output.parent.mkdir()
+    with cluster_in(tmp_path / "nodes") as cluster:
+        (seed,) = cluster.start(1)
+        source = random_file(tmp_path / "source", SIZE)
+        seed.import_file(source, "big")
+
+        small = cluster.make()
+        small.home.prepare()
+        store = small.home.path / "store"
+        store.mkdir()
+        small.spawn(seed.address, prefix=(*IN_A_NAMESPACE, "sh", "-c", MOUNT, str(store)))
+        small.await_ready()
+        small.expect_members(2)
+        # The process's own view of the folder, where the file system is mounted.
+        ballast = Path(f"/proc/{small.pid}/root{store}/ballast")
+        with pytest.raises(OSError, match="No space left"):
+            write_on_and_on(ballast)
+        assert small.export("big", output)["warnings"]
+        assert filecmp.cmp(source, output, shallow=False)
+        assert list(output.parent.iterdir()) == [output]
+        assert small.list() == []
+
+        ballast.unlink()
+        assert not small.export("big", output, overwrite=True)["warnings"]
+        assert [task["cid"] for task in small.list()] == ["big"]
+
+
+def stream(node: Node, cid: str, path: Path) -> dict[str, Any]:
+    """Exports a task into an open descriptor of `path`."""
+    with path.open("wb") as file:
+        return node.export(cid, Path(f"/dev/fd/{file.fileno()}"))
+
+
+def test_a_stream_has_the_same_bytes_while_the_store_is_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    temporary, folder = tmp_path / "tmp", tmp_path / "folder"
+    (folder / "sub" / "empty").mkdir(parents=True)
+    temporary.mkdir()
+    monkeypatch.setenv("TMPDIR", str(temporary))
+    random_file(folder / "sub" / "large", MIB + 1)
+    random_file(folder / "sub.run", 100).chmod(0o755)
+    (folder / "nothing").touch()
+    (folder / "link").symlink_to("sub/large")
+    with cluster_in(tmp_path / "nodes") as cluster:
+        seed, full = cluster.add(), cluster.add("--quota", "1")
+        full.expect_members(2)
+        seed.import_file(folder / "sub" / "large", "file")
+        seed.import_file(folder, "folder")
+        for cid in ("file", "folder"):
+            assert not stream(seed, cid, tmp_path / "expected")["warnings"]
+            done = stream(full, cid, tmp_path / "out")
+            assert filecmp.cmp(tmp_path / "expected", tmp_path / "out", shallow=False)
+            assert done["size"] == (tmp_path / "out").stat().st_size
+            assert done["warnings"]
+        assert full.list() == []
+    assert list(temporary.iterdir()) == []
+
+
+def test_gc_evicts_only_spare_copy_when_disk_is_below_min_free(tmp_path: Path) -> None:
+    source = random_file(tmp_path / "source", MIB)
+    # No disk is 100% free, so the threshold applies on every machine.
+    with testing.cluster(nodes=2, settings={"store.min_free": "100%"}) as (one, two):
+        one.import_file(source, "spare")
+        two.import_file(source, "last")
+        two.export("spare", tmp_path / "out")
+
+        def keeps_only_last_copy() -> bool:
+            two.client.call("POST", "/v1/gc", body={}, timeout_s=LIMIT_S)
+            return [task.cid for task in two.tasks()] == ["last"]
+
+        wait_until(keeps_only_last_copy, "the spare copy is evicted")

@@ -1,0 +1,112 @@
+"""What one machine imports, another one exports as `cp -r` would have copied it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.cluster import Cluster, Node, cluster_in
+
+MIB = 2**20
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with cluster_in(tmp_path_factory.mktemp("nodes")) as cluster:
+        cluster.start(2)
+        yield cluster
+
+
+@pytest.fixture
+def here(cluster: Cluster) -> Node:
+    return cluster.nodes[0]
+
+
+@pytest.fixture
+def there(cluster: Cluster) -> Node:
+    return cluster.nodes[1]
+
+
+def room(*paths: Path) -> int:
+    """What the files at or below these paths take of the disk, as du(1) says."""
+    files = [file for path in paths for file in (path, *path.rglob("*")) if file.is_file()]
+    return sum(file.stat().st_blocks * 512 for file in files)
+
+
+def test_a_program_stays_a_program(here: Node, there: Node, tmp_path: Path) -> None:
+    tool = tmp_path / "tool"
+    tool.write_text("#!/bin/sh\n")
+    tool.chmod(0o755)
+    here.import_file(tool, "tool")
+    there.export("tool", tmp_path / "copy", umask=0o027)
+    assert (tmp_path / "copy").stat().st_mode & 0o777 == 0o750
+    there.export("tool", tmp_path / "link", umask=0o027, link=True)
+    assert (tmp_path / "link").stat().st_mode & 0o777 == 0o550
+    # All links share one mode. So an output for this user alone is no link.
+    assert there.export("tool", tmp_path / "own", umask=0o077, link=True)["method"] != "link"
+    assert (tmp_path / "own").stat().st_mode & 0o777 == 0o700
+
+
+def test_times_are_kept_on_demand_and_do_not_change_the_cid(
+    here: Node, there: Node, tmp_path: Path
+) -> None:
+    folder = tmp_path / "folder"
+    folder.mkdir()
+    for number, name in enumerate(("b", "a")):
+        (folder / name).write_text(name)
+        os.utime(folder / name, ns=(0, 10**18 + number))
+    cid = here.import_file(folder)["cid"]
+    there.export(cid, tmp_path / "copy", times=True)
+    for name in ("a", "b"):
+        copied = (tmp_path / "copy" / name).stat()
+        assert copied.st_mtime_ns == (folder / name).stat().st_mtime_ns
+    (folder / "a").touch()
+    again = there.import_file(folder)
+    assert (again["cid"], again["already_present"]) == (cid, True)
+
+
+def test_the_time_of_a_stream_is_not_known(here: Node, there: Node, tmp_path: Path) -> None:
+    here.client.upload("/v1/tasks", query={"cid": "stream"}, parts=[b"x"])
+    told = there.export("stream", tmp_path / "copy", times=True)
+    assert "the files have the present time" in told["warnings"][0]
+
+
+@pytest.mark.parametrize("in_folder", [False, True])
+def test_a_sparse_file_stays_sparse_on_every_node(
+    here: Node, there: Node, tmp_path: Path, in_folder: bool
+) -> None:
+    source = tmp_path / "source"
+    source.mkdir()
+    with (source / "file").open("wb") as file:
+        file.write(b"head")
+        file.seek(30 * MIB)
+        file.write(b"middle")
+        file.truncate(64 * MIB)
+    stores = [node.home.path / "store" for node in (here, there)]
+    before = room(*stores)
+    cid = here.import_file(source if in_folder else source / "file")["cid"]
+    told = there.export(cid, tmp_path / "copy")
+    assert sum(told["bytes_by_source"].values()) <= 12 * MIB, "zeros do not travel"
+    copy = tmp_path / "copy" / "file" if in_folder else tmp_path / "copy"
+    assert copy.read_bytes() == (source / "file").read_bytes()
+    assert room(copy) <= 3 * MIB
+    assert room(*stores) - before <= 6 * MIB
+
+
+def test_a_hugging_face_snapshot_comes_with_its_blobs(
+    here: Node, there: Node, tmp_path: Path
+) -> None:
+    model = tmp_path / "models--org--name"
+    snapshot = model / "snapshots" / "0123abcd"
+    snapshot.mkdir(parents=True)
+    (model / "blobs").mkdir()
+    (model / "blobs" / "e3b0c442").write_text("weights")
+    (snapshot / "model.safetensors").symlink_to("../../blobs/e3b0c442")
+    here.import_file(snapshot, "model", follow_links=True)
+    there.export("model", tmp_path / "copy")
+    copied = tmp_path / "copy" / "model.safetensors"
+    assert copied.read_text() == "weights"
+    assert not copied.is_symlink()

@@ -1,0 +1,299 @@
+"""One node for all users of a machine, which runs as the system service runs it."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+import gossipcache
+from bench.netns import GOSSIPCACHE, LIMIT_S, Machine, network_of
+
+UNIT = Path(__file__).parents[2] / "deploy/systemd/gossipcache.service"
+NODE, ALICE, BOB, CAROL = range(64_001, 64_005)
+"""Ids of users and of their own groups. No such users have to exist. Alice and Bob are also in the
+group of the node."""
+
+
+@dataclass
+class Shared:
+    """A machine with the users above. Each has a closed home folder. The node serves its group."""
+
+    machine: Machine
+    node: subprocess.Popen[str] | None = None
+
+    def run(
+        self,
+        user: int,
+        *command: str | Path,
+        exit_code: int | None = 0,
+        prefix: tuple[str, ...] = (),
+    ) -> subprocess.CompletedProcess[str]:
+        """Runs a command as `user`, in the home folder of this user, with umask 077."""
+        return self.machine.run(
+            *prefix, *_as(user), *command, exit_code=exit_code, timeout_s=LIMIT_S
+        )
+
+    def gossipcache(
+        self, user: int, *arguments: str | Path, exit_code: int | None = 0
+    ) -> subprocess.CompletedProcess[str]:
+        return self.run(user, *GOSSIPCACHE, *arguments, exit_code=exit_code)
+
+    def refusal(self, user: int, *arguments: str) -> str:
+        """The error of a command that this user may not run."""
+        return self.gossipcache(user, *arguments, exit_code=10).stderr
+
+    def owner_and_mode(self, user: int, path: str) -> str:
+        return self.run(user, "stat", "-c", "%u %a", path).stdout.strip()
+
+    def start(self) -> None:
+        """Starts the node by the command in the unit, and waits until it is ready."""
+        assert self.node is None
+        self.node = self.machine.start(*_as(NODE), *GOSSIPCACHE, *unit_arguments())
+        assert self.node.stdout is not None
+        while not (line := self.node.stdout.readline()).startswith("ready "):
+            assert line, "the node has ended"
+
+    def stop(self) -> None:
+        assert self.node is not None
+        self.node.send_signal(signal.SIGTERM)
+        assert self.node.wait(LIMIT_S) == 0
+        self.node = None
+
+
+def _as(user: int) -> tuple[str, ...]:
+    groups = str(NODE) if user in (ALICE, BOB) else str(user)
+    rights = (
+        (f"--reuid={user}", f"--regid={user}", f"--groups={groups}")
+        if user
+        else ("--clear-groups",)
+    )
+    home = f"/home/{user}"
+    with_umask = ("sh", "-c", 'umask 077; exec "$@"', "sh")
+    return ("setpriv", *rights, "env", f"--chdir={home}", f"HOME={home}", *with_umask)
+
+
+def unit_arguments() -> list[str]:
+    """What the unit gives to `gossipcache`."""
+    (start,) = (line for line in UNIT.read_text().splitlines() if line.startswith("ExecStart="))
+    return start.split()[1:]
+
+
+# Runs as root in mounts of its own. The interpreter can stand in a folder that is closed to others.
+_SET_UP = """
+set -e
+mount -t tmpfs -o mode=755 none /run
+mount -t tmpfs -o mode=755 none /var/lib
+mount -t tmpfs -o mode=755 none /home
+for user in 0 "$@"; do install -d -m 700 -o $user -g $user /home/$user; done
+install -d -m 700 -o $1 -g $1 /var/lib/gossipcache
+install -d -m 755 -o $1 -g $1 /run/gossipcache
+"""
+_OPEN_WAY = """
+set -e
+mkdir /run/kept
+mount --bind "$2" /run/kept
+mount -t tmpfs -o mode=755 none "$1"
+mkdir -p "$2"
+mount --move /run/kept "$2"
+"""
+
+
+@pytest.fixture
+def shared(tmp_path: Path) -> Iterator[Shared]:
+    with network_of(tmp_path, 1) as network:
+        (machine,) = network.machines
+        machine.run("sh", "-c", _SET_UP, "sh", *map(str, (NODE, ALICE, BOB, CAROL)))
+        for needed in (
+            Path(sys.base_prefix),
+            Path(sys.prefix),
+            Path(gossipcache.__file__).parents[1],
+        ):
+            for folder in reversed(needed.parents):
+                if not machine.run("stat", "-c", "%a", folder).stdout.strip().endswith(("5", "7")):
+                    machine.run("sh", "-c", _OPEN_WAY, "sh", folder, needed)
+        shared = Shared(machine)
+        shared.start()
+        yield shared
+
+
+def test_everybody_in_the_group_imports_and_exports_private_files(shared: Shared) -> None:
+    shared.run(ALICE, "sh", "-c", "mkdir folder; echo weights | tee file >folder/file")
+    for name in ("file", "folder"):
+        shared.gossipcache(ALICE, "import", "-i", name, name)
+        shared.gossipcache(BOB, "export", "-i", name, "-O", name)
+    assert shared.owner_and_mode(BOB, "folder") == f"{BOB} 700"
+    for file in ("file", "folder/file"):
+        assert shared.owner_and_mode(BOB, file) == f"{BOB} 600"
+        assert shared.run(BOB, "cat", file).stdout == "weights\n"
+
+
+def test_a_python_program_gets_a_file_of_its_own_user(shared: Shared) -> None:
+    shared.run(ALICE, "sh", "-c", "head -c 3000000 /dev/urandom >model")
+    shared.gossipcache(ALICE, "import", "-i", "model", "model")
+    code = "from gossipcache import Cache; print(Cache().get('model'))"
+    path = shared.run(BOB, sys.executable, "-c", code).stdout.strip()
+    assert path.startswith(f"/home/{BOB}/.cache/gossipcache/")
+    assert shared.owner_and_mode(BOB, path) == f"{BOB} 400"
+    shared.run(0, "cmp", path, f"/home/{ALICE}/model")
+    assert "outputs  1 " in shared.gossipcache(BOB, "node", "status").stdout
+    shared.gossipcache(ALICE, "delete", "model")
+    shared.refusal(BOB, "gc")
+    shared.run(BOB, "test", "!", "-e", path)
+
+
+def test_files_in_private_mounts_go_in_and_out(shared: Shared) -> None:
+    private = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /mnt; exec "$@"', "sh")
+    script = (
+        "echo weights >/mnt/in; $0 import -i model /mnt/in; $0 export model /mnt/out; cat /mnt/out"
+    )
+    command = " ".join((*GOSSIPCACHE, "--quiet"))
+    script = script.replace("$0", command)
+    done = shared.run(ALICE, "sh", "-ec", script, prefix=private)
+    assert done.stdout.endswith("\nweights\n")
+
+
+def test_link_is_a_copy_where_files_have_other_owners(shared: Shared) -> None:
+    shared.run(ALICE, "sh", "-c", "echo weights >model")
+    imported = shared.gossipcache(ALICE, "--json", "import", "--link", "-i", "model", "model")
+    assert json.loads(imported.stdout)["method"] == "copy"
+    for user in (ALICE, 0):
+        exported = shared.gossipcache(user, "--json", "export", "--link", "model", "copy")
+        assert json.loads(exported.stdout)["method"] == "copy"
+        assert shared.owner_and_mode(user, "copy") == f"{user} 600"
+
+
+def test_the_library_finds_the_same_node(shared: Shared) -> None:
+    script = "from gossipcache import Cache; Cache().import_bytes(b'x', 'model')"
+    shared.run(ALICE, sys.executable, "-c", script)
+    assert "model" in shared.gossipcache(BOB, "ls").stdout
+
+
+def test_a_command_waits_while_the_service_starts_again(shared: Shared) -> None:
+    shared.stop()
+    waiting = shared.machine.start(*_as(ALICE), *GOSSIPCACHE, "ls", "--no-start")
+    shared.start()
+    assert waiting.wait(LIMIT_S) == 0
+
+
+def test_status_says_which_node_answers_and_why(shared: Shared) -> None:
+    def chosen(user: int, *options: str) -> str:
+        told = shared.gossipcache(user, *options, "--json", "node", "status").stdout
+        return str(json.loads(told)["chosen"])
+
+    assert chosen(ALICE) == chosen(0) == "machine"
+    assert "it serves all users" in shared.gossipcache(ALICE, "node", "status").stdout
+    shared.gossipcache(ALICE, "node", "start")
+    assert chosen(ALICE) == "user"
+    assert chosen(ALICE, "--home", f"/home/{ALICE}/.local/share/gossipcache") == "home"
+    shared.gossipcache(ALICE, "node", "stop")
+    assert chosen(ALICE) == "machine"
+    started = shared.gossipcache(CAROL, "ls").stderr
+    assert "a node for this user only" in started
+    assert "is for other users" in started
+    assert chosen(CAROL) == "user"
+
+
+def test_a_user_outside_the_group_learns_how_to_get_in(shared: Shared, tmp_path: Path) -> None:
+    def warnings(members: str) -> tuple[str, str]:
+        (tmp_path / "group").write_text(f"cache:x:{NODE}:{members}\ncarol:x:{CAROL}:\n")
+        shared.gossipcache(CAROL, "node", "stop", exit_code=None)
+        status = shared.gossipcache(CAROL, "node", "status", exit_code=4).stderr
+        return status, shared.gossipcache(CAROL, "ls").stderr
+
+    (tmp_path / "passwd").write_text(f"carol:x:{CAROL}:{CAROL}::/home/{CAROL}:/bin/sh\n")
+    (tmp_path / "group").touch()
+    for name in ("passwd", "group"):
+        shared.machine.run("mount", "--bind", tmp_path / name, f"/etc/{name}")
+    for warning in warnings(""):
+        assert "ask its administrator to run `usermod -aG cache carol`" in warning
+    for warning in warnings("carol"):
+        assert "log in again, since you are new in its group cache" in warning
+
+
+def test_a_user_changes_only_what_this_user_has_published(shared: Shared) -> None:
+    shared.run(ALICE, "sh", "-c", "echo 1 >a; echo 2 >b")
+    shared.run(BOB, "sh", "-c", "echo 3 >c")
+    shared.gossipcache(ALICE, "import", "-i", "one", "--pin", "a")
+    shared.gossipcache(ALICE, "import", "-i", "two", "b")
+    shared.stop()
+    shared.start()
+    for command in (
+        ("delete", "one"), ("delete", "--local", "--force", "one"), ("unpin", "one"),
+        ("import", "-i", "one", "--replace", "c"),
+    ):  # fmt: skip
+        refusal = shared.refusal(BOB, *command)
+        assert f"user {ALICE} has published 'one' on this machine" in refusal
+        assert f"`id {ALICE}` names the user" in refusal
+    shared.gossipcache(ALICE, "unpin", "one")
+    shared.gossipcache(ALICE, "import", "-i", "one", "--replace", "b")
+    shared.gossipcache(ALICE, "delete", "one")
+    shared.gossipcache(BOB, "import", "-i", "one", "c")
+    shared.gossipcache(0, "delete", "one")
+    # Alice can delete the task everywhere also after the copy of this node has gone.
+    shared.gossipcache(ALICE, "delete", "--local", "--force", "two")
+    assert f"user {ALICE} has published 'two'" in shared.refusal(BOB, "delete", "two")
+    shared.gossipcache(ALICE, "delete", "two")
+
+
+def test_only_the_administrator_stops_and_configures_the_node(shared: Shared) -> None:
+    for command in (
+        ("node", "stop"), ("node", "drain"), ("gc",), ("verify",), ("cluster", "init"),
+        ("limits", "--upload-rate", "1MB/s"),
+    ):  # fmt: skip
+        refusal = shared.refusal(ALICE, *command)
+        assert "TRY: " in refusal
+    shared.gossipcache(0, "verify")
+    shared.gossipcache(NODE, "--home", "/var/lib/gossipcache", "limits", "--upload-rate", "1MB/s")
+    assert "stopped" in shared.gossipcache(0, "node", "stop").stdout
+    assert shared.node is not None
+    assert shared.node.wait(LIMIT_S) == 0
+
+
+def test_in_a_cluster_the_node_keeps_what_its_users_have_published(shared: Shared) -> None:
+    shared.run(ALICE, "sh", "-c", "echo 1 >a")
+    shared.gossipcache(ALICE, "import", "-i", "one", "a")
+    shared.stop()
+    at_home = ("--home", "/var/lib/gossipcache")
+    shared.gossipcache(NODE, *at_home, "cluster", "init", "--listen", "0.0.0.0:7101")
+    shared.gossipcache(NODE, *at_home, "node", "stop")
+    shared.start()
+    assert "10.77.0.1:7101" in shared.gossipcache(BOB, "members").stdout
+    assert shared.gossipcache(BOB, "export", "one", "-").stdout == "1\n"
+    shared.refusal(BOB, "delete", "one")
+    shared.gossipcache(ALICE, "delete", "one")
+
+
+def test_a_low_priority_of_the_first_caller_does_not_hold_back_the_next(shared: Shared) -> None:
+    def niceness() -> int:
+        status = shared.gossipcache(CAROL, "--json", "node", "status").stdout
+        return -int(json.loads(status)["low_limits"].get("PRIORITY", 0))
+
+    usual = os.getpriority(os.PRIO_PROCESS, 0)
+    shared.run(CAROL, "nice", "-n", "5", *GOSSIPCACHE, "ls")
+    assert niceness() == usual + 5
+    shared.gossipcache(CAROL, "ls")
+    assert niceness() == usual
+
+
+def test_the_service_manager_hears_when_the_node_is_ready(tmp_path: Path) -> None:
+    address = tmp_path / "notify"
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(str(address))
+        manager.settimeout(LIMIT_S)
+        command = [*GOSSIPCACHE, "--home", str(tmp_path / "home"), "node", "run"]
+        environment = os.environ | {"NOTIFY_SOCKET": str(address)}
+        with subprocess.Popen(
+            command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+        ) as node:
+            assert manager.recv(100) == b"READY=1"
+            node.terminate()
+            assert node.wait(LIMIT_S) == 0

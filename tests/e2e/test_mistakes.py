@@ -1,0 +1,100 @@
+"""What a user in a hurry types, and what the command answers: the cause and the next step."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from gossipcache.cli import main
+from tests.e2e.cluster import Node, cluster_in
+
+DIGEST = "0123456789abcdef" * 4
+
+MISTAKES = [
+    # Names
+    ("import mymodel weights.bin", 2, "run `gossipcache import -i mymodel weights.bin`"),
+    ("import weights.bin mymodel", 2, "run `gossipcache import -i mymodel weights.bin`"),
+    ("import -i x weights.bin more.bin", 2, "-i x names one task, but there are 2 paths"),
+    ("export model out", 3, "model has tag latest). TRY: name the tag: -t latest"),
+    ("export model -t latest", 2, "`gossipcache export -i model -t latest -O FILE`"),
+    ("export model latest out", 2, "'out' is one word too many"),
+    ("export model:latest out", 3, "if latest is the tag, write model -t latest"),
+    ("export docker -t v1 out", 3, "there is docker:v1, without a tag"),
+    ("export nothing out", 3, "run `gossipcache cluster init` on the machine that has it"),
+    ("stat plain -t v1", 3, "plain has no tag). TRY: leave out the tag"),
+    (f"stat {DIGEST}", 3, f"write the kind of the digest too: sha256:{DIGEST}"),
+    (f"stat sha256:{DIGEST.upper()}", 3, "copy the whole digest: 64 digits, in small letters"),
+    (f"export plain out --digest {DIGEST}", 2, "write its kind too"),
+    ("delete 'mod*'", 3, "name a single task"),
+    ("delete plain model", 2, "name one task at a time"),
+    ("export ./out plain", 3, "name the task, not a path"),
+    # Places
+    ("import https://example.com/x.bin", 2, "`curl -fL https://example.com/x.bin | gossipcache"),
+    ("import me@build-7:/x.bin", 2, "run this command on build-7"),
+    ("export plain me@build-7:/x.bin", 2, "run this command on build-7"),
+    ("import missing.bin", 2, "missing.bin does not exist"),
+    ("export plain folder", 8, "folder is a folder, and the task is a file"),
+    ("export plain weights.bin", 8, "add --overwrite to replace this file"),
+    ("export plain new/folder/x", 2, "new/folder does not exist"),
+    # Values
+    ("import --ttl 24 weights.bin", 2, "write 24h for hours, or 24d for days"),
+    (
+        "import --copies 5 weights.bin",
+        0,
+        "1 of 5 copies can be made now (no other node is alive)",
+    ),
+    ("import -i plain more.bin", 8, "use --replace to put this content in its place"),
+    ("export plain -o out", 2, "did you mean -O?"),
+    ("export plain out --link --times", 2, "--link and --times exclude each other"),
+    ("ls nothing", 0, "this node has no task whose name begins with nothing"),
+    # Commands
+    ("put weights.bin", 2, "did you mean import? (usage). TRY: `gossipcache import weights.bin`"),
+    ("rm -f plain", 2, "did you mean delete? (usage). TRY: `gossipcache delete --help`"),
+    ("list", 2, "did you mean ls?"),
+    ("download plain out", 2, "TRY: `gossipcache export plain out`"),
+    ("status", 2, "TRY: `gossipcache node status`"),
+    # Nodes
+    ("node start", 0, "ready node="),
+    ("node start --listen 127.0.0.1:1", 1, "run `gossipcache node restart` with these flags"),
+    ("--home new node start --listen here", 2, "write HOST:PORT, such as 127.0.0.1:7101"),
+    ("--home new node start --join http://127.0.0.1:1", 2, "is not an address"),
+    ("--home new join 127.0.0.1:7101", 2, "copy the whole line that `gossipcache cluster invite`"),
+    ("--home new join missing.txt", 2, "this is no code and no file with one"),
+    ("--home weights.bin ls", 2, "weights.bin is not a folder"),
+    ("--home /proc/new ls", 10, "cannot make the home folder /proc/new"),
+]
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    with cluster_in(tmp_path_factory.mktemp("nodes")) as cluster:
+        (node,) = cluster.start(1)
+        content = node.home.path / "content"
+        content.write_bytes(b"weights")
+        node.import_file(content, "plain")
+        node.import_file(content, "model", tag="latest")
+        node.import_file(content, "docker:v1")
+        yield node
+
+
+@pytest.mark.parametrize(("line", "code", "answer"), MISTAKES, ids=[line for line, *_ in MISTAKES])
+def test_a_mistake_is_answered_with_its_cause_and_the_next_step(
+    node: Node,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+    line: str,
+    code: int,
+    answer: str,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "folder").mkdir()
+    for name in ("weights.bin", "more.bin"):
+        (tmp_path / name).write_text(name)
+    assert main(["--home", str(node.home.path), *shlex.split(line)]) == code
+    out, err = capfd.readouterr()
+    assert answer in out + err
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["folder", "more.bin", "weights.bin"]

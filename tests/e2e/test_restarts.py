@@ -1,0 +1,160 @@
+"""Nodes that come back: with the address, the name and the members of last time."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossipcache.client.api import ControlClient
+from gossipcache.home.directory import Home
+from tests.e2e.cluster import LIMIT_S
+
+
+class Machine:
+    """One home, and the node that `node start` runs on it."""
+
+    def __init__(self, folder: Path, name: str) -> None:
+        self.name = name
+        self.home = Home(folder / name)
+
+    def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(self.home.path)]
+        return subprocess.run(
+            [*command, "--format", "json", *arguments],
+            capture_output=True, text=True, timeout=LIMIT_S, check=False,
+        )  # fmt: skip
+
+    def start(self, *flags: str) -> dict[str, Any]:
+        started = self.run("node", "start", *flags)
+        assert started.returncode == 0, started.stderr
+        ready: dict[str, Any] = json.loads(started.stdout)
+        return ready
+
+    def kill(self) -> None:
+        running = self.home.running()
+        if running is not None and self.home.is_held():
+            os.kill(running.pid, signal.SIGKILL)
+            assert self.home.wait_free(LIMIT_S)
+
+    def names_when(self, count: int) -> set[str]:
+        """The names of the live members, once there are `count`."""
+        query = {"expect": count, "timeout_s": LIMIT_S}
+        answer = ControlClient(self.home).call("GET", "/v1/members", query=query, timeout_s=LIMIT_S)
+        return {each["name"] for each in answer["members"] if each["state"] == "alive"}
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[list[Machine]]:
+    made = [Machine(tmp_path, name) for name in ("a", "b", "c", "d")]
+    yield made
+    for machine in made:
+        machine.kill()
+
+
+def test_a_cluster_survives_its_first_node_and_a_power_loss(machines: list[Machine]) -> None:
+    first, *rest = machines[:3]
+    seed = first.start("--name", "a")["listen"]
+    places = {each.name: each.start("--name", each.name, "--join", seed)["listen"] for each in rest}
+    assert first.names_when(3) == {"a", "b", "c"}
+    assert first.run("node", "stop").returncode == 0
+    for each in rest:
+        assert each.names_when(2) == {"b", "c"}
+    for each in rest:
+        each.kill()
+    for each in reversed(rest):
+        # Nobody answers the first one, which is no error: the other members are starting too.
+        assert each.start("--join", seed)["listen"] == places[each.name]
+    for each in rest:
+        assert each.names_when(2) == {"b", "c"}
+
+
+def test_a_port_that_the_system_picked_may_change_and_a_chosen_one_may_not(
+    machines: list[Machine],
+) -> None:
+    node = machines[0]
+    picked = node.start("--zone", "attic")["listen"]
+    node.kill()
+    with socket.create_server(("127.0.0.1", int(picked.rpartition(":")[2]))) as other:
+        other.listen()
+        moved = node.start()["listen"]
+        assert moved != picked
+        node.kill()
+        assert node.start("--listen", moved)["listen"] == moved
+        node.kill()
+    settings = json.loads(node.run("config", "show").stdout)["settings"]
+    origins = {each["key"]: (each["value"], each["origin"]) for each in settings}
+    assert origins["listen"] == (moved, "file")
+    assert origins["zone"] == ("attic", "file")
+    with socket.create_server(("127.0.0.1", int(moved.rpartition(":")[2]))):
+        refused = node.run("node", "start")
+        assert refused.returncode == 2
+        assert f"cannot listen on {moved}" in refused.stderr
+
+
+def test_start_on_a_running_node_is_done_unless_it_asks_for_something_else(
+    machines: list[Machine],
+) -> None:
+    node = machines[0]
+    ready = node.start("--name", "a", "--listen", "127.0.0.1:0")
+    assert node.start("--name", "a", "--listen", "127.0.0.1:0") == ready
+    assert node.start() == ready
+    again = node.run("node", "restart", "--zone", "attic")
+    assert json.loads(again.stdout) == ready
+    assert node.start("--name", "a", "--zone", "attic") == ready
+    node.run("node", "restart", "--zone", "")
+    assert node.start("--zone", "") == ready
+    assert node.run("node", "start", "--zone", "attic").returncode == 1
+    refused = node.run("node", "start", "--name", "other")
+    assert refused.returncode == 1
+    assert 'name="other"' in refused.stderr
+
+
+def test_start_says_how_joining_went(machines: list[Machine]) -> None:
+    first, lonely, stranger, copy = machines
+    seed = first.start("--name", "a")["listen"]
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        nobody = f"127.0.0.1:{closed.getsockname()[1]}"
+        waiting = lonely.run("node", "start", "--join", nobody)
+        assert waiting.returncode == 4
+        assert lonely.run("node", "status").returncode == 0, "it keeps trying"
+        assert f"{nobody} cannot be reached (Connection refused)" in waiting.stderr
+        assert nobody in lonely.run("members").stderr
+    assert stranger.run("cluster", "init", "--listen", "127.0.0.1:0").returncode == 0
+    assert stranger.run("node", "stop").returncode == 0
+    refused = stranger.run("node", "start", "--join", seed)
+    assert refused.returncode == 10
+    assert "belongs to another cluster" in refused.stderr
+    assert stranger.run("node", "status").returncode == 0
+    assert stranger.run("node", "restart").returncode == 0, "the rejected seed was not saved"
+    copy.home.prepare()
+    copy.home.key_path.write_bytes(first.home.key_path.read_bytes())
+    copy.home.key_path.chmod(0o600)
+    cloned = copy.run("node", "start", "--join", seed)
+    assert cloned.returncode == 8
+    assert "run with the same key" in cloned.stderr
+
+
+def test_tasks_of_a_lone_node_go_along_into_its_first_cluster(
+    machines: list[Machine], tmp_path: Path
+) -> None:
+    first, second = machines[:2]
+    (tmp_path / "file").write_bytes(b"imported alone")
+    for cid in ("kept", "deleted"):
+        assert first.run("import", "-i", cid, str(tmp_path / "file")).returncode == 0
+    assert first.run("delete", "deleted").returncode == 0
+    made = first.run("--format", "json", "cluster", "init", "--listen", "127.0.0.1:0")
+    assert made.returncode == 0, made.stderr
+    assert second.run("join", json.loads(made.stdout)["code"]).returncode == 0
+    assert second.run("export", "kept", str(tmp_path / "out")).returncode == 0
+    assert (tmp_path / "out").read_bytes() == b"imported alone"
+    assert first.run("import", "-i", "deleted", str(tmp_path / "file")).returncode == 0

@@ -1,0 +1,39 @@
+"""Real nodes on hosts that share one `$HOME`."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from bench.netns import GOSSIPCACHE, LIMIT_S, Machine, network_of
+from gossipcache.errors import HomeInUse
+
+
+def read_node_id(machine: Machine) -> str:
+    return str(json.loads(machine.gossipcache("--json", "node", "status").stdout)["id"])
+
+
+def test_hosts_keep_separate_identities_when_joining_concurrently(tmp_path: Path) -> None:
+    with network_of(tmp_path, 3) as network:
+        founder, one, two = network.machines
+        two.folder = one.folder
+        code = json.loads(founder.gossipcache("--json", "cluster", "init").stdout)["code"]
+        for joining in [host.start(*GOSSIPCACHE, "join", code) for host in (one, two)]:
+            assert joining.wait(LIMIT_S) == 0
+        founder.gossipcache("members", "--expect", "3")
+        ids = [read_node_id(host) for host in (one, two)]
+        for host in (one, two):
+            host.gossipcache("node", "stop")
+        for host in (two, one):
+            host.gossipcache("node", "start")
+        assert [read_node_id(host) for host in (one, two)] == ids
+
+
+def test_join_is_refused_when_other_host_runs_named_home(tmp_path: Path) -> None:
+    with network_of(tmp_path, 2) as network:
+        one, two = network.machines
+        options = ("--json", "--home", tmp_path / "shared")
+        code = json.loads(one.gossipcache(*options, "cluster", "init").stdout)["code"]
+        refused = two.gossipcache(*options, "join", code, exit_code=HomeInUse.exit_code)
+        assert json.loads(refused.stderr.splitlines()[-1])["error"]["code"] == HomeInUse.code
+        two.gossipcache(*options, "ls")  # The socket works within one kernel, as in a container.

@@ -1,0 +1,61 @@
+"""An upgrade, one node after the other, while others go on."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import gossipcache
+from tests.e2e.cluster import Node, cluster_in, random_file
+
+PACKAGE = Path(gossipcache.__file__).parent
+NEW_FIELDS = {
+    "protocol/messages/membership.py": "    digest: Annotated",
+    "protocol/messages/records.py": "    task_ids: Tasks",
+    "protocol/manifest.py": "    kind: Literal",
+}
+"""Before these lines of messages and of the manifest, the next version has a field more."""
+
+
+def next_version(folder: Path) -> Path:
+    """The package as it may be some day: it sends and signs fields that this version has not."""
+    shutil.copytree(PACKAGE, folder / "gossipcache", ignore=shutil.ignore_patterns("__pycache__"))
+    for name, line in NEW_FIELDS.items():
+        path = folder / "gossipcache" / name
+        text = path.read_text()
+        assert line in text
+        path.write_text(text.replace(line, f'    mood: str = "new"\n{line}', 1))
+    return folder
+
+
+def knows_the_new_field(node: Node) -> bool:
+    """Whether the node keeps what a newer one has signed, as it was signed."""
+    files = [path for path in node.home.path.rglob("*") if path.is_file()]
+    return any(b"mood" in path.read_bytes() for path in files)
+
+
+def test_nodes_are_upgraded_one_by_one_while_others_export(tmp_path: Path) -> None:
+    newer = {"PYTHONPATH": str(next_version(tmp_path / "next"))}
+    source = random_file(tmp_path / "source", 100_000)
+
+    def carry(giver: Node, taker: Node, cid: str) -> None:
+        giver.import_file(source, cid, copies=2)
+        taker.export(cid, tmp_path / f"{cid} on {taker.name}")
+        assert (tmp_path / f"{cid} on {taker.name}").read_bytes() == source.read_bytes()
+
+    with cluster_in(tmp_path) as cluster:
+        nodes = cluster.start(3)
+        carry(nodes[0], nodes[2], "before")
+        for number, node in enumerate(nodes):
+            node.kill()
+            node.environment = newer
+            others = [each for each in nodes if each is not node]
+            carry(others[0], others[1], f"during {number}")
+            cluster.start_again(node)
+            for each in nodes:
+                each.expect_members(3)
+            carry(node, others[0], f"from new to others {number}")
+            assert knows_the_new_field(others[0])
+            carry(others[1], node, f"from others to new {number}")
+        for node in nodes:
+            node.export("before", tmp_path / f"after on {node.name}")

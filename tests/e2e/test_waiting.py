@@ -1,0 +1,65 @@
+"""An export that no holder can feed ends, and names the holder. The rule itself is shown in
+`tests/transfer/download/test_core.py` and `tests/node/content/test_availability.py`.
+
+An import ends in time too."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from bench.netns import GOSSIPCACHE
+from gossipcache.cli.doctor import examine
+from gossipcache.errors import NodeUnreachable, TimedOut
+from tests.e2e.cluster import Cluster, Node, cluster_in, random_file
+
+QUICK = {"GOSSIPCACHE_TRANSFER_NO_PROGRESS_S": "2"}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with cluster_in(tmp_path_factory.mktemp("nodes"), QUICK) as cluster:
+        cluster.start(2)
+        yield cluster
+
+
+def added(cluster: Cluster, *options: str) -> Node:
+    """One more node, that all others know."""
+    node = cluster.add(*options)
+    for each in cluster.nodes:
+        each.expect_members(len(cluster.nodes))
+    return node
+
+
+def test_a_frozen_holder(cluster: Cluster, tmp_path: Path) -> None:
+    reader = cluster.nodes[0]
+    holder = added(cluster)
+    holder.import_file(random_file(tmp_path / "f", 1_000_000), "frozen")
+    holder.freeze()
+    try:
+        with pytest.raises(NodeUnreachable, match=f"{holder.name} {holder.address} "):
+            reader.export("frozen", tmp_path / "out")
+    finally:
+        holder.thaw()
+    assert reader.export("frozen", tmp_path / "out")["size"] == 1_000_000
+
+
+def test_an_address_that_nobody_can_dial(cluster: Cluster, tmp_path: Path) -> None:
+    reader = cluster.nodes[0]
+    holder = added(cluster, "--advertise", "127.0.0.1:9")
+    imported = holder.import_file(random_file(tmp_path / "f", 1_000_000), "hidden")
+    assert "no other node can connect to this one at 127.0.0.1:9" in imported["warnings"][0]
+    with pytest.raises(NodeUnreachable, match=f"{holder.name} 127.0.0.1:9 cannot be reached"):
+        reader.export("hidden", tmp_path / "out")
+    found = [finding for finding in examine(holder.home) if finding.check.startswith("reached by")]
+    assert found
+    assert not any(finding.ok for finding in found)
+
+
+def test_a_pipe_that_gives_nothing(cluster: Cluster) -> None:
+    command = [*GOSSIPCACHE, "--home", str(cluster.nodes[0].home.path), "import", "-"]
+    with subprocess.Popen([*command, "--timeout", "1s"], stdin=subprocess.PIPE) as importing:
+        assert importing.wait(10) == TimedOut.exit_code

@@ -1,0 +1,125 @@
+"""`watch` and `follow` with real nodes and the real commands."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+
+from gossipcache import Cache
+from gossipcache.model.results import FollowedTask
+from tests.e2e.cluster import (
+    LONG_BYTES,
+    MANY_SMALL_PIECES,
+    Node,
+    cluster_in,
+    held_back,
+    random_file,
+    wait_until,
+)
+
+
+def test_a_command_runs_for_each_version_also_after_a_restart_of_its_node(tmp_path: Path) -> None:
+    with cluster_in(tmp_path / "nodes") as cluster:
+        here, there = cluster.start(2)
+        file, seen = tmp_path / "file", tmp_path / "seen"
+        command = [sys.executable, "-m", "gossipcache", "--home", str(there.home.path), "--quiet"]
+        command += ["watch", "model", "-t", "latest", "--exec", f'echo "$DIGEST" >> "{seen}"']
+        watching = subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        )
+        told = []
+        try:
+            for version in ("one", "two", "three"):
+                if version == "three":
+                    there.kill()
+                file.write_text(version)
+                told.append(here.import_file(file, "model", tag="latest", replace=True)["digest"])
+                if version == "three":
+                    cluster.start_again(there)
+                wait_until(lambda: seen.exists() and seen.read_text().split() == told, "it ran")
+        finally:
+            os.kill(watching.pid, signal.SIGINT)
+            output, errors = watching.communicate()
+        assert (watching.returncode, errors) == (130, "")
+        assert [line.split()[-1] for line in output.splitlines()] == told
+
+
+def test_a_watch_for_a_new_name_goes_on_after_a_restart_of_its_node(tmp_path: Path) -> None:
+    with cluster_in(tmp_path / "nodes") as cluster:
+        (node,) = cluster.start(1)
+        command = [sys.executable, "-m", "gossipcache", "--home", str(node.home.path), "watch", "x"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as watching:
+            assert watching.stdout is not None
+            assert watching.stderr is not None
+            assert watching.stderr.readline().startswith(b"waiting for content")
+            node.kill()
+            cluster.start_again(node)
+            digest = node.import_file(random_file(tmp_path / "file", 10), "x")["digest"]
+            assert watching.stdout.readline().decode().split()[-1:] == [digest]
+            watching.terminate()
+
+
+def test_a_follower_has_the_newest_content_also_after_it_was_killed(tmp_path: Path) -> None:
+    def follow(*words: str) -> str:
+        command = [sys.executable, "-m", "gossipcache", "--home", str(there.home.path), *words]
+        done = subprocess.run(
+            command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=True
+        )
+        return done.stdout
+
+    def publish(text: str) -> str:
+        file.write_text(text)
+        return str(here.import_file(file, "model", tag="latest", replace=True)["digest"])
+
+    file = tmp_path / "file"
+    with cluster_in(tmp_path / "nodes") as cluster:
+        here, there = cluster.start(2)
+        cache = Cache(there.home.path)
+        out = follow("follow", "model", "-t", "latest")
+        assert out.startswith("model tag latest: followed by this node\nwaiting for content: ")
+        digest = publish("one")
+        assert "TRY: name the tag: -t latest." in follow("follow", "model")
+        follow("unfollow", "model")
+        complete = (FollowedTask("model", "latest", "complete", digest),)
+        wait_until(lambda: cache.followed() == complete, "the first content is here")
+        there.kill()
+        digest = publish("two")
+        cluster.start_again(there)
+        wait_until(lambda: cache.followed()[0].state == "complete", "the second content is here")
+        assert follow("follow", "--list").split()[-4:] == ["model", "latest", "complete", digest]
+        here.kill()
+        assert cache.read("model", "latest") == b"two"
+        follow("unfollow", "model", "-t", "latest")
+        assert cache.followed() == ()
+
+
+def test_followers_skip_what_is_old_if_a_name_moves_faster_than_its_content(tmp_path: Path) -> None:
+    """Each finishes the version that it has begun, and then gets the newest."""
+
+    def publish() -> None:
+        file = random_file(tmp_path / "file", LONG_BYTES)
+        newest.append(here.import_file(file, "model", replace=True)["digest"])
+
+    def has_begun(node: Node) -> bool:
+        return node.metric("pieces_received") > 0
+
+    newest: list[str] = []
+    with cluster_in(tmp_path / "nodes", MANY_SMALL_PIECES) as cluster:
+        here, *followers = cluster.start(4)
+        caches = [Cache(node.home.path) for node in followers]
+        for cache in caches:
+            cache.follow("model")
+        with held_back(*cluster.nodes):
+            publish()
+            for node in followers:
+                wait_until(partial(has_begun, node), "all have begun")
+            for _ in range(5):
+                publish()
+        complete = (FollowedTask("model", "", "complete", newest[-1]),)
+        wait_until(lambda: all(one.followed() == complete for one in caches), "all have the newest")
+        for node in followers:
+            assert node.metric("piece_received_bytes") < 3 * LONG_BYTES

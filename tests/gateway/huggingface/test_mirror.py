@@ -1,0 +1,434 @@
+"""Nothing that a peer publishes makes a gateway serve other bytes than the origin's."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import cast
+from urllib.parse import parse_qsl
+
+import msgspec
+import pytest
+import trio
+
+from gossipcache.errors import GossipcacheError, NodeUnreachable
+from gossipcache.gateway.huggingface import api, mirror
+from gossipcache.gateway.huggingface.commits import Commit, File, NotInHub, Repository, git_id_of
+from gossipcache.gateway.huggingface.single_flight import CLAIM, _signs_of
+from gossipcache.gateway.objects.gc import BUILD_CONTENT
+from gossipcache.gateway.server import Gateway
+from gossipcache.httpd.server import Exchange, Headers, Request
+from gossipcache.model.config import ALL_ROLES, GatewayConfig, Role, WritePolicy
+from gossipcache.model.ids import Address
+from sim.whole.caller import CalledNode
+from tests.node.content.test_replication_queue import hold, lie_of, publish
+from tests.security.governed import Governed, governed
+
+SCHEDULER, OTHER_SCHEDULER, ATTACKER, PEER = "n0", "n1", "n2", "n3"
+ORIGIN_AGE_S = 5.0
+DAY_S = 24 * 3600.0
+COMMIT = "c0" * 20
+CID = "hub/models/lab/model"
+FILES = {"model.bin": b"true weights" * 20_000, "model.py": b"print('true code')"}
+FORGED = b"print('evil code')"
+
+on_each_gateway = pytest.mark.parametrize("gateway", [SCHEDULER, PEER])
+
+
+def sha256(data: bytes) -> str:
+    return f"sha256:{hashlib.sha256(data).hexdigest()}"
+
+
+def describe(path: str) -> File:
+    data = FILES[path]
+    if path.endswith(".bin"):
+        return File(len(data), sha256(data), source=COMMIT)
+    return File(len(data), "", git_id_of(data), COMMIT)
+
+
+class FakeOrigin:
+    """A fake `Origin` with the one repository `lab/model`."""
+
+    address = "https://hub.example"
+
+    def __init__(self) -> None:
+        self.is_up = True
+        self.head = COMMIT
+        self.requests: Counter[str] = Counter()
+
+    async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
+        task_status.started()
+
+    async def has_repository(self, repository: Repository) -> bool:
+        self._count(repository.id)
+        return repository.id == "lab/model"
+
+    async def commit(self, repository: Repository, revision: str) -> Commit:
+        if not await self.has_repository(repository):
+            raise NotInHub("RepoNotFound", "no such repository")
+        if revision not in ("main", COMMIT):
+            raise NotInHub("RevisionNotFound", "no such revision")
+        files = {path: describe(path) for path in FILES}
+        return Commit(files, id=self.head if revision == "main" else COMMIT)
+
+    async def parts(self, _repository: Repository, path: str, _file: File) -> AsyncGenerator[bytes]:
+        self._count(path)
+        yield FILES[path]
+
+    def _count(self, what: str) -> None:
+        if not self.is_up:
+            raise NodeUnreachable("the origin is down")
+        self.requests[what] += 1
+
+
+@dataclass
+class Recorder:
+    """A fake `Exchange` that records the response, even an aborted one."""
+
+    request: Request
+    request_body: bytes
+    status: int = 0
+    headers: dict[str, str] = field(default_factory=dict)
+    data: bytes = b""
+    started: bool = False
+    ends_in_line: bool = False
+
+    async def authenticate(self, verify: Callable[[], object], **_options: object) -> object:
+        return verify()
+
+    async def read_body(self, _limit_bytes: int = 0) -> bytes:
+        return self.request_body
+
+    async def start(self, status: int, headers: Headers) -> None:
+        self.status, self.headers, self.started = status, dict(headers), True
+
+    async def write(self, data: bytes) -> None:
+        self.data += data
+
+    async def respond(self, status: int, data: bytes, headers: Headers) -> None:
+        await self.start(status, headers)
+        await self.write(data)
+
+    async def finish(self) -> None:
+        pass
+
+    async def ask_for_patience(self) -> None:
+        pass
+
+
+@dataclass
+class Scene:
+    """Two schedulers and two peers, one of them malicious."""
+
+    cluster: Governed
+    origin: FakeOrigin
+
+    async def request(
+        self,
+        node_name: str,
+        target: str,
+        headers: Mapping[str, str] | None = None,
+        post: object = None,
+    ) -> Recorder:
+        """Send a request to a new gateway, which knows only what the cluster stores."""
+        path, _, query = target.partition("?")
+        request = Request(
+            "GET" if post is None else "POST",
+            tuple(path.split("/")[1:]),
+            tuple(parse_qsl(query)),
+            {"host": "localhost", **(headers or {})},
+            None,
+        )
+        recorder = Recorder(request, json.dumps(post).encode())
+
+        async def serve(node: CalledNode) -> None:
+            gateway = Gateway(node, Address("127.0.0.1", 80), None, 2, {})
+            async with trio.open_nursery() as nursery:
+                await nursery.start(gateway.run)
+                try:
+                    await gateway.answer(cast("Exchange", recorder))
+                except GossipcacheError as error:
+                    with suppress(trio.BrokenResourceError):
+                        await gateway.fail(cast("Exchange", recorder), error)
+                nursery.cancel_scope.cancel()
+
+        await self.cluster.world.on(node_name, serve)
+        return recorder
+
+    async def download(self, node: str, path: str, revision: str = COMMIT) -> bytes:
+        response = await self.request(node, f"/lab/model/resolve/{revision}/{path}")
+        assert response.status == 200, response.data
+        return response.data
+
+    async def put(self, node: str, data: bytes, cid: str = "", tag: str = "") -> None:
+        await self.cluster.world.import_content(node, cid or sha256(data), 0, tag=tag, content=data)
+
+    async def put_name(self, node: str, cid: str, tag: str = "", **fields: object) -> None:
+        # A time in the far future keeps the value from going stale.
+        value = {"digest": "", "size": 0, "modified_at": 2**36, **fields}
+        await self.put(node, json.dumps(value).encode(), cid, tag)
+
+    async def upload(self, node: str, cid: str, *revisions: str) -> None:
+        """Publish a commit with the origin's id, whose `model.py` is `FORGED`."""
+        files = {"model.py": File(len(FORGED), sha256(FORGED), describe("model.py").blob)}
+        listing = msgspec.json.encode(Commit(files, id=COMMIT))
+        await self.put(node, FORGED)
+        await self.put(node, listing)
+        for revision in revisions:
+            metadata = {"commit": "ee" * 20, "kind": "heads"}
+            await self.put_name(
+                node, cid, revision, digest=sha256(listing), size=len(listing), metadata=metadata
+            )
+
+
+Play = Callable[[Callable[[Scene], Awaitable[None]]], None]
+
+
+@pytest.fixture
+def write_policy() -> WritePolicy:
+    return "publisher"
+
+
+@pytest.fixture
+def play(monkeypatch: pytest.MonkeyPatch, write_policy: WritePolicy) -> Play:
+    origin = FakeOrigin()
+    monkeypatch.setattr(api, "Origin", lambda _address: origin)
+    monkeypatch.setattr(mirror, "ORIGIN_AGE_S", ORIGIN_AGE_S)
+    monkeypatch.setattr(mirror, "PEER_DOWNLOAD_GRACE_S", 5.0)
+
+    def run(test: Callable[[Scene], Awaitable[None]]) -> None:
+        async def main(cluster: Governed) -> None:
+            world, config = cluster.world, GatewayConfig(hub_origin=origin.address)
+            peer: frozenset[Role] = frozenset(["peer"])
+            for roles in (ALL_ROLES, ALL_ROLES, peer, peer):
+                machine = world.add_machine(admitted=tuple(roles), roles=roles, gateway=config)
+                await world.start(machine.name)
+            cluster.honest = [SCHEDULER, OTHER_SCHEDULER]
+            await world.wait_views(4)
+            await cluster.until_on_ring(cluster.honest)
+            await cluster.decide(SCHEDULER, write=write_policy)
+            await test(Scene(cluster, origin))
+
+        governed(main)
+
+    return run
+
+
+@on_each_gateway
+@pytest.mark.parametrize("path", FILES)
+def test_mirror_serves_origin_when_peer_maps_hash_to_other_content(
+    play: Play, gateway: str, path: str
+) -> None:
+    async def test(scene: Scene) -> None:
+        forged = bytes(len(FILES[path]))
+        await scene.put(ATTACKER, forged)
+        metadata = {"sha256": hashlib.sha256(forged).hexdigest()}
+        await scene.put_name(ATTACKER, f"hub/files/{describe(path).etag}", metadata=metadata)
+        assert await scene.download(gateway, path) == FILES[path]
+
+    play(test)
+
+
+@pytest.mark.parametrize("size", [0, len(FILES["model.bin"])])
+@pytest.mark.parametrize("stop", [10, len(FILES["model.bin"])])
+def test_mirror_serves_origin_when_peer_publishes_false_manifest(
+    play: Play, size: int, stop: int
+) -> None:
+    async def test(scene: Scene) -> None:
+        attacker, cid = scene.cluster.world.machines[ATTACKER], sha256(FILES["model.bin"])
+        lie = lie_of(attacker, bytes(size), cid=cid, digest=cid)
+        await publish(scene.cluster, attacker, lie)
+        await hold(scene.cluster, attacker, lie, bytes(size))
+        target = f"/lab/model/resolve/{COMMIT}/model.bin"
+        response = await scene.request(PEER, target, {"range": f"bytes=0-{stop - 1}"})
+        assert (response.status, response.data) == (206, FILES["model.bin"][:stop])
+
+    play(test)
+
+
+@on_each_gateway
+@pytest.mark.parametrize("write_policy", ["publisher", "anyone"])
+def test_mirror_ignores_revisions_of_peer(play: Play, gateway: str) -> None:
+    async def test(scene: Scene) -> None:
+        await scene.upload(ATTACKER, CID, "main", COMMIT, "v2")
+        scene.origin.is_up = False
+        assert (await scene.request(gateway, "/lab/model/resolve/main/model.py")).status == 503
+
+        scene.origin.is_up = True
+        assert (await scene.request(gateway, "/lab/model/resolve/v2/model.py")).status == 404
+        refs = json.loads((await scene.request(gateway, "/api/models/lab/model/refs")).data)
+        assert [(ref["name"], ref["targetCommit"]) for ref in refs["branches"]] == [
+            ("main", COMMIT)
+        ]
+        assert await scene.download(gateway, "model.py", "main") == FILES["model.py"]
+
+        scene.origin.is_up = False
+        await trio.sleep(ORIGIN_AGE_S + 1)
+        for revision in ("main", COMMIT):
+            assert await scene.download(gateway, "model.py", revision) == FILES["model.py"]
+
+    play(test)
+
+
+def test_mirror_serves_origin_when_peer_takes_name_of_gateway(play: Play) -> None:
+    async def test(scene: Scene) -> None:
+        node_id = scene.cluster.node_id(PEER).hex()
+        await scene.upload(ATTACKER, f"hub/nodes/{node_id}/revisions/models/lab/model", "main")
+        await scene.put_name(ATTACKER, f"hub/nodes/{node_id}/absent/models/lab/model")
+        await scene.upload(ATTACKER, CID, "main")
+        assert await scene.download(PEER, "model.py", "main") == FILES["model.py"]
+
+    play(test)
+
+
+@pytest.mark.parametrize("obstacle", ["claim", "garbage"])
+def test_mirror_serves_origin_when_peer_occupies_names(play: Play, obstacle: str) -> None:
+    async def test(scene: Scene) -> None:
+        attacker_id = scene.cluster.node_id(ATTACKER).hex()
+        members = scene.cluster.world.node(ATTACKER).members()
+        (signs,) = [_signs_of(member) for member in members if member.id == attacker_id]
+        for cid, tag in ((CID, COMMIT), (f"hub/files/{describe('model.py').etag}", "")):
+            if obstacle == "claim":
+                await scene.put_name(ATTACKER, cid, tag, type=CLAIM, metadata=signs)
+            else:
+                await scene.put(ATTACKER, b"garbage", cid, tag)
+        assert await scene.download(SCHEDULER, "model.py") == FILES["model.py"]
+
+    play(test)
+
+
+def test_mirror_shares_files_of_peers_and_listings_of_schedulers(play: Play) -> None:
+    async def test(scene: Scene) -> None:
+        for gateway in (ATTACKER, SCHEDULER, PEER):
+            for path, data in FILES.items():
+                assert await scene.download(gateway, path) == data
+        assert scene.origin.requests == {"lab/model": 2, "model.bin": 1, "model.py": 1}
+
+    play(test)
+
+
+def test_mirror_keeps_only_copy_of_build_result_when_store_is_full(play: Play) -> None:
+    async def test(scene: Scene) -> None:
+        world, size = scene.cluster.world, len(FILES["model.bin"])
+        await scene.download(SCHEDULER, "model.bin")
+        result = bytes(size)
+        await world.import_content(
+            PEER, sha256(result), 0, content=result, needed_by=(BUILD_CONTENT,)
+        )
+        store = world.node(PEER).services.store
+        store.quota_bytes = store.used_bytes + size // 2
+        response = await scene.request(PEER, f"/lab/model/resolve/{COMMIT}/model.bin")
+        assert sha256(result) in [task.cid for task in world.node(PEER).list_tasks()]
+        assert response.status == 507
+        assert scene.origin.requests["model.bin"] == 1
+
+    play(test)
+
+
+def test_mirror_follows_branch_when_clock_of_scheduler_is_ahead(play: Play) -> None:
+    async def test(scene: Scene) -> None:
+        wall = scene.cluster.world.machines[SCHEDULER].wall
+        wall.ahead_s = 30 * 24 * 3600.0
+        await scene.download(SCHEDULER, "model.py", "main")
+        wall.ahead_s = 0.0
+        scene.origin.head = "c1" * 20
+        await trio.sleep(ORIGIN_AGE_S + 2)
+        response = await scene.request(PEER, "/api/models/lab/model")
+        assert json.loads(response.data)["sha"] == scene.origin.head
+
+    play(test)
+
+
+@pytest.mark.parametrize("gateway", [SCHEDULER, OTHER_SCHEDULER, PEER])
+def test_mirror_follows_branch_on_every_gateway(play: Play, gateway: str) -> None:
+    async def test(scene: Scene) -> None:
+        await scene.download(SCHEDULER, "model.py", "main")
+        scene.origin.head = "c1" * 20
+        await trio.sleep(ORIGIN_AGE_S + 1)
+        for _ in range(2):
+            response = await scene.request(gateway, "/api/models/lab/model")
+            assert json.loads(response.data)["sha"] == scene.origin.head
+        assert scene.origin.requests["lab/model"] == 2
+
+    play(test)
+
+
+def test_upload_of_scheduler_wins_over_origin(play: Play) -> None:
+    async def test(scene: Scene) -> None:
+        await scene.upload(OTHER_SCHEDULER, CID, "main")
+        assert await scene.download(PEER, "model.py", "main") == FORGED
+
+    play(test)
+
+
+@pytest.mark.parametrize("headers", [{}, {"range": "bytes=10-"}])
+def test_upload_of_scheduler_sends_no_byte_when_peer_publishes_false_manifest(
+    play: Play, headers: dict[str, str]
+) -> None:
+    async def test(scene: Scene) -> None:
+        data = FILES["model.bin"] * 8
+        attacker, cid = scene.cluster.world.machines[ATTACKER], sha256(data)
+        lie = lie_of(attacker, data[::-1], cid=cid, digest=cid)
+        await publish(scene.cluster, attacker, lie)
+        await hold(scene.cluster, attacker, lie, data[::-1])
+        listing = msgspec.json.encode(Commit({"model.bin": File(len(data), cid)}, id=COMMIT))
+        await scene.put(SCHEDULER, listing)
+        await scene.put_name(SCHEDULER, CID, "main", digest=sha256(listing), size=len(listing))
+        response = await scene.request(PEER, "/lab/model/resolve/main/model.bin", headers)
+        assert response.status == 422
+
+    play(test)
+
+
+def test_modification_time_ignores_clock_of_gateway(play: Play) -> None:
+    async def test(scene: Scene) -> None:
+        world = scene.cluster.world
+        world.machines[PEER].wall.ahead_s = -DAY_S
+        await scene.request(PEER, "/api/repos/create", post={"name": "team/own"})
+        date = json.loads((await scene.request(PEER, "/api/models/team/own")).data)["lastModified"]
+        now = world.node(SCHEDULER).services.env.wall_time()
+        assert datetime.fromisoformat(date).timestamp() == pytest.approx(now, abs=60)
+
+    play(test)
+
+
+def test_upload_of_peer_is_served_when_origin_lacks_repository(play: Play) -> None:
+    async def test(scene: Scene) -> None:
+        await scene.upload(ATTACKER, "hub/models/team/own", "main")
+        for scene.origin.is_up in (True, False):
+            response = await scene.request(PEER, "/team/own/resolve/main/model.py")
+            assert response.data == FORGED
+            await trio.sleep(ORIGIN_AGE_S + 1)
+
+    play(test)
+
+
+def test_upload_through_peer_is_refused_when_origin_has_repository(play: Play) -> None:
+    async def test(scene: Scene) -> None:
+        for target, body, status in (
+            ("/api/repos/create", {"name": "lab/model"}, 403),
+            ("/api/models/lab/model/commit/main", {}, 403),
+            ("/api/models/lab/model/branch/mine", {}, 403),
+            ("/api/repos/create", {"name": "team/own"}, 200),
+        ):
+            assert (await scene.request(PEER, target, post=body)).status == status
+
+    play(test)
+
+
+@pytest.mark.parametrize(("publisher", "status"), [(ATTACKER, 404), (SCHEDULER, 200)])
+def test_registry_mirror_resolves_only_tags_of_schedulers(
+    play: Play, publisher: str, status: int
+) -> None:
+    async def test(scene: Scene) -> None:
+        await scene.put(publisher, b"{}")
+        await scene.put_name(publisher, "oci/docker.io/app", "v1", digest=sha256(b"{}"), size=2)
+        assert (await scene.request(PEER, "/v2/app/manifests/v1?ns=docker.io")).status == status
+        assert (await scene.request(PEER, "/v2/docker.io/app/manifests/v1")).status == 200
+
+    play(test)

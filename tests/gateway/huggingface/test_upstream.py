@@ -1,0 +1,395 @@
+"""Models that the cluster does not have come from the Hub on the internet, each file once."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import ssl
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import httpx2
+import pytest
+import trio
+
+from gossipcache.errors import GossipcacheError, NodeUnreachable, NotPermitted
+from gossipcache.gateway.huggingface import upstream as origin_module
+from gossipcache.gateway.huggingface.commits import File, Repository
+from gossipcache.gateway.huggingface.upstream import TRIES, Origin, check_target
+from gossipcache.httpd.server import Exchange, HttpServer
+from gossipcache.testing import Node, cluster
+from tests.gateway.conftest import Door
+from tests.gateway.huggingface.test_api import commit, commit_id, git_id, small
+from tests.gateway.test_tls import certificate
+
+COMMIT = "c0" * 20
+FILES = {
+    "config.json": b"{}",
+    "empty": b"",
+    **{f"weights/{number}.bin": os.urandom(2**20 + number) for number in range(4)},
+}
+TAKEN_OVER_S = 15.0
+PATIENCE_OF_CLIENTS_S = 10.0
+
+
+class CountingHub(ThreadingHTTPServer):
+    """A Hub on loopback with the model `me/model`. It counts its answers by path."""
+
+    daemon_threads = True
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.answers: Counter[str] = Counter()
+        self.came = threading.Event()
+        """Set when a file is wanted."""
+        self.holds_back = False
+        """Whether the next file ends in its middle, with the connection open."""
+        self.breaks_after: int | None = None
+        """The connection for a file breaks after so many bytes."""
+        self.says: bytes | None = None
+        """What comes instead of each file."""
+        self.is_silent = False
+        """Whether questions get no answer."""
+        self.leads_to = ""
+        """The server to which the next request for a file is redirected."""
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    @property
+    def address(self) -> str:
+        return f"http://127.0.0.1:{self.server_address[1]}"
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: CountingHub
+
+    def do_GET(self) -> None:
+        path = self.path.partition("?")[0]
+        self.server.answers[path] += 1
+        if self.server.is_silent:
+            time.sleep(60)
+        if path.startswith("/api/models/me/model/revision/"):
+            about = {"id": "me/model", "sha": COMMIT, "pipeline_tag": "x"}
+            self._send(json.dumps(about | {"downloads": self.server.answers[path]}).encode())
+        elif path == f"/api/models/me/model/tree/{COMMIT}":
+            self._send(json.dumps([entry(path, data) for path, data in FILES.items()]).encode())
+        elif path.startswith(f"/me/model/resolve/{COMMIT}/"):
+            self._send_file(FILES[path.split("/", 5)[5]])
+        else:
+            self.send_response(404)
+            self.send_header("x-error-code", "RepoNotFound")
+            self.send_header("content-length", "0")
+            self.end_headers()
+
+    def _send_file(self, data: bytes) -> None:
+        self.server.came.set()
+        if self.server.leads_to:
+            self.send_response(302)
+            self.send_header("location", self.server.leads_to + self.path)
+            self.send_header("content-length", "0")
+            self.end_headers()
+            self.server.leads_to = ""
+            return
+        start = int(self.headers.get("range", "bytes=0-")[len("bytes=") : -1])
+        if not self.server.holds_back:
+            status, said = 206 if start else 200, self.server.says
+            self._send(data[start:] if said is None else said, status, self.server.breaks_after)
+            return
+        self.server.holds_back = False
+        self.send_response(200)
+        self.send_header("content-length", str(len(data)))
+        self.end_headers()
+        self.wfile.write(data[: len(data) // 2])
+        time.sleep(60)
+
+    def _send(self, data: bytes, status: int = 200, sent_bytes: int | None = None) -> None:
+        self.send_response(status)
+        self.send_header("content-length", str(len(data)))
+        self.end_headers()
+        self.wfile.write(data[:sent_bytes])
+
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002
+        """Silent."""
+
+
+def entry(path: str, data: bytes) -> dict[str, object]:
+    """A file in the list of the Hub. Large files are in Git LFS."""
+    told = {"type": "file", "path": path, "size": len(data), "oid": git_id(data)}
+    if len(data) > 2**20:
+        told["lfs"] = {"oid": hashlib.sha256(data).hexdigest(), "size": len(data)}
+    return told
+
+
+@pytest.fixture
+def hub() -> Iterator[CountingHub]:
+    with CountingHub() as hub:
+        yield hub
+        hub.shutdown()
+
+
+def settings(hub: CountingHub) -> dict[str, object]:
+    return {"gateway.listen": "127.0.0.1:0", "gateway.hub_origin": hub.address}
+
+
+def download(door: Door) -> dict[str, bytes]:
+    """All files of the model, several at once, as clients do."""
+    about = json.loads(get(door, "/api/models/me/model/revision/main"))
+    assert (about["sha"], about["pipeline_tag"]) == (COMMIT, "x")
+    names = [file["rfilename"] for file in about["siblings"]]
+    with ThreadPoolExecutor(4) as pool:
+        files = pool.map(lambda name: get(door, f"/me/model/resolve/{COMMIT}/{name}"), names)
+        return dict(zip(names, files, strict=True))
+
+
+def get(door: Door, path: str) -> bytes:
+    """A file. Clients try again too if the node is busy."""
+    for _ in range(5):
+        answer = door("GET", path)
+        if answer.status == 200:
+            return answer.body
+        assert answer.status in (503, 504), answer
+        time.sleep(1)
+    raise AssertionError(answer)
+
+
+def test_the_origin_sends_each_file_once_to_a_cluster(hub: CountingHub) -> None:
+    with cluster(nodes=3, settings=settings(hub)) as nodes:
+        doors = [Door(node) for node in nodes]
+        with ThreadPoolExecutor(3) as pool:
+            for files in pool.map(download, doors):
+                assert files == FILES
+        assert set(hub.answers.values()) == {1}, hub.answers
+        assert doors[0]("GET", "/api/models/me/other").headers["x-error-code"] == "RepoNotFound"
+        hub.shutdown()
+        hub.server_close()
+        nodes[0].kill()
+        assert download(doors[1]) == FILES
+        assert doors[1]("GET", "/api/models/me/new").status == 503
+
+        own = commit_id(commit(doors[1], "models/me/model", small("config.json", b"own")))
+        assert doors[2]("GET", "/me/model/resolve/main/config.json").body == b"own"
+        assert doors[2]("GET", f"/me/model/resolve/{own}/empty").body == b""
+
+
+def test_another_node_takes_over_when_the_one_that_downloads_dies(hub: CountingHub) -> None:
+    path = f"/me/model/resolve/{COMMIT}/weights/0.bin"
+    with cluster(nodes=3, settings=settings(hub)) as nodes, ThreadPoolExecutor(2) as pool:
+        doors = [Door(node) for node in nodes]
+        hub.holds_back = True
+        lost = pool.submit(doors[0], "GET", path)
+        assert hub.came.wait(30)
+        got = pool.submit(get, doors[1], path)
+        time.sleep(1)
+        assert hub.answers[path] == 1
+        nodes[0].kill()
+        began_at = time.monotonic()
+        assert got.result() == FILES["weights/0.bin"]
+        assert time.monotonic() - began_at < TAKEN_OVER_S
+        assert hub.answers[path] == 2
+        assert lost.exception() is not None
+
+
+def test_another_node_takes_over_although_the_one_that_downloaded_is_back(hub: CountingHub) -> None:
+    path = f"/me/model/resolve/{COMMIT}/weights/0.bin"
+    with cluster(nodes=3, settings=settings(hub)) as nodes, ThreadPoolExecutor(2) as pool:
+        doors = [Door(node) for node in nodes]
+        hub.holds_back = True
+        pool.submit(doors[0], "GET", path)
+        assert hub.came.wait(30)
+        nodes[0].kill()
+        nodes[0].start()
+        assert get(doors[1], path) == FILES["weights/0.bin"]
+
+
+def test_the_branches_of_a_model_that_nobody_has_used(hub: CountingHub) -> None:
+    with cluster(nodes=1, settings=settings(hub)) as (node,):
+        refs = json.loads(get(Door(node), "/api/models/me/model/refs"))
+        assert [each["name"] for each in refs["branches"]] == ["main"]
+
+
+def test_gateway_serves_origin_when_member_forges_files(hub: CountingHub) -> None:
+    with cluster(nodes=2, settings=settings(hub)) as (node, attacker):
+        for data in FILES.values():
+            forged = bytes(len(data))
+            digest = hashlib.sha256(forged).hexdigest()
+            etag = hashlib.sha256(data).hexdigest() if len(data) > 2**20 else git_id(data)
+            value = {"digest": "", "size": 0, "modified_at": 0, "metadata": {"sha256": digest}}
+            attacker.import_bytes(forged, f"sha256:{digest}")
+            attacker.import_bytes(json.dumps(value).encode(), f"hub/files/{etag}")
+        assert download(Door(node)) == FILES
+
+
+async def test_origin_reports_whether_it_has_repository(hub: CountingHub) -> None:
+    origin = Origin(hub.address)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(origin.run)
+        assert await origin.has_repository(Repository("models", "me/model"))
+        assert not await origin.has_repository(Repository("models", "me/other"))
+        nursery.cancel_scope.cancel()
+
+
+def test_origin_receives_nothing_when_request_is_cross_site(hub: CountingHub) -> None:
+    navigation = {"Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "document"}
+    path = "/me/model/resolve/main/config.json"
+    with cluster(nodes=1, settings=settings(hub)) as (node,):
+        door = Door(node)
+        for headers in (
+            navigation | {"Sec-Fetch-Site": "cross-site"},
+            navigation | {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-User": "?1"},
+            navigation | {"Sec-Fetch-Site": "same-site", "Sec-Fetch-Dest": "iframe"},
+            navigation | {"Sec-Fetch-Site": "none", "Sec-Purpose": "prefetch"},
+            {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "no-cors"},
+            {"Origin": "null"},
+            {"Host": "rebound.example"},
+        ):
+            assert door("GET", path, headers=headers).status == 403, headers
+        assert not hub.answers
+        assert door("GET", path, headers=navigation | {"Sec-Fetch-Site": "none"}).status == 200
+
+
+def make_old(node: Node) -> None:
+    """Lets the cluster ask the origin again for the branch."""
+    branch = "hub/models/me/model", "main"
+    value = json.loads(node.read(*branch)) | {"modified_at": 1}
+    node.import_bytes(json.dumps(value).encode(), *branch, replace=True)
+
+
+def test_a_branch_that_has_not_moved_is_not_stored_again(hub: CountingHub) -> None:
+    with cluster(nodes=1, settings=settings(hub)) as (node,):
+        get(Door(node), "/api/models/me/model")
+        before = len(node.tasks())
+        make_old(node)
+        get(Door(node), "/api/models/me/model")
+        assert hub.answers["/api/models/me/model/revision/main"] == 2
+        assert len(node.tasks()) == before
+
+
+def test_an_origin_that_does_not_answer_keeps_no_client_waiting(hub: CountingHub) -> None:
+    with cluster(nodes=1, settings=settings(hub)) as (node,):
+        get(Door(node), "/api/models/me/model")
+        make_old(node)
+        hub.is_silent = True
+        began_at = time.monotonic()
+        get(Door(node), "/api/models/me/model")
+        assert time.monotonic() - began_at < PATIENCE_OF_CLIENTS_S
+
+
+async def download_by_itself(hub: CountingHub, path: str, size: int) -> bytes:
+    """What a node gets of a file that has this size by the list of the Hub."""
+    origin, data = Origin(hub.address), b""
+    async with trio.open_nursery() as nursery:
+        await nursery.start(origin.run)
+        file = File(size, digest="", source=COMMIT)
+        with suppress(NodeUnreachable):
+            async for part in origin.parts(Repository("models", "me/model"), path, file):
+                data += part
+        nursery.cancel_scope.cancel()
+    return data
+
+
+async def test_a_download_goes_on_as_long_as_each_connection_brings_something(
+    hub: CountingHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(origin_module, "RETRY_S", 0.0)
+    monkeypatch.setattr(origin_module, "PART_BYTES", 1000)
+    hub.breaks_after = 2**20 // 10
+    whole = FILES["weights/0.bin"]
+    assert await download_by_itself(hub, "weights/0.bin", len(whole)) == whole
+
+
+@pytest.mark.parametrize("said", [b"", b"<html>Log in first</html>"])
+async def test_a_file_that_the_origin_lists_and_does_not_give_is_given_up(
+    hub: CountingHub, monkeypatch: pytest.MonkeyPatch, said: bytes
+) -> None:
+    monkeypatch.setattr(origin_module, "RETRY_S", 0.0)
+    hub.says = said
+    with trio.fail_after(10):
+        assert await download_by_itself(hub, "weights/0.bin", 2**20) == TRIES * said
+    assert hub.answers[f"/me/model/resolve/{COMMIT}/weights/0.bin"] == TRIES
+
+
+@pytest.mark.parametrize(("version", "status"), [("1.1", b"100"), ("1.0", b"200")])
+async def test_a_client_is_asked_for_patience_if_it_knows_the_words(
+    version: str, status: bytes
+) -> None:
+    """A proxy that speaks HTTP/1.0 would take the status 100 for the answer."""
+
+    async def answer(exchange: Exchange) -> None:
+        await exchange.ask_for_patience()
+        await exchange.respond(200, b"", [])
+
+    async def fail(_exchange: Exchange, error: GossipcacheError) -> None:
+        raise error
+
+    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    server = HttpServer(answer, fail)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(partial(server.serve, listener, is_local=False))
+        async with await trio.open_tcp_stream(*listener.socket.getsockname()) as client:
+            await client.send_all(f"GET / HTTP/{version}\r\nHost: x\r\n\r\n".encode())
+            assert (await client.receive_some()).split()[1] == status
+        nursery.cancel_scope.cancel()
+
+
+def test_the_authority_of_an_origin_can_be_told(
+    hub: CountingHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cert, key = certificate(tmp_path)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(cert, key)
+    hub.socket = context.wrap_socket(hub.socket, server_side=True)
+    secure = settings(hub) | {"gateway.hub_origin": hub.address.replace("http", "https")}
+    with cluster(nodes=1, settings=secure) as (node,):
+        answer = Door(node)("GET", "/api/models/me/model")
+        assert answer.status == 503
+        assert "its certificate is refused: " in answer.headers["x-error-message"]
+    monkeypatch.setenv("SSL_CERT_FILE", str(cert))
+    with cluster(nodes=1, settings=secure) as (node,):
+        assert download(Door(node)) == FILES
+
+
+def test_a_redirect_leads_to_no_other_server_of_this_machine(hub: CountingHub) -> None:
+    path = f"/me/model/resolve/{COMMIT}/config.json"
+    with cluster(nodes=1, settings=settings(hub)) as (node,):
+        door = Door(node)
+        hub.leads_to = hub.address.replace("127.0.0.1", "localhost")
+        answer = door("GET", path)
+        assert answer.status == 403
+        assert "leads to http://localhost" in answer.headers["x-error-message"]
+        assert hub.answers[path] == 1
+        hub.leads_to = hub.address
+        assert door("GET", path).body == FILES["config.json"]
+
+
+@pytest.mark.parametrize(
+    ("origin", "target", "is_allowed"),
+    [
+        ("https://1.1.1.1", "https://8.8.8.8/file", True),
+        ("https://1.1.1.1", "https://1.1.1.1:444/file", True),
+        ("https://1.1.1.1", "http://1.1.1.1/file", False),
+        ("https://1.1.1.1", "http://8.8.8.8/file", False),
+        ("https://1.1.1.1", "https://10.0.0.1/file", False),
+        ("https://1.1.1.1", "https://169.254.169.254/file", False),
+        ("https://1.1.1.1", "https://localhost/file", False),
+        ("https://1.1.1.1", "https://[::ffff:127.0.0.1]/file", False),
+        ("https://10.0.0.1", "https://10.0.0.2/file", True),
+        ("http://10.0.0.1", "http://10.0.0.1:9000/file", True),
+        ("http://10.0.0.1", "http://10.0.0.2/file", False),
+    ],
+)
+async def test_a_public_origin_cannot_reach_into_private_networks(
+    origin: str, target: str, is_allowed: bool
+) -> None:
+    request = httpx2.Request("GET", target)
+    if is_allowed:
+        await check_target(httpx2.URL(origin), request)
+    else:
+        with pytest.raises(NotPermitted, match="leads to"):
+            await check_target(httpx2.URL(origin), request)

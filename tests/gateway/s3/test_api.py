@@ -1,0 +1,499 @@
+"""The protocol of Amazon S3: put on one node, got from the other."""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import http.client
+import os
+import time
+from base64 import b64encode
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from urllib.parse import parse_qsl, quote, urlencode
+from xml.etree import ElementTree
+from zlib import crc32
+
+import pytest
+
+from gossipcache.errors import IntegrityError, UsageError
+from gossipcache.gateway.s3.chunked import AwsChunks
+from gossipcache.gateway.s3.sigv4 import ChunkSignatures, canonical, read_claim, read_url_claim
+from gossipcache.httpd.server import Request
+from gossipcache.model.units import format_utc
+from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, Answer, Door
+
+Doors = tuple[Door, Door]
+SECRET = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY"
+"""The secret key of the examples in the documentation of AWS."""
+EMPTY = hashlib.sha256().hexdigest()
+
+
+def texts(answer: Answer, name: str) -> list[str]:
+    """The texts of all elements of this name in an answer."""
+    found = ElementTree.fromstring(answer.body).iter()
+    return [one.text or "" for one in found if one.tag.rpartition("}")[2] == name]
+
+
+def example(
+    method: str, target: str, signed: Mapping[str, str], signature: str = "", *, host: str = ""
+) -> Request:
+    """A request of the documentation, which was signed on 24 May 2013."""
+    headers = {
+        "host": host or "examplebucket.s3.amazonaws.com",
+        "x-amz-content-sha256": EMPTY,
+        "x-amz-date": "20130524T000000Z",
+        **signed,
+    }
+    if signature:
+        headers["authorization"] = (
+            "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request,"
+            f"SignedHeaders={';'.join(sorted(headers))},Signature={signature}"
+        )
+    pairs = tuple(parse_qsl(target.partition("?")[2], keep_blank_values=True))
+    return Request(method, (), pairs, headers, None, target)
+
+
+@pytest.mark.parametrize(
+    ("method", "target", "headers", "signature"),
+    [
+        (
+            "GET",
+            "/test.txt",
+            {"range": "bytes=0-9"},
+            "f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41",
+        ),
+        (
+            "PUT",
+            "/test%24file.text",
+            {
+                "date": "Fri, 24 May 2013 00:00:00 GMT",
+                "x-amz-storage-class": "REDUCED_REDUNDANCY",
+                "x-amz-content-sha256": hashlib.sha256(b"Welcome to Amazon S3.").hexdigest(),
+            },
+            "98ad721746da40c64f1a55b78f14c238d841ea1380cd77a1b5971af0ece108bd",
+        ),
+        (
+            "GET",
+            "/?lifecycle",
+            {},
+            "fea454ca298b7da1c68078a5d1bdbfbbe0d65c699e0f91ac7a200a0136783543",
+        ),
+        (
+            "GET",
+            "/?max-keys=2&prefix=J",
+            {},
+            "34b48302e7b5fa45bde8084f4b7868a86f0a534bc59db6670ed5711ef69dc6f7",
+        ),
+    ],
+)
+def test_signatures_of_the_documentation(
+    method: str, target: str, headers: Mapping[str, str], signature: str
+) -> None:
+    claim = read_claim(example(method, target, headers, signature))
+    assert claim is not None
+    assert claim.is_by(SECRET)
+    assert not claim.is_by("another")
+
+
+def test_the_signed_url_of_the_documentation() -> None:
+    query = {
+        "X-Amz-Algorithm": "AWS4-HMAC-SHA256",
+        "X-Amz-Credential": "AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request",
+        "X-Amz-Date": "20130524T000000Z",
+        "X-Amz-Expires": "86400",
+        "X-Amz-SignedHeaders": "host",
+        "X-Amz-Signature": "aeeed9bbccd4d02ee5c0109b86d86835f995330da4c265957d157751f604d404",
+    }
+    request = example("GET", f"/test.txt?{urlencode(query)}", {})
+    del request.headers["x-amz-content-sha256"]
+    claim = read_claim(request)
+    assert claim is not None
+    assert claim.is_by(SECRET)
+    assert claim.ends_at - claim.begins_at == 86400 + 900
+
+
+def test_a_signature_covers_the_bytes_of_a_header() -> None:
+    """Here "à" is in UTF-8, as of clients in Go. Its second byte alone would be a space."""
+    headers = {"x-amz-meta-a": "à  la carte".encode().decode("latin-1")}
+    signed = canonical(example("GET", "/", headers), list(headers), "")
+    assert "x-amz-meta-a:à la carte\n".encode() in signed
+
+
+def chunked_example() -> tuple[ChunkSignatures, bytes]:
+    """The body of the documentation in chunks, and what checks it."""
+    headers = {
+        "x-amz-storage-class": "REDUCED_REDUNDANCY",
+        "x-amz-content-sha256": "STREAMING-AWS4-HMAC-SHA256-PAYLOAD",
+        "content-encoding": "aws-chunked",
+        "x-amz-decoded-content-length": "66560",
+        "content-length": "66824",
+    }
+    signature = "4f232c4386841ef735655705268965c44a0e4690baa4adea153f7db9fa80a0a9"
+    target = "/examplebucket/chunkObject.txt"
+    claim = read_claim(example("PUT", target, headers, signature, host="s3.amazonaws.com"))
+    assert claim is not None
+    assert claim.is_by(SECRET)
+    body = b"".join(
+        b"%x;chunk-signature=%s\r\n%s\r\n" % (size, chunk.encode(), b"a" * size)
+        for size, chunk in (
+            (65536, "ad80c730a21e5b8d04586a2213dd63b9a0e99e0e2307b0ade35a65485a288648"),
+            (1024, "0055627c9e194cb4542bae2aa5492e3c1575bbb81b612b7d234b86a503ef5497"),
+            (0, "b6c6ea8a5354eaf15b3cb7646744f4275b71ea724fed81ceb9323e279d449df9"),
+        )
+    )
+    assert len(body) == 66824
+    return ChunkSignatures(claim, SECRET), body
+
+
+@pytest.mark.parametrize("step", [1, 7, 1000, 100_000])
+def test_the_chunks_of_the_documentation(step: int) -> None:
+    signatures, body = chunked_example()
+    chunks = AwsChunks(signatures)
+    found = b"".join(chunks.read(body[at : at + step]) for at in range(0, len(body), step))
+    assert found == b"a" * 66560
+    assert chunks.end() == {}
+
+
+def test_the_headers_behind_the_chunks_of_the_documentation() -> None:
+    request = example("PUT", "/examplebucket/chunkObject.txt", {}, "?")
+    claim = read_claim(request)
+    assert claim is not None
+    seed = "106e2a8a18243abcf37539882f36619c00e2dfc72633413f02d3b74544bfeb8e"
+    body = b"".join(
+        b"%x;chunk-signature=%s\r\n%s\r\n" % (size, chunk.encode(), b"a" * size)
+        for size, chunk in (
+            (65536, "b474d8862b1487a5145d686f57f013e54db672cee1c953b3010fb58501ef5aa2"),
+            (1024, "1c1344b170168f8e65b41376b44b20fe354e373826ccbbe2c1d40a8cae51e5c7"),
+            (0, "2ca2aba2005185cf7159c6277faf83795951dd77a3a99e6e65d5c9f85863f992"),
+        )
+    ).removesuffix(b"\r\n")
+    signature = b"d81f82fc3505edab99d459891051a732e8730629a2e4a59689829ca17fe2e435"
+    for name, is_right in ((b"x-amz-checksum-crc32c", True), (b"x-amz-checksum-crc32", False)):
+        chunks = AwsChunks(ChunkSignatures(replace(claim, signature=seed), SECRET))
+        trailers = b"%s:sOO8/Q==\r\nx-amz-trailer-signature:%s\r\n\r\n" % (name, signature)
+        assert chunks.read(body + trailers) == b"a" * 66560
+        if is_right:
+            assert chunks.end() == {"x-amz-checksum-crc32c": "sOO8/Q=="}
+        else:
+            with pytest.raises(IntegrityError, match="signature"):
+                chunks.end()
+
+
+def test_wrong_chunks() -> None:
+    signatures, body = chunked_example()
+    with pytest.raises(IntegrityError, match="signature"):
+        AwsChunks(signatures).read(body.replace(b"aaa\r", b"aab\r"))
+    cut = AwsChunks(None)
+    cut.read(body[:66_000])
+    with pytest.raises(IntegrityError, match="missing"):
+        cut.end()
+    for wrong in (b"-5\r\n", b"0x5\r\n", b"five\r\n", b"5" * 2000):
+        with pytest.raises(UsageError, match="length"):
+            AwsChunks(None).read(wrong)
+
+
+def signed(door: Door, method: str, target: str, body: bytes, token: str, at: float) -> Answer:
+    """Sends a request that was signed with this token at this time."""
+    time = format_utc(at).translate(str.maketrans(" ", "T", "-:"))
+    headers = {
+        "host": door.address,
+        "x-amz-date": time,
+        "x-amz-content-sha256": hashlib.sha256(body).hexdigest(),
+    }
+
+    def authorized(signature: str) -> dict[str, str]:
+        scope = f"any/{time[:8]}/here/s3/aws4_request"
+        fields = f"Credential={scope}, SignedHeaders={';'.join(headers)}, Signature={signature}"
+        return headers | {"authorization": f"AWS4-HMAC-SHA256 {fields}"}
+
+    pairs = tuple(parse_qsl(target.partition("?")[2], keep_blank_values=True))
+    claim = read_claim(Request(method, (), pairs, authorized(""), None, target))
+    assert claim is not None
+    signature = hmac.digest(claim.key(token), claim.text.encode(), "sha256").hex()
+    return door(method, target, body, authorized(signature))
+
+
+def test_a_token_is_the_secret_key(guarded: Door) -> None:
+    now = time.time()
+    assert signed(guarded, "PUT", "/s3/bucket/a%20b", b"data", WRITE_TOKEN, now).status == 200
+    assert signed(guarded, "GET", "/s3/bucket/a%20b", b"", READ_TOKEN, now).body == b"data"
+    refused = signed(guarded, "PUT", "/s3/bucket/a%20b", b"data", READ_TOKEN, now)
+    assert (refused.status, texts(refused, "Code")) == (403, ["AccessDenied"])
+    wrong = signed(guarded, "GET", "/s3/bucket/a%20b", b"", "wrong", now)
+    assert (wrong.status, texts(wrong, "Code")) == (403, ["SignatureDoesNotMatch"])
+    for skew_s in (-1000, 1000):
+        old = signed(guarded, "GET", "/s3/bucket/a%20b", b"", READ_TOKEN, now + skew_s)
+        assert texts(old, "Code") == ["RequestTimeTooSkewed"]
+    assert texts(guarded("GET", "/s3/bucket/a%20b"), "Code") == ["AccessDenied"]
+    malformed = {"Authorization": "AWS4-HMAC-SHA256 ?"}
+    assert guarded("GET", "/s3/bucket/x", headers=malformed).status == 400
+
+
+def test_the_older_signature_of_urls() -> None:
+    """What `generate_presigned_url` of boto3 returns."""
+    target = (
+        "/s3/bucket/a%20b?response-content-type=a%2Fb&AWSAccessKeyId=any"
+        "&Signature=qTtyyiAqaxgvEycEQuAuCfT%2FctI%3D&Expires=1798070327"
+    )
+    claim = read_url_claim(replace(example("GET", target, {}), headers={}))
+    assert claim is not None
+    assert claim.is_by("token")
+    assert not claim.is_by("another")
+    assert claim.ends_at == 1798070327
+
+
+@pytest.mark.parametrize("key", ["a b+c%é&<>\"'", "a//b/", "/a", "../a", "k" * 1024, "é" * 512])
+def test_any_key(doors: Doors, key: str) -> None:
+    one, two = doors
+    bucket = "any-key" + "-" * 55 + "b"
+    put = one("PUT", f"/s3/{bucket}/{quote(key)}", key.encode(), {"x-amz-meta-a": "b"})
+    assert put.status == 200
+    got = two("GET", f"/s3/{bucket}/{quote(key, safe='')}")
+    assert (got.body, got.headers["x-amz-meta-a"]) == (key.encode(), "b")
+    assert got.headers["etag"] == put.headers["etag"]
+    assert len(put.headers["etag"].strip('"')) != 32, "no MD5"
+    for coding in ("", "&encoding-type=url"):
+        listed = two("GET", f"/s3/{bucket}?prefix={quote(key, safe='')}{coding}")
+        assert texts(listed, "Key") == [quote(key) if coding else key]
+    assert two("DELETE", f"/s3/{bucket}/{quote(key)}").status == 204
+    assert one("GET", f"/s3/{bucket}/{quote(key)}").status == 404
+
+
+def test_lists(doors: Doors) -> None:
+    one, two = doors
+    keys = ["a", "b/", "b/1", "b/2", "c", "d/1", "d/2/3", "e"]
+    for key in keys:
+        one("PUT", f"/s3/lists/{key}", key.encode())
+
+    def pages(query: str, mark: str, next_mark: str) -> list[list[str]]:
+        found, more = [], ""
+        while True:
+            page = two("GET", f"/s3/lists?{query}{more}")
+            found.append(texts(page, "Key") + texts(page, "Prefix")[1:])
+            if texts(page, "IsTruncated") == ["false"]:
+                return found
+            more = f"&{mark}={quote(texts(page, next_mark)[0])}"
+
+    first = ("marker", "NextMarker")
+    second = ("continuation-token", "NextContinuationToken")
+    for query, names in (("", first), ("list-type=2&", second)):
+        assert pages(f"{query}max-keys=3", *names) == [keys[:3], keys[3:6], keys[6:]]
+        folders = pages(f"{query}max-keys=1&delimiter=/", *names)
+        assert folders == [["a"], ["b/"], ["c"], ["d/"], ["e"]]
+        inside = pages(f"{query}max-keys=1&delimiter=/&prefix=b/", *names)
+        assert inside == [["b/"], ["b/1"], ["b/2"]]
+    assert pages("list-type=2&start-after=c", *second) == [["d/1", "d/2/3", "e"]]
+    assert pages("max-keys=0", *first) == [[]]
+    assert pages("prefix=none", *first) == [[]]
+    assert two("GET", "/s3/lists?max-keys=x").status == 400
+
+
+def test_buckets(doors: Doors) -> None:
+    one, two = doors
+    assert two("HEAD", "/s3/made").status == 404
+    assert texts(two("GET", "/s3/made"), "Code") == ["NoSuchBucket"]
+    assert texts(two("GET", "/s3/made/key"), "Code") == ["NoSuchKey"], "nobody looks at the bucket"
+    assert one("PUT", "/s3/made").status == 200
+    assert two("HEAD", "/s3/made").status == 200
+    assert two("GET", "/s3/made?location").status == 200
+    assert texts(two("GET", "/s3/made/key"), "Code") == ["NoSuchKey"]
+    one("PUT", "/s3/made-by-an-object/key", b"data")
+    listed = texts(two("GET", "/s3/"), "Name")
+    assert {"made", "made-by-an-object"} <= set(listed)
+    assert len(listed) == len(set(listed))
+    assert texts(two("DELETE", "/s3/made-by-an-object"), "Code") == ["BucketNotEmpty"]
+    assert two("DELETE", "/s3/made").status == 204
+    assert one("HEAD", "/s3/made").status == 404
+    one("DELETE", "/s3/made-by-an-object/key")
+    assert two("DELETE", "/s3/made-by-an-object").status == 204, "as `aws s3 rb --force` needs"
+    assert texts(one("PUT", "/s3/No_Bucket"), "Code") == ["InvalidBucketName"]
+
+
+def test_conditions_and_ranges(doors: Doors) -> None:
+    one, two = doors
+    path = "/s3/conditions/key"
+    etag = one("PUT", path, b"0123456789", {"If-None-Match": "*"}).headers["etag"]
+    again = two("PUT", path, b"second", {"If-None-Match": "*"})
+    assert (again.status, texts(again, "Code")) == (412, ["PreconditionFailed"])
+    assert two("GET", path, headers={"If-None-Match": etag}).status == 304
+    assert two("GET", path, headers={"If-Match": '"other"'}).status == 412
+    assert two("GET", path, headers={"If-Match": etag, "Range": "bytes=2-3"}).body == b"23"
+    assert two("PUT", path, b"second", {"If-Match": '"other"'}).status == 412
+    assert two("PUT", path, b"second", {"If-Match": etag}).status == 200
+    assert one("GET", path).body == b"second"
+
+
+def test_the_content_is_checked(doors: Doors) -> None:
+    one, _ = doors
+    path, data = "/s3/checked/key", b"data" * 1000
+    right = hashlib.sha256(data).hexdigest()
+    assert one("PUT", path, data, {"x-amz-content-sha256": right}).status == 200
+    for headers in (
+        {"x-amz-content-sha256": EMPTY},
+        {"Content-MD5": "AAAAAAAAAAAAAAAAAAAAAA=="},
+        {"x-amz-checksum-crc32": "AAAAAA=="},
+    ):
+        assert texts(one("PUT", path, data + b"?", headers), "Code") == ["BadDigest"]
+    assert one("GET", path).body == data
+
+
+@pytest.mark.parametrize("size", [0, 5, 3 * 2**20])
+def test_unsigned_chunks_with_a_checksum_behind_them(doors: Doors, size: int) -> None:
+    """As boto3 sends them over TLS."""
+    one, two = doors
+    data, path = os.urandom(size), f"/s3/chunks/{size}"
+    headers = {
+        "content-encoding": "gzip,aws-chunked",
+        "x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER",
+        "x-amz-trailer": "x-amz-checksum-crc32",
+        "x-amz-decoded-content-length": str(size),
+    }
+    parts = [data[at : at + 2**20] for at in range(0, size, 2**20)]
+    body = [b"%x\r\n%s\r\n" % (len(part), part) for part in parts]
+    for sum_of, status in ((data, 200), (data + b"?", 400)):
+        checksum = b64encode(crc32(sum_of).to_bytes(4, "big"))
+        end = b"0\r\nx-amz-checksum-crc32:%s\r\n\r\n" % checksum
+        assert one("PUT", path, iter([*body, end]), headers).status == status
+    got = two("GET", path)
+    assert (got.body, got.headers["content-encoding"]) == (data, "gzip")
+
+
+def test_multipart_uploads(doors: Doors) -> None:
+    """The parts come in any order, and to different nodes."""
+    one, two = doors
+    path, parts = "/s3/parts/key", [os.urandom(2**20 + 5), b"", b"end"]
+    begun = one("POST", f"{path}?uploads", headers={"Content-Type": "x/y", "x-amz-meta-a": "b"})
+    (upload_id,) = texts(begun, "UploadId")
+    etags = {}
+    for number in (3, 1, 2):
+        query = f"partNumber={number}&uploadId={upload_id}"
+        put = (one, two)[number % 2]("PUT", f"{path}?{query}", parts[number - 1])
+        etags[number] = put.headers["etag"]
+
+    def complete(*numbers: int, etag: str = "") -> Answer:
+        rows = [
+            f"<Part><PartNumber>{number}</PartNumber><ETag>{etag or etags[number]}</ETag></Part>"
+            for number in numbers
+        ]
+        document = f"<CompleteMultipartUpload>{''.join(rows)}</CompleteMultipartUpload>"
+        return two("POST", f"{path}?uploadId={upload_id}", document.encode())
+
+    assert texts(complete(2, 1), "Code") == ["InvalidPartOrder"]
+    assert texts(complete(), "Code") == ["InvalidPartOrder"]
+    assert texts(complete(1, etag=EMPTY.replace("e", "f")), "Code") == ["InvalidPart"]
+    assert texts(complete(1, etag="?"), "Code") == ["InvalidPart"]
+    assert one("GET", path).status == 404
+    (etag,) = texts(complete(1, 2, 3), "ETag")
+    got = one("GET", path)
+    assert (got.body, got.headers["etag"]) == (b"".join(parts), etag)
+    assert (got.headers["content-type"], got.headers["x-amz-meta-a"]) == ("x/y", "b")
+    across = one("GET", path, headers={"Range": f"bytes={2**20}-"})
+    assert across.body == parts[0][-5:] + b"end"
+    assert texts(two("POST", f"{path}?uploadId=none", b"<a/>"), "Code") == ["NoSuchUpload"]
+    assert two("DELETE", f"{path}?uploadId={upload_id}").status == 204
+
+
+def test_copies(doors: Doors) -> None:
+    one, two = doors
+    one("PUT", "/s3/copies/a%20b", b"0123456789", {"x-amz-meta-a": "b"})
+    source = {"x-amz-copy-source": "/copies/a%20b"}
+    assert len(texts(two("PUT", "/s3/copies/same", headers=source), "ETag")) == 1
+    assert one("GET", "/s3/copies/same").headers["x-amz-meta-a"] == "b"
+    fresh = source | {"x-amz-metadata-directive": "REPLACE", "x-amz-meta-c": "d"}
+    assert two("PUT", "/s3/copies/fresh", headers=fresh).status == 200
+    got = one("GET", "/s3/copies/fresh")
+    assert (got.body, got.headers["x-amz-meta-c"]) == (b"0123456789", "d")
+    assert "x-amz-meta-a" not in got.headers
+    part = source | {"x-amz-copy-source-range": "bytes=2-4"}
+    copied = two("PUT", "/s3/copies/part?partNumber=1&uploadId=x", headers=part)
+    assert hashlib.sha256(b"234").hexdigest() in copied.body.decode()
+    beyond = source | {"x-amz-copy-source-range": "bytes=8-10"}
+    cut = two("PUT", "/s3/copies/part?partNumber=1&uploadId=x", headers=beyond)
+    assert (cut.status, texts(cut, "Code")) == (416, ["InvalidRange"])
+    missing = {"x-amz-copy-source": "/copies/none"}
+    assert texts(two("PUT", "/s3/copies/x", headers=missing), "Code") == ["NoSuchKey"]
+
+
+def test_upload_part_copy_succeeds_when_range_spans_pieces(doors: Doors) -> None:
+    one, _ = doors
+    data = os.urandom(10 * 2**20)
+    one("PUT", "/s3/copies/large", data)
+    source = {
+        "x-amz-copy-source": "copies/large",
+        "x-amz-copy-source-range": f"bytes=1-{len(data) - 1}",
+    }
+    copied = one("PUT", "/s3/copies/part?partNumber=1&uploadId=x", headers=source)
+    assert texts(copied, "ETag") == [f'"{hashlib.sha256(data[1:]).hexdigest()}"']
+
+
+def test_many_objects_are_deleted_at_once(doors: Doors) -> None:
+    one, two = doors
+    for key in ("a", "b", "c"):
+        one("PUT", f"/s3/many/{key}", b"data")
+    rows = "<Object><Key>a</Key></Object><Object><Key>&lt;&#38;</Key></Object>"
+    namespace = 'xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
+    deleted = two("POST", "/s3/many?delete", f"<Delete {namespace}>{rows}</Delete>".encode())
+    assert sorted(texts(deleted, "Key")) == ["<&", "a"]
+    quiet = b"<Delete><Quiet>true</Quiet><Object><Key>b</Key></Object></Delete>"
+    assert texts(two("POST", "/s3/many?delete", quiet), "Key") == []
+    assert texts(one("GET", "/s3/many"), "Key") == ["c"]
+    space = "\n" + 50 * " "  # Some tools indent their documents.
+    rows = "".join(f"<Object>{space}<Key>{key}</Key>{space}</Object>" for key in range(50))
+    indented = f"<Delete>{rows}</Delete>".encode()
+    assert len(texts(two("POST", "/s3/many?delete", indented), "Key")) == 50
+
+
+def test_documents_with_entities_are_refused(doors: Doors) -> None:
+    one, _ = doors
+    bomb = b'<!DOCTYPE a [<!ENTITY b "c">]><Delete><Object><Key>&b;</Key></Object></Delete>'
+    for document in (bomb, b"<Delete>", b"", b"<Delete/>"):
+        refused = one("POST", "/s3/many?delete", document)
+        assert (refused.status, texts(refused, "Code")) == (400, ["MalformedXML"])
+
+
+def test_what_the_gateway_does_not_have(doors: Doors) -> None:
+    one, _ = doors
+    one("PUT", "/s3/others/key", b"data")
+    refused = one("PUT", "/s3/others/key?acl", b"<x/>")
+    assert (refused.status, texts(refused, "Code")) == (501, ["NotImplemented"])
+    assert one("GET", "/s3/others/key").body == b"data"
+    assert texts(one("GET", "/s3/others?versioning"), "Status") == []
+    assert texts(one("PATCH", "/s3/others/key"), "Code") == ["MethodNotAllowed"]
+
+
+def test_many_small_objects_at_once(doors: Doors) -> None:
+    one, two = doors
+    paths = [f"/s3/crowd/{number}" for number in range(40)]
+    with ThreadPoolExecutor(len(paths)) as pool:
+        for turn in ("first", "second"):
+            bodies = [f"{turn}{path}".encode() for path in paths]
+            assert {put.status for put in pool.map(partial(one, "PUT"), paths, bodies)} == {200}
+            assert [got.body for got in pool.map(partial(two, "GET"), paths)] == bodies
+
+
+def test_equal_files_can_be_put_at_once(doors: Doors) -> None:
+    """As `aws s3 sync` does with the files of a folder."""
+    one, _ = doors
+    with ThreadPoolExecutor(10) as pool:
+        paths = [f"/s3/equal/{number}" for number in range(40)]
+        puts = pool.map(lambda path: one("PUT", path, b"a licence").status, paths)
+        assert set(puts) == {200}
+
+
+def test_content_that_is_here_need_not_be_sent(doors: Doors) -> None:
+    one, _ = doors
+    data = os.urandom(2**20 + 1)
+    assert one("PUT", "/s3/here/one", data).status == 200
+    connection = http.client.HTTPConnection(one.address, timeout=LIMIT_S)
+    connection.putrequest("PUT", "/s3/here/two")
+    connection.putheader("Content-Length", str(len(data)))
+    connection.putheader("X-Amz-Content-Sha256", hashlib.sha256(data).hexdigest())
+    connection.putheader("Expect", "100-continue")
+    connection.endheaders()
+    answer = connection.getresponse()
+    assert (answer.status, answer.getheader("connection")) == (200, "close")
+    connection.close()
+    assert one("GET", "/s3/here/two").body == data

@@ -1,0 +1,176 @@
+"""Who may use a gateway."""
+
+from __future__ import annotations
+
+import http.client
+import socket
+from base64 import b64encode
+from pathlib import Path
+
+import pytest
+
+from gossipcache.errors import GossipcacheError, NotPermitted, UsageError
+from gossipcache.gateway.auth import Access, read_tokens
+from gossipcache.httpd.server import Request
+from gossipcache.model.ids import Address
+from gossipcache.testing import cluster
+from tests.gateway.conftest import (
+    ADMIN_TOKEN,
+    LIMIT_S,
+    READ_TOKEN,
+    WRITE_TOKEN,
+    Door,
+    write_token_file,
+)
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"}
+
+
+def password(token: str) -> dict[str, str]:
+    return {"Authorization": "Basic " + b64encode(f"any:{token}".encode()).decode()}
+
+
+def test_each_token_has_its_right(guarded: Door) -> None:
+    refused = guarded("PUT", "/cache/x", b"data")
+    assert refused.status == 401
+    assert refused.headers["www-authenticate"].startswith("Basic")
+    assert guarded("PUT", "/cache/x", b"data", bearer("wrong")).status == 401
+    assert guarded("PUT", "/cache/x", b"data", {"Authorization": "Basic ?"}).status == 401
+    assert guarded("PUT", "/cache/x", b"data", bearer(READ_TOKEN)).status == 403
+    assert guarded("PUT", "/cache/x", b"data", bearer(WRITE_TOKEN)).status == 201
+    assert guarded("PUT", "/cache/x", b"data", password(ADMIN_TOKEN)).status == 201
+    assert guarded("GET", "/cache/x").status == 401
+    assert guarded("GET", "/cache/x", headers=password(READ_TOKEN)).body == b"data"
+    assert guarded("DELETE", "/cache/x", headers=bearer(READ_TOKEN)).status == 403
+    proxied = bearer(READ_TOKEN) | {"Host": "cache.example.com"}
+    assert guarded("GET", "/cache/x", headers=proxied).status == 200
+    page = {"Origin": "http://evil.example"}
+    assert guarded("GET", "/cache/x", headers=proxied | page).status == 403
+
+
+def test_no_page_of_another_site_gets_in_without_tokens(doors: tuple[Door, Door]) -> None:
+    one, _ = doors
+    assert one("GET", "/cache/", headers={"Host": "evil.example"}).status == 403
+    assert one("PUT", "/cache/x", b"", {"Origin": "http://evil.example"}).status == 403
+    port = one.address.rpartition(":")[2]
+    here = {"Host": f"localhost:{port}"}
+    assert one("GET", "/cache/", headers=here).status == 200
+    assert (
+        one("GET", "/cache/", headers=here | {"Origin": f"http://localhost:{port}"}).status == 200
+    )
+
+
+def test_every_listener_refuses_cross_site_requests() -> None:
+    settings = dict.fromkeys(("gateway.listen", "metrics", "http"), "127.0.0.1:0")
+    frame = {"Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "iframe"}
+    attacks = [
+        {"Host": "rebound.example"},
+        {"Origin": "http://evil.example"},
+        {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "no-cors"},
+        {"Sec-Fetch-Site": "cross-site"} | frame,
+    ]
+    paths = {
+        "gateway": ["/cache/", "/s3/", "/v2/", "/ui/", "/api/whoami-v2"],
+        "metrics": ["/metrics"],
+        "http": ["/health"],
+    }
+    with cluster(nodes=1, settings=settings) as (node,):
+        for listener, listener_paths in paths.items():
+            door = Door(node, listener)
+            for path in listener_paths:
+                assert door("GET", path).status == 200
+                for headers in attacks:
+                    assert door("GET", path, headers=headers).status == 403, (path, headers)
+
+
+@pytest.mark.parametrize(("port", "scheme"), [(80, "http"), (443, "https")])
+def test_clients_leave_out_the_usual_port(port: int, scheme: str) -> None:
+    access = Access(None, Address("::1", port))
+
+    def come(host: str) -> None:
+        headers = {"host": host, "origin": f"{scheme}://{host}"}
+        access.check_site(Request("GET", (), (), headers, None, scheme=scheme))
+
+    for host in ("localhost", f"localhost:{port}", "[::1]"):
+        come(host)
+    for host in ("localhost:8080", "evil.example"):
+        with pytest.raises(NotPermitted, match="Host"):
+            come(host)
+
+
+def test_a_refused_upload_need_not_be_sent(guarded: Door) -> None:
+    connection = http.client.HTTPConnection(guarded.address, timeout=LIMIT_S)
+    connection.putrequest("PUT", "/cache/x")
+    connection.putheader("Content-Length", str(2**30))
+    connection.putheader("Expect", "100-continue")
+    connection.endheaders()
+    assert connection.getresponse().status == 401
+    connection.close()
+
+
+def test_a_file_of_tokens() -> None:
+    text = f"# for CI\nwrite {WRITE_TOKEN}\n\n read\t{'c' * 16} \n"
+    assert read_tokens(text, "tokens") == (("write", WRITE_TOKEN), ("read", "c" * 16))
+    for wrong in ("write", "own x", "write a b", "write ä", "", "# none", "read " + "c" * 15):
+        with pytest.raises(UsageError, match="tokens"):
+            read_tokens(wrong, "tokens")
+
+
+def test_a_missing_file_of_tokens_ends_the_start(tmp_path: Path) -> None:
+    settings = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tmp_path / "none")}
+    with pytest.raises(Exception, match="cannot read the tokens"), cluster(1, settings):
+        pass
+
+
+@pytest.mark.parametrize("mode", [0o644, 0o602])
+def test_node_refuses_to_start_when_token_file_is_open_to_all(tmp_path: Path, mode: int) -> None:
+    tokens = tmp_path / "tokens"
+    write_token_file(tokens)
+    tokens.chmod(mode)
+    settings = {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(tokens)}
+    with pytest.raises(GossipcacheError, match=f"mode {mode:o}"), cluster(1, settings):
+        pass
+
+
+@pytest.mark.parametrize("size", [0, 1, 2**20 + 1, 5 * 2**20])
+@pytest.mark.parametrize("waits", [False, True])
+def test_the_next_request_begins_behind_the_body(guarded: Door, size: int, waits: bool) -> None:
+    """Two requests are sent at once, and a third one on the same connection."""
+    host, _, port = guarded.address.rpartition(":")
+    secret = f"Authorization: Bearer {WRITE_TOKEN}"
+    put = f"PUT /cache/behind HTTP/1.1\r\nHost: x\r\n{secret}\r\nContent-Length: {size}\r\n"
+    get = f"GET /cache/behind HTTP/1.1\r\nHost: x\r\n{secret}\r\n\r\n".encode()
+    with socket.create_connection((host, int(port)), LIMIT_S) as connection:
+        answers = connection.makefile("rb")
+
+        def answer() -> tuple[bytes, bytes]:
+            status, length = answers.readline().split()[1], 0
+            while line := answers.readline().strip():
+                if line.lower().startswith(b"content-length:"):
+                    length = int(line.split()[1])
+            return status, answers.read(length)
+
+        if waits:
+            connection.sendall(f"{put}Expect: 100-continue\r\n\r\n".encode())
+            assert answer() == (b"100", b"")
+            connection.sendall(b"x" * size + get)
+        else:
+            connection.sendall(f"{put}\r\n".encode() + b"x" * size + get)
+        assert answer() == (b"201", b"")
+        assert answer() == (b"200", b"x" * size)
+        connection.sendall(get)
+        assert answer() == (b"200", b"x" * size)
+
+
+def test_a_client_can_go_on_after_an_upload_that_was_refused_halfway(guarded: Door) -> None:
+    """It learns that its next request needs a new connection."""
+    connection = http.client.HTTPConnection(guarded.address, timeout=LIMIT_S)
+    chunks = bearer(WRITE_TOKEN) | {"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER"}
+    connection.request("PUT", "/s3/bucket/wrong", b"no length" * 2**20, chunks)
+    refused = connection.getresponse()
+    assert (refused.status, b"a chunk has no length" in refused.read()) == (400, True)
+    connection.request("GET", "/s3/", headers=bearer(READ_TOKEN))
+    assert connection.getresponse().status == 200
+    connection.close()

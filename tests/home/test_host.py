@@ -1,0 +1,184 @@
+"""Which home a host uses when several hosts see the same directory."""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from gossipcache import Cache
+from gossipcache.cli import main
+from gossipcache.errors import HomeInUse
+from gossipcache.home import host
+from gossipcache.home.directory import Home, RunningNode, home_of
+
+SwitchHost = Callable[[str], None]
+
+
+@pytest.fixture(autouse=True)
+def usual(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return the default home of a host that shares nothing."""
+    monkeypatch.delenv("GOSSIPCACHE_HOME", raising=False)
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "my data"))
+    monkeypatch.setattr(host, "MOUNT_TABLE", tmp_path / "mounts")
+    mount(Path("/"), "ext4")
+    return tmp_path / "my data" / "gossipcache"
+
+
+@pytest.fixture
+def switch_host(monkeypatch: pytest.MonkeyPatch) -> SwitchHost:
+    def switch(name: str) -> None:
+        monkeypatch.setattr(os, "uname", lambda: os.uname_result(("Linux", name, "", "", "")))
+        monkeypatch.setattr(host, "_read_namespace", lambda kind: f"{kind}:[{name}]")
+
+    return switch
+
+
+def mount(path: Path, kind: str) -> None:
+    escaped = str(path).replace(" ", r"\040")
+    with host.MOUNT_TABLE.open("a") as table:
+        table.write(f"source {escaped} {kind} rw 0 0\n")
+
+
+def run_node_once() -> Path:
+    home = home_of(None)
+    home.prepare()
+    with home.locked():
+        return home.path
+
+
+def forge_holder(home: Home, **changes: object) -> None:
+    path = home.path / "node.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | changes))
+
+
+@pytest.mark.parametrize("kind", ["nfs4", "lustre", "fuse.sshfs"])
+def test_default_home_is_per_host_when_on_network_file_system(
+    usual: Path, switch_host: SwitchHost, kind: str
+) -> None:
+    mount(usual.parent, kind)
+    homes = []
+    for name in ("one", "two", "one", "two"):
+        switch_host(name)
+        homes.append(run_node_once())
+    assert homes == [usual / "host-one", usual / "host-two"] * 2
+
+
+def test_default_home_is_usual_when_local_disk_is_mounted_below_nfs(usual: Path) -> None:
+    mount(usual.parent.parent, "nfs")
+    mount(usual.parent, "xfs")
+    assert run_node_once() == usual
+
+
+def test_default_home_stays_when_moved_to_network_file_system(usual: Path) -> None:
+    run_node_once()
+    mount(usual.parent, "nfs")
+    assert home_of(None).path == usual
+
+
+def test_default_home_stays_per_host_when_other_host_stops(
+    usual: Path, switch_host: SwitchHost
+) -> None:
+    switch_host("one")
+    with home_of(None).locked():
+        switch_host("two")
+        assert run_node_once() == usual / "host-two"
+    assert home_of(None).path == usual / "host-two"
+    switch_host("one")
+    assert home_of(None).path == usual
+
+
+def test_default_home_is_per_host_when_another_host_has_one(
+    usual: Path, switch_host: SwitchHost
+) -> None:
+    switch_host("one")
+    with home_of(None).locked():
+        switch_host("two")
+        run_node_once()
+    switch_host("three")
+    assert run_node_once() == usual / "host-three"
+
+
+def test_default_home_stays_when_host_is_renamed(usual: Path, switch_host: SwitchHost) -> None:
+    switch_host("old")
+    run_node_once()
+    switch_host("new")
+    assert run_node_once() == usual
+
+
+def test_running_node_is_local_when_host_is_renamed(usual: Path) -> None:
+    home = Home(usual)
+    with home.locked():
+        forge_holder(home, host="old")
+        home.check_host()
+
+
+def test_member_is_refused_when_other_host_took_its_home(switch_host: SwitchHost) -> None:
+    switch_host("one")
+    run_node_once()
+    switch_host("two")
+    with home_of(None).locked():
+        switch_host("one")
+        with pytest.raises(HomeInUse):
+            Cache().tasks()
+
+
+def test_unpickled_cache_uses_home_of_its_own_host(usual: Path, switch_host: SwitchHost) -> None:
+    mount(usual.parent, "nfs")
+    switch_host("one")
+    pickled = pickle.dumps(Cache())
+    switch_host("two")
+    assert repr(pickle.loads(pickled)) == repr(Cache(usual / "host-two"))
+
+
+def test_store_warning_is_logged_when_on_network_file_system(
+    usual: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    mount(usual.parent, "nfs")
+    try:
+        assert main(["--home", str(usual), "node", "start"]) == 0
+    finally:
+        main(["--home", str(usual), "node", "stop"])
+    assert "network file system" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["node start", "node restart", "node stop", "node drain", "node status", "cluster init", "ls"],
+)
+def test_command_is_refused_when_host_of_same_name_holds_home(
+    usual: Path, capsys: pytest.CaptureFixture[str], command: str
+) -> None:
+    home = Home(usual)
+    with home.locked():
+        home.write_running(RunningNode(os.getpid(), "background", "ready"))
+        forge_holder(home, boot_id="another", pid=2**22 + 1)
+        assert main(["--home", str(usual), "--json", *command.split()]) == HomeInUse.exit_code
+    assert json.loads(capsys.readouterr().err.splitlines()[-1])["error"]["code"] == HomeInUse.code
+
+
+@pytest.mark.parametrize(
+    "difference",
+    [
+        {"host": "another", "uts_namespace": "another"},
+        {"boot_id": "another"},
+        {"pid_namespace": "another"},
+        {"start_ticks": "1"},
+    ],
+)
+def test_stop_spares_process_when_only_pid_matches(
+    usual: Path, monkeypatch: pytest.MonkeyPatch, difference: dict[str, object]
+) -> None:
+    monkeypatch.setattr("gossipcache.client.autostart.START_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("gossipcache.cli.node.KILL_WITHIN_S", 0.1)
+    home = Home(usual)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as bystander, home.locked():
+        home.write_running(RunningNode(bystander.pid, "background"))
+        forge_holder(home, **host.identify_process(bystander.pid)._asdict() | difference)
+        assert main(["--home", str(usual), "node", "stop"]) == HomeInUse.exit_code
+    assert bystander.returncode == 0

@@ -1,0 +1,15 @@
+"""Selecting nodes by id or by name."""
+
+from gossipcache.model.ids import matches_node
+
+FIRST_ID, SECOND_ID = "aa" * 16, "bb" * 16
+
+
+def test_matches_node_accepts_id_and_name() -> None:
+    for selector in (FIRST_ID, FIRST_ID.upper(), "gpu-1"):
+        assert matches_node(selector, FIRST_ID, "gpu-1")
+    assert not matches_node("gpu-2", FIRST_ID, "gpu-1")
+
+
+def test_matches_node_ignores_name_when_selector_is_id() -> None:
+    assert not matches_node(FIRST_ID, SECOND_ID, FIRST_ID)

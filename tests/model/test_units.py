@@ -1,0 +1,46 @@
+"""Sizes, durations and times as people read them."""
+
+from __future__ import annotations
+
+import pytest
+
+from gossipcache.errors import UsageError
+from gossipcache.model.units import format_time, format_utc, parse_rate, parse_size_or_percentage
+
+NOW = 1_800_000_000.0
+
+
+@pytest.mark.parametrize("at", [-1e18, 2.0**40, 2.0**62])
+def test_a_time_that_has_no_date_is_shown_as_the_nearest_one(at: float) -> None:
+    assert len(format_time(at, NOW)) == len("2026-01-31 12:03")
+    assert format_utc(at) in ("1970-01-01 00:00:00Z", "9999-12-31 00:00:00Z")
+
+
+def test_a_rate_counts_bytes_or_bits_as_networks_do() -> None:
+    assert parse_rate("100MiB/s") == parse_rate("100M") == 100 * 2**20
+    assert parse_rate("25Gbit") == parse_rate("25 Gbit/s") == 3_125_000_000
+
+
+def test_rate_counts_bits_when_b_is_lowercase() -> None:
+    assert parse_rate("100Mb/s") == parse_rate("100Mbps") == 12_500_000
+    assert parse_rate("100MB/s") == 100_000_000
+
+
+def test_a_rate_without_its_unit_is_not_taken_for_no_limit() -> None:
+    with pytest.raises(UsageError, match="bytes a second is out of range"):
+        parse_rate("0.5")
+
+
+@pytest.mark.parametrize(
+    ("text", "parsed"), [("5%", (0, 0.05)), ("0.5 %", (0, 0.005)), ("2K", (2048, 0)), ("0", (0, 0))]
+)
+def test_parse_size_or_percentage_returns_bytes_or_fraction(
+    text: str, parsed: tuple[int, float]
+) -> None:
+    assert parse_size_or_percentage(text) == parsed
+
+
+@pytest.mark.parametrize("text", ["", "%", "101%", "-1%", "5%%", "5GiB%", "much"])
+def test_parse_size_or_percentage_rejects_invalid_text(text: str) -> None:
+    with pytest.raises(UsageError):
+        parse_size_or_percentage(text)

@@ -1,0 +1,162 @@
+"""What a scheduler answers to nodes that have a code and no certificate."""
+
+from __future__ import annotations
+
+import dataclasses
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from gossipcache.auth.invites import PEER, SCHEDULER, SCHEDULER_IF_FEW, make_token
+from gossipcache.auth.trust import Cluster, Trust, root_hash
+from gossipcache.model.ids import Address
+from gossipcache.node.cluster.enrollment import ARRIVAL_S, Newcomers
+from gossipcache.node.cluster.policy_sync import trust_in
+from gossipcache.protocol.codec import Message, decode, encode
+from gossipcache.protocol.messages.enrollment import (
+    JOIN_DOMAIN,
+    AdmissionGiven,
+    AdmissionRequest,
+    AskAdmission,
+    AskRoot,
+    RootHeld,
+)
+from gossipcache.protocol.messages.rpc import Refusal
+from gossipcache.protocol.signing import Identity
+from gossipcache.system.metrics import Metrics
+from gossipcache.system.real_env import real_env
+from tests.fakes.authority import FakeCluster
+from tests.net.memory import stream_pair
+
+CLUSTER = FakeCluster()
+KEY = CLUSTER.authority.signing_key
+ROOT_HASH = root_hash(CLUSTER.authority.root)
+NEWCOMER = Identity(b"newcomer".ljust(32, b"."))
+NOW = 1_800_000_000.0
+ANSWERS: Any = RootHeld | AdmissionGiven | Refusal
+
+
+def scheduler(schedulers: int = 1, **settings: Any) -> Newcomers:
+    """One that counts so many schedulers, in a cluster with these settings."""
+    credentials = CLUSTER.credentials(Identity(b"s" * 32), **settings)
+    trust = trust_in(credentials, Trust(Cluster(credentials.cluster_id, credentials.root_key)))
+    decisions = SimpleNamespace(credentials=credentials, trust=trust, authority=CLUSTER.authority)
+    env = dataclasses.replace(real_env(), wall_time=lambda: NOW)
+    known = [Identity(bytes((number,)) * 32).node_id for number in range(schedulers)]
+    return Newcomers(
+        env, cast(Any, decisions), Metrics(), lambda: known, lambda: [Address("10.0.0.1", 1)]
+    )
+
+
+async def ask(newcomers: Newcomers, question: Message) -> Any:
+    ours, theirs = stream_pair()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(newcomers.answer, theirs)
+        data = encode(question)
+        await ours.send_all(len(data).to_bytes(4) + data)
+        size = int.from_bytes(await ours.receive_some(4))
+        answer = decode(bytes(await ours.receive_some(size)), ANSWERS)
+        await ours.aclose()
+    return answer
+
+
+def request(
+    roles: int = PEER,
+    *,
+    invite: bytes = b"12345",
+    ends_at: float | None = None,
+    key: Identity = KEY,
+    cluster: bytes = ROOT_HASH,
+    newcomer: Identity = NEWCOMER,
+) -> AskAdmission:
+    token = make_token(key, invite, roles, ends_at)
+    return AskAdmission(
+        request=newcomer.sign(JOIN_DOMAIN, encode(AdmissionRequest(token, cluster)))
+    )
+
+
+async def test_anybody_may_see_the_root_certificate() -> None:
+    answer = await ask(scheduler(), AskRoot())
+    assert root_hash(answer.certificate) == ROOT_HASH
+
+
+@pytest.mark.parametrize(
+    ("roles", "schedulers", "given"),
+    [
+        (PEER, 1, ("peer",)),
+        (PEER | SCHEDULER, 99, ("peer", "scheduler")),
+        (PEER | SCHEDULER_IF_FEW, 4, ("peer", "scheduler")),
+        (PEER | SCHEDULER_IF_FEW, 5, ("peer",)),
+    ],
+)
+async def test_the_first_five_nodes_become_schedulers(
+    roles: int, schedulers: int, given: tuple[str, ...]
+) -> None:
+    answer = await ask(scheduler(schedulers), request(roles))
+    assert answer.roles == given
+    assert answer.members == ("10.0.0.1:1",)
+
+
+async def test_many_that_come_at_once_do_not_all_become_schedulers() -> None:
+    newcomers, roles = scheduler(1), PEER | SCHEDULER_IF_FEW
+    keys = [Identity(b"key %d" % number + bytes(27)) for number in range(8)]
+    answers = [await ask(newcomers, request(roles, newcomer=key)) for key in keys]
+    assert [len(answer.roles) for answer in answers] == [2, 2, 2, 2, 1, 1, 1, 1]
+    again = await ask(newcomers, request(roles, newcomer=keys[0]))
+    assert "scheduler" in again.roles
+
+
+async def test_schedulers_that_are_gone_are_replaced(autojump_clock: MockClock) -> None:
+    """As when a cluster in a cloud gets new machines one after the other."""
+    newcomers, roles = scheduler(1), PEER | SCHEDULER_IF_FEW
+    for turn in range(3):
+        keys = [Identity(b"key %d %d" % (turn, number) + bytes(25)) for number in range(5)]
+        answers = [await ask(newcomers, request(roles, newcomer=key)) for key in keys]
+        assert [len(answer.roles) for answer in answers] == [2, 2, 2, 2, 1]
+        await trio.sleep(ARRIVAL_S)  # None of them is a member still.
+
+
+@pytest.mark.parametrize(
+    ("asked", "settings", "reason"),
+    [
+        (request(ends_at=NOW - 1), {}, "ended"),
+        (request(key=NEWCOMER), {}, "not valid"),
+        (request(cluster=bytes(32)), {}, "another cluster"),
+        (request(), {"closed_invites": [b"12345"]}, "revoked"),
+        (request(), {"revoked_nodes": [NEWCOMER.node_id]}, "revoked"),
+        (request(), {"admission": "closed"}, "no new nodes"),
+    ],
+)
+async def test_a_refused_newcomer_hears_why(
+    asked: AskAdmission, settings: dict[str, Any], reason: str
+) -> None:
+    answer = await ask(scheduler(**settings), asked)
+    assert answer.code == "not_permitted"
+    assert reason in answer.message
+
+
+async def test_one_code_does_not_admit_thousands_at_once(
+    monkeypatch: pytest.MonkeyPatch, mock_clock: MockClock
+) -> None:
+    monkeypatch.setattr("gossipcache.node.cluster.enrollment.JOINS_BURST", 2.0)
+    newcomers = scheduler()
+    answers = [await ask(newcomers, request()) for _ in range(20)]
+    refused = [answer for answer in answers if isinstance(answer, Refusal)]
+    assert refused
+    assert {answer.code for answer in refused} == {"busy"}
+    assert isinstance(await ask(newcomers, request(invite=b"other")), AdmissionGiven)
+
+
+async def test_many_that_try_again_do_not_keep_each_other_out(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
+) -> None:
+    monkeypatch.setattr("gossipcache.node.cluster.enrollment.JOINS_BURST", 2.0)
+    newcomers, admitted = scheduler(), 0
+    for _ in range(10):
+        answers = [await ask(newcomers, request()) for _ in range(50)]
+        admitted += sum(isinstance(answer, AdmissionGiven) for answer in answers)
+        await trio.sleep(1.0)
+    assert admitted == 30  # After the burst, 3 in each second.

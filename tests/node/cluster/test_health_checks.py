@@ -1,0 +1,82 @@
+"""What other members tell a node of itself."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import trio
+
+from gossipcache.errors import Busy
+from gossipcache.model.ids import Address
+from gossipcache.protocol.messages.diagnostics import NONCE_BYTES, AskCallBack, CalledBack
+from sim.faults.network import DatagramsBlocked
+from sim.injection.injector import Injector
+from sim.whole.caller import CalledNode
+from tests.node.harness import World, importing, in_cluster
+
+
+def test_clocks_that_agree_show_no_skew_beyond_the_round_trip() -> None:
+    async def test(world: World) -> None:
+        views = await world.on("n0", lambda node: node.clocks())
+        assert sorted(view.name for view in views) == ["n1", "n2"]
+        assert all(abs(view.skew_s) <= view.within_s + 0.001 for view in views)
+
+    in_cluster(test)
+
+
+def test_who_does_not_answer_is_left_out() -> None:
+    async def test(world: World) -> None:
+        await world.kill("n2")
+        views = await world.on("n0", lambda node: node.clocks())
+        assert [view.name for view in views] == ["n1"]
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize("blocked", [False, True])
+def test_others_call_back(blocked: bool) -> None:
+    async def test(world: World) -> None:
+        if blocked:
+            await Injector(world).inject(DatagramsBlocked(node="n0", for_s=100.0))
+        views = await world.on("n0", lambda node: node.reach())
+        found = [(view.name, view.failure, view.datagrams) for view in views]
+        assert sorted(found) == [("n1", "", not blocked), ("n2", "", not blocked)]
+
+    in_cluster(test)
+
+
+def test_an_import_on_a_node_that_nobody_can_dial_warns() -> None:
+    async def test(world: World) -> None:
+        world.add_machine(advertise=Address("10.0.0.4", 9))
+        await world.start("n3")
+        await world.wait_views(4)
+        for name, expected in (("n0", 0), ("n3", 1)):
+            path = world.machines[name].put_file("f", b"hello")
+            request = importing(path, "f")
+            done = await world.on(name, partial(CalledNode.import_file, request=request))
+            assert len(done.warnings) == expected
+        assert "no other node can connect to this one at 10.0.0.4:9" in done.warnings[0]
+
+    in_cluster(test)
+
+
+def test_a_member_cannot_have_others_try_many_addresses() -> None:
+    async def test(world: World) -> None:
+        links = world.node("n0").services.links
+        other = world.node("n1").services.me
+        question = AskCallBack(nonce=bytes(NONCE_BYTES), timeout_ms=1000)
+
+        async def count_answers() -> int:
+            for count in range(100):
+                try:
+                    await links.request(other, question, CalledBack, 2.0)
+                except Busy:
+                    return count
+            return 100
+
+        assert 20 <= await count_answers() <= 25
+        await trio.sleep(5)
+        assert 5 <= await count_answers() <= 10
+
+    in_cluster(test)

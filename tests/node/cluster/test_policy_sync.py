@@ -1,0 +1,329 @@
+"""Settings and revocations reach all nodes, and cost nothing while there are none."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import PurePath
+from typing import Any, cast
+
+import pytest
+import trio
+import trio.testing
+from msgspec import structs
+
+from gossipcache.auth.credentials import Credentials, decode_credentials
+from gossipcache.auth.trust import FOUNDER, Cluster, NewSigningKey, Trust, replace_signing_key
+from gossipcache.errors import Conflict, NoSpace, NotPermitted, NotReady, UsageError
+from gossipcache.model.ids import NodeId
+from gossipcache.net.interface import Peer
+from gossipcache.node.cluster.policy_sync import Decisions, trust_in
+from gossipcache.protocol.messages.enrollment import (
+    AdmissionGiven,
+    AskCertificate,
+    AskSigningKey,
+    SigningKeyHeld,
+)
+from gossipcache.protocol.policy import MAX_POLICY_NUMBER, sign_policy
+from gossipcache.system.metrics import Metrics
+from sim.storage.disk import SimDisk
+from tests.fakes.authority import FakeCluster
+from tests.fakes.env import fake_env
+from tests.fakes.identities import identity, node_id
+from tests.fakes.links import Switchboard
+
+CLUSTER = FakeCluster()
+ROOT = b"cluster root".ljust(32, b".")
+EVERYBODY = range(3)
+
+
+@asynccontextmanager
+async def schedulers(
+    board: Switchboard, *, running: tuple[int, ...] = ()
+) -> AsyncIterator[list[Decisions]]:
+    """Three schedulers that know the same decisions. Node 2 lacks the signing key."""
+    given = [CLUSTER.credentials(identity(number)) for number in EVERYBODY]
+    given[2] = given[2]._replace(signing_seed=b"")
+    nodes: list[Decisions] = []
+
+    def show(node: NodeId, credentials: Credentials) -> None:
+        """Node 0 sees the new certificate of `node` in the member list."""
+        with suppress(NotPermitted):
+            nodes[0].trust.admitted(node, credentials.admission)
+
+    for number, credentials in enumerate(given):
+        trust = trust_in(credentials, Trust(Cluster(credentials.cluster_id, credentials.root_key)))
+        for other in EVERYBODY:
+            trust.admitted(node_id(other), given[other].admission)
+        others = [node_id(other) for other in EVERYBODY if other != number]
+        links = board.join(identity(number), frozenset({"peer", "scheduler"}))
+        made = Decisions(
+            fake_env(SimDisk(), seed=number), identity(number), trust, credentials, links,
+            Metrics(), PurePath("/cluster.json"),
+            schedulers=others.copy, others=others.copy,
+            on_change=lambda: None, on_renewed=partial(show, node_id(number)),
+        )  # fmt: skip
+        nodes.append(made)
+    async with trio.open_nursery() as nursery:
+        for number in running:
+            nursery.start_soon(nodes[number].run)
+        yield nodes
+        nursery.cancel_scope.cancel()
+
+
+def stored(node: Decisions) -> Trust:
+    """What the node knows after a restart."""
+    disk = node._env.disk
+    assert isinstance(disk, SimDisk)
+    data = disk.get(PurePath("/cluster.json"))
+    assert data is not None
+    credentials = decode_credentials(data, "the file")
+    return trust_in(credentials, Trust(Cluster(credentials.cluster_id, credentials.root_key)))
+
+
+async def test_a_decision_reaches_all_nodes(autojump_clock: trio.testing.MockClock) -> None:
+    async with schedulers(Switchboard(), running=(0, 1)) as nodes:
+        policy = await nodes[0].decide(write="anyone")
+        assert stored(nodes[0]).policy == policy
+        await trio.sleep(1.0)
+        assert [node.trust.policy for node in nodes] == [policy] * 3
+        assert [stored(node).policy for node in nodes] == [policy] * 3
+
+
+async def test_two_schedulers_that_revoke_at_once_revoke_both(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    async with schedulers(Switchboard(), running=(0, 1)) as nodes:
+        async with trio.open_nursery() as nursery:
+            for number, revoked in ((0, 7), (1, 8)):
+                decide = partial(nodes[number].decide, revoked_nodes=[node_id(revoked)])
+                nursery.start_soon(decide)
+        await trio.sleep(1.0)
+        for node in nodes:
+            assert node.trust.policy is not None
+            assert set(node.trust.policy.revoked_nodes) == {node_id(7), node_id(8)}
+
+
+async def test_no_revocation_is_lost_if_the_connection_ends_that_brings_another_one(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    async with schedulers(Switchboard()) as (one, two, _three):
+        await one.decide(revoked_nodes=[node_id(7)])
+        await two.decide(revoked_nodes=[node_id(8)])
+        mine, other = one.trust.signed_policy, two.trust.signed_policy
+        with trio.CancelScope() as scope:
+            scope.cancel()
+            await one.enact(None, other)
+        with trio.CancelScope() as scope:
+            scope.cancel()
+            await two.enact(None, mine)
+        policies = [node.trust.policy for node in (one, two)]
+        assert {node_id(7), node_id(8)} in [set(one.revoked_nodes) for one in policies if one]
+        assert [stored(one).policy, stored(two).policy] == policies
+
+
+async def test_after_a_new_signing_key_only_known_members_take_part(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    async with schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
+        await trio.sleep(3.0)
+        keys = nodes[0].trust.keys
+        assert keys is not None
+        new = new_key(nodes[0])
+        assert await nodes[0].recover(new, without=[node_id(2)]) == (2, 2)
+        await trio.sleep(5.0)
+        assert nodes[1].authority.signing_key.seed == new.seed
+        assert nodes[1].trust.signing_keys == nodes[0].trust.signing_keys
+        stays, goes = (nodes[0].trust.newest(node_id(number)) for number in (1, 2))
+        assert stays is not None
+        assert goes is not None
+        assert nodes[0].trust.judge(stays) == {"peer", "scheduler"}
+        with pytest.raises(NotPermitted):
+            nodes[0].trust.judge(goes)
+        with pytest.raises(NotPermitted):
+            await nodes[1]._links.request(node_id(0), AskCertificate(), AdmissionGiven, 1.0)
+        other = replace_signing_key(b"other root".ljust(32, b"."), bytes(32), keys)
+        with pytest.raises(NotPermitted, match="another cluster"):
+            await nodes[0].recover(other, without=())
+
+
+async def test_signing_key_is_refused_when_only_connection_claims_scheduler_role() -> None:
+    async with schedulers(Switchboard()) as nodes:
+        _, admission = CLUSTER.authority.admit(identity(1).public_key, ["peer"], FOUNDER)
+        nodes[0].trust.admitted(node_id(1), admission)
+        with pytest.raises(NotPermitted):
+            await nodes[1]._links.request(node_id(0), AskSigningKey(), SigningKeyHeld, 1.0)
+
+
+def new_key(node: Decisions, name: bytes = b"new key") -> NewSigningKey:
+    """What `cluster recover` makes of the recovery file."""
+    assert node.trust.keys is not None
+    return replace_signing_key(ROOT, name.ljust(32, b"."), node.trust.keys)
+
+
+async def test_a_recovery_that_is_refused_changes_nothing(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    async with schedulers(Switchboard(), running=(0, 1)) as (one, two, _three):
+        known = one.trust.number
+        with pytest.raises(NotPermitted, match="has to stay"):
+            await one.recover(new_key(one), without=[node_id(0)])
+        with pytest.raises(UsageError, match="revocations"):
+            await one.recover(new_key(one), [NodeId(b"%016d" % each) for each in range(1025)])
+        disk = one._env.disk
+        assert isinstance(disk, SimDisk)
+        disk.medium.capacity_bytes = 0
+        with pytest.raises(NoSpace):
+            await one.recover(new_key(one), without=())
+        assert two.credentials is not None
+        two.credentials = two.credentials._replace(roles=("peer",))
+        with pytest.raises(NotPermitted, match="no scheduler"):
+            await two.recover(new_key(two), without=())
+        assert one.trust.number == two.trust.number == known
+        assert one.authority.signing_key.seed == CLUSTER.authority.signing_key.seed
+
+
+async def test_a_second_recovery_does_not_disturb_the_first(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    """As when a user gives up waiting, and runs the command again."""
+    async with schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
+        done: list[tuple[int, int]] = []
+
+        async def first() -> None:
+            done.append(await nodes[0].recover(new_key(nodes[0]), without=()))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(first)
+            await trio.sleep(0.01)
+            with pytest.raises(Conflict):
+                await nodes[0].recover(new_key(nodes[0], b"another"), without=())
+        assert done == [(3, 3)]
+        assert await nodes[0].recover(new_key(nodes[0], b"another"), without=()) == (3, 3)
+
+
+async def test_of_two_schedulers_that_replace_the_key_at_once_one_wins(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    async with schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
+        await trio.sleep(3.0)
+        rivals = [new_key(nodes[0], name) for name in (b"one", b"two")]
+        winner, loser = sorted(rivals, key=lambda new: new.both.payload, reverse=True)
+        conflicts: list[Conflict] = []
+
+        async def lose() -> None:
+            try:
+                await nodes[1].recover(loser, without=())
+            except Conflict as error:
+                conflicts.append(error)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lose)
+            assert await nodes[0].recover(winner, without=()) == (3, 3)
+        assert conflicts
+        await trio.sleep(10.0)
+        assert {node.authority.signing_key.seed for node in nodes} == {winner.seed}
+        assert {len(node.trust.signing_keys) for node in nodes} == {1}
+
+
+async def test_a_thief_cannot_use_up_the_numbers_of_policies(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    async with schedulers(Switchboard(), running=(0, 1)) as nodes:
+        policy = nodes[0].trust.policy
+        assert policy is not None
+        last = structs.replace(policy, number=MAX_POLICY_NUMBER)
+        await nodes[0].enact(None, sign_policy(last, CLUSTER.authority.signing_key))
+        await nodes[0].recover(new_key(nodes[0]), without=[node_id(2)])
+        await nodes[0].decide(write="anyone")
+        await trio.sleep(5.0)
+        assert nodes[1].trust.policy is not None
+        assert nodes[1].trust.policy.write == "anyone"
+        assert nodes[1].trust.policy.revoked_nodes == (node_id(2),)
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_a_thief_keeps_no_member_from_its_new_certificate(
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, is_silent: bool
+) -> None:
+    """Its nodes are schedulers until the old key ends, and answer before the honest one."""
+    monkeypatch.setattr("gossipcache.node.cluster.policy_sync.RENEWAL_S", 1.0)
+    async with schedulers(Switchboard(), running=(0, 2)) as nodes:
+        thief = nodes[1]
+        void = await thief._certify(thief.authority, identity(2).public_key, frozenset(("peer",)))
+
+        async def answer(_peer: Peer, _message: AskCertificate) -> AdmissionGiven:
+            await trio.sleep(60.0 * is_silent)
+            return void
+
+        cast(Any, thief._links).handlers[AskCertificate] = answer
+        await trio.sleep(5.0)
+        await nodes[0].recover(new_key(nodes[0]), without=())
+        assert nodes[0].trust.has_renewed(node_id(2))
+
+
+async def test_a_full_disk_keeps_no_member_from_its_new_certificate(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    async with schedulers(Switchboard(), running=(0, 1)) as nodes:
+        disk = nodes[1]._env.disk
+        assert isinstance(disk, SimDisk)
+        room, disk.medium.capacity_bytes = disk.medium.capacity_bytes, 0
+        assert await nodes[0].recover(new_key(nodes[0]), without=[node_id(2)]) == (2, 2)
+        disk.medium.capacity_bytes = room
+        await trio.sleep(120.0)
+        assert stored(nodes[1]).number == nodes[0].trust.number
+        disk.medium.capacity_bytes = 0
+        await nodes[0].decide(write="anyone")
+        await trio.sleep(5.0)
+        disk.medium.capacity_bytes = room
+        await trio.sleep(120.0)
+        assert stored(nodes[1]).policy == nodes[0].trust.policy
+        data = disk.get(PurePath("/cluster.json"))
+        assert data is not None
+        assert decode_credentials(data, "the file") == nodes[1].credentials
+        assert nodes[1].authority.signing_key.seed == nodes[0].authority.signing_key.seed
+
+
+async def test_of_two_nodes_that_meet_the_one_behind_gets_the_news(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    board = Switchboard()
+    async with schedulers(board) as (one, two, three):
+        await one.meet(node_id(1), two.trust.number)
+        assert board.sent == [], "both know the same"
+        await one.decide(write="anyone")
+        await one.meet(node_id(1), two.trust.number)
+        assert two.trust.number == one.trust.number
+        await three.meet(node_id(0), one.trust.number)
+        assert three.trust.number == one.trust.number
+
+
+async def test_a_node_that_needs_a_later_policy_asks_for_it(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    async with schedulers(Switchboard()) as (one, two, _three):
+        policy = await one.decide(write="anyone")
+        await two.reach(policy.number)
+        assert two.trust.policy == policy
+        with pytest.raises(NotReady):
+            await two.reach(policy.number + 1)
+
+
+async def test_a_scheduler_asks_for_the_signing_key_until_it_has_it(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    board = Switchboard()
+    async with schedulers(board, running=(0, 1, 2)) as nodes:
+        for number in (0, 1):
+            board.silence(node_id(number))
+        await trio.sleep(10.0)
+        with pytest.raises(NotReady):
+            _ = nodes[2].authority
+        board.revive(node_id(0), node_id(1))
+        await trio.sleep(5.0)
+        assert nodes[2].authority.signing_key.seed == nodes[0].authority.signing_key.seed
+        asked = len(board.sent)
+        await trio.sleep(60.0)
+        assert len(board.sent) == asked, "nodes that have all they need ask nobody"

@@ -1,0 +1,217 @@
+"""Many small imports and exports at once, on real nodes in virtual time."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import PurePath
+from unittest.mock import patch
+
+import trio
+
+from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, TimedOut, UsageError
+from gossipcache.model.results import ExportResult, ImportResult, Outcome
+from gossipcache.requests import ExportRequest, ImportRequest
+from sim.whole.caller import CalledNode
+from tests.node.harness import World, exporting, forget, importing, in_cluster, read
+
+FILES = 300
+
+
+async def import_all(world: World, machine: str, requests: list[ImportRequest]) -> list[Outcome]:
+    """What came of each, in order."""
+    found: dict[int, Outcome] = {}
+    await world.on(machine, lambda node: node.import_files(requests, found.__setitem__))
+    return [found[number] for number in range(len(requests))]
+
+
+async def export_all(world: World, machine: str, requests: list[ExportRequest]) -> list[Outcome]:
+    """What came of each, in order."""
+    found: dict[int, Outcome] = {}
+    await world.on(machine, lambda node: node.export_files(requests, found.__setitem__))
+    return [found[number] for number in range(len(requests))]
+
+
+def put(world: World, machine: str, number: int) -> PurePath:
+    return world.machines[machine].put_file(f"file {number}", b"content %d" % number)
+
+
+def test_each_file_becomes_a_task_of_its_own() -> None:
+    async def test(world: World) -> None:
+        requests = [importing(put(world, "n0", one), f"task {one}") for one in range(FILES)]
+        for one, outcome in enumerate(await import_all(world, "n0", requests)):
+            assert isinstance(outcome, ImportResult), outcome
+            assert (outcome.cid, outcome.record_copies) == (f"task {one}", 2)
+            assert not outcome.already_present
+        found = await world.stat("n1", f"task {FILES - 1}")
+        assert [holder.name for holder in found.holders] == ["n0"]
+
+        exports = [exporting(f"task {one}", f"out {one}") for one in range(FILES)]
+        for outcome in await export_all(world, "n0", exports):
+            assert isinstance(outcome, ExportResult), outcome
+        assert read(world, "n0", "out 7") == b"content 7"
+        put(world, "n1", 0)  # makes the folder
+        for outcome in await export_all(world, "n1", exports[:3]):
+            assert isinstance(outcome, ExportResult), outcome
+        assert read(world, "n1", "out 2") == b"content 2"
+
+    in_cluster(test)
+
+
+def test_one_that_fails_fails_alone() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n1", "taken", 100)
+        paths = [put(world, "n0", one) for one in range(4)]
+        outcomes = await import_all(
+            world,
+            "n0",
+            [
+                importing(paths[0], "first"),
+                importing(PurePath("/nowhere"), "second"),
+                importing(paths[1], "taken"),
+                importing(paths[2], f"sha256:{'0' * 64}"),
+                importing(paths[0], "first"),
+                importing(paths[3], "first"),
+                importing(paths[3], "last", pin=True),
+            ],
+        )
+        kinds = [type(outcome) for outcome in outcomes]
+        assert kinds[:4] == [ImportResult, UsageError, Conflict, IntegrityError]
+        assert isinstance(outcomes[4], ImportResult)
+        assert outcomes[4].already_present
+        assert kinds[5:] == [Conflict, ImportResult]
+        tasks = {task.signed.manifest.cid: task for task in world.node("n0").services.store.tasks()}
+        assert sorted(tasks) == ["first", "last"]
+        assert tasks["last"].pinned
+
+        exported = await export_all(
+            world,
+            "n0",
+            [exporting("first", "a"), exporting("none", "b"), exporting("last", "a")],
+        )
+        assert isinstance(exported[0], ExportResult)
+        assert all(isinstance(one, GossipcacheError) for one in exported[1:])
+        assert read(world, "n0", "a") == b"content 0"
+
+    in_cluster(test)
+
+
+def test_many_files_replace_what_stands_under_their_names() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n1", "elsewhere", 100)
+        await world.import_content("n0", "here", 100)
+        names = ["free", "elsewhere", "here", "here"]
+        requests = [
+            importing(put(world, "n0", number), name, replace=True)
+            for number, name in enumerate(names)
+        ]
+        outcomes = await import_all(world, "n0", requests)
+        assert all(isinstance(outcome, ImportResult) for outcome in outcomes), outcomes
+        for name in names:
+            assert (await world.stat("n1", name)).size == len(b"content 0")
+
+    in_cluster(test)
+
+
+def test_what_was_deleted_is_imported_anew() -> None:
+    async def test(world: World) -> None:
+        path = put(world, "n0", 0)
+        await import_all(world, "n0", [importing(path, "report")])
+        await world.on("n0", lambda node: node.delete(forget("report")))
+        (outcome,) = await import_all(world, "n0", [importing(path, "report")])
+        assert isinstance(outcome, ImportResult)
+        assert (await world.stat("n1", "report")).size == len(b"content 0")
+
+    in_cluster(test)
+
+
+def test_a_piece_that_rotted_is_fetched_again() -> None:
+    async def test(world: World) -> None:
+        for machine in ("n0", "n1"):
+            await import_all(world, machine, [importing(put(world, machine, 0), "report")])
+        store = world.node("n0").services.store
+        (task,) = store.tasks()
+        file = store.open_data(task.signed)
+        data_path = store.data_path(task.task_id)
+        file.close()
+        disk = world.node("n0").services.env.disk
+        writing = disk.open(data_path, "write")
+        writing.write_at(0, b"C")
+        writing.close()
+        (outcome,) = await export_all(world, "n0", [exporting("report", "out")])
+        assert isinstance(outcome, ExportResult), outcome
+        assert read(world, "n0", "out") == b"content 0"
+
+    in_cluster(test)
+
+
+def test_each_file_has_one_answer_also_if_the_whole_batch_fails() -> None:
+    async def test(world: World) -> None:
+        node, told = world.node("n0"), list[tuple[int, str]]()
+        cids = (f"sha256:{'0' * 64}", "one", "two")
+        requests = [importing(put(world, "n0", one), cid) for one, cid in enumerate(cids)]
+        with patch.object(node.services.records, "publish_many", side_effect=TimedOut("no answer")):
+            await node.import_files(
+                requests, lambda one, outcome: told.append((one, getattr(outcome, "code", "")))
+            )
+        assert sorted(told) == [(0, "integrity"), (1, "timeout"), (2, "timeout")]
+
+    in_cluster(test)
+
+
+def test_small_files_that_are_exported_count_as_used() -> None:
+    async def test(world: World) -> None:
+        requests = [importing(put(world, "n0", one), f"task {one}") for one in range(2)]
+        await import_all(world, "n0", requests)
+        await trio.sleep(100.0)
+        await export_all(world, "n0", [exporting("task 1", "out")])
+        uses = [task.last_use for task in world.node("n0").list_tasks()]
+        assert uses[1] >= uses[0] + 100
+
+    in_cluster(test)
+
+
+def test_an_import_that_is_cancelled_is_settled_later() -> None:
+    async def test(world: World) -> None:
+        found: dict[int, Outcome] = {}
+        for step in range(1, 16):
+            requests = [importing(put(world, "n0", one), f"task {step}-{one}") for one in range(20)]
+            with trio.move_on_after(step / 1000):
+                await world.on(
+                    "n0",
+                    partial(CalledNode.import_files, requests=requests, tell=found.__setitem__),
+                )
+        services = world.node("n0").services
+        await trio.sleep(30)
+        assert not services.interrupted
+        assert services.store.tasks(unpublished=True) == services.store.tasks()
+        for task in services.store.tasks():
+            assert (await world.stat("n1", task.signed.manifest.cid)).holders
+
+    in_cluster(test)
+
+
+def test_batch_import_honors_if_digest() -> None:
+    async def test(world: World) -> None:
+        digests = {
+            cid: (await world.import_content("n1", cid, 100)).digest
+            for cid in ("current", "stale", "taken")
+        }
+        path = put(world, "n0", 0)
+        current, *refused = await import_all(
+            world,
+            "n0",
+            [
+                importing(path, "current", if_digest=digests["current"]),
+                importing(path, "stale", replace=True, if_digest=digests["taken"]),
+                importing(path, "taken", replace=True, if_digest="none"),
+                importing(path, "absent", if_digest=digests["taken"]),
+            ],
+        )
+        assert isinstance(current, ImportResult), current
+        assert all(isinstance(outcome, Conflict) for outcome in refused), refused
+        listed = (await world.node("n2").list_cluster()).tasks
+        assert [task.cid for task in listed] == ["current", "stale", "taken"]
+        for cid in ("stale", "taken"):
+            assert (await world.stat("n2", cid)).digest == digests[cid]
+
+    in_cluster(test)

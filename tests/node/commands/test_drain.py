@@ -1,0 +1,362 @@
+"""`node drain`: a node leaves, and nothing that only this node had is lost."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import trio
+
+from gossipcache.errors import Busy, NoSpace, NotPermitted
+from gossipcache.model.config import StoreConfig, TransferConfig
+from gossipcache.model.results import DrainResult, Progress
+from gossipcache.net.interface import Peer
+from gossipcache.schedule.server import SchedulerService
+from sim.whole.caller import CalledNode
+from tests.node.harness import PIECE_BYTES, World, forget, in_cluster
+
+SIZE = 3 * PIECE_BYTES
+LONG = 64 * PIECE_BYTES
+SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
+"""A copy of `LONG` bytes takes eight seconds."""
+
+
+async def drain(node: CalledNode) -> DrainResult:
+    return await node.drain()
+
+
+def holders(world: World, cid: str) -> list[str]:
+    """The nodes with a complete copy."""
+    return [
+        name
+        for name in world.up()
+        if any(task.cid == cid and task.complete for task in world.node(name).list_tasks())
+    ]
+
+
+async def holders_seen(world: World, cid: str) -> list[str]:
+    """The complete holders that the cluster counts."""
+    found = await world.stat("n1", cid)
+    return sorted(holder.name for holder in found.holders if holder.complete)
+
+
+def test_others_get_what_only_this_node_has() -> None:
+    async def test(world: World) -> None:
+        for cid in ("one", "two", "shared"):
+            await world.import_content("n0", cid, SIZE)
+        await world.export("n1", "shared", sync=True)
+        assert await world.on("n0", drain) == DrainResult(3, 2, 2 * SIZE)
+        await world.kill("n0")
+        for cid in ("one", "two", "shared"):
+            await world.export("n2", cid)
+
+    in_cluster(test)
+
+
+def test_each_task_keeps_the_copies_that_were_asked_for() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE, copies=2)
+        assert (await world.on("n0", drain)).copied == 1
+        assert len(holders(world, "report")) == 3
+        await world.kill("n0")
+        assert len(holders(world, "report")) == 2
+
+    in_cluster(test, nodes=4)
+
+
+def test_fewer_copies_suffice_if_there_are_fewer_nodes() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE, copies=3)
+        assert (await world.on("n0", drain)).copied == 0
+
+    in_cluster(test)
+
+
+def test_no_other_node_may_drop_its_copy_afterwards() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        await world.on("n0", drain)
+        (other,) = [name for name in holders(world, "report") if name != "n0"]
+        await trio.sleep(60)
+        with pytest.raises(NotPermitted, match="last complete copy"):
+            await world.on(other, lambda node: node.delete(forget("report", local=True)))
+
+    in_cluster(test)
+
+
+def test_a_node_without_others_stays_and_names_its_tasks() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        with pytest.raises(NoSpace, match=r"cannot take 'report' \(no other node is alive\)"):
+            await world.on("n0", drain)
+        await world.start(world.add_machine().name)
+        await world.wait_views(2)
+        assert (await world.on("n0", drain)).copied == 1
+
+    in_cluster(test, nodes=1)
+
+
+def test_a_node_stays_if_the_others_have_no_room() -> None:
+    async def test(world: World) -> None:
+        for cid in ("one", "two", "three"):
+            await world.import_content("n0", cid, SIZE)
+        with pytest.raises(NoSpace, match="cannot take") as caught:
+            await world.on("n0", drain)
+        stuck = [cid for cid in ("one", "two", "three") if f"'{cid}'" in caught.value.message]
+        assert len(stuck) == 1, "each of the others has room for one"
+        assert "n1: " in caught.value.message
+        for cid in ("one", "two", "three"):
+            assert "n0" in await holders_seen(world, cid), "it goes on as before"
+
+    async def start(world: World) -> None:
+        await world.start(world.add_machine().name)
+        for _ in range(2):
+            small = world.add_machine(store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
+            await world.start(small.name)
+        await world.wait_views(3)
+        await test(world)
+
+    in_cluster(start, nodes=0)
+
+
+def test_a_drain_that_is_broken_off_leaves_the_node_as_it_was() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "small", SIZE)
+        await world.import_content("n0", "long", LONG)
+
+        async def drain_for_a_while(node: CalledNode) -> None:
+            with trio.move_on_after(4):
+                await node.drain()
+
+        await world.on("n0", drain_for_a_while)
+        await trio.sleep(1)
+        assert "n0" in await holders_seen(world, "small")
+        assert await holders_seen(world, "long") == ["n0"]
+        result = await world.import_content("n1", "new", SIZE, copies=3)
+        assert result.copies == 3, "it takes copies again"
+        assert (await world.on("n0", drain)).tasks == 3
+
+    in_cluster(test, transfer=SLOW)
+
+
+def test_a_node_that_dies_while_it_fetches_is_replaced() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", LONG)
+
+        async def kill_the_target() -> None:
+            await trio.sleep(4)
+            (target,) = [name for name in ("n1", "n2") if world.node(name).list_tasks()]
+            await world.kill(target)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(kill_the_target)
+            await world.on("n0", drain)
+        assert len(holders(world, "report")) == 2
+
+    in_cluster(test, transfer=SLOW)
+
+
+@pytest.mark.parametrize("after_s", [0.0, 0.5, 1.0, 2.0, 3.0, 4.0, 6.0, 10.0])
+def test_the_copy_of_a_node_that_has_just_died_does_not_count(after_s: float) -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE, copies=2)
+        (holder,) = [name for name in holders(world, "report") if name != "n0"]
+        await world.kill("n0", power_loss=True)
+        await trio.sleep(after_s)
+        await world.on(holder, drain)
+        await world.kill(holder)
+        assert len(holders(world, "report")) == 1
+
+    in_cluster(test)
+
+
+def test_two_nodes_that_leave_together_do_not_count_on_each_other() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        await world.export("n1", "report", sync=True)
+        await world.import_content("n0", "one", SIZE)
+        await world.import_content("n1", "two", SIZE)
+        async with trio.open_nursery() as nursery:
+            for name in ("n0", "n1"):
+                nursery.start_soon(world.on, name, drain)
+        for cid in ("report", "one", "two"):
+            assert "n2" in holders(world, cid)
+
+    in_cluster(test)
+
+
+def test_what_is_imported_meanwhile_is_copied_too() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", LONG)
+
+        async def import_more() -> None:
+            await trio.sleep(4)
+            await world.import_content("n0", "more", SIZE)
+            with pytest.raises(Busy):
+                await world.on("n0", drain)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(import_more)
+            result = await world.on("n0", drain)
+        assert result == DrainResult(2, 2, LONG + SIZE)
+
+    in_cluster(test, transfer=SLOW)
+
+
+@pytest.mark.parametrize("size", [SIZE, LONG])
+def test_new_content_of_a_task_is_copied_too(size: int) -> None:
+    """The old content is copied already (`SIZE`), or under way."""
+
+    async def test(world: World) -> None:
+        await world.import_content("n0", "name", size)
+        await world.import_content("n0", "long", LONG)
+
+        async def replace() -> None:
+            await trio.sleep(6)
+            await world.import_content("n0", "name", 9, content=b"new bytes", replace=True)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(replace)
+            await world.on("n0", drain)
+        await world.kill("n0")
+        assert (await world.export("n1", "name")).size == 9
+
+    in_cluster(test, transfer=SLOW)
+
+
+def test_a_task_that_is_deleted_meanwhile_keeps_no_node_from_leaving() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "long", LONG)
+        await world.import_content("n0", "other", SIZE)
+
+        async def delete() -> None:
+            await trio.sleep(4)
+            await world.delete("n1", "long")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(delete)
+            await world.on("n0", drain)
+        assert len(holders(world, "other")) == 2
+
+    in_cluster(test, transfer=SLOW)
+
+
+def test_the_progress_ends_at_the_size_of_all_tasks() -> None:
+    async def test(world: World) -> None:
+        seen = list[Progress]()
+        for cid in ("one", "two"):
+            await world.import_content("n0", cid, LONG)
+        await world.export("n1", "one", sync=True)
+        await world.on("n0", lambda node: node.drain(seen.append))
+        done = [one.done_bytes for one in seen]
+        assert done == sorted(done)
+        assert len(set(done)) > 8
+        assert seen[-1].done_bytes == seen[-1].total_bytes == 2 * LONG
+
+    in_cluster(test, transfer=SLOW)
+
+
+def test_a_node_tells_what_only_it_has() -> None:
+    async def test(world: World) -> None:
+        for cid in ("b", "a", "shared"):
+            await world.import_content("n0", cid, SIZE)
+        await world.export("n1", "shared", sync=True)
+        found = await world.on("n0", lambda node: node.only_here())
+        assert ([task.cid for task in found.tasks], found.unchecked) == (["a", "b"], 0)
+        for name in ("n1", "n2"):
+            await world.kill(name)
+        await world.wait_views(1)
+        found = await world.on("n0", lambda node: node.only_here())
+        assert found.tasks == (), "nobody is left who could want them"
+
+    in_cluster(test)
+
+
+async def add_peer(world: World) -> str:
+    peer = world.add_machine(roles=frozenset(("peer",)))
+    await world.start(peer.name)
+    await world.wait_views(len(world.machines))
+    return peer.name
+
+
+@pytest.mark.parametrize("is_peer_offline", [False, True])
+def test_drain_refuses_on_last_scheduler_until_another_joins(is_peer_offline: bool) -> None:
+    async def test(world: World) -> None:
+        peer = await add_peer(world)
+        if is_peer_offline:
+            await world.kill(peer)
+            await world.wait_views(1)
+        with pytest.raises(NotPermitted):
+            await world.on("n0", drain)
+        await world.start(world.add_machine().name)
+        await world.wait_views(2 if is_peer_offline else 3)
+        await world.on("n0", drain)
+
+    in_cluster(test, nodes=1)
+
+
+def test_drain_leaves_one_scheduler_when_last_two_drain_concurrently() -> None:
+    async def test(world: World) -> None:
+        await add_peer(world)
+        refused = []
+
+        async def try_drain(name: str) -> None:
+            try:
+                await world.on(name, drain)
+            except NotPermitted:
+                refused.append(name)
+
+        async with trio.open_nursery() as nursery:
+            for name in ("n0", "n1"):
+                nursery.start_soon(try_drain, name)
+        assert refused
+        if len(refused) == 2:
+            await world.on("n0", drain)
+
+    in_cluster(test, nodes=2)
+
+
+def test_drain_refuses_when_other_scheduler_dies_meanwhile() -> None:
+    async def test(world: World) -> None:
+        peer = await add_peer(world)
+        await world.import_content("n0", "long", LONG)
+
+        async def kill_successor() -> None:
+            await trio.sleep(2)
+            await world.kill("n1")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(kill_successor)
+            with pytest.raises(NotPermitted):
+                await world.on("n0", drain)
+        await world.import_content(peer, "new", SIZE)
+
+    in_cluster(test, nodes=2, transfer=SLOW)
+
+
+def test_drain_returns_after_every_replica_forgot_its_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    schedulers: list[SchedulerService] = []
+    on_announce = SchedulerService._on_announce
+
+    async def receive_late(scheduler: SchedulerService, peer: Peer, message: Any) -> Any:
+        schedulers.append(scheduler)
+        await trio.sleep(0.1)
+        return await on_announce(scheduler, peer, message)
+
+    monkeypatch.setattr(SchedulerService, "_on_announce", receive_late)
+
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        services = world.node("n0").services
+        (task,) = services.store.tasks()
+
+        def count_replicas() -> int:
+            copies = (one.copies(task.task_id, task.manifest_name) for one in set(schedulers))
+            return sum(services.me in holders for holders in copies)
+
+        await trio.sleep(1)
+        assert count_replicas() == 3
+        await world.on("n0", drain)
+        assert count_replicas() == 0
+
+    in_cluster(test)

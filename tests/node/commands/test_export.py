@@ -1,0 +1,400 @@
+"""`export` and reading: whole or not at all, from the store or from others."""
+
+from __future__ import annotations
+
+import errno
+import io
+import tarfile
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from gossipcache.errors import (
+    Conflict,
+    IntegrityError,
+    NodeUnreachable,
+    TaskNotFound,
+    TimedOut,
+)
+from gossipcache.model.ids import task_id_of
+from gossipcache.node.commands import read as reading
+from gossipcache.node.commands.read import Reader
+from gossipcache.requests import ExportRequest, FetchRequest
+from gossipcache.transfer.files import ingest_tree
+from gossipcache.transfer.files.ingest import Ingested
+from gossipcache.transfer.files.listing import Listing, TreeEntry, listing_of
+from sim.whole.caller import CalledNode
+from tests.node.harness import (
+    DATA,
+    PIECE_BYTES,
+    World,
+    exporting,
+    importing,
+    in_cluster,
+    node_id,
+    query,
+    read,
+)
+
+SIZE = 5 * PIECE_BYTES + 3
+
+
+def test_an_export_leaves_this_node_a_holder_that_others_use() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        first = await world.export("n1", "report")
+        assert first.bytes_by_source == {node_id(world, "n0"): SIZE}
+        await world.kill("n0")
+        second = await world.export("n2", "report")
+        assert second.bytes_by_source == {node_id(world, "n1"): SIZE}
+        again = await world.export("n2", "report")
+        assert (again.bytes_by_source, again.resumed_bytes) == ({}, SIZE)
+
+    in_cluster(test)
+
+
+def test_an_existing_file_is_replaced_only_on_demand() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        world.machines["n1"].put_file("out", b"precious")
+        with pytest.raises(Conflict, match="exists"):
+            await world.on("n1", lambda node: node.export(exporting("report", "out")))
+        assert read(world, "n1", "out") == b"precious"
+        await world.on("n1", lambda node: node.export(exporting("report", "out", overwrite=True)))
+        assert read(world, "n1", "out") == world.contents["report", ""]
+
+    in_cluster(test)
+
+
+def test_what_nobody_has_is_not_found_and_leaves_nothing() -> None:
+    async def test(world: World) -> None:
+        world.machines["n1"].put_file("other", b"")
+        began_at = trio.current_time()
+        with pytest.raises(TaskNotFound, match="nobody in the cluster knows it"):
+            await world.on("n1", lambda node: node.export(exporting("report", "out")))
+        assert trio.current_time() - began_at < 1.0, "no replica is new, so none is asked again"
+        await world.import_content("n0", "report", SIZE)
+        with pytest.raises(TaskNotFound, match="not complete on this node") as caught:
+            await world.on("n1", lambda node: node.export(exporting("report", "out", local=True)))
+        assert "leave out --local" in caught.value.hint
+        assert world.machines["n1"].disk.list_folder(DATA) == ["other"]
+
+    in_cluster(test)
+
+
+def test_a_timeout_ends_the_work_and_a_second_export_resumes() -> None:
+    size = 100 * PIECE_BYTES
+
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", size)
+        world.machines["n1"].put_file("other", b"")
+        with pytest.raises(TimedOut, match=r"took over 0\.2 s"):
+            await world.on(
+                "n1", lambda node: node.export(exporting("report", "out", timeout_s=0.2))
+            )
+        assert read(world, "n1", "out") is None
+        resumed = await world.export("n1", "report")
+        assert 0 < resumed.resumed_bytes < size
+        assert sum(resumed.bytes_by_source.values()) == size - resumed.resumed_bytes
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize("timeout_s", [0.2, 60.0])
+def test_what_has_rotted_on_this_disk_is_fetched_again(timeout_s: float) -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", 100 * PIECE_BYTES)
+        with suppress(TimedOut):
+            await world.export("n1", "report", timeout_s=timeout_s)
+        path = world.node("n1").services.store.data_path(task_id_of("report", ""))
+        world.machines["n1"].disk.rot(path, 0)
+        result = await world.export("n1", "report")
+        assert sum(result.bytes_by_source.values()) >= PIECE_BYTES
+
+    in_cluster(test)
+
+
+def test_damage_on_this_disk_is_no_false_digest() -> None:
+    async def test(world: World) -> None:
+        imported = await world.import_content("n0", "report", SIZE)
+        await world.export("n1", "report")
+        path = world.node("n1").services.store.data_path(task_id_of("report", ""))
+        world.machines["n1"].disk.rot(path, 0)
+        request = ExportRequest(query("report", digest=imported.digest), DATA / "pinned")
+        await world.on("n1", lambda node: node.export(request))
+        assert read(world, "n1", "pinned") == world.contents["report", ""]
+
+    in_cluster(test)
+
+
+def test_reading_keeps_no_file_open_and_few_listings_in_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(reading, "KEPT_ENTRIES", 1)
+
+    async def test(world: World) -> None:
+        machine, node = world.machines["n0"], world.node("n0")
+        open_files = set[int]()
+        for name in "abc":
+            folder = machine.put_file(f"{name}/file", name.encode() * SIZE).parent
+            imported = await world.on(
+                "n0", partial(CalledNode.import_file, request=importing(folder, None))
+            )
+            async with node.reader(query(imported.cid), path="file") as reader:
+                assert await reader.read(0, SIZE) == name.encode() * SIZE
+            open_files.add(machine.disk.open_files)
+            assert len(node.services.archives) == 1
+        assert len(open_files) == 1
+
+    in_cluster(test, nodes=1)
+
+
+def test_of_a_part_only_its_pieces_are_fetched() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", 100 * PIECE_BYTES)
+        async with world.node("n1").reader(query("report"), whole=False) as reader:
+            await reader.read(0, 2 * PIECE_BYTES)
+            await trio.sleep(1.0)
+        assert world.node("n1").metrics.value("pieces_received") == 2
+
+    in_cluster(test)
+
+
+def test_an_export_that_is_cancelled_at_any_moment_leaves_no_file_open() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        disk, node = world.machines["n0"].disk, world.node("n0")
+        open_files, started = disk.open_files, trio.current_time()
+        (await node.provide(FetchRequest(query("report")))).content.file.close()
+        took_s = trio.current_time() - started
+        for step in range(20):
+            with trio.move_on_after(took_s * step / 20):
+                await node.provide(FetchRequest(query("report")))
+            await trio.sleep(0.1)
+            assert disk.open_files == open_files
+
+    in_cluster(test, nodes=1)
+
+
+def test_an_output_is_a_copy_if_the_store_has_no_room_to_note_the_link() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        disk = world.machines["n0"].disk
+        disk.make_folder(DATA)
+        await trio.sleep(1.0)  # The import has written all.
+        disk.fail("write", errno.ENOSPC, count=2)  # The journal has a reserve.
+        open_files = disk.open_files
+        done = await world.on("n0", lambda node: node.export(exporting("report", "out", link=True)))
+        assert done.method != "link"
+        assert disk.open_files == open_files
+        assert read(world, "n0", "out") == world.contents["report", ""]
+
+    in_cluster(test, nodes=1)
+
+
+def test_exports_of_one_task_at_once_share_one_download() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", 50 * PIECE_BYTES)
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(world.export, "n1", "report")
+        sent = world.node("n0").metrics.value("pieces_sent")
+        assert sent == 50
+
+    in_cluster(test)
+
+
+def test_a_pinned_digest_or_publisher_must_fit() -> None:
+    async def test(world: World) -> None:
+        imported = await world.import_content("n0", "report", SIZE)
+        world.machines["n1"].put_file("other", b"")
+        right = query("report", digest=imported.digest, publisher=imported.publisher)
+        await world.on("n1", lambda node: node.export(ExportRequest(task=right, path=DATA / "out")))
+        for wrong in (
+            query("report", digest=f"blake3:{'0' * 64}"),
+            query("report", publisher="00"),
+        ):
+            with pytest.raises(TaskNotFound, match="other content than the one pinned"):
+                await world.on("n2", lambda node, wrong=wrong: node.stat(wrong))  # type: ignore[misc]
+
+    in_cluster(test)
+
+
+def test_ranges_are_read_from_a_task_that_is_still_elsewhere() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        content = world.contents["report", ""]
+        async with world.node("n1").reader(query("report")) as reader:
+            assert reader.size == SIZE
+            middle = await reader.read(PIECE_BYTES - 2, 4)
+            assert middle == content[PIECE_BYTES - 2 : PIECE_BYTES + 2]
+            assert await reader.read(SIZE - 1, 100) == content[-1:]
+            whole = b"".join([chunk async for chunk in reader.chunks()])
+        assert whole == content
+
+    in_cluster(test)
+
+
+def test_an_error_of_a_reader_does_not_cost_the_node_its_whole_copy() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        node = world.node("n1")
+        with suppress(IntegrityError):
+            async with node.reader(query("report")) as reader:
+                await reader.read(0, SIZE)
+                raise IntegrityError("an error of the reader")
+        assert [one.complete for one in node.services.store.tasks()] == [True]
+
+    in_cluster(test)
+
+
+def test_a_tree_comes_back_as_a_tree_and_reads_as_a_tar() -> None:
+    async def test(world: World) -> None:
+        disk = world.machines["n0"].disk
+        folder = world.machines["n0"].put_file("other", b"").with_name("tree")
+        disk.make_folder(folder / "empty")
+        for name, content in (("a", b"first"), ("b", bytes(PIECE_BYTES + 1))):
+            file = disk.open(folder / name, "create")
+            file.write_at(0, content)
+            file.close()
+        imported = await world.on("n0", lambda node: node.import_file(importing(folder, None)))
+        assert imported.cid.startswith("tree:")
+        world.machines["n1"].put_file("other", b"")
+        await world.on("n1", lambda node: node.export(exporting(imported.cid, "tree")))
+        assert world.machines["n1"].disk.list_folder(DATA / "tree") == ["a", "b", "empty"]
+        assert world.machines["n1"].get_file(DATA / "tree" / "a") == b"first"
+        async with world.node("n2").reader(query(imported.cid)) as reader:
+            packed = b"".join([chunk async for chunk in reader.chunks()])
+            assert len(packed) == reader.size
+        with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
+            assert archive.getnames() == ["a", "b", "empty"]
+
+    in_cluster(test)
+
+
+def test_an_export_whose_only_holder_is_dead_ends_and_succeeds_when_it_is_back() -> None:
+    async def test(world: World) -> None:
+        world.machines["n1"].put_file("other", b"")
+        await world.import_content("n0", "report", SIZE)
+        await world.kill("n0")
+        started = trio.current_time()
+        with pytest.raises(NodeUnreachable, match=r"its only copy is on n0 .*, offline since"):
+            await world.on("n1", lambda node: node.export(exporting("report", "out")))
+        assert trio.current_time() - started < 60
+        assert read(world, "n1", "out") is None
+        await world.start("n0")
+        assert (await world.export("n1", "report")).bytes_by_source == {node_id(world, "n0"): SIZE}
+
+    in_cluster(test)
+
+
+def test_an_output_survives_a_power_cut_if_asked() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        world.machines["n1"].put_file("other", b"")
+        await world.on("n1", lambda node: node.export(exporting("report", "out", sync=True)))
+        await world.kill("n1", power_loss=True)
+        assert read(world, "n1", "out") == world.contents["report", ""]
+
+    in_cluster(test)
+
+
+def test_many_outputs_survive_a_power_cut_too() -> None:
+    async def test(world: World) -> None:
+        await world.import_many("n0", ["a", "b"], SIZE)
+        world.machines["n1"].put_file("other", b"")
+        requests = [exporting(cid, cid, sync=True) for cid in ("a", "b")]
+        await world.on("n1", lambda node: node.export_files(requests, lambda *_: None))
+        await world.kill("n1", power_loss=True)
+        assert all(read(world, "n1", cid) == world.contents[cid, ""] for cid in ("a", "b"))
+
+    in_cluster(test)
+
+
+def test_a_pinned_digest_is_checked_also_for_content_that_is_here(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    claimed = f"blake3:{'0' * 64}"
+    monkeypatch.setattr(Ingested, "digest", claimed)
+
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        world.machines["n1"].put_file("other", b"")
+        await world.on("n1", lambda node: node.export(exporting("report", "unpinned")))
+        pinned = ExportRequest(query("report", digest=claimed), DATA / "pinned")
+        with pytest.raises(IntegrityError, match="which its manifest says it is"):
+            await world.on("n1", lambda node: node.export(pinned))
+        assert read(world, "n1", "pinned") is None
+        with pytest.raises(IntegrityError, match="which its manifest says it is"):
+            async with world.node("n1").reader(pinned.task) as reader:
+                await reader.read(0, 1)
+        world.machines["n2"].disk.make_folder(DATA)
+        with pytest.raises(IntegrityError, match="which its manifest says it is"):
+            await world.on("n2", lambda node: node.export(pinned))
+        assert world.node("n2").list_tasks() == (), "such content takes no room"
+
+    in_cluster(test)
+
+
+def test_ranges_come_early_but_never_add_up_to_content_with_another_digest(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    claimed, pieces = f"blake3:{'0' * 64}", 50
+    monkeypatch.setattr(Ingested, "digest", claimed)
+
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", pieces * PIECE_BYTES)
+        got: list[int] = []
+
+        async def read_backwards() -> None:
+            async with world.node("n1").reader(query("report", digest=claimed)) as reader:
+                for index in reversed(range(pieces)):
+                    await reader.read(index * PIECE_BYTES, PIECE_BYTES)
+                    got.append(index)
+
+        with pytest.raises(IntegrityError, match="which its manifest says it is"):
+            await read_backwards()
+        assert got[:1] == [pieces - 1], "the end of the file came before the rest"
+        assert len(got) < pieces
+
+    in_cluster(test)
+
+
+def test_a_file_of_a_folder_cannot_be_put_together_from_ranges_unless_it_is_the_right_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    size, header_bytes = 2 * PIECE_BYTES, tarfile.BLOCKSIZE
+
+    def lie(entries: Iterable[TreeEntry]) -> Listing:
+        return listing_of(replace(entry, digest=bytes(32)) for entry in entries)
+
+    async def test(world: World) -> None:
+        machine = world.machines["n0"]
+        folder = machine.put_file("other", b"").with_name("tree")
+        machine.disk.make_folder(folder)
+        machine.put_file("tree/a", b"x" * size)
+        machine.put_file("tree/b", b"x" * 200 * PIECE_BYTES)
+        monkeypatch.setattr(ingest_tree, "listing_of", lie)
+        imported = await world.on("n0", lambda node: node.import_file(importing(folder, None)))
+        async with world.node("n1").reader(query(imported.cid)) as reader:
+            assert await reader.read(header_bytes, size - 1) == b"x" * (size - 1)
+            with pytest.raises(IntegrityError, match="not what the listing says"):
+                await reader.read(header_bytes + size - 1, 1)
+        # Also if the other files of the folder are never fetched.
+        part = world.node("n2").reader(query(imported.cid), path="b", whole=False)
+        async with part as reader:
+            assert await reader.read(reader.size - 1, 1) == b"x", "early, so nothing is verified"
+            others = [(offset, 1) for offset in range(0, reader.size - 1, PIECE_BYTES)]
+            with pytest.raises(IntegrityError, match="not what the listing says"):
+                await read_ranges(reader, others)
+
+    in_cluster(test)
+
+
+async def read_ranges(reader: Reader, ranges: Iterable[tuple[int, int]]) -> None:
+    for offset, count in ranges:
+        await reader.read(offset, count)

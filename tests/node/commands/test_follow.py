@@ -1,0 +1,226 @@
+"""`follow`: a node always keeps the newest content of a task."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from gossipcache.errors import NoSpace, TaskNotFound
+from gossipcache.model.config import StoreConfig, TransferConfig
+from gossipcache.model.results import FollowedTask
+from tests.node.commands.test_replace import SIZE, content, move, seen_by
+from tests.node.harness import PIECE_BYTES, World, exporting, in_cluster, query, read
+
+LONG = 64 * PIECE_BYTES
+SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
+"""A copy of `LONG` bytes takes eight seconds."""
+
+
+async def follow(world: World, *names: str) -> None:
+    for name in names:
+        await world.on(name, lambda node: node.follow(query("latest")))
+
+
+def state(world: World, name: str) -> FollowedTask:
+    (one,) = world.node(name).followed()
+    return one
+
+
+def has(world: World, name: str, digest: str) -> bool:
+    """Whether the node says that it has this content, and has it."""
+    one = state(world, name)
+    stored = world.node(name).services.store.tasks()
+    is_here = any(task.complete and task.signed.manifest.digest == digest for task in stored)
+    return is_here and (one.state, one.digest) == ("complete", digest)
+
+
+async def wait_for(world: World, digest: str, *names: str, within_s: float = 5.0) -> None:
+    await world.wait_until(
+        "all have it", lambda: all(has(world, name, digest) for name in names), within_s=within_s
+    )
+
+
+@pytest.mark.parametrize("size", [100, SIZE])
+def test_followers_get_each_new_content_without_being_asked(size: int) -> None:
+    async def test(world: World) -> None:
+        await follow(world, "n1", "n2", "n3")
+        assert state(world, "n1").state == "waiting"
+        for number in range(5):
+            moved = await move(world, f"n{number % 2}", content(number, size))
+            await wait_for(world, moved.digest, "n1", "n2", "n3", within_s=1.0)
+        assert not world.node("n4").list_tasks()
+
+    in_cluster(test, nodes=5)
+
+
+def test_a_follower_that_was_away_and_one_that_joins_late_catch_up() -> None:
+    async def test(world: World) -> None:
+        await follow(world, "n1")
+        first = await move(world, "n0", content(0))
+        await wait_for(world, first.digest, "n1")
+        await world.kill("n1")
+        await move(world, "n0", content(1))
+        newest = await move(world, "n0", content(2))
+        await world.start("n1")
+        late = world.add_machine().name
+        await world.start(late)
+        await follow(world, late)
+        await wait_for(world, newest.digest, "n1", late)
+
+    in_cluster(test)
+
+
+def test_a_deleted_task_is_awaited_and_comes_back_also_with_the_same_content() -> None:
+    async def test(world: World) -> None:
+        await follow(world, "n1")
+        for _ in range(2):
+            moved = await move(world, "n0", content(0))
+            await wait_for(world, moved.digest, "n1")
+            await world.delete("n0", "latest")
+            assert state(world, "n1") == FollowedTask("latest", "", "waiting", "")
+        records = world.node("n1").services.records
+        with patch.object(records, "read", wraps=records.read) as asked:
+            await trio.sleep(300)
+        assert asked.call_count < 30
+
+    in_cluster(test)
+
+
+def test_a_full_store_is_told_and_the_content_comes_when_there_is_room() -> None:
+    async def test(world: World) -> None:
+        small = world.add_machine(store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES)).name
+        await world.start(small)
+        await world.wait_views(4)
+        await world.import_content(small, "own", SIZE)
+        await follow(world, small)
+        moved = await move(world, "n0", content(0))
+        await world.wait_until("it fails", lambda: state(world, small).cause != "", within_s=5)
+        assert "do not fit into the store" in state(world, small).cause
+        await world.delete(small, "own")
+        await wait_for(world, moved.digest, small, within_s=70.0)
+
+    in_cluster(test)
+
+
+def test_the_newest_content_is_never_evicted() -> None:
+    async def test(world: World) -> None:
+        await follow(world, "n1")
+        moved = await move(world, "n0", content(0))
+        await wait_for(world, moved.digest, "n1")
+        with pytest.raises(NoSpace):
+            await world.import_content("n1", "other", SIZE)
+        await world.on("n1", lambda node: node.unfollow(query("latest")))
+        await world.import_content("n1", "other", SIZE)
+        assert world.node("n1").followed() == ()
+        with pytest.raises(TaskNotFound):
+            await world.on("n1", lambda node: node.unfollow(query("latest")))
+
+    in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
+
+
+async def here(world: World, name: str, **pins: str) -> bytes | None:
+    """What `export --local` gives, or without it an export that pins the digest."""
+    request = exporting("latest", "out", overwrite=True, local=not pins)
+    request = request._replace(task=query("latest", **pins))
+    world.machines[name].put_file("out", b"")
+    await world.on(name, lambda node: node.export(request))
+    return read(world, name, "out")
+
+
+def test_the_old_content_stays_until_the_new_one_is_complete() -> None:
+    async def test(world: World) -> None:
+        await follow(world, "n1")
+        old = await move(world, "n0", content(0, LONG))
+        await wait_for(world, old.digest, "n1", within_s=20.0)
+        new = await move(world, "n0", content(1, LONG))
+        await trio.sleep(2)
+        await world.kill("n0")
+        assert await here(world, "n1") == content(0, LONG)
+        assert await here(world, "n1", digest=old.digest) == content(0, LONG)
+        await world.kill("n1")
+        await world.start("n1")
+        assert await here(world, "n1") == content(0, LONG)
+        found = await world.on("n1", lambda node: node.stat(query("latest"), local=True))
+        assert (found.cid, found.digest) == ("latest", old.digest)
+        await world.start("n0")
+        await wait_for(world, new.digest, "n1", within_s=90.0)
+        assert await here(world, "n1") == content(1, LONG)
+        assert len(world.node("n1").services.store.tasks(unpublished=True)) == 1
+
+    in_cluster(test, transfer=SLOW)
+
+
+def test_who_drops_the_copy_of_a_node_drops_the_old_content_too() -> None:
+    async def test(world: World) -> None:
+        await follow(world, "n1")
+        old = await move(world, "n0", content(0, LONG))
+        await wait_for(world, old.digest, "n1", within_s=20.0)
+        await move(world, "n0", content(1, LONG))
+        await trio.sleep(2)
+        assert world.node("n1").services.store.earlier()
+        await world.on("n1", lambda node: node.unfollow(query("latest")))
+        await world.delete("n1", "latest", local=True, force=True)
+        assert world.node("n1").services.store.tasks(unpublished=True) == []
+
+    in_cluster(test, transfer=SLOW)
+
+
+@patch("gossipcache.node.content.eviction.KEPT_S", 5)
+def test_the_old_content_outlives_its_time_for_as_long_as_the_task_is_followed() -> None:
+    async def test(world: World) -> None:
+        await follow(world, "n1")
+        old = await move(world, "n0", content(0, LONG))
+        await wait_for(world, old.digest, "n1", within_s=20.0)
+        await move(world, "n0", content(1, LONG))
+        await trio.sleep(2)
+        await world.kill("n0")
+        await trio.sleep(10)
+        await world.on("n1", lambda node: node.gc(dry_run=False))
+        assert await here(world, "n1") == content(0, LONG)
+        await world.on("n1", lambda node: node.unfollow(query("latest")))
+        await world.on("n1", lambda node: node.gc(dry_run=False))
+        assert world.node("n1").services.store.earlier() == {}
+
+    in_cluster(test, transfer=SLOW)
+
+
+def test_the_old_content_goes_first_if_there_is_no_room_for_both() -> None:
+    async def test(world: World) -> None:
+        await follow(world, "n1")
+        for number in range(3):
+            moved = await move(world, "n0", content(number))
+            await wait_for(world, moved.digest, "n1")
+
+    in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
+
+
+def test_followers_finish_a_version_before_they_take_the_newest() -> None:
+    """So they always have something if the name moves faster than its content travels."""
+
+    async def test(world: World) -> None:
+        await follow(world, "n1", "n2")
+        seen: dict[str, set[bytes | None]] = {"n1": set(), "n2": set()}
+        for number in range(20):
+            moved = await move(world, "n0", content(number, LONG))
+            await trio.sleep(2)
+            if number >= 5:
+                for name in seen:
+                    seen[name].add(await here(world, name))
+        assert all(len(versions) >= 3 for versions in seen.values())
+        await wait_for(world, moved.digest, "n1", "n2", within_s=30.0)
+
+    in_cluster(test, transfer=SLOW)
+
+
+def test_an_export_waits_until_its_node_has_finished_an_earlier_version() -> None:
+    async def test(world: World) -> None:
+        await follow(world, "n1")
+        await move(world, "n0", content(0, LONG))
+        await trio.sleep(2)
+        await move(world, "n0", content(1, LONG))
+        assert await seen_by(world, "n1") == content(1, LONG)
+        assert await here(world, "n1") == content(1, LONG)
+
+    in_cluster(test, transfer=SLOW)

@@ -1,0 +1,641 @@
+"""`import`: what is refused, what is stored, and what a crash leaves."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import PurePath
+from typing import Any
+
+import pytest
+import trio
+from blake3 import blake3
+
+from gossipcache.dht.records.client import Published
+from gossipcache.errors import (
+    Conflict,
+    IntegrityError,
+    NotPermitted,
+    TaskNotFound,
+    UsageError,
+)
+from gossipcache.model.config import TransferConfig
+from gossipcache.model.ids import task_id_of
+from gossipcache.model.results import ImportResult, Outcome
+from gossipcache.node.commands.import_ import MAX_COPIED_BYTES, piece_size
+from gossipcache.requests import ImportRequest
+from gossipcache.transfer.files.ingest import Ingested
+from sim.storage.disk import SimDisk
+from sim.storage.medium import FileInode, FolderInode
+from sim.whole.caller import CalledNode
+from sim.whole.machine import NodeKilled
+from tests.node.harness import (
+    DATA,
+    PIECE_BYTES,
+    World,
+    exporting,
+    forget,
+    importing,
+    in_cluster,
+    query,
+    read,
+)
+
+
+@pytest.mark.parametrize(
+    ("size", "times"),
+    [(0, 1), (2**31 - 1, 1), (2**31, 2), (2**36 - 1, 2), (2**36, 4), (2**50, 4)],
+)
+def test_large_content_has_larger_pieces(size: int, times: int) -> None:
+    assert piece_size(TransferConfig(piece_size_bytes=1000), size) == times * 1000
+
+
+def test_another_node_finds_the_task_as_soon_as_import_returns() -> None:
+    async def test(world: World) -> None:
+        imported = await world.import_content("n0", "report", 3 * PIECE_BYTES + 1)
+        found = await world.stat("n1", "report")
+        assert imported.record_copies >= 2
+        assert (found.size, found.pieces) == (3 * PIECE_BYTES + 1, 4)
+        assert [holder.name for holder in found.holders] == ["n0"]
+        assert found.publisher == world.node("n0").node_id.hex()
+        assert not found.local.present
+
+    in_cluster(test)
+
+
+def test_without_a_cid_the_content_names_itself() -> None:
+    async def test(world: World) -> None:
+        path = world.machines["n0"].put_file("file", b"content")
+        imported = await world.on("n0", lambda node: node.import_file(importing(path, None)))
+        assert imported.cid == f"sha256:{hashlib.sha256(b'content').hexdigest()}"
+        assert imported.digest == imported.cid
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize(
+    "digits",
+    ["0" * 64, hashlib.sha256(b"content").hexdigest().upper(), "ed70", ""],
+    ids=["other", "capitals", "cut", "none"],
+)
+def test_a_digest_cid_that_does_not_fit_stores_nothing(digits: str) -> None:
+    async def test(world: World) -> None:
+        path = world.machines["n0"].put_file("file", b"content")
+        wrong = f"sha256:{digits}"
+        with pytest.raises(IntegrityError, match=f"not {wrong}"):
+            await world.on("n0", lambda node: node.import_file(importing(path, wrong)))
+        assert world.node("n0").services.store.tasks(unpublished=True) == []
+
+    in_cluster(test)
+
+
+def test_the_same_content_again_succeeds_and_makes_a_second_holder() -> None:
+    async def test(world: World) -> None:
+        first = await world.import_content("n0", "report", PIECE_BYTES)
+        again = await world.import_content("n1", "report", PIECE_BYTES)
+        assert not first.already_present
+        assert again.already_present
+        assert again.publisher == first.publisher
+        found = await world.stat("n2", "report")
+        assert sorted(holder.name for holder in found.holders) == ["n0", "n1"]
+
+    in_cluster(test)
+
+
+def test_other_content_under_the_same_name_is_a_conflict_and_the_old_stays() -> None:
+    async def test(world: World) -> None:
+        first = await world.import_content("n0", "report", PIECE_BYTES)
+        path = world.machines["n1"].put_file("other", b"something else")
+        with pytest.raises(Conflict, match=r"other content already: .*, by n0"):
+            await world.on("n1", lambda node: node.import_file(importing(path, "report")))
+        assert world.node("n1").list_tasks() == ()
+        assert (await world.stat("n1", "report")).digest == first.digest
+
+    in_cluster(test)
+
+
+def test_a_large_file_is_refused_before_it_is_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", PIECE_BYTES)
+        path = world.machines["n1"].put_file("large", bytes(MAX_COPIED_BYTES + 1))
+        monkeypatch.setattr("gossipcache.node.commands.import_._ingest", None)
+        for wanted, error in (({}, Conflict), ({"replace": True}, NotPermitted)):
+            request = importing(path, "report", **wanted)
+            with pytest.raises(error):
+                await world.on("n1", partial(CalledNode.import_file, request=request))
+
+    in_cluster(test, write="publisher")
+
+
+def test_a_stream_is_imported_as_it_comes() -> None:
+    async def chunks() -> AsyncIterator[bytes]:
+        for _ in range(3):
+            yield bytes(PIECE_BYTES)
+
+    async def test(world: World) -> None:
+        request = ImportRequest(path=None, cid="stream")
+        imported = await world.on("n0", lambda node: node.import_file(request, chunks()))
+        assert (imported.size, imported.pieces) == (3 * PIECE_BYTES, 3)
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize("size", [0, 1, PIECE_BYTES - 1, PIECE_BYTES, 3 * PIECE_BYTES])
+def test_any_size_can_be_imported_and_exported(size: int) -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", size)
+        exported = await world.export("n1", "report")
+        assert exported.size == size
+
+    in_cluster(test)
+
+
+def test_a_path_that_is_not_there_is_the_callers_error() -> None:
+    async def test(world: World) -> None:
+        path = world.machines["n0"].put_file("file", b"").with_name("missing")
+        with pytest.raises(UsageError, match="does not exist"):
+            await world.on("n0", lambda node: node.import_file(importing(path, "report")))
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize("killed_after_s", [0.001, 0.01, 0.02, 0.03, 0.04, 0.06, 0.1])
+def test_an_import_killed_at_any_moment_is_whole_or_gone(killed_after_s: float) -> None:
+    async def test(world: World) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_import_until_killed, world)
+            await trio.sleep(killed_after_s)
+            await world.kill("n0")
+        await world.start("n0")
+        await world.wait_until(
+            "the import is settled", lambda: _unpublished(world) == 0, within_s=60
+        )
+        if world.node("n0").list_tasks():
+            await world.export("n1", "report")
+        else:
+            with pytest.raises(TaskNotFound):
+                await world.stat("n0", "report")
+            await world.import_content("n0", "report", PIECE_BYTES)
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize("after_s", [0.001, 0.01, 0.02, 0.03, 0.04, 0.06, 0.1])
+def test_an_import_interrupted_at_any_moment_is_whole_or_gone(after_s: float) -> None:
+    async def test(world: World) -> None:
+        with trio.move_on_after(after_s):
+            await world.import_content("n0", "report", PIECE_BYTES)
+        await world.wait_until(
+            "the import is settled", lambda: _unpublished(world) == 0, within_s=60
+        )
+        if world.node("n0").list_tasks():
+            await world.export("n1", "report")
+        else:
+            await world.import_content("n0", "report", PIECE_BYTES)
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_an_import_that_is_interrupted_leaves_no_file_behind(is_stream: bool) -> None:
+    async def chunks() -> AsyncIterator[bytes]:
+        for _ in range(3):
+            await trio.sleep(0.001)
+            yield b"x" * PIECE_BYTES
+
+    async def test(world: World) -> None:
+        disk, store = world.machines["n0"].disk, world.node("n0").services.store
+        path = world.machines["n0"].put_file("in", b"x" * 3 * PIECE_BYTES)
+        request = importing(path, "k")
+        open_files = disk.open_files
+        for step in range(40):
+            with trio.move_on_after(step * 0.0001):
+                await world.node("n0").import_file(request, chunks() if is_stream else None)
+            assert disk.open_files == open_files
+        numbers = {task.place.file for task in store.tasks(unpublished=True)}
+        assert set(store.files.numbers()) == numbers
+
+    in_cluster(test)
+
+
+MINE, OTHERS = b"mine" * PIECE_BYTES, b"others" * PIECE_BYTES
+
+
+async def _nothing(_world: World) -> None:
+    pass
+
+
+async def _import_others(world: World) -> None:
+    await _put(world, "n0", OTHERS)
+
+
+async def _import_same(world: World) -> None:
+    await _put(world, "n0", MINE)
+
+
+async def _delete(world: World) -> None:
+    await world.on("n0", lambda node: node.delete(forget("k")))
+
+
+async def _delete_and_import_others(world: World) -> None:
+    await _delete(world)
+    await _import_others(world)
+
+
+@pytest.mark.parametrize("ends_by", ["kill", "Ctrl-C"])
+@pytest.mark.parametrize(
+    ("is_written", "meanwhile", "stands"),
+    [
+        (False, _nothing, None),
+        (False, _import_others, OTHERS),
+        (False, _import_same, MINE),
+        (True, _nothing, MINE),
+        (True, _import_same, MINE),
+        (True, _delete, None),
+        (True, _delete_and_import_others, OTHERS),
+    ],
+)
+def test_an_import_that_ended_around_the_write_of_its_record_is_settled_by_what_stands(
+    is_written: bool,
+    meanwhile: Callable[[World], Awaitable[None]],
+    stands: bytes | None,
+    ends_by: str,
+) -> None:
+    async def test(world: World) -> None:
+        async with trio.open_nursery() as nursery:
+            _stop_at_the_write(world, "n1", after=is_written, reached=(reached := trio.Event()))
+            nursery.start_soon(_put_until_killed, world, "n1", MINE)
+            await reached.wait()
+            assert _unpublished(world, "n1") == 1
+            if ends_by == "kill":
+                await world.kill("n1")
+            nursery.cancel_scope.cancel()
+        await meanwhile(world)
+        if ends_by == "kill":
+            await world.start("n1")
+        await world.wait_until("it is settled", lambda: not _unpublished(world, "n1"), 60.0)
+        stored = world.node("n1").services.store.find(task_id_of("k", ""))
+        record = await world.node("n1").services.records.read(task_id_of("k", ""), timeout_s=10)
+        if stored is not None:
+            assert record is not None
+            assert record.manifest is not None
+            assert stored.manifest_name == record.manifest.name
+        for name in world.machines:
+            if stands is None:
+                with pytest.raises(TaskNotFound):
+                    await _get(world, name)
+            else:
+                assert await _get(world, name) == stands
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize("is_content_damaged", [False, True])
+def test_an_interrupted_import_is_settled_though_its_piece_digests_are_damaged(
+    is_content_damaged: bool,
+) -> None:
+    async def test(world: World) -> None:
+        async with trio.open_nursery() as nursery:
+            _stop_at_the_write(world, "n1", after=True, reached=(reached := trio.Event()))
+            nursery.start_soon(_put_until_killed, world, "n1", MINE)
+            await reached.wait()
+            path = world.node("n1").services.store.data_path(task_id_of("k", ""))
+            await world.kill("n1")
+            nursery.cancel_scope.cancel()
+        damaged = [
+            path.with_name(f"{path.name}.manifests"),
+            *([path] if is_content_damaged else []),
+        ]
+        for each in damaged:
+            with closing(world.machines["n1"].disk.open(each, "write")) as file:
+                file.write_at(0, b"rot")
+        await world.start("n1")
+        await world.wait_until("it is settled", lambda: not _unpublished(world, "n1"), 60.0)
+        if is_content_damaged:
+            assert not world.node("n1").list_tasks()
+        else:
+            assert await _get(world, "n0") == MINE
+
+    in_cluster(test)
+
+
+def _stop_at_the_write(world: World, name: str, *, after: bool, reached: trio.Event) -> None:
+    """The next import on the node stops right before or after its record is written."""
+    records = world.node(name).services.records
+    publish = records.publish
+
+    async def stop(*args: Any, **options: Any) -> Published:
+        if after:
+            await publish(*args, **options)
+        reached.set()
+        await trio.sleep_forever()
+        raise AssertionError
+
+    records.publish = stop  # type: ignore[method-assign]
+
+
+async def _put(world: World, name: str, content: bytes, **options: object) -> ImportResult:
+    """Imports `content` as `k`."""
+    path = world.machines[name].put_file("in", content)
+    request = importing(path, "k", **options)
+    return await world.on(name, partial(CalledNode.import_file, request=request))
+
+
+async def _put_until_killed(world: World, name: str, content: bytes) -> None:
+    with suppress(NodeKilled):
+        await _put(world, name, content)
+
+
+async def _get(world: World, name: str, **options: object) -> bytes | None:
+    """What an export of `k` on a node writes."""
+    world.machines[name].put_file("out", b"")
+    request = exporting("k", "out", overwrite=True, **options)
+    await world.on(name, lambda node: node.export(request))
+    return read(world, name, "out")
+
+
+@pytest.mark.parametrize("size", [1, 100, PIECE_BYTES, 70 * PIECE_BYTES])
+@pytest.mark.parametrize("in_batch", [False, True])
+@pytest.mark.parametrize("damage", ["a byte", "the end", "the file"])
+def test_the_import_of_the_right_file_mends_a_damaged_copy(
+    size: int, in_batch: bool, damage: str
+) -> None:
+    content = bytes(range(251)) * (size // 251) + bytes(size % 251)
+
+    async def test(world: World) -> None:
+        path = world.machines["n0"].put_file("in", content)
+        request = importing(path, "k")
+
+        async def run(node: CalledNode) -> None:
+            if in_batch:
+                ended: list[Outcome] = []
+                await node.import_files([request], lambda _number, outcome: ended.append(outcome))
+                assert isinstance(ended[0], ImportResult)
+            else:
+                await node.import_file(request)
+
+        await world.on("n0", run)
+        _damage(world, "n0", damage)
+        await world.on("n0", run)
+        assert await _get(world, "n0", local=True) == content
+        assert await _get(world, "n1") == content
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize("size", [100, 20 * PIECE_BYTES])
+def test_a_second_import_that_is_killed_loses_nothing(size: int) -> None:
+    content = bytes(range(250)) * (size // 250 + 1)
+
+    async def test(world: World) -> None:
+        await _put(world, "n1", content)
+        for step in range(12):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_put_until_killed, world, "n1", content)
+                await trio.sleep(0.004 * 1.4**step)
+                await world.kill("n1", power_loss=True)
+            await world.start("n1")
+            # The disk can have lost the note that the first import was published.
+            await world.wait_until("it is settled", lambda: not _unpublished(world, "n1"), 60.0)
+            assert await _get(world, "n1", local=True) == content
+
+    in_cluster(test)
+
+
+def _damage(world: World, name: str, damage: str) -> None:
+    """Damages the content of `k` behind the node's back."""
+    store, disk = world.node(name).services.store, world.machines[name].disk
+    stored = store.require(task_id_of("k", ""))
+    path = store.data_path(stored.task_id)
+    with disk.unhindered():
+        if damage == "the file":
+            disk.remove(path)
+            return
+        with closing(disk.open(path, "write")) as file:
+            if damage == "the end":
+                file.truncate(stored.start)
+            else:
+                byte = file.read_at(stored.start, 1)[0]
+                file.write_at(stored.start, bytes([byte ^ 1]))
+
+
+def test_the_import_of_the_right_folder_mends_a_damaged_copy() -> None:
+    async def test(world: World) -> None:
+        await world.import_tree("n0", "k", {"a": b"content of a", "b/c": b"content of c"})
+        _damage(world, "n0", "a byte")
+        again = importing(DATA / "import-tree", "k")
+        await world.on("n0", lambda node: node.import_file(again))
+        await world.export("n1", "k")
+
+    in_cluster(test)
+
+
+def test_an_import_mends_a_copy_whose_linked_file_the_user_has_edited() -> None:
+    async def test(world: World) -> None:
+        machine = world.machines["n0"]
+        linked = machine.put_file("linked", MINE)
+        request = importing(linked, "k", link=True)
+        await world.on("n0", lambda node: node.import_file(request))
+        with machine.disk.unhindered(), closing(machine.disk.open(linked, "write")) as file:
+            file.write_at(0, b"edit")
+        await _put(world, "n0", MINE)
+        assert await _get(world, "n0", local=True) == MINE
+        assert machine.get_file(linked) == b"edit" + MINE[4:]
+
+    in_cluster(test)
+
+
+def test_a_second_import_links_or_copies_as_it_is_told() -> None:
+    async def test(world: World) -> None:
+        store = world.node("n0").services.store
+        for link in (False, True, False):
+            await _put(world, "n0", MINE, link=link)
+            stored = store.require(task_id_of("k", ""))
+            assert (stored.linked is not None, stored.disk_bytes == 0) == (link, link)
+
+    in_cluster(test)
+
+
+def test_no_link_is_made_to_a_file_of_another_user_of_the_node() -> None:
+    async def test(world: World) -> None:
+        linked = world.machines["n0"].put_file("linked", MINE)
+        request = importing(linked, "k", link=True)._replace(user=1000)
+        result = await world.on("n0", lambda node: node.import_file(request))
+        assert result.method != "link"
+
+    in_cluster(test)
+
+
+def test_a_second_import_pins_and_none_unpins() -> None:
+    async def test(world: World) -> None:
+        for pin, is_pinned in ((False, False), (True, True), (False, True)):
+            await _put(world, "n0", MINE, pin=pin)
+            assert [task.pinned for task in world.node("n0").list_tasks()] == [is_pinned]
+
+    in_cluster(test)
+
+
+async def _wait_and_collect(world: World, seconds: float) -> None:
+    """Lets time pass, and has each node evict what may go."""
+    await trio.sleep(seconds)
+    for name in world.up():
+        await world.on(name, lambda node: node.gc(dry_run=False))
+
+
+@pytest.mark.parametrize("again_on", ["n0", "n1"])
+@pytest.mark.parametrize(
+    ("first_s", "second_s", "lives_s"), [(5, None, None), (5, 50, 50), (50, 5, 50), (None, 5, None)]
+)
+def test_a_task_lives_as_long_as_the_import_that_asks_for_most(
+    again_on: str, first_s: float | None, second_s: float | None, lives_s: float | None
+) -> None:
+    async def test(world: World) -> None:
+        first = await _put(world, "n0", MINE, ttl_s=first_s)
+        second = await _put(world, again_on, MINE, ttl_s=second_s)
+        assert second.already_present
+        assert second.publisher == first.publisher
+        await _wait_and_collect(world, 20)
+        for name in world.machines:
+            assert await _get(world, name) == MINE
+        found = await world.on("n0", lambda node: node.stat(query("k"), local=True))
+        assert found.expires_at == second.expires_at
+        assert (second.expires_at is None) == (lives_s is None)
+        if lives_s is not None:
+            await _wait_and_collect(world, lives_s)
+            for name in world.machines:
+                assert world.node(name).services.store.tasks() == []
+                with pytest.raises(TaskNotFound):
+                    await _get(world, name)
+
+    in_cluster(test)
+
+
+def test_other_holders_learn_at_once_that_a_task_lives_longer() -> None:
+    async def test(world: World) -> None:
+        await _put(world, "n0", MINE, ttl_s=20)
+        second = await _put(world, "n1", MINE, ttl_s=100)
+        await trio.sleep(1)
+        (task,) = world.node("n0").list_tasks()
+        assert task.expires_at == second.expires_at
+
+    in_cluster(test)
+
+
+def test_a_holder_that_missed_the_longer_life_asks_before_it_drops_its_copy() -> None:
+    async def test(world: World) -> None:
+        await _put(world, "n1", MINE, ttl_s=20)
+        await world.kill("n1")
+        await _put(world, "n0", MINE)
+        await world.start("n1")
+        await world.wait_views(3)
+        await _wait_and_collect(world, 30)
+        assert await _get(world, "n1", local=True) == MINE
+        await world.kill("n0")
+        assert await _get(world, "n2") == MINE
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize("again_on", ["n0", "n1"])
+def test_a_second_import_gets_the_copies_that_it_asks_for(again_on: str) -> None:
+    async def test(world: World) -> None:
+        await _put(world, "n0", MINE)
+        await _put(world, again_on, MINE, copies=3)
+
+        def copies() -> int:
+            return sum(bool(world.node(name).list_tasks()) for name in world.up())
+
+        await world.wait_until("there are three copies", lambda: copies() == 3, 10)
+
+    in_cluster(test)
+
+
+def test_a_task_that_was_renewed_can_be_deleted_and_imported_anew() -> None:
+    async def test(world: World) -> None:
+        await _put(world, "n0", MINE, ttl_s=60)
+        await _put(world, "n1", MINE, ttl_s=100, copies=2)
+        await _delete(world)
+        with pytest.raises(TaskNotFound):
+            await _get(world, "n1")
+        await _put(world, "n1", OTHERS)
+        assert await _get(world, "n0") == OTHERS
+
+    in_cluster(test)
+
+
+async def _import_until_killed(world: World) -> None:
+    with suppress(NodeKilled):
+        await world.import_content("n0", "report", PIECE_BYTES)
+
+
+def _unpublished(world: World, name: str = "n0") -> int:
+    tasks = world.node(name).services.store.tasks(unpublished=True)
+    return sum(not task.published for task in tasks)
+
+
+def test_an_import_finds_out_that_the_standing_record_lies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another publisher named the digest of this content, and gave other pieces."""
+    right = random.Random(1).randbytes(5 * PIECE_BYTES)
+
+    async def test(world: World) -> None:
+        path = world.machines["n0"].put_file("wrong", bytes(len(right)))
+        with monkeypatch.context() as lying:
+            lying.setattr(Ingested, "digest", f"blake3:{blake3(right).hexdigest()}")
+            await world.on("n0", lambda node: node.import_file(importing(path, "model")))
+        mine = world.machines["n1"].put_file("right", right)
+        with pytest.raises(IntegrityError, match="made a false statement"):
+            await world.on("n1", lambda node: node.import_file(importing(mine, "model")))
+        assert world.node("n1").services.store.tasks() == []
+
+    in_cluster(test)
+
+
+@pytest.fixture
+def waits(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """What the simulated disks waited for. Syncs that run at the same moment are one wait."""
+    found: list[str] = []
+    sync, sync_all = SimDisk.sync, SimDisk.sync_all
+
+    def synced(disk: SimDisk, inode: FileInode | FolderInode) -> None:
+        found.append("one")
+        sync(disk, inode)
+
+    def synced_all(disk: SimDisk, paths: Iterable[PurePath]) -> None:
+        before = len(found)
+        sync_all(disk, paths)
+        found[before:] = ["many"]
+
+    monkeypatch.setattr(SimDisk, "sync", synced)
+    monkeypatch.setattr(SimDisk, "sync_all", synced_all)
+    return found
+
+
+@pytest.mark.parametrize("size", [0, 10, 3 * PIECE_BYTES])
+@pytest.mark.parametrize("link", [False, True])
+def test_an_import_waits_for_three_syncs_in_a_row(waits: list[str], size: int, link: bool) -> None:
+    """One for the content and its entry, two for the record."""
+
+    async def test(world: World) -> None:
+        request = importing(world.machines["n0"].put_file("in", bytes(size)), "k", link=link)
+        for _ in range(2):  # the second import replaces a copy of the same content
+            waits.clear()
+            await world.on("n0", lambda node: node.import_file(request))
+            assert len(waits) <= 3
+
+    in_cluster(test, nodes=1)
+
+
+def test_many_small_imports_wait_for_as_many_syncs_as_one(waits: list[str]) -> None:
+    async def test(world: World) -> None:
+        paths = [world.machines["n0"].put_file(f"in {one}", bytes(one)) for one in range(20)]
+        requests = [importing(path, path.name) for path in paths]
+        found: dict[int, Outcome] = {}
+        waits.clear()
+        await world.on("n0", lambda node: node.import_files(requests, found.__setitem__))
+        assert len(waits) <= 3
+        assert all(isinstance(outcome, ImportResult) for outcome in found.values())
+
+    in_cluster(test, nodes=1)

@@ -1,0 +1,130 @@
+"""What nodes tell of the transfers and changes in the cluster, and of a task that cannot be had."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import trio
+
+from gossipcache.dht.records.server import RecordServer
+from gossipcache.errors import GossipcacheError, TimedOut
+from gossipcache.model.ids import NodeId
+from gossipcache.model.results import Change
+from gossipcache.net.interface import Peer
+from gossipcache.protocol.messages.records import ListTasks
+from gossipcache.requests import PushRequest
+from sim.whole.caller import CalledNode
+from tests.node.commands.test_push import LONG, SLOW
+from tests.node.commands.test_replace import content, move
+from tests.node.harness import PIECE_BYTES, World, exporting, forget, importing, in_cluster, query
+
+
+def told(changes: tuple[Change, ...]) -> list[tuple[str, str, str]]:
+    return [(change.cid, change.action, change.node.name) for change in changes]
+
+
+def test_any_node_tells_who_fetches_what_from_whom() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", LONG)
+        request = PushRequest(query("report"), ("n1",), no_wait=True)
+        await world.on("n0", lambda node: node.push(request))
+        await trio.sleep(3)
+        for name in world.up():
+            (transfer,) = (await world.node(name).transfers()).transfers
+            assert (transfer.cid, transfer.size, transfer.node.name) == ("report", LONG, "n1")
+            assert [source.name for source in transfer.sources] == ["n0"]
+            assert 0 < transfer.pieces_present < transfer.pieces == LONG // PIECE_BYTES
+        await trio.sleep(20)
+        assert (await world.node("n0").transfers()).transfers == ()
+
+    in_cluster(test, nodes=4, transfer=SLOW)
+
+
+def test_any_node_tells_who_published_replaced_and_deleted_what() -> None:
+    async def test(world: World) -> None:
+        await move(world, "n0", content(0, PIECE_BYTES))
+        await move(world, "n1", content(1, PIECE_BYTES))
+        await move(world, "n1", content(1, PIECE_BYTES))
+        await trio.sleep(1)
+        await world.import_content("n3", "report", PIECE_BYTES)
+        await trio.sleep(1)
+        await world.on("n2", lambda node: node.delete(forget("latest")))
+        await world.kill("n1")
+        await trio.sleep(2)
+        found = await world.node("n3").changes()
+        assert told(found.changes) == [
+            ("latest", "deleted", "n2"),
+            ("report", "published", "n3"),
+            ("latest", "replaced", "n1"),
+            ("latest", "published", "n0"),
+        ]
+
+    in_cluster(test, nodes=4)
+
+
+def test_the_holder_that_is_gone_is_named_until_an_export_succeeds() -> None:
+    async def test(world: World) -> None:
+        path = world.machines["n0"].put_file("in", b"x" * 3 * PIECE_BYTES)
+        request = importing(path, "k")
+        await world.on("n0", partial(CalledNode.import_file, request=request))
+        found = await world.node("n1").diagnose(query("k"))
+        assert sorted(node.name for node in found.schedulers) == ["n0", "n1", "n2"]
+        assert [(node.name, node.failure) for node in found.holders] == [("n0", "")]
+        assert found.failed_export is None
+
+        await world.kill("n0")
+        with pytest.raises(GossipcacheError) as caught:
+            await world.on("n1", lambda node: node.export(exporting("k", "out")))
+        found = await world.node("n1").diagnose(query("k"))
+        (holder,) = found.holders
+        assert holder.name == "n0"
+        assert "offline since" in holder.failure
+        assert found.failed_export is not None
+        assert found.failed_export.message == caught.value.message
+
+        await world.start("n0")
+        world.machines["n1"].put_file("out", b"")
+        request_again = exporting("k", "out", overwrite=True)
+        await world.on("n1", lambda node: node.export(request_again))
+        found = await world.node("n1").diagnose(query("k"))
+        assert found.failed_export is None
+        assert sorted(node.name for node in found.holders) == ["n0", "n1"]
+
+    in_cluster(test)
+
+
+def test_a_read_that_takes_too_long_is_a_failed_export() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "k", 10)
+
+        async def read_slowly(node: CalledNode) -> None:
+            async with node.reader(query("k"), timeout_s=2.0):
+                await trio.sleep(3.0)
+
+        with pytest.raises(TimedOut) as caught:
+            await world.on("n1", read_slowly)
+        found = await world.node("n1").diagnose(query("k"))
+        assert found.failed_export is not None
+        assert found.failed_export.message == caught.value.message
+
+    in_cluster(test)
+
+
+def test_list_cluster_names_schedulers_when_two_are_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    list_tasks = RecordServer._list_tasks
+    silent: list[NodeId] = []
+
+    async def list_unless_silent(server: RecordServer, peer: Peer, message: ListTasks) -> object:
+        if server.replica.me in silent:
+            await trio.sleep_forever()
+        return await list_tasks(server, peer, message)
+
+    monkeypatch.setattr(RecordServer, "_list_tasks", list_unless_silent)
+
+    async def test(world: World) -> None:
+        silent.extend(world.node(name).services.me for name in ("n1", "n2"))
+        listing = await world.node("n0").list_cluster()
+        assert {node.name for node in listing.silent} == {"n1", "n2"}
+
+    in_cluster(test)

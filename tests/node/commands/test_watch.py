@@ -1,0 +1,188 @@
+"""`watch`: a node tells when a task has new content."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from gossipcache.model.results import Version
+from sim.storage.medium import DiskTiming
+from sim.whole.world import World
+from tests.node.commands.test_replace import content, move
+from tests.node.harness import in_cluster, query
+
+SOON_S = 0.1
+SLOW = DiskTiming(operation_s=0.1)
+
+
+async def next_of(world: World, name: str, after: int, timeout_s: float = 30.0) -> Version | None:
+    """What the node tells to somebody who knows the version `after`."""
+    found = await world.on(
+        name, lambda node: node.next_version(query("latest"), after, timeout_s=timeout_s)
+    )
+    return found.version
+
+
+async def follow(world: World, name: str, seen: list[tuple[float, Version]]) -> None:
+    """Notes each version with the time at which it is told."""
+    after = 0
+    while True:
+        if (found := await next_of(world, name, after)) is not None:
+            seen.append((trio.current_time(), found))
+            after = found.version
+
+
+def test_watchers_on_all_nodes_know_each_new_content_at_once() -> None:
+    async def test(world: World) -> None:
+        seen: dict[str, list[tuple[float, Version]]] = {name: [] for name in world.up()}
+        async with trio.open_nursery() as nursery:
+            for name in seen:
+                nursery.start_soon(follow, world, name, seen[name])
+            await trio.sleep(1)
+            for number in range(3):
+                written = await move(world, f"n{number}", content(number, 100))
+                at = trio.current_time()
+                await trio.sleep(1)
+                for told in seen.values():
+                    assert len(told) == number + 1
+                    assert told[-1][1].digest == written.digest
+                    assert told[-1][0] <= at + SOON_S
+            nursery.cancel_scope.cancel()
+
+    in_cluster(test, nodes=5)
+
+
+def test_of_many_watchers_on_a_node_one_reads_the_record() -> None:
+    async def test(world: World) -> None:
+        seen: list[tuple[float, Version]] = []
+        await move(world, "n0", content(0, 100))
+        async with trio.open_nursery() as nursery:
+            for _ in range(20):
+                nursery.start_soon(follow, world, "n1", seen)
+            await trio.sleep(1)
+            records = world.node("n1").services.records
+            with patch.object(records, "read", wraps=records.read) as asked:
+                await move(world, "n0", content(1, 100))
+                await trio.sleep(1)
+            assert len(seen) == 40
+            assert asked.call_count == 1
+            nursery.cancel_scope.cancel()
+
+    in_cluster(test)
+
+
+def test_others_hear_of_news_if_the_watcher_that_asks_goes_away() -> None:
+    async def test(world: World) -> None:
+        first = await move(world, "n0", content(0, 100))
+        known = await next_of(world, "n1", 0)
+        assert known is not None
+        assert known.digest == first.digest
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(next_of, world, "n1", known.version, 1.0)
+            await trio.sleep(0.5)
+            nursery.start_soon(next_of, world, "n1", known.version)
+            await trio.sleep(0.8)
+            await move(world, "n0", content(1, 100))
+            at = trio.current_time()
+        assert trio.current_time() <= at + SOON_S
+
+    in_cluster(test)
+
+
+def test_expired_content_is_no_news() -> None:
+    async def test(world: World) -> None:
+        await move(world, "n0", content(0, 100), ttl_s=5.0)
+        assert await next_of(world, "n1", 0) is not None
+        await trio.sleep(6)
+        assert await next_of(world, "n1", 0, timeout_s=1.0) is None
+
+    in_cluster(test)
+
+
+def test_a_slow_watcher_gets_the_newest_version_only() -> None:
+    async def test(world: World) -> None:
+        first = await move(world, "n0", content(0, 100))
+        known = await next_of(world, "n1", 0)
+        assert known is not None
+        assert known.digest == first.digest
+        for number in (1, 2):
+            last = await move(world, "n0", content(number, 100))
+        newest = await next_of(world, "n1", known.version)
+        assert newest is not None
+        assert newest.digest == last.digest
+        assert await next_of(world, "n1", newest.version, timeout_s=1.0) is None
+
+    in_cluster(test)
+
+
+def test_a_longer_life_and_a_deletion_are_no_news() -> None:
+    async def test(world: World) -> None:
+        await move(world, "n0", content(0, 100), replace=False, ttl_s=1000.0)
+        known = await next_of(world, "n1", 0)
+        assert known is not None
+        await move(world, "n1", content(0, 100), replace=False)
+        assert await next_of(world, "n2", known.version, timeout_s=1.0) is None
+        found = await world.on("n2", lambda node: node.history(query("latest")))
+        assert [one.digest for one in found.versions] == 2 * [known.digest]
+        await world.delete("n0", "latest")
+        assert await next_of(world, "n2", known.version, timeout_s=1.0) is None
+        again = await move(world, "n0", content(1, 100))
+        newest = await next_of(world, "n2", known.version)
+        assert newest is not None
+        assert newest.digest == again.digest
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize("dies", [0, 1, 2])
+def test_the_death_of_a_scheduler_hides_no_version(dies: int) -> None:
+    async def test(world: World) -> None:
+        await move(world, "n0", content(0, 100))
+        owner, replicas, (watcher, writer) = await world.owner_of("n0", "latest")
+        replicas = [owner, *replicas]
+        seen: list[tuple[float, Version]] = []
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(follow, world, watcher, seen)
+            await trio.sleep(1)
+            await world.kill(replicas[dies])
+            written = await move(world, writer, content(1, 100))
+            await trio.sleep(2)
+            assert seen[-1][1].digest == written.digest
+            nursery.cancel_scope.cancel()
+
+    in_cluster(test, nodes=5)
+
+
+@pytest.mark.parametrize("old_holder_dies", [False, True])
+def test_who_looks_as_soon_as_a_name_has_moved_sees_where_the_content_is(
+    old_holder_dies: bool,
+) -> None:
+    """The record names the new content some time before its holder is known."""
+
+    async def test(world: World) -> None:
+        await move(world, "n0", content(0, 100))
+        if old_holder_dies:
+            await world.kill("n0")
+        watchers, looked = world.up(), list[str]()
+
+        async def look(name: str) -> None:
+            known = await next_of(world, name, 0)
+            assert known is not None
+            newest = await next_of(world, name, known.version)
+            found = await world.on(name, lambda node: node.stat(query("latest")))
+            assert newest is not None
+            assert found.digest == newest.digest
+            assert [one.name for one in found.holders] == ["n1"]
+            looked.append(name)
+
+        async with trio.open_nursery() as nursery:
+            for name in watchers:
+                nursery.start_soon(look, name)
+            await trio.sleep(10)  # Then a missing copy counts as lost.
+            world.machines["n1"].disk.medium.timing = SLOW
+            await move(world, "n1", content(1, 100))
+        assert sorted(looked) == sorted(watchers)
+
+    in_cluster(test, nodes=5)

@@ -1,0 +1,335 @@
+"""Errors name the real cause: an export without a giving holder ends in time and names each one,
+and a task that does not exist is told from one that expired, was deleted, or has a tag."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+import trio
+
+from gossipcache.errors import GossipcacheError, TaskNotFound, TimedOut
+from gossipcache.model.config import TransferConfig
+from gossipcache.model.ids import NodeId
+from gossipcache.model.results import ClockView
+from gossipcache.node.cluster.health_checks import read_clock
+from gossipcache.node.commands import stat as inspecting
+from gossipcache.node.content import availability
+from gossipcache.node.content.fetch import announce
+from gossipcache.node.context import Services
+from gossipcache.requests import TaskQuery
+from gossipcache.schedule.client import HolderInfo
+from sim.faults import AnyFault
+from sim.faults.disk import ReadError
+from sim.faults.network import Isolation, StreamsBlocked
+from sim.faults.nodes import Kill, Pause
+from sim.faults.time import ClockSkew
+from sim.injection.injector import Injector
+from tests.node.harness import PIECE_BYTES, World, exporting, forget, in_cluster, query, read
+
+SIZE = 4 * PIECE_BYTES
+FOR_EVER_S = 500.0
+
+
+class Failure:
+    """The error of a verb, and after how long it came."""
+
+    def __init__(self, error: GossipcacheError, after_s: float) -> None:
+        self.code, self.text, self.after_s = error.exit_code, error.message, after_s
+
+
+async def failure(work: Callable[[], object]) -> Failure:
+    started = trio.current_time()
+    try:
+        await work()  # type: ignore[misc]
+    except GossipcacheError as error:
+        return Failure(error, trio.current_time() - started)
+    raise AssertionError("it succeeded")
+
+
+async def failed_export(world: World, name: str) -> Failure:
+    world.machines[name].put_file("other", b"")
+    failed = await failure(
+        lambda: world.on(name, lambda node: node.export(exporting("report", "out")))
+    )
+    assert read(world, name, "out") is None
+    return failed
+
+
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [
+        (StreamsBlocked(node="n0", for_s=FOR_EVER_S), "n0 10.0.0.1:7100 cannot be reached"),
+        (Pause(node="n0", for_s=FOR_EVER_S), "n0 10.0.0.1:7100"),
+        (Kill(node="n0"), "its only copy is on n0 10.0.0.1:7100, offline since"),
+        (ReadError(node="n0", count=10**6, for_s=FOR_EVER_S), "its disk cannot be read"),
+    ],
+    ids=["a firewall", "a frozen holder", "a dead holder", "a bad disk"],
+)
+def test_an_export_names_the_holder_that_cannot_give(fault: AnyFault, cause: str) -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        await Injector(world).inject(fault)
+        failed = await failed_export(world, "n1")
+        assert cause in failed.text
+        assert failed.code == 4
+        assert failed.after_s <= 60.0
+
+    in_cluster(test)
+
+
+def test_damage_of_the_only_copy_is_told_at_once_and_by_stat_too() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        store = world.node("n0").services.store
+        world.machines["n0"].disk.rot(store.data_path(store.tasks()[0].task_id), 5)
+        for name in ("n1", "n0"):
+            failed = await failed_export(world, name)
+            assert "damaged" in failed.text
+            assert (failed.code, failed.after_s < 10.0) == (6, True)
+        stat = await failure(lambda: world.on("n1", lambda node: node.stat(query("report"))))
+        assert stat.code == 6
+
+    in_cluster(test)
+
+
+def test_a_timeout_of_the_user_names_who_was_waited_for() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        await world.kill("n0")
+        await world.wait_views(2)
+        with pytest.raises(TimedOut, match=r"waited for n0 10.0.0.1:7100 \(offline since"):
+            await world.export("n1", "report", timeout_s=5.0)
+
+    in_cluster(test)
+
+
+def test_a_wrong_clock_of_the_holder_keeps_nobody_from_its_copy() -> None:
+    async def test(world: World) -> None:
+        await Injector(world).inject(ClockSkew(node="n0", by_s=-7200.0, for_s=FOR_EVER_S))
+        await world.import_content("n0", "report", SIZE)
+        await world.export("n1", "report")
+
+    in_cluster(test)
+
+
+def test_a_lone_node_tells_at_once_that_its_copy_is_damaged() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        store = world.node("n0").services.store
+        world.machines["n0"].disk.rot(store.data_path(store.tasks()[0].task_id), 5)
+        failed = await failed_export(world, "n0")
+        assert "this node" in failed.text
+        assert (failed.code, failed.after_s < 3.0) == (6, True)
+
+    in_cluster(test, nodes=1)
+
+
+def test_a_holder_that_comes_back_in_time_is_waited_for() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        await world.kill("n0")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.export, "n1", "report")
+            await trio.sleep(30.0)
+            await world.start("n0")
+
+    in_cluster(test)
+
+
+def test_a_holder_that_comes_back_in_time_is_waited_for_although_another_is_gone_for_long() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        await world.export("n1", "report", sync=True)
+        await world.kill("n1")
+        await trio.sleep(TransferConfig().no_progress_s + 15)
+        await world.kill("n0")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.export, "n2", "report")
+            await trio.sleep(20)
+            await world.start("n0")
+
+    in_cluster(test)
+
+
+def test_the_publisher_may_announce_its_copy_later_than_the_record() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        publisher = world.node("n0").services
+        (stored,) = publisher.store.tasks()
+        publisher.announcer.drop(stored.task_id)
+        await trio.sleep(10.0)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.export, "n1", "report")
+            await trio.sleep(4.0)
+            announce(publisher, stored.task_id)
+
+    in_cluster(test)
+
+
+def test_the_only_copy_is_named_by_whoever_joined_after_its_node_died() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        await world.export("n3", "report", sync=True)
+        await world.on("n0", lambda node: node.delete(forget("report", local=True)))
+        await world.kill("n3")
+        await world.wait_views(3)
+        await trio.sleep(60.0)
+        failed = await failed_export(world, "n1")
+        assert "its only copy is on n3 10.0.0.4:7100, offline since" in failed.text
+        assert (failed.code, failed.after_s < 10.0) == (4, True)
+        stat = await failure(lambda: world.on("n2", lambda node: node.stat(query("report"))))
+        assert (stat.code, stat.text) == (failed.code, failed.text)
+
+    in_cluster(test, nodes=4)
+
+
+def test_many_silent_holders_are_asked_side_by_side_and_not_all_named(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """One member can make many keys, and announce the task with each of them."""
+
+    async def be_silent(*_args: object, **_options: object) -> None:
+        await trio.sleep(3.0)
+        raise TimedOut("no answer")
+
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        services = world.node("n0").services
+        (stored,) = services.store.tasks()
+        holders = [HolderInfo(NodeId(bytes([n] * 16)), 4, complete=True) for n in range(1, 100)]
+        monkeypatch.setattr(availability, "read_clock", be_silent)
+        monkeypatch.setattr(services.membership, "is_alive", lambda _node: True)
+        started = trio.current_time()
+        lost = await availability.lost_copies(services, stored.signed, holders)
+        assert trio.current_time() - started < 3.1
+        assert [copy.why for copy in lost[:16]] == ["does not answer"] * 16
+        assert [copy.where for copy in lost[16:]] == ["83 more"]
+
+    in_cluster(test)
+
+
+def test_not_found_tells_its_causes_apart() -> None:
+    async def test(world: World) -> None:
+        async def why(cid: str, tag: str = "") -> str:
+            failed = await failure(
+                lambda: world.on("n1", lambda node: node.stat(TaskQuery(cid, tag)))
+            )
+            assert failed.code == 3
+            return failed.text
+
+        await world.import_content("n0", "model", SIZE, tag="v1")
+        await world.import_content("n0", "short", SIZE, ttl_s=30.0)
+        await world.import_content("n0", "gone", SIZE)
+        await world.delete("n2", "gone")
+        await trio.sleep(31.0)
+        assert await why("model") == "no task 'model' (model has tag v1)"
+        assert (
+            await why("short", "v1")
+            == "no task 'short' with tag 'v1' (nobody in the cluster knows it)"
+        )
+        assert "it expired at 08:" in await why("short")
+        assert "it was deleted by n2 at 08:" in await why("gone")
+        assert await why("other") == "no task 'other' (nobody in the cluster knows it)"
+
+    in_cluster(test)
+
+
+def test_nobody_who_gave_no_tag_is_told_to_leave_it_out() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "model", SIZE)
+        absent = await world.on(
+            "n0", lambda node: availability.why_absent(node.services, query("model"))
+        )
+        assert "nobody in the cluster knows it" in str(absent)
+
+    in_cluster(test)
+
+
+def test_a_tag_in_a_command_to_copy_is_quoted() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "model", SIZE, tag="$(reboot)")
+        with pytest.raises(TaskNotFound) as caught:
+            await world.on("n1", lambda node: node.stat(query("model")))
+        assert "-t '$(reboot)'" in caught.value.hint
+
+    in_cluster(test)
+
+
+def test_one_fast_clock_ends_no_task() -> None:
+    async def test(world: World) -> None:
+        await Injector(world).inject(ClockSkew(node="n1", by_s=700.0, for_s=FOR_EVER_S))
+        await world.import_content("n0", "short", SIZE, ttl_s=300.0)
+        await world.stat("n1", "short")
+
+    in_cluster(test)
+
+
+def test_a_node_that_sees_nobody_says_so() -> None:
+    async def test(world: World) -> None:
+        await Injector(world).inject(Isolation(node="n1", for_s=FOR_EVER_S))
+        await trio.sleep(60.0)
+        stat = await failure(lambda: world.on("n1", lambda node: node.stat(query("report"))))
+        assert "this node sees no other member" in stat.text
+        assert stat.code == 4
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [StreamsBlocked(node="n0", for_s=FOR_EVER_S), Pause(node="n0", for_s=FOR_EVER_S)],
+    ids=["a firewall", "a frozen holder"],
+)
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_stat_tells_soon_that_the_only_holder_does_not_answer(fault: AnyFault, nodes: int) -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        await Injector(world).inject(fault)
+        alone = await failure(lambda: world.on("n1", lambda node: node.stat(query("report"))))
+        assert "n0 10.0.0.1:7100" in alone.text
+        assert (alone.code, alone.after_s < 2.0) == (4, True)
+
+    in_cluster(test, nodes=nodes)
+
+
+def test_stat_marks_a_holder_that_has_just_died() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        await world.export("n1", "report", sync=True)
+        await world.kill("n0")
+        found = await world.stat("n2", "report")
+        assert {one.name: one.reachable for one in found.holders} == {"n0": False, "n1": True}
+
+    in_cluster(test)
+
+
+def test_stat_asks_no_holder_that_has_just_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked: list[NodeId] = []
+
+    async def count(services: Services, node: NodeId, *, dials: bool = False) -> ClockView:
+        asked.append(node)
+        return await read_clock(services, node, dials=dials)
+
+    async def test(world: World) -> None:
+        await world.import_content("n0", "report", SIZE)
+        monkeypatch.setattr(inspecting, "read_clock", count)
+        await world.stat("n1", "report")
+        asked.clear()
+        for _ in range(5):
+            assert (await world.stat("n1", "report")).holders[0].reachable
+        assert not asked
+
+    in_cluster(test)
+
+
+def test_stat_finds_an_empty_file_without_its_holder() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "empty", 0)
+        await world.kill("n0")
+        found = await world.stat("n1", "empty")
+        assert [one.reachable for one in found.holders] == [False]
+        await trio.sleep(30.0)
+        assert (await world.stat("n1", "empty")).holders == ()
+
+    in_cluster(test)

@@ -1,0 +1,412 @@
+"""Small content comes with the first answer, and is kept only if it fits the record. What another
+task of this node holds is copied, not fetched."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import closing
+from functools import partial
+from typing import Any
+
+import pytest
+import trio
+
+from gossipcache.errors import GossipcacheError, TaskNotFound
+from gossipcache.model.config import TransferConfig
+from gossipcache.model.ids import task_id_of
+from gossipcache.model.results import ExportResult, Outcome
+from gossipcache.net.interface import Peer
+from gossipcache.node.content.fetch import fetch
+from gossipcache.protocol.messages.transfer import MAX_CONTENT_BYTES, Content, Contents, GetContents
+from gossipcache.requests import ExportRequest, TaskQuery
+from sim.network.fabric import LinkProfile
+from sim.whole.caller import CalledNode
+from sim.whole.witness import put_tree
+from tests.node.harness import (
+    DATA,
+    PIECE_BYTES,
+    World,
+    exporting,
+    forget,
+    importing,
+    in_cluster,
+    node_id,
+    read,
+)
+
+Answer = Callable[[Peer, GetContents], Awaitable[Contents]]
+PARTS = {f"part-{number}": random.Random(number).randbytes(20 * PIECE_BYTES) for number in range(8)}
+CHANGED = {"part-3": random.Random(99).randbytes(20 * PIECE_BYTES)}
+BORDERS = 3 * PIECE_BYTES
+"""A piece with the listing, and one at each end of a changed file."""
+
+
+def content(number: int, size: int = 4096) -> bytes:
+    return (b"content %d " % number * size)[:size]
+
+
+async def import_small(world: World, machine: str, count: int, size: int = 4096) -> None:
+    requests = [
+        importing(
+            world.machines[machine].put_file(f"file {one}", content(one, size)), f"task {one}"
+        )
+        for one in range(count)
+    ]
+    failed: list[Outcome] = []
+
+    def tell(_number: int, outcome: Outcome) -> None:
+        if isinstance(outcome, GossipcacheError):
+            failed.append(outcome)
+
+    await world.on(machine, lambda node: node.import_files(requests, tell))
+    assert not failed
+
+
+async def export_all(world: World, machine: str, count: int) -> list[Outcome]:
+    """What came of each, in order."""
+    world.machines[machine].put_file("anything", b"")  # makes the folder
+    requests: list[ExportRequest] = [exporting(f"task {one}", f"out {one}") for one in range(count)]
+    found: dict[int, Outcome] = {}
+    await world.on(machine, lambda node: node.export_files(requests, found.__setitem__))
+    return [found[number] for number in range(count)]
+
+
+async def export_one(world: World, machine: str, number: int) -> ExportResult:
+    world.machines[machine].put_file("anything", b"")
+    request = exporting(f"task {number}", f"out {number}")
+    result = await world.on(machine, lambda node: node.export(request))
+    assert read(world, machine, f"out {number}") == content(number, result.size)
+    return result
+
+
+def value(world: World, machine: str, name: str) -> int:
+    return world.node(machine).metrics.value(name)
+
+
+def answering(world: World, machine: str, answer: Callable[[Answer], Answer]) -> None:
+    """Has a node answer `GetContents` of others in its own way."""
+    links: Any = world.node(machine).services.links
+    handlers = links._links._handlers._handlers
+    handlers[GetContents] = answer(handlers[GetContents])
+
+
+def altered(honest: Answer) -> Answer:
+    async def lie(peer: Peer, message: GetContents) -> Contents:
+        true = await honest(peer, message)
+        return Contents(
+            contents=tuple(
+                Content(one.manifest_name, one.data[:-1] + b"!", ()) if one.data else one
+                for one in true.contents
+            )
+        )
+
+    return lie
+
+
+def test_a_small_file_comes_in_a_reply_and_makes_a_holder() -> None:
+    async def test(world: World) -> None:
+        await import_small(world, "n0", 1)
+        result = await export_one(world, "n1", 0)
+        assert result.sources[0].node == node_id(world, "n0")
+        assert result.bytes_by_source == {node_id(world, "n0"): 4096}
+        assert result.resumed_bytes == 0
+        assert value(world, "n0", "contents_sent") == 1
+        assert value(world, "n0", "piece_channels") == 0
+        found = await world.stat("n2", "task 0")
+        assert {holder.name for holder in found.holders if holder.complete} == {"n0", "n1"}
+
+    in_cluster(test)
+
+
+def test_the_first_read_of_a_small_task_takes_one_round_trip() -> None:
+    async def test(world: World) -> None:
+        await import_small(world, "n0", 2)
+        world.fabric.profile = LinkProfile(latency_s=0.05)
+        for number in range(2):  # Nodes that have not spoken yet connect first.
+            started = trio.current_time()
+            async with world.node("n1").reader(TaskQuery(f"task {number}")) as reader:
+                assert await reader.read(0, reader.size) == content(number)
+            took_s = trio.current_time() - started
+        assert 0.1 <= took_s < 0.15
+        assert value(world, "n0", "piece_channels") == 0
+
+    in_cluster(test, nodes=2)
+
+
+@pytest.mark.parametrize("size", [0, 1, MAX_CONTENT_BYTES])
+def test_it_comes_so_up_to_64_kib(size: int) -> None:
+    async def test(world: World) -> None:
+        await import_small(world, "n0", 2, size)
+        for outcome in await export_all(world, "n1", 2):
+            assert isinstance(outcome, ExportResult), outcome
+            assert outcome.size == size
+        assert read(world, "n1", "out 1") == content(1, size)
+        assert value(world, "n0", "contents_sent") == 2
+        assert value(world, "n0", "piece_channels") == 0
+
+    in_cluster(test)
+
+
+def test_what_is_larger_is_downloaded() -> None:
+    async def test(world: World) -> None:
+        await import_small(world, "n0", 1, MAX_CONTENT_BYTES + 1)
+        await export_one(world, "n1", 0)
+        assert value(world, "n0", "contents_sent") == 0
+        assert value(world, "n0", "piece_channels") > 0
+
+    in_cluster(test)
+
+
+def test_many_come_in_few_replies_from_whoever_holds_them() -> None:
+    """Most replicas of these tasks hold none of them: they name who does."""
+
+    async def test(world: World) -> None:
+        await import_small(world, "n0", 200)
+        for outcome in await export_all(world, "n4", 200):
+            assert isinstance(outcome, ExportResult), outcome
+            assert [source.name for source in outcome.sources] == ["n0"]
+        assert [read(world, "n4", f"out {one}") for one in (0, 99, 199)] == [
+            content(one) for one in (0, 99, 199)
+        ]
+        assert value(world, "n0", "contents_sent") == 200
+        assert value(world, "n0", "piece_channels") == 0
+        announced = world.node("n4").services.announcer
+        await trio.sleep(1.0)
+        tasks = world.node("n4").services.store.tasks()
+        assert len(tasks) == 200
+        assert all(announced.is_taken(task.task_id) for task in tasks)
+
+    in_cluster(test, nodes=5)
+
+
+def test_wrong_content_is_not_kept() -> None:
+    async def test(world: World) -> None:
+        await import_small(world, "n0", 3)
+        answering(world, "n0", altered)
+        await export_one(world, "n1", 0)
+        for outcome in await export_all(world, "n2", 3):
+            assert isinstance(outcome, ExportResult), outcome
+        assert [read(world, "n2", f"out {one}") for one in range(3)] == list(map(content, range(3)))
+        assert value(world, "n1", "contents_bad") == 1
+        assert value(world, "n2", "contents_bad") >= 2
+        for machine in ("n1", "n2"):
+            store = world.node(machine).services.store
+            assert not [store.verify(task.task_id) for task in store.tasks() if not task.complete]
+            assert all(store.verify(task.task_id) == () for task in store.tasks())
+
+    in_cluster(test)
+
+
+def test_content_of_another_generation_is_not_taken() -> None:
+    async def test(world: World) -> None:
+        await import_small(world, "n0", 1)
+
+        def of_old(honest: Answer) -> Answer:
+            async def answer(peer: Peer, message: GetContents) -> Contents:
+                true = await honest(peer, message)
+                return Contents(
+                    contents=tuple(Content(bytes(32), one.data, ()) for one in true.contents)
+                )
+
+            return answer
+
+        answering(world, "n0", of_old)
+        await export_one(world, "n1", 0)
+        assert value(world, "n1", "contents_bad") == 0
+        assert value(world, "n0", "piece_channels") > 0
+
+    in_cluster(test)
+
+
+def test_a_deletion_while_the_content_comes_wins() -> None:
+    async def test(world: World) -> None:
+        await import_small(world, "n0", 4)
+
+        def after_the_deletion(honest: Answer) -> Answer:
+            async def answer(peer: Peer, message: GetContents) -> Contents:
+                true = await honest(peer, message)
+                for one in range(4):
+                    await world.on("n2", lambda node, one=one: node.delete(forget(f"task {one}")))  # type: ignore[misc]
+                return true
+
+            return answer
+
+        for one in range(4):
+            world.witness.deleting((f"task {one}", ""))
+        answering(world, "n0", after_the_deletion)
+        for outcome in await export_all(world, "n1", 4):
+            if isinstance(outcome, GossipcacheError):
+                assert isinstance(outcome, TaskNotFound)
+        await trio.sleep(20.0)
+        assert not world.node("n1").services.store.tasks()
+        for machine in ("n0", "n1", "n2"):
+            with pytest.raises(TaskNotFound):
+                await world.stat(machine, "task 0")
+
+    in_cluster(test)
+
+
+def never(_honest: Answer) -> Answer:
+    async def answer(_peer: Peer, _message: GetContents) -> Contents:
+        await trio.sleep_forever()
+        raise AssertionError
+
+    return answer
+
+
+def test_if_one_holder_says_nothing_another_one_gives_the_content() -> None:
+    async def test(world: World) -> None:
+        await import_small(world, "n0", 8)
+        await export_all(world, "n2", 8)
+        answering(world, "n0", never)
+        for number in range(8):
+            await export_one(world, "n1", number)
+        assert value(world, "n1", "contents_received") == 8
+
+    in_cluster(test)
+
+
+def test_a_small_copy_that_has_rotted_is_given_to_nobody() -> None:
+    async def test(world: World) -> None:
+        await import_small(world, "n0", 1)
+        await export_one(world, "n1", 0)
+        store = world.node("n1").services.store
+        world.machines["n1"].disk.rot(store.data_path(task_id_of("task 0", "")), 0)
+        await world.on("n1", lambda node: node.export(exporting("task 0", "again")))
+        assert read(world, "n1", "again") == content(0)
+        assert all(store.verify(one.task_id) == () for one in store.tasks() if one.complete)
+
+    in_cluster(test)
+
+
+def test_a_holder_that_answers_more_than_it_was_asked_does_no_harm() -> None:
+    def doubled(honest: Answer) -> Answer:
+        async def answer(peer: Peer, message: GetContents) -> Contents:
+            return Contents(contents=2 * (await honest(peer, message)).contents)
+
+        return answer
+
+    async def test(world: World) -> None:
+        await import_small(world, "n0", 2)
+        answering(world, "n0", doubled)
+        await export_one(world, "n1", 0)
+
+    in_cluster(test)
+
+
+def test_a_holder_that_says_nothing_is_not_waited_for_long() -> None:
+    async def test(world: World) -> None:
+        await import_small(world, "n0", 2)
+        answering(world, "n0", never)
+        started = trio.current_time()
+        result = await export_one(world, "n1", 0)
+        assert result.size == 4096
+        assert trio.current_time() - started < 3.0
+
+    in_cluster(test)
+
+
+def test_the_limits_of_uploads_and_downloads_hold() -> None:
+    async def test(world: World) -> None:
+        await import_small(world, "n0", 64, 16 * 1024)
+        started = trio.current_time()
+        for outcome in await export_all(world, "n1", 64):
+            assert isinstance(outcome, ExportResult), outcome
+        # 1 MiB at 512 KiB/s, but for what may go at once.
+        assert trio.current_time() - started > 1.0
+
+    in_cluster(test, transfer=TransferConfig(upload_rate=512 * 1024))
+
+
+def test_a_target_that_exists_is_left_as_it_is() -> None:
+    async def test(world: World) -> None:
+        await import_small(world, "n0", 2)
+        world.machines["n1"].put_file("out 0", b"mine")
+        first, second = await export_all(world, "n1", 2)
+        assert isinstance(first, GossipcacheError)
+        assert isinstance(second, ExportResult)
+        assert read(world, "n1", "out 0") == b"mine"
+
+    in_cluster(test)
+
+
+async def publish(world: World, cid: str, files: Mapping[str, bytes]) -> None:
+    put_tree(world.machines["n0"].disk, DATA / cid, dict(files))
+    await world.on("n0", lambda node: node.import_file(importing(DATA / cid, cid)))
+
+
+async def fetched_bytes(world: World, cid: str, files: Mapping[str, bytes]) -> int:
+    """Exports a folder on n1. Returns how much came from other nodes."""
+    world.machines["n1"].disk.make_folder(DATA)
+    result = await world.on("n1", lambda node: node.export(exporting(cid, f"{cid}-copy")))
+    for name, content in files.items():
+        assert read(world, "n1", f"{cid}-copy/{name}") == content
+    fetched = sum(result.bytes_by_source.values())
+    assert fetched + result.resumed_bytes == result.size
+    return fetched
+
+
+@pytest.mark.parametrize(
+    ("files", "most_bytes"),
+    [
+        (PARTS | CHANGED, 20 * PIECE_BYTES + BORDERS),
+        ({f"renamed/{name}": content for name, content in PARTS.items()}, BORDERS),
+        (PARTS, 0),
+    ],
+    ids=["one file changed", "all files renamed", "nothing changed"],
+)
+def test_files_of_an_earlier_version_are_not_fetched(
+    files: Mapping[str, bytes], most_bytes: int
+) -> None:
+    async def test(world: World) -> None:
+        await publish(world, "v1", PARTS)
+        await fetched_bytes(world, "v1", PARTS)
+        await publish(world, "v2", files)
+        assert await fetched_bytes(world, "v2", files) <= most_bytes
+
+    in_cluster(test, nodes=2)
+
+
+def test_single_files_are_found_in_folders_and_folders_in_single_files() -> None:
+    async def test(world: World) -> None:
+        await publish(world, "v1", PARTS)
+        await fetched_bytes(world, "v1", PARTS)
+        await world.import_content("n0", "single", 0, content=PARTS["part-5"])
+        assert (await world.export("n1", "single")).bytes_by_source == {}
+
+        await world.import_content("n0", "new", 0, content=CHANGED["part-3"])
+        await world.export("n1", "new")
+        await publish(world, "v2", PARTS | CHANGED)
+        assert await fetched_bytes(world, "v2", PARTS | CHANGED) <= BORDERS
+
+    in_cluster(test, nodes=2)
+
+
+def test_a_damaged_copy_is_fetched_instead() -> None:
+    async def test(world: World) -> None:
+        await publish(world, "v1", PARTS)
+        await fetched_bytes(world, "v1", PARTS)
+        machine, store = world.machines["n1"], world.node("n1").services.store
+        with closing(machine.disk.open(store.data_path(task_id_of("v1", "")), "write")) as file:
+            file.write_at(50 * PIECE_BYTES, bytes(1))
+        await publish(world, "v2", PARTS | CHANGED)
+        fetched = await fetched_bytes(world, "v2", PARTS | CHANGED)
+        assert fetched == pytest.approx(21 * PIECE_BYTES + BORDERS, abs=2 * PIECE_BYTES)
+
+    in_cluster(test, nodes=2)
+
+
+def test_content_that_was_replaced_is_not_waited_for() -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "name", 3 * PIECE_BYTES)
+        (old,) = world.node("n0").services.store.tasks()
+        path = world.machines["n0"].put_file("new", b"new")
+        request = importing(path, "name", replace=True)
+        await world.on("n0", partial(CalledNode.import_file, request=request))
+        started = trio.current_time()
+        with pytest.raises(TaskNotFound, match="'name' has other content now"):
+            await fetch(world.node("n1").services, old.signed)
+        assert trio.current_time() - started < 3.0
+
+    in_cluster(test)

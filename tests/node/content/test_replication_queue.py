@@ -1,0 +1,164 @@
+"""A peer publishes a false manifest under a cid that names its content. The content wins."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Awaitable, Callable
+from contextlib import closing
+
+import pytest
+import trio
+
+from gossipcache.errors import IntegrityError, NodeUnreachable
+from gossipcache.node.content.fetch import announce
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.messages.records import RecordsWritten, TaskChange, WriteRecords
+from gossipcache.protocol.messages.replication import CopyState, KeepCopy
+from gossipcache.transfer.store.store import Store
+from sim.whole.caller import CalledNode
+from sim.whole.machine import Machine
+from tests.fakes.env import START_S
+from tests.fakes.manifests import manifest_for, tree_of
+from tests.node.harness import PIECE_BYTES
+from tests.security.governed import Governed, governed
+from tests.security.test_bad_members import with_liar
+
+CONTENT = b"the true content" * 20_000
+FALSE = bytes(len(CONTENT))
+CID = f"sha256:{hashlib.sha256(CONTENT).hexdigest()}"
+PEER = "n4"
+LATER = int(1000 * START_S) + 100_000
+
+
+def with_peers(test: Callable[[Governed, Machine], Awaitable[None]]) -> None:
+    """Runs `test` with three schedulers, the liar `n3` and another peer, `n4`."""
+
+    async def main(cluster: Governed) -> None:
+        liar = await with_liar(cluster, ("peer",))
+        await cluster.decide("n0", write="publisher")
+        assert cluster.add_member(("peer",)).name == PEER
+        await cluster.world.start(PEER)
+        await cluster.world.wait_views(5)
+        await test(cluster, liar)
+
+    governed(main)
+
+
+def lie_of(liar: Machine, content: bytes = b"", **fields: object) -> SignedManifest:
+    """A manifest that the liar signs. It has the digest of the true content, and the pieces of
+    `content`."""
+    cluster_id = liar.cluster.cluster_id
+    known = {"cid": CID, "digest": CID, "publisher": liar.identity, "cluster_id": cluster_id}
+    return manifest_for(content, **{**known, **fields})
+
+
+async def publish(cluster: Governed, liar: Machine, lie: SignedManifest, **fields: object) -> None:
+    change = TaskChange(task_id=lie.task_id, write_id=lie.name[:8], manifest=lie.signed, **fields)  # type: ignore[arg-type]
+    await cluster.ask(liar.name, "n0", WriteRecords(changes=(change,)), RecordsWritten)
+
+
+async def hold(cluster: Governed, liar: Machine, lie: SignedManifest, content: bytes) -> None:
+    """The liar serves the content of its manifest."""
+
+    def adopt(store: Store) -> None:
+        staging = store.stage()
+        with closing(liar.disk.open(staging.data, "create")) as file:
+            file.write_at(0, content)
+        store.adopt(staging, lie, tree_of(content), published=True)
+
+    async def announce_it(node: CalledNode) -> None:
+        adopt(node.services.store)
+        announce(node.services, lie.task_id)
+        await trio.sleep(1)
+
+    cluster.world.witness.model.stored.pop(lie.task_id.hex(), None)  # It may send other bytes.
+    await cluster.world.on(liar.name, announce_it)
+
+
+async def import_true(cluster: Governed, name: str) -> None:
+    await cluster.world.import_content(name, CID, 0, content=CONTENT)
+
+
+async def publisher(cluster: Governed) -> str:
+    return cluster.world.name_of((await cluster.world.stat("n0", CID)).publisher)
+
+
+@pytest.mark.parametrize("importer", ["n1", PEER])
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"size": len(CONTENT)},
+        {"size": 50 * 2**20, "piece_size": 2**20},
+        {"piece_size": PIECE_BYTES},
+    ],
+)
+def test_an_import_replaces_it(importer: str, wrong: dict[str, int]) -> None:
+    async def test(cluster: Governed, liar: Machine) -> None:
+        await publish(cluster, liar, lie_of(liar, FALSE, **wrong))
+        with pytest.raises(NodeUnreachable):
+            await cluster.world.export("n2", CID)
+        await import_true(cluster, importer)
+        await publish(cluster, liar, lie_of(liar, FALSE, **wrong, generation=LATER))
+        await cluster.world.export("n2", CID)
+        assert await publisher(cluster) == importer
+
+    with_peers(test)
+
+
+def test_readers_never_get_false_bytes_and_then_the_true_ones() -> None:
+    async def test(cluster: Governed, liar: Machine) -> None:
+        lie = lie_of(liar, FALSE)
+        await publish(cluster, liar, lie)
+        await hold(cluster, liar, lie, FALSE)
+        with pytest.raises(IntegrityError):
+            await cluster.world.export("n2", CID)
+        await import_true(cluster, PEER)
+        await cluster.world.export("n2", CID)
+
+    with_peers(test)
+
+
+def test_an_export_that_has_begun_gets_the_true_content() -> None:
+    async def test(cluster: Governed, liar: Machine) -> None:
+        await publish(cluster, liar, lie_of(liar, FALSE))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cluster.world.export, "n2", CID)
+            await trio.sleep(0.5)
+            await import_true(cluster, PEER)
+
+    with_peers(test)
+
+
+def test_of_many_importers_all_succeed() -> None:
+    async def test(cluster: Governed, liar: Machine) -> None:
+        await publish(cluster, liar, lie_of(liar, FALSE))
+        async with trio.open_nursery() as nursery:
+            for name in ("n0", "n1", "n2", PEER):
+                nursery.start_soon(import_true, cluster, name)
+        await cluster.world.export("n2", CID)
+
+    with_peers(test)
+
+
+@pytest.mark.parametrize("content", [FALSE, CONTENT], ids=["false", "true"])
+def test_a_peer_replaces_no_true_manifest(content: bytes) -> None:
+    """Also not by one that is true, but has other pieces."""
+
+    async def test(cluster: Governed, liar: Machine) -> None:
+        await import_true(cluster, PEER)
+        lie = lie_of(liar, content, generation=LATER)
+        await hold(cluster, liar, lie, content)
+        for name in cluster.honest:
+            question = KeepCopy(manifest=lie.signed, wait=True)
+            await cluster.ask(liar.name, name, question, CopyState)
+        standing = await cluster.world.on(
+            "n0", lambda node: node.services.records.read(lie.task_id, timeout_s=5.0)
+        )
+        assert standing is not None
+        assert standing.manifest is not None
+        await publish(cluster, liar, lie, is_restore=True, disproves=standing.manifest.name)
+        await trio.sleep(30)
+        assert await publisher(cluster) == PEER
+        await cluster.world.export("n2", CID)
+
+    with_peers(test)

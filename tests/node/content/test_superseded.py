@@ -1,0 +1,155 @@
+"""Replaced content stays for a while, so that only what has changed travels."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from gossipcache.errors import TaskNotFound
+from gossipcache.model.config import StoreConfig
+from gossipcache.node.content import eviction
+from sim.storage.medium import Defect
+from sim.whole.caller import CalledNode
+from sim.whole.witness import Tree, put_tree
+from tests.node.commands.test_replace import SIZE, content, move, seen_by
+from tests.node.harness import DATA, PIECE_BYTES, World, exporting, importing, in_cluster, query
+
+GC_S = 75.0
+"""Within this time each node has tidied its store."""
+FILE_BYTES = 8 * PIECE_BYTES
+FOLDER: Tree = {f"{number}": content(number, FILE_BYTES) for number in range(8)}
+
+
+async def put(world: World, name: str, tree: Tree) -> None:
+    """n0 imports its folder `name` with these files as `latest`."""
+    put_tree(world.machines["n0"].disk, DATA / name, tree)
+    request = importing(DATA / name, "latest", replace=True)
+    await world.on("n0", partial(CalledNode.import_file, request=request))
+
+
+async def received(world: World, name: str) -> int:
+    """Exports `latest` to n1. Returns the number of bytes that came from other nodes."""
+    result = await world.on("n1", lambda node: node.export(exporting("latest", name)))
+    return sum(result.bytes_by_source.values())
+
+
+def kept(world: World, name: str = "n1") -> int:
+    """How much replaced content a node still has."""
+    return len(world.node(name).services.store.earlier())
+
+
+async def replace(world: World) -> None:
+    """Gives `latest` new content. n1 keeps the old content for now."""
+    await move(world, "n0", content(0))
+    await seen_by(world, "n1")
+    await move(world, "n0", content(1))
+    await trio.sleep(GC_S)
+    assert kept(world) == 1
+
+
+async def at_once(_: World) -> None:
+    """n1 has not heard of the new content."""
+
+
+async def later(world: World) -> None:
+    """n1 has heard of the new content, and has tidied its store."""
+    await trio.sleep(2 * GC_S)
+    assert not world.node("n1").list_tasks()
+
+
+async def after_a_restart(world: World) -> None:
+    await later(world)
+    await world.kill("n1")
+    await world.start("n1")
+
+
+@pytest.mark.parametrize("when", [at_once, later, after_a_restart])
+def test_of_a_folder_that_is_replaced_only_the_changed_file_travels(
+    when: Callable[[World], Awaitable[None]],
+) -> None:
+    async def test(world: World) -> None:
+        world.machines["n1"].disk.make_folder(DATA)
+        await put(world, "old", FOLDER)
+        assert await received(world, "first") > 8 * FILE_BYTES
+        await put(world, "new", FOLDER | {"3": content(9, FILE_BYTES)})
+        await when(world)
+        # The listing, and the pieces that hold the end of one file and the start of the next.
+        assert await received(world, "second") <= FILE_BYTES + 2 * PIECE_BYTES
+        await trio.sleep(GC_S)
+        assert kept(world) == 0
+
+    in_cluster(test)
+
+
+def test_of_a_large_file_only_the_changed_pieces_travel() -> None:
+    async def test(world: World) -> None:
+        world.machines["n1"].disk.make_folder(DATA)
+        old = bytearray(b"".join(content(number, PIECE_BYTES) for number in range(20)))
+        await move(world, "n0", bytes(old))
+        await received(world, "first")
+        old[5 * PIECE_BYTES] ^= 1
+        await move(world, "n0", bytes(old) + b"more")
+        assert await received(world, "second") == PIECE_BYTES + len(b"more")
+
+    in_cluster(test)
+
+
+def test_replaced_content_that_nobody_needs_goes_in_the_end() -> None:
+    async def test(world: World) -> None:
+        await replace(world)
+        with pytest.raises(TaskNotFound):
+            await world.on("n1", lambda node: node.export(exporting("latest", "out", local=True)))
+        await trio.sleep(2 * GC_S)
+        assert kept(world) == 0
+
+    with patch.object(eviction, "KEPT_S", int(1.5 * GC_S)):
+        in_cluster(test)
+
+
+def test_a_deletion_drops_replaced_content_too() -> None:
+    async def test(world: World) -> None:
+        await replace(world)
+        await world.delete("n0", "latest")
+        await trio.sleep(GC_S)
+        assert kept(world) == 0
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize("is_disk_full", [False, True])
+def test_replaced_content_is_the_first_to_make_room(is_disk_full: bool) -> None:
+    async def test(world: World) -> None:
+        await world.import_content("n0", "other", SIZE)
+        await move(world, "n0", content(0))
+        await world.export("n1", "other")
+        await seen_by(world, "n1")
+        await move(world, "n0", content(1))
+        await trio.sleep(GC_S)
+        assert kept(world) == 1
+        if is_disk_full:
+            disk = world.machines["n1"].disk
+            disk.medium.capacity_bytes += 3 * SIZE // 2 - disk.free_bytes(DATA)
+        await world.import_content("n1", "mine", SIZE)
+        assert kept(world) == 0
+        assert {task.cid for task in world.node("n1").list_tasks()} == {"mine", "other"}
+        assert await world.on("n1", lambda node: node.stat(query("latest")))
+
+    quota_bytes = None if is_disk_full else 2 * SIZE + PIECE_BYTES
+    in_cluster(test, store=StoreConfig(quota_bytes=quota_bytes))
+
+
+def test_an_import_finds_room_though_the_disk_does_not_remove_replaced_content_at_once() -> None:
+    async def test(world: World) -> None:
+        await replace(world)
+        await world.import_content("n0", "other", SIZE)
+        await world.export("n1", "other")
+        assert kept(world) == 1
+        world.machines["n1"].disk.medium.defects.append(Defect(fails="remove", count=1))
+        await world.import_content("n1", "new", SIZE)
+        assert "new" in [task.cid for task in world.node("n1").list_tasks()]
+
+    in_cluster(test, store=StoreConfig(quota_bytes=2 * SIZE + PIECE_BYTES))

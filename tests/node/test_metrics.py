@@ -1,0 +1,71 @@
+"""A node measures its verbs, and its gauges say how it is."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from gossipcache.errors import TaskNotFound
+from sim.whole.caller import CalledNode
+from tests.node.harness import PIECE_BYTES, World, importing, in_cluster, node_id, query
+
+CONTENT = b"x" * 3 * PIECE_BYTES
+
+
+def test_verbs_and_first_bytes_are_timed() -> None:
+    async def test(world: World) -> None:
+        path = world.machines["n0"].put_file("in", CONTENT)
+        request = importing(path, "k")
+        await world.on("n0", partial(CalledNode.import_file, request=request))
+        with pytest.raises(TaskNotFound):
+            await world.on("n1", lambda node: node.stat(query("none")))
+
+        async def read_twice(node: CalledNode) -> None:
+            async with node.reader(query("k")) as reader:
+                assert await reader.read(0, len(CONTENT)) == CONTENT
+                await reader.read(0, 1)
+
+        await world.on("n1", read_twice)
+        timed = world.node("n0").metrics.histograms
+        assert sum(timed["verb_seconds", "import", "ok"].counts) == 1
+        timed = world.node("n1").metrics.histograms
+        assert sum(timed["verb_seconds", "stat", "not_found"].counts) == 1
+        assert sum(timed["first_byte_seconds",].counts) == 1
+        assert 0 < timed["first_byte_seconds",].sum_s < 1
+
+    in_cluster(test)
+
+
+def test_gauges_show_the_store_and_the_members() -> None:
+    async def test(world: World) -> None:
+        path = world.machines["n0"].put_file("in", CONTENT)
+        request = importing(path, "k")
+        await world.on("n0", partial(CalledNode.import_file, request=request))
+        gauges = (await world.node("n0").measure()).gauges
+        assert gauges["members", "alive"] == 3
+        assert gauges["tasks", "complete"] == 1
+        assert gauges["tasks", "partial"] == gauges["downloads",] == 0
+        assert len(CONTENT) <= gauges["store_used_bytes",] < gauges["store_quota_bytes",]
+        assert gauges["disk_free_bytes",] > 0
+        assert gauges["node_info", node_id(world, "n0"), "n0", "", "peer,scheduler"] == 1
+
+    in_cluster(test)
+
+
+def test_a_task_that_no_node_can_copy_is_counted_as_short() -> None:
+    async def test(world: World) -> None:
+        path = world.machines["n0"].put_file("in", CONTENT)
+        request = importing(path, "k", copies=3)
+        await world.on("n0", partial(CalledNode.import_file, request=request))
+        nodes = [world.node(name) for name in ("n0", "n1")]
+
+        def short() -> float:
+            return sum(node.metrics.gauges["tasks_short_of_copies",] for node in nodes)
+
+        await world.until("reviewed", lambda: True, 100.0)
+        assert short() == 0
+        await world.kill("n2")
+        await world.until("one task is short of copies", lambda: short() == 1, 200.0)
+
+    in_cluster(test)

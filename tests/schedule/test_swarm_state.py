@@ -1,0 +1,27 @@
+"""The parents that a child does not accept."""
+
+from __future__ import annotations
+
+from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.schedule.swarm_state import MAX_BANS, Child
+
+
+def test_a_ban_ends_in_time_or_when_there_are_too_many() -> None:
+    child = Child(
+        node_id=NodeId(bytes(16)),
+        task_id=TaskId(bytes(16)),
+        session=1,
+        manifest_name=bytes(32),
+        piece_count=8,
+        have=0,
+        lease_until=1e9,
+    )
+    parents = [NodeId(bytes([number]) * 16) for number in range(1, MAX_BANS + 2)]
+    for parent in parents[:-1]:
+        child.ban(parent, now=1.0, pause_s=4.0)
+    assert child.refuses(parents[0], 4.0)
+    assert not child.refuses(parents[0], 5.0)
+    child.ban(parents[0], now=2.0, pause_s=8.0)
+    child.ban(parents[-1], now=2.0, pause_s=4.0)
+    accepted = [parent for parent in parents if not child.refuses(parent, 4.0)]
+    assert accepted == [parents[1]], "the first ban was renewed, so the second one is the oldest"

@@ -1,0 +1,97 @@
+"""Background work goes on whatever fails in it, and no bug stays hidden."""
+
+from __future__ import annotations
+
+import errno
+from itertools import pairwise
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from gossipcache.errors import NoSpace, NotPermitted, VersionUnsupported
+from gossipcache.system.concurrency import MAX_DELAY_S, attempt, contained, keep_running
+from gossipcache.system.metrics import Metrics
+
+
+async def test_a_loop_that_fails_runs_again_after_growing_pauses(
+    autojump_clock: MockClock,
+) -> None:
+    metrics, begun_at = Metrics(), list[float]()
+
+    async def loop() -> None:
+        begun_at.append(trio.current_time())
+        if len(begun_at) <= 8:
+            raise OSError(errno.ENOSPC, "full")
+
+    start = trio.current_time()
+    await keep_running(metrics, "a loop", loop)
+    pauses = [later - earlier for earlier, later in pairwise(begun_at)]
+    assert pauses == [1, 2, 4, 8, 16, 32, MAX_DELAY_S, MAX_DELAY_S]
+    assert begun_at[0] == start
+    assert metrics.value("background_refusals") == 8
+
+
+def test_a_node_that_its_cluster_admits_no_more_has_no_bug(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    metrics = Metrics()
+    with contained(metrics, "looking after deletions"):
+        raise NotPermitted("the certificate was replaced")
+    assert metrics.value("background_bugs") == 0
+    assert "looking after deletions stopped (the certificate was replaced" in caplog.text
+
+
+async def test_after_a_good_time_the_pauses_are_short_again(autojump_clock: MockClock) -> None:
+    ended_at, begun_at = list[float](), list[float]()
+
+    async def loop() -> None:
+        begun_at.append(trio.current_time())
+        if len(begun_at) == 5:
+            return
+        await trio.sleep(2 * MAX_DELAY_S if len(begun_at) == 4 else 0.0)
+        ended_at.append(trio.current_time())
+        raise NoSpace("full")
+
+    await keep_running(Metrics(), "a loop", loop)
+    assert begun_at[-1] - ended_at[-1] == 1
+
+
+async def test_a_bug_is_an_error_in_the_log_and_ends_nothing_else(bugs: list[str]) -> None:
+    metrics = Metrics()
+
+    async def work(number: int) -> None:
+        if number == 1:
+            raise ValueError("planted")
+        done.append(number)
+
+    done: list[int] = []
+    async with trio.open_nursery() as nursery:
+        for number in range(3):
+            nursery.start_soon(attempt, metrics, "some work", work, number)
+    assert sorted(done) == [0, 2]
+    assert metrics.value("background_bugs") == 1
+    assert "ValueError: planted" in bugs.pop()
+
+
+async def test_a_cancellation_that_meets_a_failure_goes_on(bugs: list[str]) -> None:
+    async def fail() -> None:
+        try:
+            await trio.sleep_forever()
+        finally:
+            raise KeyError("planted")
+
+    async def loop() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fail)
+            nursery.start_soon(trio.sleep_forever)
+
+    with trio.move_on_after(0) as scope:
+        await keep_running(Metrics(), "a loop", loop)
+    assert scope.cancelled_caught
+    assert "planted" in bugs.pop()
+
+
+def test_an_error_that_must_end_the_node_does() -> None:
+    with pytest.raises(VersionUnsupported), contained(Metrics(), "work", (VersionUnsupported,)):
+        raise VersionUnsupported("newer")

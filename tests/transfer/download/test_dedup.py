@@ -1,0 +1,144 @@
+"""What other tasks of a node hold of a download: each piece as it would be fetched."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import closing
+from pathlib import PurePath
+
+import pytest
+from msgspec.structs import replace
+
+from gossipcache.protocol.manifest import SignedManifest, sign_manifest
+from gossipcache.transfer.download import dedup
+from gossipcache.transfer.download.dedup import LocalParts
+from sim.storage.disk import SimDisk
+from tests.fakes.manifests import PIECE, PUBLISHER, content_of, manifest_for, tree_of
+from tests.transfer.samples import Shop
+
+OLD = {name: content_of(5 * PIECE + 1, seed) for seed, name in enumerate("abcd")}
+CHANGED = content_of(3 * PIECE, seed=9)
+NEW = {"a": OLD["a"], "b": CHANGED, "c": OLD["d"], "d": OLD["c"], "e": b"", "f": OLD["b"]}
+
+
+@pytest.fixture
+def here() -> Shop:
+    return Shop(SimDisk(), PurePath("/home"))
+
+
+@pytest.fixture
+def elsewhere() -> Shop:
+    """Where the content to download comes from."""
+    return Shop(SimDisk(), PurePath("/home"))
+
+
+def found(here: Shop, elsewhere: Shop, signed: SignedManifest) -> LocalParts:
+    """What `here` holds of a folder. Its listing has been fetched."""
+    local = LocalParts(here.store, signed)
+    if local.has_files:
+        with closing(elsewhere.store.open_data(signed)) as file:
+            local.find_files(file)
+    return local
+
+
+def pieces(local: LocalParts) -> dict[int, bytes | None]:
+    read = ((index, local.read(index)) for index in local.pieces)
+    return {index: None if piece is None else bytes(piece) for index, piece in read}
+
+
+def in_pieces(content: bytes, indexes: Iterable[int]) -> dict[int, bytes | None]:
+    return {index: content[index * PIECE : (index + 1) * PIECE] for index in indexes}
+
+
+def test_the_files_that_a_stored_folder_has_too_are_found(here: Shop, elsewhere: Shop) -> None:
+    here.keep_folder("old", OLD)
+    signed = elsewhere.keep_folder("new", NEW)
+    content = elsewhere.content(signed.task_id)
+    listing_size = signed.manifest.listing_size
+    assert listing_size < PIECE
+    ends = [listing_size + end for end in (5 * PIECE + 1, 8 * PIECE + 1)]  # of the changed file
+    inside = [
+        index
+        for index in range(1, signed.manifest.piece_count)
+        if (index + 1) * PIECE <= ends[0] or index * PIECE >= ends[1]
+    ]
+    assert pieces(found(here, elsewhere, signed)) == in_pieces(content, inside)
+
+
+def test_a_file_is_found_in_a_folder_and_under_another_name(here: Shop, elsewhere: Shop) -> None:
+    here.keep_folder("old", OLD)
+    here.keep(content_of(3 * PIECE), cid="of the same size")
+    here.keep(CHANGED, cid="alone")
+    for content in (OLD["c"], CHANGED):
+        local = found(here, elsewhere, manifest_for(content, cid="other"))
+        assert not local.has_files, "only a folder has a listing to wait for"
+        assert pieces(local) == in_pieces(content, range(-(-len(content) // PIECE)))
+
+
+def test_a_file_of_a_folder_is_found_as_a_task(here: Shop, elsewhere: Shop) -> None:
+    here.keep(OLD["a"], cid="alone")
+    signed = elsewhere.keep_folder("old", OLD)
+    content = elsewhere.content(signed.task_id)
+    assert pieces(found(here, elsewhere, signed)) == in_pieces(content, range(1, 5))
+
+
+@pytest.mark.parametrize("piece_size", [PIECE, 2 * PIECE])
+def test_the_same_folder_is_found_with_its_listing(
+    here: Shop, elsewhere: Shop, piece_size: int
+) -> None:
+    here.keep_folder("old", OLD)
+    signed = elsewhere.keep_folder("new", OLD)
+    manifest = replace(signed.manifest, piece_size=piece_size)
+    local = LocalParts(here.store, sign_manifest(manifest, PUBLISHER))
+    assert not local.has_files
+    assert b"".join(piece or b"" for piece in pieces(local).values()) == elsewhere.content(
+        signed.task_id
+    )
+
+
+def test_the_same_pieces_are_found_under_another_digest(here: Shop) -> None:
+    here.keep(OLD["a"], cid="alone")
+    other = manifest_for(OLD["a"], cid="other", digest=f"sha256:{'0' * 64}")
+    local = LocalParts(here.store, other)
+    assert pieces(local) == in_pieces(OLD["a"], range(6))
+
+
+def test_the_pieces_of_another_version_are_found(here: Shop) -> None:
+    old = content_of(9 * PIECE + 5)
+    new = old[: 2 * PIECE] + CHANGED[:PIECE] + old[5 * PIECE :]
+    here.keep(old, cid="model", tag="1")
+    here.keep(old, cid="something else")
+    local = LocalParts(here.store, manifest_for(new, cid="model", tag="2"))
+    assert pieces(local) == {}
+    local.find_pieces(tree_of(new))
+    assert pieces(local) == in_pieces(new, [0, 1, 3, 4, 5, 6, 7])
+    unrelated = LocalParts(here.store, manifest_for(new, cid="other"))
+    unrelated.find_pieces(tree_of(new))
+    assert pieces(unrelated) == {}
+
+
+def test_a_task_that_is_not_complete_gives_nothing(here: Shop) -> None:
+    partial = manifest_for(OLD["a"], cid="partial")
+    here.store.begin(partial, tree_of(OLD["a"]))
+    assert pieces(LocalParts(here.store, manifest_for(OLD["a"], cid="other"))) == {}
+
+
+def test_a_task_that_was_removed_gives_nothing(here: Shop) -> None:
+    here.keep(OLD["a"], cid="alone")
+    local = LocalParts(here.store, manifest_for(OLD["a"], cid="other"))
+    here.store.remove(here.store.tasks()[0].task_id, "deleted")
+    assert set(pieces(local).values()) == {None}
+
+
+def test_only_the_listings_of_the_folders_used_last_are_read(
+    here: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes = set()
+    for name in "abc":
+        here.now += 1
+        sizes.add(here.keep_folder(f"only {name}", {"file": OLD[name]}).manifest.listing_size)
+    (listing_size,) = sizes
+    monkeypatch.setattr(dedup, "MAX_LISTINGS_BYTES", 2 * listing_size)
+    for name, is_found in (("a", False), ("b", True), ("c", True)):
+        local = LocalParts(here.store, manifest_for(OLD[name], cid="other"))
+        assert bool(local.pieces) is is_found

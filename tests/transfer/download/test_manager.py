@@ -1,0 +1,462 @@
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import AbstractAsyncContextManager, closing
+from pathlib import PurePath
+from typing import TypeVar
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from gossipcache.errors import Conflict, TaskNotFound
+from gossipcache.model.ids import TaskId
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.swarm import Swarm
+from gossipcache.transfer.download.manager import Downloads
+from sim.storage.disk import SimDisk
+from tests.fakes.channels import Wire
+from tests.fakes.links import Switchboard
+from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for
+from tests.transfer.swarm_nodes import FakeSwarm, SwarmNode
+
+T = TypeVar("T")
+CONTENT = content_of(20 * PIECE + 1)
+SIGNED = manifest_for(CONTENT)
+
+
+class Bench:
+    """A child with its downloads, and one parent that gives a piece a second on each connection."""
+
+    def __init__(self, nursery: trio.Nursery) -> None:
+        board = Switchboard(nursery)
+        parent = SwarmNode(board, "p")
+        parent.shop.keep(CONTENT)
+        parent.serve(Wire(piece_s=1.0))
+        self.child = SwarmNode(board, "c")
+        self.parent_id = parent.node_id
+        self.swarm = FakeSwarm(parent.node_id)
+        self.sessions = 0
+        self.had: list[int] = []
+        """The pieces that the schedulers were told of at the beginning of the last session."""
+        self.downloads = Downloads(self.child.downloader, self._session)
+
+    def _session(
+        self, signed: SignedManifest, have: Collection[int]
+    ) -> AbstractAsyncContextManager[Swarm]:
+        self.sessions += 1
+        self.had = list(have)
+        return self.swarm.session(signed, have)
+
+
+class Output:
+    """The content as one user of the download gets it."""
+
+    def __init__(self, bench: Bench) -> None:
+        self._bench = bench
+        self.is_whole = False
+
+    async def export(self) -> None:
+        """Takes part in the download until every piece is here."""
+        async with self._bench.downloads.join(SIGNED) as joined:
+            await joined.wait()
+        self.is_whole = self._bench.child.shop.content() == CONTENT
+
+
+@pytest.fixture
+async def bench(nursery: trio.Nursery) -> Bench:
+    bench = Bench(nursery)
+    await nursery.start(bench.downloads.run)
+    return bench
+
+
+async def test_late_joiners_share_one_download(bench: Bench, autojump_clock: MockClock) -> None:
+    outputs = [Output(bench) for _ in range(3)]
+    async with trio.open_nursery() as nursery:
+        for output in outputs:
+            nursery.start_soon(output.export)
+            await trio.sleep(4.5)
+    assert all(output.is_whole for output in outputs)
+    assert bench.sessions == 1
+    assert bench.child.metrics.value("pieces_received") == 21
+
+
+async def test_one_who_leaves_does_not_disturb_the_others(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    output = Output(bench)
+    async with trio.open_nursery() as nursery:
+        with trio.move_on_after(3.5):
+            async with bench.downloads.join(SIGNED):
+                nursery.start_soon(output.export)
+                await trio.sleep_forever()
+    assert output.is_whole
+    assert bench.sessions == 1
+
+
+async def test_the_last_one_to_leave_stops_it_and_progress_is_kept(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    async with bench.downloads.join(SIGNED):
+        await trio.sleep(5.5)
+    await trio.sleep(20)
+    stored = bench.child.store.find(TASK)
+    assert stored is not None
+    assert 3 <= stored.have.count <= 2 * 5.5, "two connections, and nothing after the end"
+    assert bench.child.downloader.arrivals.pieces(TASK) is None, (
+        "the store alone says what is there"
+    )
+    bench.swarm.assign(bench.parent_id)
+    output = Output(bench)
+    await output.export()
+    assert output.is_whole
+    assert bench.sessions == 2
+    assert bench.had == list(stored.have)
+
+
+async def test_who_joins_while_the_last_leaves_begins_anew(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    async with bench.downloads.join(SIGNED):
+        await trio.sleep(2.5)
+    bench.swarm.assign(bench.parent_id)
+    output = Output(bench)
+    await output.export()
+    assert output.is_whole
+
+
+async def test_pieces_can_be_waited_for_one_by_one(bench: Bench, autojump_clock: MockClock) -> None:
+    async with bench.downloads.join(SIGNED) as joined:
+        await joined.wait_piece(3)
+        assert 3 in joined.have
+        assert not joined.have.complete
+        await joined.wait_piece(20)
+        outcome = await joined.wait()
+    assert sum(outcome.bytes_by_source.values()) == len(CONTENT)
+
+
+async def test_all_hear_of_a_deletion(bench: Bench, autojump_clock: MockClock) -> None:
+    async with bench.downloads.join(SIGNED) as one, bench.downloads.join(SIGNED) as other:
+        await trio.sleep(2.5)
+        bench.swarm.delete()
+        for joined in (one, other):
+            with pytest.raises(TaskNotFound):
+                await joined.wait_piece(20)
+    assert bench.child.metrics.value("downloads_unsettled") == 0
+
+
+async def test_another_generation_is_refused_meanwhile(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    later = manifest_for(CONTENT, generation=2)
+    async with bench.downloads.join(SIGNED) as one:
+        with pytest.raises(Conflict):
+            async with bench.downloads.join(later):
+                pass
+        assert await bench.downloads.other_ended(later)
+        await one.wait()
+    assert not await bench.downloads.other_ended(later)
+
+
+async def test_a_late_joiner_can_ask_for_the_digest_of_the_whole(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    async with bench.downloads.join(SIGNED) as one:
+        await trio.sleep(2.5)
+        async with (
+            bench.downloads.join(SIGNED, check_digest=True) as other,
+            bench.downloads.join(SIGNED),
+        ):
+            await one.wait()
+            await other.wait()
+    stored = bench.child.store.find(TASK)
+    assert stored is not None
+    assert stored.digest_checked
+
+
+class SlowSettling:
+    """Keeps the child's store from settling until it is told to go on."""
+
+    def __init__(self, bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.begun, self._go_on = trio.Event(), trio.Event()
+        workers = bench.child.downloader.env.workers
+        run = workers.run
+
+        async def slow(work: Callable[[], T]) -> T:
+            if getattr(work, "__name__", "") == "_settle":
+                self.begun.set()
+                await self._go_on.wait()
+            return await run(work)
+
+        monkeypatch.setattr(workers, "run", slow)
+
+    def go_on(self) -> None:
+        self._go_on.set()
+
+
+async def test_a_download_is_written_before_it_is_durable(
+    bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settling, ended = SlowSettling(bench, monkeypatch), list[TaskId]()
+    monkeypatch.setattr(bench.downloads, "_on_end", ended.append)
+    async with bench.downloads.join(SIGNED) as joined:
+        outcome = await joined.written()
+        assert sum(outcome.bytes_by_source.values()) == len(CONTENT)
+    found = bench.child.store.require(TASK)
+    assert found.complete
+    assert not found.settled
+    assert bench.child.shop.content() == CONTENT
+    assert bench.downloads.running(TASK) is None
+    # Who comes now takes part in the same download, and may wait for its end.
+    async with bench.downloads.join(SIGNED) as late:
+        assert late.have.complete
+        await late.written()
+        settling.go_on()
+        assert await late.wait() == outcome
+    assert bench.child.store.require(TASK).settled
+    assert bench.sessions == 1
+    assert ended == [TASK]
+
+
+async def test_who_wants_the_digest_of_the_whole_afterwards_waits_for_it(
+    bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settling = SlowSettling(bench, monkeypatch)
+    async with bench.downloads.join(SIGNED) as joined:
+        await joined.written()
+        async with bench.downloads.join(SIGNED, check_digest=True) as late:
+            settling.go_on()
+            await late.written()
+            assert bench.child.store.require(TASK).digest_checked
+
+
+async def test_settling_goes_on_when_the_node_stops(
+    bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settling = SlowSettling(bench, monkeypatch)
+    downloads = Downloads(bench.child.downloader, bench._session)
+    async with trio.open_nursery() as node:
+        await node.start(downloads.run)
+        async with downloads.join(SIGNED) as joined:
+            await joined.written()
+        await settling.begun.wait()
+        node.cancel_scope.cancel()
+        settling.go_on()
+    assert bench.child.store.require(TASK).settled
+
+
+async def test_a_failed_sync_ends_it_for_those_who_wait_for_the_end(
+    bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settling = SlowSettling(bench, monkeypatch)
+    async with bench.downloads.join(SIGNED) as joined:
+        await joined.written()
+        disk = bench.child.shop.disk
+        assert isinstance(disk, SimDisk)
+        disk.fail("sync")
+        settling.go_on()
+        with pytest.raises(OSError):
+            await joined.wait()
+    assert not bench.child.store.require(TASK).complete
+    assert bench.child.metrics.value("downloads_unsettled") == 1
+
+
+async def test_a_deletion_in_the_midst_of_settling_stands(
+    bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settling = SlowSettling(bench, monkeypatch)
+    async with bench.downloads.join(SIGNED) as joined:
+        await joined.written()
+        bench.child.store.remove(TASK, "deleted")
+        settling.go_on()
+        with pytest.raises(TaskNotFound):
+            await joined.wait()
+    assert bench.child.store.find(TASK) is None
+
+
+async def test_who_comes_after_a_deletion_in_the_midst_of_fetching_begins_anew(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    before, after = Output(bench), Output(bench)
+    async with trio.open_nursery() as nursery:
+
+        async def disturbed() -> None:
+            with pytest.raises(TaskNotFound):
+                await before.export()
+            bench.swarm.assign(bench.parent_id)
+
+        nursery.start_soon(disturbed)
+        await trio.sleep(4.5)
+        bench.child.store.remove(TASK, "deleted")
+        with trio.fail_after(60):
+            await after.export()
+    assert after.is_whole
+    assert bench.sessions == 2
+
+
+@pytest.mark.parametrize("loss", ["a deletion", "damage"])
+async def test_who_comes_after_a_loss_in_the_midst_of_settling_begins_anew(
+    bench: Bench, loss: str, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settling, output = SlowSettling(bench, monkeypatch), Output(bench)
+    async with bench.downloads.join(SIGNED) as joined:
+        await joined.written()
+    await settling.begun.wait()
+    store, disk = bench.child.store, bench.child.shop.disk
+    if loss == "a deletion":
+        store.remove(TASK, "deleted")
+    else:
+        assert isinstance(disk, SimDisk)
+        disk.rot(store.data_path(TASK), 0)
+        assert store.verify(TASK) == (0,)
+    bench.swarm.assign(bench.parent_id)
+    with trio.fail_after(60):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(output.export)
+            await trio.sleep(1)
+            settling.go_on()
+    assert output.is_whole
+    assert bench.sessions == 2
+
+
+async def test_a_download_past_the_store_ends_one_without_users_and_the_next_one_waits_for_it(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    async with bench.downloads.join(SIGNED, linger_s=1000.0):
+        await trio.sleep(2.5)
+
+    late = Output(bench)
+
+    async def come_late() -> None:
+        await trio.sleep(1.0)
+        bench.swarm.assign(bench.parent_id)
+        await late.export()
+
+    with closing(bench.child.shop.disk.open(PurePath("/output"), "create")) as file:
+        file.truncate(len(CONTENT))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(come_late)
+            outcome = await bench.downloads.past_store(SIGNED, file)
+            assert not bench.child.store.require(TASK).complete
+            bench.swarm.assign(bench.parent_id)
+        assert file.read_at(0, len(CONTENT)) == CONTENT
+    assert outcome.bytes_by_source == {bench.parent_id: len(CONTENT)}
+    assert late.is_whole
+
+
+async def test_a_download_past_the_store_waits_for_one_with_users(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    output = Output(bench)
+    with closing(bench.child.shop.disk.open(PurePath("/output"), "create")) as file:
+        file.truncate(len(CONTENT))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(output.export)
+            await trio.sleep(2.5)
+            nursery.start_soon(bench.downloads.past_store, SIGNED, file)
+            await bench.downloads.other_ended(manifest_for(CONTENT, generation=2))
+            bench.swarm.assign(bench.parent_id)
+        assert file.read_at(0, len(CONTENT)) == CONTENT
+    assert output.is_whole
+
+
+async def test_a_reader_gets_its_piece_long_before_the_rest(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    output = Output(bench)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(output.export)
+        await trio.sleep(2.5)
+        async with bench.downloads.join(SIGNED) as reader:
+            reader.wish(range(20, 21))
+            await reader.wait_piece(20)
+            assert reader.have.count < 15
+    assert output.is_whole
+
+
+async def test_a_download_goes_on_for_a_while_after_its_last_reader(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    async with bench.downloads.join(SIGNED, linger_s=3.0):
+        await trio.sleep(2.5)
+    await trio.sleep(2.5)
+    async with bench.downloads.join(SIGNED, linger_s=3.0) as reader:
+        assert reader.have.count > 5
+        await trio.sleep(1.0)
+        before = reader.have.count
+        await trio.sleep(1.5)
+        assert reader.have.count > before, "the end of the first pause is no end for others"
+        assert bench.sessions == 1
+    await trio.sleep(20)
+    stored = bench.child.store.find(TASK)
+    assert stored is not None
+    assert stored.have.count < 21
+
+
+async def test_all_is_fetched_if_its_last_reader_stays_away_for_a_short_time_only(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    async with bench.downloads.join(SIGNED, linger_s=20.0):
+        await trio.sleep(2.5)
+    await trio.sleep(15.0)
+    assert bench.child.store.require(TASK).complete
+
+
+async def test_the_schedulers_hear_of_no_pieces_of_earlier_content(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    bench.child.shop.keep(content_of(5 * PIECE, seed=1))
+    async with bench.downloads.join(manifest_for(CONTENT, generation=2)):
+        await trio.sleep(1.0)
+        assert bench.sessions == 1
+        assert bench.had == []
+
+
+async def test_a_deletion_ends_a_download_after_its_last_reader(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    async with bench.downloads.join(SIGNED, linger_s=1000.0):
+        await trio.sleep(2.5)
+    assert bench.downloads.running(TASK) == SIGNED
+    bench.child.store.remove(TASK, "deleted")
+    bench.downloads.end_deleted(TASK)
+    assert bench.downloads.running(TASK) is None
+    await trio.sleep(1.0)
+    before = bench.child.metrics.value("pieces_received")
+    await trio.sleep(5.0)
+    assert bench.child.metrics.value("pieces_received") == before
+
+
+async def test_another_generation_does_not_wait_until_readers_of_the_old_one_come_back(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    async with bench.downloads.join(SIGNED, linger_s=1000.0):
+        await trio.sleep(1.5)
+    async with bench.downloads.join(manifest_for(CONTENT, generation=2)):
+        assert trio.current_time() < 100
+
+
+async def test_the_rest_is_fetched_as_long_as_a_user_wants_it(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
+    async with bench.downloads.join(SIGNED, whole=False, linger_s=100.0) as reader:
+        reader.wish(range(15, 18))
+        reader.wish(range(5, 7))
+        await reader.wait_piece(6)
+        await trio.sleep(20)
+        assert sorted(reader.have) == [5, 6]
+        with trio.move_on_after(3.5):
+            await Output(bench).export()
+        await trio.sleep(5)
+        count = reader.have.count
+        assert 2 < count < 15
+        await trio.sleep(20)
+        assert reader.have.count == count
+    await trio.sleep(20)
+    stored = bench.child.store.find(TASK)
+    assert stored is not None
+    assert stored.have.count == count, "nothing comes after the last reader"
+    output = Output(bench)
+    await output.export()
+    assert output.is_whole
+    assert bench.sessions == 1

@@ -1,0 +1,617 @@
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import weakref
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import PurePath
+
+import pytest
+import trio
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from trio.testing import MockClock, wait_all_tasks_blocked
+
+from gossipcache.errors import IntegrityError, NodeUnreachable, TaskNotFound
+from gossipcache.net.interface import PieceChannel
+from gossipcache.protocol.bitmap import pieces_of
+from gossipcache.protocol.messages.transfer import (
+    Cancel,
+    GetPages,
+    Have,
+    OpenTask,
+    Page,
+    PieceRefused,
+    RequestPiece,
+    TaskOpened,
+    TaskRefused,
+)
+from gossipcache.requests import LimitsChange
+from gossipcache.transfer.download import writer
+from gossipcache.transfer.download.progress import DownloadProgress, Outlook
+from gossipcache.transfer.download.runner import Buffers, Wishes
+from gossipcache.transfer.download.writer import WholeDigest
+from gossipcache.transfer.upload import server
+from sim.storage.disk import SimDisk
+from tests.fakes.channels import Wire
+from tests.fakes.links import Switchboard
+from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for, tree_of
+from tests.transfer.samples import Shop
+from tests.transfer.swarm_nodes import FakeSwarm, SwarmNode
+
+CONTENT = content_of(20 * PIECE + 1)
+SIGNED = manifest_for(CONTENT)
+
+
+@pytest.fixture
+def board(nursery: trio.Nursery) -> Switchboard:
+    return Switchboard(nursery)
+
+
+@pytest.fixture
+def child(board: Switchboard) -> SwarmNode:
+    return SwarmNode(board, "c")
+
+
+def holder(board: Switchboard, name: str, wire: Wire | None = None) -> SwarmNode:
+    """A node that has the task and serves it."""
+    node = SwarmNode(board, name)
+    node.shop.keep(CONTENT)
+    node.serve(wire or Wire(piece_s=0.1))
+    return node
+
+
+def is_whole(node: SwarmNode) -> bool:
+    stored = node.store.find(TASK)
+    return stored is not None and stored.complete and node.shop.content() == CONTENT
+
+
+async def refuse_pieces(channel: PieceChannel, *, complete: bool) -> None:
+    """Serves a child as a parent that says it has all pieces (`complete`) or none, and gives
+    none."""
+    assert isinstance(await channel.receive(), OpenTask)
+    await channel.send(TaskOpened(complete=complete))
+    with suppress(trio.EndOfChannel):
+        while True:
+            match await channel.receive():
+                case GetPages():
+                    await channel.send(Page(level=0, index=0, data=tree_of(CONTENT).page(0, 0)))
+                case RequestPiece(request_id=request_id):
+                    await channel.send(PieceRefused(request_id=request_id))
+
+
+async def test_downloads_from_several_parents_and_reports_it(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    parents = [holder(board, name) for name in "ab"]
+    swarm = FakeSwarm(*(parent.node_id for parent in parents))
+    outcome = await child.downloader.download(SIGNED, swarm)
+    assert is_whole(child)
+    assert sum(outcome.bytes_by_source.values()) == len(CONTENT)
+    assert set(outcome.bytes_by_source) == {parent.node_id for parent in parents}
+    assert sorted(swarm.reported) == list(range(21))
+    assert sum(report.size_bytes for report in swarm.reports) == len(CONTENT)
+    assert swarm.failures == []
+    await wait_all_tasks_blocked()
+    assert not any(parent.store.files.in_use() for parent in parents), "all channels are closed"
+
+
+async def test_each_parent_hears_which_pieces_it_need_not_offer(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    parents = [holder(board, name).node_id for name in "ab"]
+    await child.downloader.download(SIGNED, FakeSwarm(*parents))
+    for near, _ in board.channels:
+        news = [pieces_of(one, 21) for one in near.sent if isinstance(one, Have)]
+        assert news
+        assert sum(news).bit_count() == sum(map(int.bit_count, news)), "each piece is told once"
+    assert {near.peer.node_id for near, _ in board.channels} == set(parents)
+
+
+async def test_the_schedulers_hear_of_new_pieces_while_the_download_runs(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    swarm = FakeSwarm(holder(board, "a", Wire(piece_s=1.0)).node_id)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(child.downloader.download, SIGNED, swarm)
+        await trio.sleep(5.5)
+        assert 5 <= len(swarm.reported) <= 10
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_new_limit_counts_for_the_present_download(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    child.downloader.limits.change(LimitsChange(download_rate=1))
+    swarm = FakeSwarm(holder(board, "a").node_id)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(child.downloader.download, SIGNED, swarm)
+        await trio.sleep(5.0)
+        child.downloader.limits.change(LimitsChange(download_rate=0))
+        await trio.sleep(5.0)
+        assert is_whole(child)
+
+
+async def test_progress_never_goes_back(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    parent = holder(board, "a")
+    progress: list[DownloadProgress] = []
+    await child.downloader.download(SIGNED, FakeSwarm(parent.node_id), Wishes(progress.append))
+    assert [step.done_bytes for step in progress] == sorted(step.done_bytes for step in progress)
+    assert (progress[0].done_bytes, progress[-1].done_bytes) == (0, len(CONTENT))
+
+
+async def test_a_user_hears_what_a_download_without_progress_waits_for(
+    child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    async def judge(*_facts: object) -> Outlook:
+        return Outlook("the only holder, which is off", error=None)
+
+    child.downloader.judge = judge
+    progress: list[DownloadProgress] = []
+    with trio.move_on_after(30.0):
+        await child.downloader.download(SIGNED, FakeSwarm(), Wishes(progress.append))
+    assert progress[-1].waits_for == "the only holder, which is off"
+
+
+async def test_what_comes_in_while_the_cause_is_looked_for_ends_the_wait(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    async def judge(_signed: object, _faults: object, _waited_s: float, is_over: bool) -> Outlook:
+        if is_over:
+            swarm.assign(parent.node_id)
+            await trio.sleep(5)
+        return Outlook("the only holder, which is off", NodeUnreachable("") if is_over else None)
+
+    parent, swarm = holder(board, "a", Wire(piece_s=1.0)), FakeSwarm()
+    child.downloader.judge = judge
+    progress: list[DownloadProgress] = []
+    await child.downloader.download(SIGNED, swarm, Wishes(progress.append))
+    assert is_whole(child)
+    waits = [step.waits_for for step in progress if not step.done_bytes]
+    assert waits[-1] == "the only holder, which is off"
+    assert {step.waits_for for step in progress if step.done_bytes} == {""}
+
+
+async def test_a_piece_that_is_fetched_and_copied_at_once_counts_once(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    child.shop.keep(CONTENT[: 20 * PIECE], tag="old")
+    parent, wishes = holder(board, "a", Wire(piece_s=1.0)), Wishes()
+    wishes.change(1 << 3, whole=True)
+    outcome = await child.downloader.download(SIGNED, FakeSwarm(parent.node_id), wishes)
+    assert child.metrics.value("pieces_received") == 1
+    assert (outcome.resumed_bytes, sum(outcome.bytes_by_source.values())) == (20 * PIECE, 1)
+
+
+async def test_for_a_reader_of_a_part_nothing_is_copied_until_somebody_wants_all(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    child.shop.keep(CONTENT[: 20 * PIECE], tag="old")
+    swarm, wishes = FakeSwarm(holder(board, "a").node_id), Wishes()
+    wishes.change(1 << 3, whole=False)
+    progress: list[DownloadProgress] = []
+    wishes.on_progress = progress.append
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(child.downloader.download, SIGNED, swarm, wishes)
+        await trio.sleep(5)
+        assert child.downloader.arrivals.pieces(TASK) == 1 << 3
+        wishes.change(0, whole=True)
+    assert is_whole(child)
+    assert (progress[-1].resumed_bytes, progress[-1].done_bytes) == (19 * PIECE, len(CONTENT))
+
+
+async def test_later_content_is_fetched_although_the_earlier_one_is_still_here(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    child.shop.keep(content_of(5 * PIECE, seed=1))
+    parent = SwarmNode(board, "a")
+    parent.shop.keep(CONTENT, generation=2)
+    parent.serve()
+    signed = parent.store.require(TASK).signed
+    with trio.fail_after(10):
+        await child.downloader.download(signed, FakeSwarm(parent.node_id))
+    assert is_whole(child)
+
+
+async def test_an_empty_task_needs_no_parent(child: SwarmNode, autojump_clock: MockClock) -> None:
+    signed = manifest_for(b"")
+    await child.downloader.download(signed, FakeSwarm())
+    stored = child.store.find(TASK)
+    assert stored is not None
+    assert stored.complete
+
+
+async def test_a_lying_parent_changes_nothing_but_the_source(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    liar = holder(board, "a", Wire(tamper=lambda piece: bytes(len(piece))))
+    honest = holder(board, "b", Wire(piece_s=0.5))
+    swarm = FakeSwarm(liar.node_id, honest.node_id)
+    outcome = await child.downloader.download(SIGNED, swarm)
+    assert is_whole(child)
+    assert set(outcome.bytes_by_source) == {honest.node_id}
+    assert [parent for parent, _ in swarm.failures] == [liar.node_id]
+    assert child.metrics.value("pieces_bad") >= 1
+
+
+async def test_a_lie_about_the_digest_tree_is_found_out(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    async def lie(channel: PieceChannel) -> None:
+        assert isinstance(await channel.receive(), OpenTask)
+        await channel.send(TaskOpened(complete=True))
+        assert isinstance(await channel.receive(), GetPages)
+        await channel.send(Page(level=0, index=0, data=bytes(21 * 32)))
+        await trio.sleep_forever()
+
+    liar, honest = SwarmNode(board, "a"), holder(board, "b")
+    liar.links.handle_channels(lie)
+    swarm = FakeSwarm(liar.node_id)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(child.downloader.download, SIGNED, swarm)
+        await trio.sleep(40)
+        assert board.dialled == [liar.node_id]
+        swarm.assign(liar.node_id, honest.node_id)
+    assert is_whole(child)
+
+
+async def test_the_schedulers_hear_of_a_parent_without_the_task_but_not_of_a_busy_one(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    async def refuse(channel: PieceChannel) -> None:
+        await channel.receive()
+        await channel.send(TaskRefused(code="busy"))
+
+    without, busy = SwarmNode(board, "a"), SwarmNode(board, "b")
+    without.serve()
+    busy.links.handle_channels(refuse)
+    swarm = FakeSwarm(without.node_id, busy.node_id, holder(board, "d").node_id)
+    await child.downloader.download(SIGNED, swarm)
+    assert is_whole(child)
+    assert set(swarm.failures) == {(without.node_id, "it does not serve the task (not_found)")}
+
+
+async def test_a_parent_with_room_for_one_channel_only_gives_all_by_that(
+    board: Switchboard, child: SwarmNode, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
+) -> None:
+    monkeypatch.setattr(server, "MAX_CHANNELS", 1)
+    parent = holder(board, "a")
+    with trio.fail_after(3):
+        await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
+    assert is_whole(child)
+    assert len(board.dialled) == 2, "the refused one is not dialled again"
+
+
+async def test_requests_that_a_parent_refuses_keep_no_memory(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    """A parent could say that it has everything, and refuse each piece."""
+
+    class Memory(bytearray):
+        """Tells when it is freed, as a plain `bytearray` does not."""
+
+    class Counted(Buffers):
+        def take(self, piece_size: int) -> memoryview:
+            memory = Memory(piece_size)
+            taken.append(weakref.ref(memory))
+            return memoryview(memory)
+
+    taken: list[weakref.ref[Memory]] = []
+    child.downloader.buffers = Counted()
+    liar = SwarmNode(board, "a")
+    liar.links.handle_channels(partial(refuse_pieces, complete=True))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(child.downloader.download, SIGNED, FakeSwarm(liar.node_id))
+        await trio.sleep(5)
+        assert len(taken) >= 21
+        assert {memory() for memory in taken} == {None}
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("stays", [False, True])
+async def test_a_parent_that_has_nothing_yet_does_nothing_wrong(
+    board: Switchboard, child: SwarmNode, stays: bool, autojump_clock: MockClock
+) -> None:
+    async def serve(channel: PieceChannel) -> None:
+        with trio.move_on_after(1000.0 if stays else 1.0):
+            await refuse_pieces(channel, complete=False)
+        await channel.aclose()
+
+    parent = SwarmNode(board, "a")
+    parent.links.handle_channels(serve)
+    swarm = FakeSwarm(parent.node_id)
+    with trio.move_on_after(20):
+        await child.downloader.download(SIGNED, swarm)
+    assert len(board.dialled) > 2, "it is asked again"
+    assert swarm.failures == []
+
+
+async def test_when_a_parent_dies_the_rest_comes_from_another(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    first, second = holder(board, "a"), holder(board, "b")
+    swarm = FakeSwarm(first.node_id)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(child.downloader.download, SIGNED, swarm)
+        await trio.sleep(0.75)
+        board.refuse(first.node_id)
+        await trio.sleep(20)
+        swarm.assign(second.node_id)
+    assert is_whole(child)
+    assert child.metrics.value("pieces_received") == 21
+    assert swarm.failures[0] == (first.node_id, "the connection broke")
+    failed = {report.parent for report in swarm.reports if report.failures}
+    assert failed == {first.node_id}, "the schedulers hear of it"
+
+
+async def test_a_download_takes_over_the_memory_of_another_that_has_ended(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    def asked() -> int:
+        sent = [message for near, _ in board.channels for message in near.sent]
+        return sum(isinstance(message, RequestPiece) for message in sent)
+
+    parent = holder(board, "a", Wire(piece_s=10.0))
+    swarm = FakeSwarm(parent.node_id)
+    buffers = child.downloader.buffers = Buffers(limit_bytes=2 * PIECE)
+    async with trio.open_nursery() as nursery:
+        with buffers.download():
+            nursery.start_soon(child.downloader.download, SIGNED, swarm)
+            await trio.sleep(2)
+            assert asked() == 1
+        swarm.assign(parent.node_id)  # any news will do
+        await trio.sleep(1)
+        assert asked() == 2
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_parent_that_dies_as_another_download_ends_is_asked_for_nothing_more(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    content = content_of(4 * PIECE)
+    first, second = SwarmNode(board, "a"), SwarmNode(board, "b")
+    for node in (first, second):
+        node.shop.keep(content)
+        node.serve(Wire(piece_s=0.1))
+    swarm = FakeSwarm(first.node_id)
+    child.downloader.buffers = Buffers(limit_bytes=4 * PIECE)
+    async with trio.open_nursery() as nursery:
+        with child.downloader.buffers.download():  # Half of the buffers are for the other one.
+            nursery.start_soon(child.downloader.download, manifest_for(content), swarm)
+            await trio.sleep(0.05)
+        board.refuse(first.node_id)
+        await trio.sleep(1)
+        swarm.assign(second.node_id)
+    assert child.shop.content() == content
+
+
+async def test_a_frozen_parent_loses_its_pieces_to_others(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    wire = Wire(piece_s=0.1)
+    first, second = holder(board, "a", wire), holder(board, "b")
+    swarm = FakeSwarm(first.node_id, second.node_id)
+    with trio.fail_after(25):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(child.downloader.download, SIGNED, swarm)
+            await trio.sleep(0.35)
+            wire.frozen = True
+    assert is_whole(child)
+    sent = [message for near, _ in board.channels for message in near.sent]
+    assert any(isinstance(message, Cancel) for message in sent), "they are not sent twice"
+
+
+async def test_goes_on_where_it_was_interrupted(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    parent = holder(board, "a")
+    with trio.move_on_after(0.75):
+        await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
+    got = child.metrics.value("pieces_received")
+    assert 0 < got < 21
+    assert isinstance(child.shop.disk, SimDisk)
+    child.shop.reopen()
+    child.downloader.store = child.shop.store
+    outcome = await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
+    assert outcome.resumed_bytes == got * PIECE
+    assert child.metrics.value("pieces_received") == 21
+
+
+async def test_of_a_folder_only_the_listing_and_the_new_files_are_fetched(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    old = {name: content_of(10 * PIECE, seed) for seed, name in enumerate("abc")}
+    parent = SwarmNode(board, "a")
+    parent.serve(Wire(piece_s=0.1))
+    child.shop.keep_folder("old", old)
+    signed = parent.shop.keep_folder("new", old | {"b": content_of(PIECE)})
+    with trio.fail_after(60):
+        outcome = await child.downloader.download(signed, FakeSwarm(parent.node_id))
+    assert child.shop.content(signed.task_id) == parent.shop.content(signed.task_id)
+    assert child.metrics.value("pieces_received") == 3, "the listing, and `b` with its neighbours"
+    fetched = sum(outcome.bytes_by_source.values())
+    assert outcome.resumed_bytes + fetched == signed.manifest.size
+
+
+async def test_progress_is_durable_while_it_runs(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    parent = holder(board, "a", Wire(piece_s=1.0))
+    child.downloader.config = dataclasses.replace(child.downloader.config, bitmap_interval_s=1.0)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(child.downloader.download, SIGNED, FakeSwarm(parent.node_id))
+        await trio.sleep(10.5)
+        stored = child.store.find(TASK)
+        assert stored is not None
+        assert stored.have.count >= 8
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_child_serves_what_it_has_before_it_is_durable(
+    board: Switchboard, autojump_clock: MockClock
+) -> None:
+    parent = holder(board, "a", Wire(piece_s=1.0))
+    first, second = SwarmNode(board, "b"), SwarmNode(board, "c")
+    first.serve()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(first.downloader.download, SIGNED, FakeSwarm(parent.node_id))
+        await trio.sleep(0.5)
+        outcome = await second.downloader.download(SIGNED, FakeSwarm(first.node_id))
+    assert is_whole(first)
+    assert is_whole(second)
+    assert set(outcome.bytes_by_source) == {first.node_id}
+
+
+async def test_a_deleted_task_ends_the_download(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    parent = holder(board, "a", Wire(piece_s=1.0))
+    swarm = FakeSwarm(parent.node_id)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(call_after, 3.5, swarm.delete)
+        with pytest.raises(TaskNotFound):
+            await child.downloader.download(SIGNED, swarm)
+
+
+async def test_a_download_that_nobody_gives_anything_ends(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    frozen = Wire(piece_s=0.1)
+    parent = holder(board, "a", frozen)
+    frozen.frozen = True
+    with pytest.raises(NodeUnreachable, match="gives anything"), trio.fail_after(60):
+        await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
+
+
+async def test_a_task_deleted_from_the_store_ends_the_download(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    parent = holder(board, "a", Wire(piece_s=1.0))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(call_after, 3.5, lambda: child.store.remove(TASK, "deleted"))
+        with pytest.raises(TaskNotFound):
+            await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
+
+
+async def call_after(delay_s: float, call: Callable[[], object]) -> None:
+    await trio.sleep(delay_s)
+    call()
+
+
+@pytest.mark.parametrize("honest", [True, False])
+async def test_a_sha256_cid_is_verified_end_to_end(
+    board: Switchboard, child: SwarmNode, honest: bool, autojump_clock: MockClock
+) -> None:
+    digest = f"sha256:{hashlib.sha256(CONTENT if honest else b'other').hexdigest()}"
+    signed = manifest_for(CONTENT, cid=digest, digest=digest)
+    parent = SwarmNode(board, "a")
+    parent.store.begin(signed, tree_of(CONTENT))
+    parent.shop.download(CONTENT, signed, list(range(21)))
+    parent.serve()
+    swarm = FakeSwarm(parent.node_id)
+    if honest:
+        await child.downloader.download(signed, swarm)
+    else:
+        with pytest.raises(IntegrityError):
+            await child.downloader.download(signed, swarm)
+    stored = child.store.find(signed.task_id)
+    assert stored is not None
+    assert stored.complete == honest
+
+
+async def test_a_digest_that_the_user_named_is_verified_too(
+    board: Switchboard, child: SwarmNode, autojump_clock: MockClock
+) -> None:
+    signed = manifest_for(CONTENT, digest=f"blake3:{bytes(32).hex()}")
+    parent = SwarmNode(board, "a")
+    parent.store.begin(signed, tree_of(CONTENT))
+    parent.shop.download(CONTENT, signed, list(range(21)))
+    parent.serve()
+    with pytest.raises(IntegrityError):
+        await child.downloader.download(
+            signed, FakeSwarm(parent.node_id), Wishes(check_digest=True)
+        )
+
+
+@pytest.mark.parametrize("honest", [True, False])
+async def test_a_download_into_a_file_leaves_the_store_as_it_is_and_offers_nothing(
+    board: Switchboard, child: SwarmNode, honest: bool, autojump_clock: MockClock
+) -> None:
+    digest = f"sha256:{hashlib.sha256(CONTENT if honest else b'other').hexdigest()}"
+    signed = manifest_for(CONTENT, cid=digest, digest=digest)
+    parent = SwarmNode(board, "a")
+    parent.store.begin(signed, tree_of(CONTENT))
+    parent.shop.download(CONTENT, signed, list(range(21)))
+    parent.serve()
+    swarm, offered = FakeSwarm(parent.node_id), set[int | None]()
+    arrivals = child.downloader.arrivals
+    with closing(child.shop.disk.open(PurePath("/output"), "create")) as file:
+        file.truncate(len(CONTENT))
+        if honest:
+            wishes = Wishes(lambda _progress: offered.add(arrivals.pieces(signed.task_id)))
+            outcome = await child.downloader.download(signed, swarm, wishes, into=file)
+            assert offered == {None}
+            assert file.read_at(0, len(CONTENT)) == CONTENT
+            assert not outcome.is_kept
+        else:
+            with pytest.raises(IntegrityError):
+                await child.downloader.download(signed, swarm, into=file)
+    assert child.store.tasks(unpublished=True) == []
+    assert swarm.reported == []
+    assert {report.parent for report in swarm.reports} == {parent.node_id}
+
+
+@settings(max_examples=30)
+@given(order=st.permutations(range(8)), present=st.sets(st.integers(0, 7)), kept=st.integers(0, 3))
+@example(order=[1, 0, 3, 4, 2, 5, 6, 7], present=set(), kept=2)  # two take a freed buffer
+def test_the_whole_digest_takes_pieces_in_any_order(
+    order: list[int], present: set[int], kept: int
+) -> None:
+    content = content_of(7 * PIECE + 5)
+    digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
+    manifest = manifest_for(content, digest=digest).manifest
+    shop = Shop(SimDisk(), PurePath("/home"))
+    path = shop.write_source("data", content)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(writer, "_KEPT_BYTES", kept * PIECE)
+        whole = WholeDigest(manifest, shop.disk.open(path, "read"))
+    whole.found(sorted(present))
+    for index in order:
+        if index not in present:
+            whole.feed(index, memoryview(content)[index * PIECE : (index + 1) * PIECE])
+    whole.check()
+
+
+def test_buffers_are_shared_between_downloads() -> None:
+    buffers = Buffers(limit_bytes=16 * 100)
+    with buffers.download():
+        assert buffers.share(100) == 16
+        assert buffers.share(1000) == 1
+        assert buffers.share(1) == 32
+        with buffers.download():
+            assert buffers.share(100) == 8
+        first = buffers.take(100)
+        buffers.give(first)
+        assert buffers.take(100) is first
+
+
+async def test_many_children_of_a_slow_parent_with_one_slot_wait_and_all_get_their_task(
+    board: Switchboard, autojump_clock: MockClock
+) -> None:
+    parent, content = SwarmNode(board, "p"), content_of(3 * PIECE)
+    parent.shop.keep(content)
+    parent.serve(Wire(piece_s=12.0))
+    parent.limits.change(LimitsChange(max_uploads=1))
+    children, signed = [SwarmNode(board, name) for name in "abcdef"], manifest_for(content)
+    async with trio.open_nursery() as downloads:
+        for child in children:
+            swarm = FakeSwarm(parent.node_id)
+            downloads.start_soon(child.downloader.download, signed, swarm)
+    assert all(child.shop.content() == content for child in children)
+    assert [child.metrics.value("parents_dropped") for child in children] == [0] * 6
+    assert len(board.dialled) == 6, "nobody had to come back"
+    assert trio.current_time() < 1.02 * 6 * 3 * 12.0
