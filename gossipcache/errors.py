@@ -11,9 +11,9 @@ import errno
 import re
 from typing import ClassVar
 
-_DISK_FULL = frozenset((errno.ENOSPC, errno.EDQUOT))
-_FORBIDDEN = frozenset((errno.EACCES, errno.EPERM))
-_ARGUMENTS = {
+_DISK_FULL_ERRNOS = frozenset((errno.ENOSPC, errno.EDQUOT))
+_PERMISSION_ERRNOS = frozenset((errno.EACCES, errno.EPERM))
+_FLAG_TO_KEYWORD = {
     "-O ": "",
     "-t ": "tag=",
     "--copies": "copies",
@@ -50,7 +50,7 @@ class GossipcacheError(Exception):
 
     def __str__(self) -> str:
         hint = re.sub(
-            r"--[a-z-]+|\B-[Ot] ", lambda flag: _ARGUMENTS.get(flag[0], flag[0]), self.hint
+            r"--[a-z-]+|\B-[Ot] ", lambda flag: _FLAG_TO_KEYWORD.get(flag[0], flag[0]), self.hint
         )
         return f"{self.message}. TRY: {hint}"
 
@@ -102,7 +102,7 @@ class IntegrityError(GossipcacheError):
     default_hint = "the data was not used; check where it comes from"
 
 
-class PartlyDone(GossipcacheError):
+class PartialFailure(GossipcacheError):
     """The work took effect, but not everywhere yet."""
 
     code = "partial"
@@ -118,7 +118,7 @@ class Conflict(GossipcacheError):
     default_hint = "use another cid or tag, or delete the old one first"
 
 
-class Outdated(Conflict):
+class StaleVersion(Conflict):
     """A manifest was signed for a version that its record has already."""
 
     code = "outdated"
@@ -127,7 +127,7 @@ class Outdated(Conflict):
     """The version of the record."""
 
 
-class ConditionFailed(Conflict):
+class PreconditionFailed(Conflict):
     """Something else stands under a name than the condition of the request allows."""
 
     code = "condition"
@@ -140,7 +140,7 @@ class NoSpace(GossipcacheError):
     code = "no_space"
     exit_code = 9
     default_hint = "free space on the disk"
-    wanted_bytes: int = 0
+    required_bytes: int = 0
     """What this node's store had no room for; 0 if another place is full, or a write failed."""
 
 
@@ -152,14 +152,14 @@ class NotPermitted(GossipcacheError):
     default_hint = "ask the publisher or an operator"
 
 
-class TokenWanted(NotPermitted):
+class Unauthenticated(NotPermitted):
     """The request has no valid token."""
 
     code = "token"
     default_hint = "ask for a token"
 
 
-class OtherCluster(NotPermitted):
+class ClusterMismatch(NotPermitted):
     """Two nodes belong to different clusters. No waiting mends that."""
 
     code = "other_cluster"
@@ -168,7 +168,7 @@ class OtherCluster(NotPermitted):
     )
 
 
-class KeyInUse(Conflict):
+class DuplicateNodeKey(Conflict):
     """Two running nodes have the same key, as after a home or a disk was copied."""
 
     code = "key_in_use"
@@ -185,7 +185,7 @@ class Interrupted(GossipcacheError):
     default_hint = "run the command again; pieces already fetched are kept"
 
 
-class ClocksDiffer(GossipcacheError):
+class ClockSkew(GossipcacheError):
     """By the clock of another node, a task was imported in the future or has expired already."""
 
     code = "clocks_differ"
@@ -206,14 +206,14 @@ class ProtocolError(GossipcacheError):
     default_hint = "check that both nodes run compatible versions"
 
 
-class OwnAddress(ProtocolError):
+class SelfConnection(ProtocolError):
     """A node dialled itself."""
 
     code = "own_address"
     default_hint = "name another member"
 
 
-class VersionUnsupported(GossipcacheError):
+class UnsupportedVersion(GossipcacheError):
     """A store, a config file or a remote speaks a version this program does not know."""
 
     code = "version"
@@ -241,19 +241,19 @@ class NotReady(GossipcacheError):
     default_hint = "try again in a moment"
 
 
-def _codes(cls: type[GossipcacheError]) -> dict[str, type[GossipcacheError]]:
-    found = {}
-    for sub in cls.__subclasses__():
-        found.update(_codes(sub))
-    return found | {cls.code: cls}  # A subclass without a code of its own does not replace it.
+def _classes_by_code(cls: type[GossipcacheError]) -> dict[str, type[GossipcacheError]]:
+    classes = {}
+    for subclass in cls.__subclasses__():
+        classes.update(_classes_by_code(subclass))
+    return classes | {cls.code: cls}  # A subclass without a code of its own does not replace it.
 
 
 def from_code(code: str, message: str, hint: str | None = None) -> GossipcacheError:
     """The error that a remote or the control API named by `code`; unknown codes give the base."""
-    return _codes(GossipcacheError).get(code, GossipcacheError)(message, hint)
+    return _classes_by_code(GossipcacheError).get(code, GossipcacheError)(message, hint)
 
 
-def as_typed(error: GossipcacheError | OSError) -> GossipcacheError:
+def normalize_error(error: GossipcacheError | OSError) -> GossipcacheError:
     """The error itself, or what the operating system refused as an error of this tree."""
     return error if isinstance(error, GossipcacheError) else from_os_error(error)
 
@@ -262,11 +262,11 @@ def from_os_error(error: OSError) -> GossipcacheError:
     """What the operating system refused: `NoSpace`, `NotPermitted` or a plain error."""
     name = f" {error.filename!r}" if error.filename else ""
     message = f"the system refused{name} ({error.strerror or error})"
-    if error.errno in _DISK_FULL:
+    if error.errno in _DISK_FULL_ERRNOS:
         return NoSpace(message)
     if error.errno == errno.EROFS:
         return NotPermitted(message, "mount the disk for writing; the system's log may say why")
-    if error.errno in _FORBIDDEN:
+    if error.errno in _PERMISSION_ERRNOS:
         return NotPermitted(message, "check the owner and mode of the file and of its folder")
     if error.errno == errno.EFBIG:
         return GossipcacheError(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from typing import Any, NamedTuple
 
-from gossipcache.errors import UsageError, VersionUnsupported
+from gossipcache.errors import UnsupportedVersion, UsageError
 
 FILE_NAME = "cluster.json"
 _VERSION = 1
@@ -49,11 +49,11 @@ def encode_credentials(credentials: Credentials) -> bytes:
 
 
 def decode_credentials(data: bytes, where: str) -> Credentials:
-    """The credentials in `data`. Raises `VersionUnsupported` or `UsageError`; shows no secret."""
+    """The credentials in `data`. Raises `UnsupportedVersion` or `UsageError`; shows no secret."""
     try:
         fields = json.loads(data)
         if fields.pop("version") > _VERSION:
-            raise VersionUnsupported(f"{where} is from a newer version of gossipcache")
+            raise UnsupportedVersion(f"{where} is from a newer version of gossipcache")
         for name in _BYTES:
             fields[name] = bytes.fromhex(fields[name])
         return Credentials(**fields | {"roles": tuple(fields["roles"])})

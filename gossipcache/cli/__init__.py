@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import click
 
 from gossipcache.client.api import ControlClient, naming, task_path
-from gossipcache.errors import GossipcacheError, Interrupted, UsageError, as_typed
+from gossipcache.errors import GossipcacheError, Interrupted, UsageError, normalize_error
 from gossipcache.home.directory import Home, home_of
 from gossipcache.model.units import (
     format_size,
@@ -576,7 +576,7 @@ def report(error: GossipcacheError, arguments: Sequence[str]) -> int:
 def _as_ours(error: BaseException) -> GossipcacheError:
     """Any exception as an error that a user can read. None is shown with a traceback."""
     if isinstance(error, GossipcacheError | OSError):
-        return as_typed(error)
+        return normalize_error(error)
     if isinstance(error, (KeyboardInterrupt, click.Abort)):
         return Interrupted("the command was broken off")
     if isinstance(error, click.ClickException):

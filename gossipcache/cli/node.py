@@ -27,8 +27,8 @@ from gossipcache.errors import (
     HomeInUse,
     NodeUnreachable,
     TimedOut,
-    as_typed,
     from_code,
+    normalize_error,
 )
 from gossipcache.home.directory import MACHINE_SOCKET, Home, absolute_path, ready_fields
 from gossipcache.model.units import counted, format_size
@@ -223,7 +223,7 @@ def _save_settings(shared: Shared, changes: dict[str, object]) -> None:
     try:
         update_config(shared.home, changes)
     except (GossipcacheError, OSError) as error:
-        cause = as_typed(error).message
+        cause = normalize_error(error).message
         shared.say(f"warning: the next start will lose {', '.join(changes)}: {cause}")
     else:
         warn_if_overridden(shared, changes)

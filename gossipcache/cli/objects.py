@@ -45,7 +45,7 @@ from gossipcache.client.sources import Source, check_stdin_position
 from gossipcache.errors import (
     GossipcacheError,
     Interrupted,
-    PartlyDone,
+    PartialFailure,
     TaskNotFound,
     UsageError,
     from_code,
@@ -276,7 +276,7 @@ def delete_command(
     shared.show(result, lambda: _delete_lines(name, result["copies"], local=local))
     if pending := [copy for copy in result["copies"] if not copy["dropped"]]:
         nodes = "; ".join(f"{_node(copy)}: {copy['cause']}" for copy in pending)
-        raise PartlyDone(
+        raise PartialFailure(
             f"{name} is deleted, but not all nodes confirmed that they dropped their copy"
             f" ({nodes})",
             "wait for these nodes: the deletion is remembered, and they drop their copy when they "
@@ -340,7 +340,7 @@ def _check_several(paths: tuple[str, ...], cid: str | None) -> None:
 def _import_several(
     shared: Shared, client: ControlClient, paths: tuple[str, ...], wanted: ImportRequest
 ) -> None:
-    """Imports each path as a task. Raises `PartlyDone` if some fail."""
+    """Imports each path as a task. Raises `PartialFailure` if some fail."""
     errors: list[GossipcacheError] = []
     for batch in _batches(paths):
         with ProgressBar("import", enabled=shared.shows_progress, say=shared.say) as bar:
@@ -360,7 +360,7 @@ def _import_several(
         code = codes.pop() if len(codes) == 1 else GossipcacheError.code
         raise from_code(code, f"none of the {len(paths)} paths could be imported", hint)
     if errors:
-        raise PartlyDone(f"{len(errors)} of {len(paths)} paths could not be imported", hint)
+        raise PartialFailure(f"{len(errors)} of {len(paths)} paths could not be imported", hint)
 
 
 def _batches(paths: tuple[str, ...]) -> Iterator[list[str]]:

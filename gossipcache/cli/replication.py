@@ -20,7 +20,7 @@ from gossipcache.cli import (
     tell_if_absent,
 )
 from gossipcache.client.api import naming, task_path
-from gossipcache.errors import PartlyDone, UsageError
+from gossipcache.errors import PartialFailure, UsageError
 from gossipcache.model.units import counted
 from gossipcache.requests import TaskQuery
 
@@ -59,7 +59,7 @@ def push_command(
         result = shared.client().run(task_path(task.cid, "push"), body=wanted, on_progress=bar)
     shared.show(result, lambda: map(_push_line, result["copies"]))
     if missing := [copy for copy in result["copies"] if copy["state"] == "missing"]:
-        raise PartlyDone(
+        raise PartialFailure(
             f"{task_name(result)} is missing on {len(missing)} of the"
             f" {counted(len(result['copies']), 'chosen node')}",
             "the lines above say why; push again when that is mended",

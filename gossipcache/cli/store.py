@@ -19,7 +19,7 @@ from gossipcache.cli import (
     task_name,
 )
 from gossipcache.client.api import naming, task_path
-from gossipcache.errors import IntegrityError, NotPermitted, PartlyDone, from_code
+from gossipcache.errors import IntegrityError, NotPermitted, PartialFailure, from_code
 from gossipcache.model.units import counted, format_age, format_size, format_utc
 from gossipcache.requests import TaskQuery
 
@@ -55,7 +55,7 @@ def _show_all(shared: Shared, listed: dict[str, Any]) -> None:
         shared.say("no node has such a task; `gossipcache members` shows the nodes of the cluster")
     shared.show(listed, lambda: table(header, (_row_of_all(one, now) for one in listed["tasks"])))
     if silent := [node["name"] for node in listed["silent"]]:
-        raise PartlyDone(
+        raise PartialFailure(
             f"tasks can be missing, since {len(silent)} schedulers do not answer:"
             f" {', '.join(silent)}",
             "see `gossipcache members`, and run this again when they are back",

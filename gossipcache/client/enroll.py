@@ -28,12 +28,12 @@ from gossipcache.auth.trust import (
 )
 from gossipcache.errors import (
     Busy,
+    ClusterMismatch,
     Conflict,
     GossipcacheError,
     IntegrityError,
     NodeUnreachable,
     NotPermitted,
-    OtherCluster,
     ProtocolError,
     from_code,
 )
@@ -42,15 +42,15 @@ from gossipcache.model.ids import Address, NodeId
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
     JOIN_DOMAIN,
-    LENGTH_BYTES,
-    MAX_JOIN_BYTES,
-    AdmissionGiven,
-    AdmissionRequest,
-    AskAdmission,
-    AskRoot,
-    RootHeld,
+    LENGTH_PREFIX_BYTES,
+    MAX_ENROLLMENT_MESSAGE_BYTES,
+    EnrollmentClaim,
+    EnrollmentRequest,
+    EnrollmentResponse,
+    RootCertificateRequest,
+    RootCertificateResponse,
 )
-from gossipcache.protocol.messages.rpc import Refusal
+from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.policy import MAX_POLICY_BYTES
 from gossipcache.protocol.signing import Identity, Signed
 
@@ -59,7 +59,7 @@ MAX_WAIT_S = 60.0
 _SHOWN = 3
 """Most addresses in one message."""
 ALPN = "gossipcache-join/1"
-_MAX_ANSWER_BYTES = MAX_POLICY_BYTES + MAX_JOIN_BYTES
+_MAX_ANSWER_BYTES = MAX_POLICY_BYTES + MAX_ENROLLMENT_MESSAGE_BYTES
 M = TypeVar("M", bound=Message)
 
 
@@ -76,13 +76,13 @@ def admitted(home: Home, code: Code) -> tuple[Credentials, list[str]]:
             try:
                 credentials, members = _ask(address, code, identity)
                 return credentials, list(members or map(str, code.addresses))
-            except (OSError, ProtocolError, OtherCluster, Busy, NodeUnreachable) as error:
+            except (OSError, ProtocolError, ClusterMismatch, Busy, NodeUnreachable) as error:
                 failures[address] = error  # Only a scheduler of the cluster can refuse a code.
         is_busy = any(isinstance(error, Busy) for error in failures.values())
         if not is_busy or time.monotonic() > give_up_at:
             break
         time.sleep(random.uniform(0.5, 2.0))
-    others = [each for each in failures.values() if isinstance(each, OtherCluster)]
+    others = [each for each in failures.values() if isinstance(each, ClusterMismatch)]
     if others and len(others) == len(failures):
         raise others[0]
     reasons = [f"{address}: {_told(error)}" for address, error in failures.items()]
@@ -164,12 +164,12 @@ def _ask(address: Address, code: Code, identity: Identity) -> tuple[Credentials,
     # itself by this certificate.
     with _connected(address, None) as stream:
         try:
-            root = _call(stream, AskRoot(), RootHeld).certificate
+            root = _call(stream, RootCertificateRequest(), RootCertificateResponse).certificate
             full_hash = root_hash(root)
         except (GossipcacheError, ValueError) as error:
             raise ProtocolError("the node there shows no cluster") from error
     if not full_hash.startswith(code.root_hash):
-        raise OtherCluster(
+        raise ClusterMismatch(
             f"the node at {address} belongs to another cluster than the code",
             "get a new code: run `gossipcache cluster invite` on a scheduler",
         )
@@ -177,9 +177,9 @@ def _ask(address: Address, code: Code, identity: Identity) -> tuple[Credentials,
         _, scheduler = read_certificate(stream.getpeercert(binary_form=True))
         if "scheduler" not in scheduler.roles:
             raise ProtocolError(f"the node at {address} is no scheduler")
-        request = AdmissionRequest(code.token, full_hash)
+        request = EnrollmentClaim(code.token, full_hash)
         signed = identity.sign(JOIN_DOMAIN, encode(request))
-        given = _call(stream, AskAdmission(request=signed), AdmissionGiven)
+        given = _call(stream, EnrollmentRequest(request=signed), EnrollmentResponse)
     credentials = Credentials(
         cluster_id=full_hash[:CLUSTER_ID_BYTES],
         root_key=root_key(root),
@@ -214,13 +214,13 @@ def _connected(address: Address, root: str | None) -> Iterator[ssl.SSLSocket]:
 
 def _call(stream: ssl.SSLSocket, question: Message, reply: type[M]) -> M:
     data, give_up_at = encode(question), time.monotonic() + TIMEOUT_S
-    stream.sendall(len(data).to_bytes(LENGTH_BYTES) + data)
-    size = int.from_bytes(_receive(stream, LENGTH_BYTES, give_up_at))
+    stream.sendall(len(data).to_bytes(LENGTH_PREFIX_BYTES) + data)
+    size = int.from_bytes(_receive(stream, LENGTH_PREFIX_BYTES, give_up_at))
     if size > _MAX_ANSWER_BYTES:
         raise ProtocolError("an answer that is too long")
-    kinds: Any = reply | Refusal
+    kinds: Any = reply | HandshakeRefusal
     answer = decode(_receive(stream, size, give_up_at), kinds, _MAX_ANSWER_BYTES)
-    if isinstance(answer, Refusal):
+    if isinstance(answer, HandshakeRefusal):
         raise from_code(answer.code, answer.message, _NEW_CODE)
     if not isinstance(answer, reply):
         raise IntegrityError("an answer to another question")

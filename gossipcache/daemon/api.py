@@ -71,7 +71,7 @@ from gossipcache.requests import (
     TaskLimitsChange,
     TaskQuery,
 )
-from gossipcache.system.concurrency import beside
+from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.disk import OsFile, memory_file
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.mtimes import MAX_TIMES_BYTES
@@ -456,7 +456,7 @@ async def _taken_file(exchange: Exchange, path: PurePath | None) -> AsyncIterato
     file = OsFile(descriptor, path or PurePath("the file"))
     try:
         stamp = await trio.to_thread.run_sync(
-            file.stamp, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
+            file.stat, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
         )
         if stamp.kind != "file":
             raise UsageError("the open file is no regular file", "send its content")
@@ -505,7 +505,7 @@ async def _send_framed(exchange: Exchange, reader: Reader, *, only_size: bool) -
                     await exchange.write(json_line(frame) + chunk)
                 size += len(chunk)
 
-    await beside(tell_waits, send)
+    await run_with_background(tell_waits, send)
     if size != stop - start:
         raise GossipcacheError(f"the content ended after {size} of {stop - start} bytes")
     sources = await reader.sources() if size == reader.size else ()

@@ -29,7 +29,7 @@ from gossipcache.model.ids import Address, parse_address
 from gossipcache.node.node import Node
 from gossipcache.protocol.policy import unchecked_admission
 from gossipcache.protocol.signing import Identity
-from gossipcache.system.concurrency import keep_running, only_error
+from gossipcache.system.concurrency import only_error, supervise
 from gossipcache.system.real_env import real_env
 from gossipcache.system.sockets import TrioNetwork
 
@@ -101,7 +101,7 @@ async def running_node(
                 _log.warning("cannot record the port for the next start: %s", error)
         nursery.start_soon(_measure_lag, node)
         prune = partial(_prune_outputs, home, node)
-        nursery.start_soon(keep_running, node.metrics, "pruning the outputs of get", prune)
+        nursery.start_soon(supervise, node.metrics, "pruning the outputs of get", prune)
         try:
             yield node
         finally:

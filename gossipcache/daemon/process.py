@@ -30,7 +30,7 @@ from gossipcache.errors import GossipcacheError, HomeInUse
 from gossipcache.home.directory import Home, RunMode, RunningNode
 from gossipcache.home.settings import Settings
 from gossipcache.node.node import Node
-from gossipcache.system.concurrency import attempt, keep_running, only_error
+from gossipcache.system.concurrency import only_error, run_and_log_errors, supervise
 from gossipcache.system.daemonize import allow_many_files, lasting_limits, leave_caller
 
 END_WITHIN_S = 4.5
@@ -170,12 +170,14 @@ async def _serve(
                 home.write_running(running)
             except OSError:  # on a full disk it is written as soon as there is room
                 write = partial(_write_running, home, running)
-                nursery.start_soon(keep_running, node.metrics, "writing node.json", write)
+                nursery.start_soon(supervise, node.metrics, "writing node.json", write)
             serving.set()
             fields = {"node": node.node_id, "listen": node.address}
             _log.info("ready", extra={"fields": fields})
             tell = partial(_tell_ready, node, ready, on_ready)
-            nursery.start_soon(attempt, node.metrics, "telling that the node is ready", tell)
+            nursery.start_soon(
+                run_and_log_errors, node.metrics, "telling that the node is ready", tell
+            )
             if mode == "auto" and not settings.has_listeners:
                 nursery.start_soon(_end_when_idle, control, settings["idle_end_s"], stopping)
             await stopping.wait()

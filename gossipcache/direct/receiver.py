@@ -30,16 +30,16 @@ from gossipcache.model.units import format_size
 from gossipcache.protocol.manifest import MAX_LISTING_BYTES
 from gossipcache.protocol.messages.direct import (
     PART_BYTES,
-    AllSent,
-    Held,
-    Offer,
-    Part,
+    EndOfTransfer,
     PartDigest,
-    Taken,
+    PartHeader,
+    ResumeOffset,
+    TransferAck,
+    TransferOffer,
 )
-from gossipcache.system.concurrency import in_thread
+from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.disk import OsDisk, OsFile
-from gossipcache.system.filesystem import path_bytes, path_text
+from gossipcache.system.filesystem import decode_path, encode_path
 from gossipcache.system.real_env import ThreadLane
 from gossipcache.transfer.files.atomic_write import OutputOptions, hidden_name
 from gossipcache.transfer.files.chunks import write_sparse
@@ -56,27 +56,30 @@ class Arrival:
     """What has arrived, in a hidden folder beside the output. It stays there after `close`. An
     export into the same folder removes it a day later."""
 
-    def __init__(self, target: PurePath, offer: Offer) -> None:
+    def __init__(self, target: PurePath, offer: TransferOffer) -> None:
         """Raises `Conflict` if another process receives the same at this moment, or something else
         has the name of the hidden folder."""
         self._disk = OsDisk()
         folder = target if os.path.isdir(target) else target.parent
         # The name depends on the output alone, so that any later sender finds the partial download.
-        token = hashlib.sha256(path_bytes(str(target))).hexdigest()[:16]
+        token = hashlib.sha256(encode_path(str(target))).hexdigest()[:16]
         self._name = hidden_name(token)
-        self._folder = self._disk.open_folder(folder)
+        self._folder = self._disk.open_dir(folder)
         try:
-            self._hidden = self._folder.make_folder(self._name)
+            self._hidden = self._folder.make_dir(self._name)
         except FileExistsError:
-            self._hidden = self._folder.open_folder(self._name)
+            self._hidden = self._folder.open_dir(self._name)
             # Another user who may write to `folder` could give this name to something else, which
             # `remove` would then remove.
-            if not self._hidden.is_own() or {*self._hidden.list_names()} - {_STAGED, _LISTING}:
+            if not self._hidden.is_owned_by_user() or {*self._hidden.list_names()} - {
+                _STAGED,
+                _LISTING,
+            }:
                 raise Conflict(
                     f"{folder / self._name} is in the way", "move it away, or name another output"
                 ) from None
         self.file = self._lock_content(target)
-        if self.file.stamp().links > 1:
+        if self.file.stat().links > 1:
             # An interrupted `get` has linked it to its output, which we must not overwrite.
             with closing(self.file):
                 self._hidden.remove(_STAGED)
@@ -104,7 +107,7 @@ class Arrival:
         return file
 
     def _open(self, name: str) -> OsFile:
-        return self._hidden.open(name, "write" if self._hidden.stamp(name) else "create")
+        return self._hidden.open(name, "write" if self._hidden.stat(name) else "create")
 
     def adopt_layout(self, listing: bytes, size: int) -> None:
         """Rearrange the partial download for content of `size` bytes that starts with `listing`.
@@ -132,7 +135,7 @@ class Arrival:
             self.file.write_at,
             offset,
             data,
-            lambda start, count: start >= size or self.file.punch(start, count),
+            lambda start, count: start >= size or self.file.punch_hole(start, count),
         )
 
     def digest(self, offset: int) -> bytes:
@@ -194,14 +197,14 @@ async def take(
     `NotPermitted`, `UsageError`, and `SourceChanged` if the sender can no longer read it.
     """
     started = time.monotonic()
-    offer = await partner.receive(Offer)
+    offer = await partner.receive(TransferOffer)
     if offer.listing_size > min(offer.size, MAX_LISTING_BYTES):
         raise ProtocolError("a listing that is too long")
     target = PurePath(_target(offer, output, overwrite=options.overwrite, merge=merge))
     listing = await partner.receive_bytes(offer.listing_size)
     # Work that grows with the content runs in threads, so that heartbeats continue.
     if listing:
-        await in_thread(lambda: _check_tree(decode_listing(listing), target, options))
+        await run_in_thread(lambda: _check_tree(decode_listing(listing), target, options))
     with closing(Arrival(target, offer)) as arrival:
         try:
             await trio.to_thread.run_sync(arrival.adopt_layout, listing, offer.size)
@@ -221,8 +224,8 @@ async def take(
         except NoSpace:
             arrival.remove()  # A full disk would harm other programs.
             raise
-        await in_thread(arrival.remove)
-    await partner.send_last(Taken())  # The output is complete even if this fails.
+        await run_in_thread(arrival.remove)
+    await partner.send_last(TransferAck())  # The output is complete even if this fails.
     return {
         "path": str(target),
         "size": offer.size,
@@ -270,7 +273,7 @@ async def take_stream(partner: Partner, output: Pipe, progress: OnProgress) -> d
     """Receives a file, and writes it into `output`. Raises `UsageError` for a folder, and
     `SourceChanged` if the sender cannot read the file any more."""
     started = time.monotonic()
-    offer = await partner.receive(Offer)
+    offer = await partner.receive(TransferOffer)
     if offer.listing_size:
         raise UsageError(
             "a folder comes, and a pipe takes a file only",
@@ -278,13 +281,13 @@ async def take_stream(partner: Partner, output: Pipe, progress: OnProgress) -> d
             " `tar c FOLDER | gossipcache send -`",
         )
     resumed_bytes = output.size
-    await partner.send(Held(parts=len(output.digests)))
+    await partner.send(ResumeOffset(parts=len(output.digests)))
     for digest in output.digests:
         await partner.send(PartDigest(digest=digest))
     buffer = memoryview(bytearray(PART_BYTES))
     at = output.size
-    part_or_end: Any = Part | AllSent
-    while isinstance(message := await partner.receive(part_or_end), Part):
+    part_or_end: Any = PartHeader | EndOfTransfer
+    while isinstance(message := await partner.receive(part_or_end), PartHeader):
         if message.offset != at or at + message.size > offer.size:
             raise SourceChanged("the sender has other content by now", "run the command again")
         part = buffer[: message.size]
@@ -298,7 +301,7 @@ async def take_stream(partner: Partner, output: Pipe, progress: OnProgress) -> d
         partner.moved_bytes += message.size
         progress(event("get", at, offer.size))
     _check_end(message, at, offer)
-    await partner.send_last(Taken())
+    await partner.send_last(TransferAck())
     return {
         "path": output.name,
         "size": offer.size,
@@ -309,7 +312,7 @@ async def take_stream(partner: Partner, output: Pipe, progress: OnProgress) -> d
     }
 
 
-def _check_end(message: AllSent, at: int, offer: Offer) -> None:
+def _check_end(message: EndOfTransfer, at: int, offer: TransferOffer) -> None:
     """Raises `SourceChanged` or `ProtocolError` if the content is not whole."""
     if message.problem:
         raise SourceChanged(
@@ -326,20 +329,20 @@ def _check_tree(listing: Listing, target: PurePath, options: OutputOptions) -> N
 
 
 async def _receive_parts(
-    partner: Partner, offer: Offer, arrival: Arrival, progress: OnProgress
+    partner: Partner, offer: TransferOffer, arrival: Arrival, progress: OnProgress
 ) -> int:
     """Report the parts that we hold and receive the others. Return the number of bytes reused."""
     held_bytes = arrival.file.size()
     held = range(offer.listing_size, held_bytes, PART_BYTES)
-    await partner.send(Held(parts=len(held)))
+    await partner.send(ResumeOffset(parts=len(held)))
     for index, offset in enumerate(held):
         await partner.send(PartDigest(digest=arrival.digest(offset)))
         progress(event("compare", (index + 1) * PART_BYTES, len(held) * PART_BYTES))
     at, received_bytes = offer.listing_size, 0
     buffers = cycle([memoryview(bytearray(PART_BYTES)) for _ in range(2)])
-    part_or_end: Any = Part | AllSent
+    part_or_end: Any = PartHeader | EndOfTransfer
     with closing(ThreadLane()) as writing:
-        while isinstance(message := await partner.receive(part_or_end), Part):
+        while isinstance(message := await partner.receive(part_or_end), PartHeader):
             end = message.offset + message.size
             # The sender may skip only what we hold.
             if not at <= message.offset <= max(at, held_bytes) or end > offer.size:
@@ -347,14 +350,16 @@ async def _receive_parts(
             if not message.is_hole:
                 buffer = next(buffers)[: message.size]
                 await partner.receive_into(buffer)
-                writing.do(partial(arrival.write, message.offset, buffer))
+                writing.submit(partial(arrival.write, message.offset, buffer))
             elif message.offset < held_bytes:
-                writing.do(partial(arrival.write, message.offset, memoryview(bytes(message.size))))
+                writing.submit(
+                    partial(arrival.write, message.offset, memoryview(bytes(message.size)))
+                )
             at = end
             received_bytes += message.size
             partner.moved_bytes += message.size
             progress(event("get", at, offer.size))
-        writing.finish()
+        writing.wait()
     _check_end(message, max(at, held_bytes), offer)
     arrival.file.truncate(offer.size)  # Zeros at the end were not written.
     return offer.size - offer.listing_size - received_bytes
@@ -369,9 +374,9 @@ def _refuse_directory(path: str) -> None:
         )
 
 
-def _target(offer: Offer, output: str | None, *, overwrite: bool, merge: bool) -> str:
+def _target(offer: TransferOffer, output: str | None, *, overwrite: bool, merge: bool) -> str:
     """The path of the output. As with cp(1), a folder at `output` gets the file or folder."""
-    name = path_text(offer.name)
+    name = decode_path(offer.name)
     if "/" in name or "\0" in name or name in (".", ".."):
         raise ProtocolError("the sender gives a name that no file can have")
     if output is not None and merge and offer.listing_size:

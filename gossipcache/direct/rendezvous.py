@@ -23,22 +23,28 @@ import trio
 from gossipcache.auth.invites import SECRET_BYTES, HandoverCode
 from gossipcache.auth.trust import Cluster, Trust, new_cluster
 from gossipcache.errors import (
+    ClusterMismatch,
     GossipcacheError,
     NodeUnreachable,
     NotPermitted,
-    OtherCluster,
     ProtocolError,
     TaskNotFound,
     TimedOut,
+    UnsupportedVersion,
     UsageError,
-    VersionUnsupported,
 )
 from gossipcache.model.ids import Address, parse_address
 from gossipcache.net.tls import Tls
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, Message, decode, encode
-from gossipcache.protocol.messages.direct import ACCEPTED, HEARTBEAT, LENGTH_BYTES, REFUSED, VERSION
+from gossipcache.protocol.messages.direct import (
+    ACCEPTED,
+    DIRECT_PROTOCOL_VERSION,
+    HEARTBEAT,
+    LENGTH_PREFIX_BYTES,
+    REFUSED,
+)
 from gossipcache.protocol.signing import SEED_BYTES, Identity
-from gossipcache.system.concurrency import beside, only_error
+from gossipcache.system.concurrency import only_error, run_with_background
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.system.real_env import real_env
@@ -98,7 +104,7 @@ class Partner:
     async def run_session(self, session: Callable[[Partner], Awaitable[R]]) -> R:
         """Run `session` while sending heartbeats, then close the connection."""
         try:
-            return await beside(self._send_heartbeats, partial(session, self))
+            return await run_with_background(self._send_heartbeats, partial(session, self))
         finally:
             await trio.aclose_forcefully(self.stream)
 
@@ -133,7 +139,7 @@ class Partner:
     async def send(self, message: Message, data: memoryview | bytes = b"") -> None:
         """Send a message, followed by `data`. Raises `ConnectionLost`."""
         encoded = encode(message)
-        head = len(encoded).to_bytes(LENGTH_BYTES) + encoded
+        head = len(encoded).to_bytes(LENGTH_PREFIX_BYTES) + encoded
 
         async def write() -> None:
             async with self._send_lock:
@@ -153,7 +159,7 @@ class Partner:
             scope.cancel()
 
         with trio.CancelScope() as scope:
-            return await beside(watch_heartbeats, write)
+            return await run_with_background(watch_heartbeats, write)
         raise failure
 
     async def send_last(self, message: Message) -> None:
@@ -178,7 +184,7 @@ class Partner:
 
     async def _skip_heartbeats(self) -> None:
         """Read until `_header` is the length prefix of a message. Safe to cancel."""
-        while len(self._header) < LENGTH_BYTES:
+        while len(self._header) < LENGTH_PREFIX_BYTES:
             self._header += await self.receive_bytes(1)
             if self._header == HEARTBEAT:
                 self._header = b""
@@ -194,14 +200,14 @@ class Partner:
         idle_s = 0.0
         with self._watched():
             while buffer:
-                unopened_bytes = self.stream.unopened_bytes
+                unopened_bytes = self.stream.undecrypted_bytes
                 with trio.move_on_after(HEARTBEAT_INTERVAL_S) as poll:
                     count = await self.stream.receive_into(buffer)
                     if not count:
                         raise self._lost()
                     buffer = buffer[count:]
                 # On a slow link, one encrypted record can take longer than the timeout.
-                is_idle = poll.cancelled_caught and self.stream.unopened_bytes == unopened_bytes
+                is_idle = poll.cancelled_caught and self.stream.undecrypted_bytes == unopened_bytes
                 idle_s = idle_s + HEARTBEAT_INTERVAL_S if is_idle else 0.0
                 if idle_s >= IDLE_TIMEOUT_S:
                     raise self._timeout_error()
@@ -392,9 +398,13 @@ async def _proven(
             # What a caller sends before it hears something can be lost with the end of TLS.
             if admit:
                 is_accepted = admit(partner)
-                await partner.send_bytes(VERSION + (ACCEPTED if is_accepted else REFUSED))
-            elif await partner.receive_bytes(len(VERSION)) != VERSION:
-                raise VersionUnsupported(
+                await partner.send_bytes(
+                    DIRECT_PROTOCOL_VERSION + (ACCEPTED if is_accepted else REFUSED)
+                )
+            elif (
+                await partner.receive_bytes(len(DIRECT_PROTOCOL_VERSION)) != DIRECT_PROTOCOL_VERSION
+            ):
+                raise UnsupportedVersion(
                     f"{partner.name} has another version of gossipcache", "upgrade the older one"
                 )
             else:
@@ -444,9 +454,9 @@ def _why_none(
     failures: dict[Address, Exception], code: HandoverCode, hint: str
 ) -> GossipcacheError:
     for address, error in failures.items():
-        if isinstance(error, VersionUnsupported | _CodeInUse):
+        if isinstance(error, UnsupportedVersion | _CodeInUse):
             return error
-        if isinstance(error, OtherCluster):
+        if isinstance(error, ClusterMismatch):
             return NotPermitted(
                 f"the code is not valid any more: {address} waits with another one",
                 "copy the line that the other machine shows now",

@@ -24,16 +24,16 @@ from gossipcache.home.directory import absolute_path
 from gossipcache.model.units import format_size
 from gossipcache.protocol.messages.direct import (
     PART_BYTES,
-    AllSent,
-    Held,
-    Offer,
-    Part,
+    EndOfTransfer,
     PartDigest,
-    Taken,
+    PartHeader,
+    ResumeOffset,
+    TransferAck,
+    TransferOffer,
 )
-from gossipcache.system.concurrency import in_thread
+from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.disk import OsDisk, OsFile
-from gossipcache.system.filesystem import DiskFile, path_bytes
+from gossipcache.system.filesystem import DiskFile, encode_path
 from gossipcache.system.real_env import ThreadLane
 from gossipcache.transfer.files.ingest import changed, open_source
 from gossipcache.transfer.files.ingest_tree import find_tree
@@ -79,7 +79,7 @@ class Parcel:
         self.skipped: list[str] = []
         """Paths that are left out of a folder: sockets, pipes and devices."""
         if self._stdin is not None:
-            path, files = "stdin", [(PurePath("stdin"), self._stdin.stamp())]
+            path, files = "stdin", [(PurePath("stdin"), self._stdin.stat())]
         elif (source := Source.at(path)).is_folder:
             found = find_tree(disk, PurePath(path), follow_links=follow_links)
             self.listing, self.skipped = encode_listing(found.draft), found.skipped
@@ -88,7 +88,7 @@ class Parcel:
             files = [(entry.path, entry.stamp) for entry in entries]
         else:
             real_path = PurePath(os.path.realpath(path))
-            stamp = disk.stamp(real_path)
+            stamp = disk.stat(real_path)
             if stamp is None or not source.is_plain:
                 raise UsageError(f"{path} is no plain file", "name a file or folder")
             files, times = [(real_path, stamp)], pack_times([stamp.mtime_ns])
@@ -99,10 +99,10 @@ class Parcel:
         sizes = (stamp.size for _, stamp in self.files)
         *self.starts, self.size = accumulate(sizes, initial=len(self.listing))
         """Where each file begins in the content, and the length of the content."""
-        self.offer = Offer(
-            name=path_bytes(os.path.basename(absolute_path(path)) or "root"),
+        self.offer = TransferOffer(
+            name=encode_path(os.path.basename(absolute_path(path)) or "root"),
             size=self.size,
-            disk_bytes=sum(min(stamp.size, stamp.blocks_bytes) for _, stamp in self.files),
+            disk_bytes=sum(min(stamp.size, stamp.allocated_bytes) for _, stamp in self.files),
             listing_size=len(self.listing),
             executable=not self.listing and bool(files[0][1].mode & 0o100),
             times=times,
@@ -120,7 +120,7 @@ class Parcel:
     def check(self) -> None:
         """Raises `SourceChanged` if any file has changed since it was found."""
         for path, stamp in self.files:
-            if self._stdin is None and self._disk.stamp(path) != stamp:
+            if self._stdin is None and self._disk.stat(path) != stamp:
                 raise changed(path)
 
 
@@ -163,11 +163,11 @@ class Reader:
         with closing(ThreadLane()) as reading:
             for offset in offsets:
                 part = next(buffers)[: self._parcel.size - offset]
-                reading.do(partial(self._read, offset, part))  # Waits until `previous` is read.
+                reading.submit(partial(self._read, offset, part))  # Waits until `previous` is read.
                 if previous is not None:
                     yield previous
                 previous = offset, part
-            reading.finish()
+            reading.wait()
         if previous is not None:
             yield previous
         self._parcel.check()
@@ -199,7 +199,7 @@ async def give(partner: Partner, parcel: Parcel, progress: OnProgress) -> str:
     """Sends the parcel. Returns the name of the receiver. Raises `SourceChanged`, `NotPermitted`
     and `ConnectionLost`."""
     await partner.send(parcel.offer, parcel.listing)
-    held = (await partner.receive(Held)).parts
+    held = (await partner.receive(ResumeOffset)).parts
     offsets = range(len(parcel.listing), parcel.size, PART_BYTES)
     missing = []
     # Reads run in threads, because heartbeats must continue while a part of many files is read.
@@ -208,31 +208,31 @@ async def give(partner: Partner, parcel: Parcel, progress: OnProgress) -> str:
         for index in range(held):
             digest = (await partner.receive(PartDigest)).digest
             offset = offsets.start + index * PART_BYTES
-            if offset in offsets and not await in_thread(partial(reader.holds, offset, digest)):
+            if offset in offsets and not await run_in_thread(partial(reader.holds, offset, digest)):
                 missing.append(offset)
             progress(event("compare", (index + 1) * PART_BYTES, held * PART_BYTES))
         parts = reader.parts(chain(missing, offsets[held:]))
         try:
-            while item := await in_thread(lambda: next(parts, None)):
+            while item := await run_in_thread(lambda: next(parts, None)):
                 offset, part = item
                 # Memoryviews are compared item by item: the first byte decides, or else a copy.
                 is_hole = not part[0] and bytes(part) == _ZEROS[: len(part)]
-                message = Part(offset=offset, size=len(part), is_hole=is_hole)
+                message = PartHeader(offset=offset, size=len(part), is_hole=is_hole)
                 await partner.send(message, b"" if is_hole else part)
                 partner.moved_bytes += len(part)
                 progress(event("send", offset + len(part), parcel.size))
         except (SourceChanged, NotPermitted) as error:
             # The message can have the name of a file, which may be no valid text.
             problem = error.message.encode(errors="replace").decode()
-            await partner.send_last(AllSent(problem=problem))
+            await partner.send_last(EndOfTransfer(problem=problem))
             raise
         finally:
             parts.close()
     partner.was_sent_all = True
     await parcel.last_step.acquire()
     try:
-        await partner.send(AllSent(problem=""))
-        await partner.receive(Taken)
+        await partner.send(EndOfTransfer(problem=""))
+        await partner.receive(TransferAck)
     except BaseException:
         parcel.last_step.release()
         raise

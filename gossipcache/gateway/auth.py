@@ -17,7 +17,7 @@ from binascii import a2b_base64
 from collections.abc import Sequence
 from typing import Literal, get_args
 
-from gossipcache.errors import NotPermitted, TokenWanted, UsageError
+from gossipcache.errors import NotPermitted, Unauthenticated, UsageError
 from gossipcache.httpd.cross_site import check_host, check_same_origin
 from gossipcache.httpd.server import Request
 from gossipcache.model.ids import Address
@@ -102,9 +102,9 @@ def has_credentials(request: Request) -> bool:
 
 
 def require_token(given: Right | None) -> Right:
-    """Return `given`, or raise `TokenWanted` if the request has no valid token."""
+    """Return `given`, or raise `Unauthenticated` if the request has no valid token."""
     if given is None:
-        raise TokenWanted("the request has no valid token", "give a token as the password")
+        raise Unauthenticated("the request has no valid token", "give a token as the password")
     return given
 
 

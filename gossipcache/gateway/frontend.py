@@ -33,10 +33,10 @@ from email.utils import mktime_tz, parsedate_tz
 import trio
 
 from gossipcache.errors import (
-    ConditionFailed,
     GossipcacheError,
+    PreconditionFailed,
     TaskNotFound,
-    TokenWanted,
+    Unauthenticated,
     UsageError,
 )
 from gossipcache.gateway.auth import Access, Right, has_credentials, require_token
@@ -88,7 +88,7 @@ class Dialect:
         return self.access.right_of(request)
 
     async def authenticate(self, exchange: Exchange) -> Right:
-        """Return what the request may do. Raises `TokenWanted`; see `Exchange.authenticate`."""
+        """Return what the request may do. Raises `Unauthenticated`; see `Exchange.authenticate`."""
         request = exchange.request
         return await exchange.authenticate(
             lambda: require_token(self.given_right(request)),
@@ -128,7 +128,7 @@ class Dialect:
     async def condition(self, headers: Mapping[str, str], cid: str) -> str | None:
         """Evaluate the conditional `headers`, and return the version to pass to `Names.put`.
 
-        Returns None if there are none. Raises `ConditionFailed` if one does not hold.
+        Returns None if there are none. Raises `PreconditionFailed` if one does not hold.
         """
         wanted, unwanted = (headers.get(name) for name in ("if-match", "if-none-match"))
         since = headers.get("if-unmodified-since") if wanted is None else None
@@ -141,7 +141,7 @@ class Dialect:
             or names_etag(unwanted, etag)
             or (standing is not None and is_modified_since(since, standing.value))
         ):
-            raise ConditionFailed(f"something else stands at /{cid}")
+            raise PreconditionFailed(f"something else stands at /{cid}")
         return "none" if standing is None else standing.version
 
     def now(self) -> float:
@@ -171,4 +171,4 @@ def is_modified_since(header: str | None, value: Value) -> bool | None:
 
 def challenge(error: GossipcacheError) -> Headers:
     """The header that asks for a token, if one was missing."""
-    return [CHALLENGE] if isinstance(error, TokenWanted) else []
+    return [CHALLENGE] if isinstance(error, Unauthenticated) else []

@@ -15,12 +15,12 @@ from contextlib import aclosing
 import msgspec
 
 from gossipcache.errors import (
-    ConditionFailed,
     GossipcacheError,
     IntegrityError,
     NotPermitted,
+    PreconditionFailed,
     TaskNotFound,
-    TokenWanted,
+    Unauthenticated,
 )
 from gossipcache.gateway.frontend import Dialect, challenge
 from gossipcache.gateway.objects.blobs import SANDBOX, Upload
@@ -114,7 +114,7 @@ class Registry(Dialect):
         match error:
             case RegistryError():
                 status, code = error.status, error.name
-            case TokenWanted():
+            case Unauthenticated():
                 code = "UNAUTHORIZED"
             case NotPermitted():
                 code = "DENIED"
@@ -334,7 +334,7 @@ class Registry(Dialect):
                 try:
                     async with aclosing(exchange.body()) as body:
                         await upload.write(body, start)
-                except ConditionFailed:
+                except PreconditionFailed:
                     await _tell_progress(exchange, repository, upload, 416)
                     return
                 if method == "PATCH":

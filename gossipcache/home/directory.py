@@ -32,8 +32,8 @@ from gossipcache.errors import (
     NoSpace,
     NotPermitted,
     TimedOut,
+    UnsupportedVersion,
     UsageError,
-    VersionUnsupported,
     from_os_error,
 )
 from gossipcache.home.host import (
@@ -149,7 +149,7 @@ class Home:
         """Makes the folder (0700) and its version file, or checks them.
 
         Raises `NotPermitted` if the folder belongs to another user or has another purpose,
-        `NoSpace`, `VersionUnsupported` if a newer program made it, `UsageError` if it is not a
+        `NoSpace`, `UnsupportedVersion` if a newer program made it, `UsageError` if it is not a
         folder.
         """
         if self.is_per_host and not self.path.exists():
@@ -181,13 +181,13 @@ class Home:
             ) from error
 
     def check_version(self) -> None:
-        """Raises `VersionUnsupported` if the home was made by a newer program."""
+        """Raises `UnsupportedVersion` if the home was made by a newer program."""
         try:
             text = self._version_path.read_text().strip()
         except FileNotFoundError:
             return
         if not text.isdigit() or int(text) > HOME_VERSION:
-            raise VersionUnsupported(
+            raise UnsupportedVersion(
                 f"the home {self.path} has format version {text!r},"
                 f" this program knows up to {HOME_VERSION}"
             )

@@ -15,7 +15,7 @@ from dataclasses import MISSING, Field, dataclass, fields
 from pathlib import PurePath
 from typing import Any, Literal, cast
 
-from gossipcache.errors import NotPermitted, UsageError, VersionUnsupported
+from gossipcache.errors import NotPermitted, UnsupportedVersion, UsageError
 from gossipcache.model.config import (
     ALL_ROLES,
     GatewayConfig,
@@ -203,7 +203,7 @@ def load_settings(
     """Finds the value of each key. `flags` are by key, with None or () for those that were not
     given.
 
-    Raises `UsageError` for an unknown key in the file or a wrong value, `VersionUnsupported` for a
+    Raises `UsageError` for an unknown key in the file or a wrong value, `UnsupportedVersion` for a
     config file of a newer format. Unknown variables are ignored (see `Settings.warning`), since
     Kubernetes sets `GOSSIPCACHE_SERVICE_HOST` and others.
     """
@@ -270,7 +270,7 @@ def parse_config(text: str, name: str) -> dict[str, object]:
         raise UsageError(f"{name} is not valid TOML ({error})", "correct the file") from error
     version = document.pop("version", CONFIG_VERSION)
     if not isinstance(version, int) or version > CONFIG_VERSION:
-        raise VersionUnsupported(
+        raise UnsupportedVersion(
             f"{name} has version {version!r}, this program knows up to {CONFIG_VERSION}"
         )
     found: dict[str, object] = {}

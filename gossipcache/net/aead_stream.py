@@ -23,7 +23,7 @@ import trio
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from gossipcache.system.env import NO_ROOM, ByteStream
+from gossipcache.system.env import EMPTY_BUFFER, ByteStream
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.sockets import TcpStream
 
@@ -95,7 +95,7 @@ class SealedStream(ByteStream):
         self._incoming = bytearray(_SMALL_BYTES)
         self._start = self._end = 0
         """Where the bytes stand in `_incoming` that have not been opened yet."""
-        self._opened = NO_ROOM
+        self._opened = EMPTY_BUFFER
         """What was opened and not taken yet."""
 
     # Sending. The websocket above sends one frame at a time.
@@ -173,7 +173,7 @@ class SealedStream(ByteStream):
         taken, self._opened = self._opened[:count], self._opened[count:]
         return bytes(taken)
 
-    async def receive_into(self, buffer: memoryview, spare: memoryview = NO_ROOM) -> int:
+    async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
         if self._opened or len(buffer) < _SMALL_BYTES:
             data = await self.receive_some(len(buffer))
             buffer[: len(data)] = data
@@ -181,9 +181,9 @@ class SealedStream(ByteStream):
         while True:
             count = await self._raw.in_thread(partial(self._fill, buffer))
             if count is not None:
-                self.unopened_bytes = 0
+                self.undecrypted_bytes = 0
                 return count
-            self.unopened_bytes = max(0, self._end - self._start - _record_size(0))
+            self.undecrypted_bytes = max(0, self._end - self._start - _record_size(0))
             with trio.move_on_after(_LOOK_S):
                 await self._raw.wait_readable()
 

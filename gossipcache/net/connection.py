@@ -18,12 +18,12 @@ from trio_websocket import (
 
 from gossipcache.auth.trust import ASK_FOR_CODE, Admitted, Trust
 from gossipcache.errors import (
+    DuplicateNodeKey,
     GossipcacheError,
-    KeyInUse,
     NodeUnreachable,
     NotPermitted,
-    OwnAddress,
     ProtocolError,
+    SelfConnection,
     from_code,
 )
 from gossipcache.model.ids import Address, NodeId
@@ -33,10 +33,10 @@ from gossipcache.net.websocket import BulkStream
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, PROTOCOL_MAX, Message, decode, encode
 from gossipcache.protocol.messages.rpc import (
     MAX_GREETING_BYTES,
-    REFUSED,
+    REFUSAL_PREFIX,
+    ConnectionPurpose,
+    HandshakeRefusal,
     Hello,
-    Purpose,
-    Refusal,
     RefusalCode,
 )
 from gossipcache.protocol.messages.transfer import PieceMessage
@@ -51,7 +51,7 @@ _MASKS_AT_ONCE = 64
 """To draw them one by one costs a system call for each message, in which another thread may take
 the interpreter."""
 _LENGTH_BYTES = 2
-_GREETINGS: Any = Hello | Refusal
+_GREETINGS: Any = Hello | HandshakeRefusal
 _ON_CHANNELS: Any = PieceMessage
 _NORMAL, _GOING_AWAY = 1000, 1001
 _BROKEN = (ConnectionClosed, HandshakeError, trio.BrokenResourceError, trio.ClosedResourceError)
@@ -91,7 +91,7 @@ class Connection:
         socket: WebSocketConnection,
         stream: BulkStream,
         peer: Peer,
-        purpose: Purpose,
+        purpose: ConnectionPurpose,
         admitted: Admitted,
         entropy: Callable[[int], bytes],
         local: Address,
@@ -285,7 +285,7 @@ async def run_connection(
     terms: Terms,
     body: Body,
     *,
-    purpose: Purpose = "control",
+    purpose: ConnectionPurpose = "control",
     expected: NodeId | None = None,
 ) -> None:
     """Opens the connection on `raw` within 5 s, runs `body` over it, closes it in order.
@@ -319,7 +319,12 @@ class _Opening:
     """The way from a raw stream to a `Connection`, and back."""
 
     def __init__(
-        self, raw: ByteStream, side: Side, terms: Terms, purpose: Purpose, expected: NodeId | None
+        self,
+        raw: ByteStream,
+        side: Side,
+        terms: Terms,
+        purpose: ConnectionPurpose,
+        expected: NodeId | None,
     ) -> None:
         self._raw, self._side, self._terms = raw, side, terms
         self._purpose, self._expected = purpose, expected
@@ -402,7 +407,7 @@ class _Opening:
             roles = self._terms.trust.judge(secured.admitted)
         except GossipcacheError as error:
             code = cast(RefusalCode, error.code)
-            await _send(secured.stream, Refusal(code=code, message=error.message[:256]))
+            await _send(secured.stream, HandshakeRefusal(code=code, message=error.message[:256]))
             raise
         await _send(secured.stream, Hello(run=self._terms.run))
         if secured.public_key == self._terms.own_key:
@@ -413,28 +418,28 @@ class _Opening:
         """Waits for the acceptor's greeting, and checks who it is. Returns its roles."""
         assert secured.admitted is not None
         greeting = await _receive(secured.stream)
-        if isinstance(greeting, Refusal):
+        if isinstance(greeting, HandshakeRefusal):
             hint = ASK_FOR_CODE if greeting.code == NotPermitted.code else None
-            raise from_code(greeting.code, REFUSED + greeting.message, hint)
+            raise from_code(greeting.code, REFUSAL_PREFIX + greeting.message, hint)
         if secured.public_key == self._terms.own_key:
             if greeting.run == self._terms.run:
-                raise OwnAddress("this is the node's own address")
-            raise KeyInUse(REFUSED + "another node runs with the same key")
+                raise SelfConnection("this is the node's own address")
+            raise DuplicateNodeKey(REFUSAL_PREFIX + "another node runs with the same key")
         if self._expected not in (None, secured.admitted.node_id):
             raise NodeUnreachable("another node answers at this address")
         return self._terms.trust.judge(secured.admitted)
 
 
-async def _send(stream: ByteStream, greeting: Hello | Refusal) -> None:
+async def _send(stream: ByteStream, greeting: Hello | HandshakeRefusal) -> None:
     data = encode(greeting)
     await stream.send_all(len(data).to_bytes(_LENGTH_BYTES) + data)
 
 
-async def _receive(stream: ByteStream) -> Hello | Refusal:
+async def _receive(stream: ByteStream) -> Hello | HandshakeRefusal:
     size = int.from_bytes(await _receive_exactly(stream, _LENGTH_BYTES))
     if size > MAX_GREETING_BYTES:
         raise ProtocolError("a greeting that is too long")
-    greeting: Hello | Refusal = decode(await _receive_exactly(stream, size), _GREETINGS)
+    greeting: Hello | HandshakeRefusal = decode(await _receive_exactly(stream, size), _GREETINGS)
     return greeting
 
 

@@ -14,7 +14,7 @@ from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import Admitted
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.protocol.codec import Message
-from gossipcache.protocol.messages.rpc import Purpose
+from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.signing import PublicKey
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import DiskFile
@@ -39,7 +39,7 @@ class Secured:
     """A connection whose other side has proved its key. What travels on `stream` is encrypted."""
 
     stream: ByteStream
-    purpose: Purpose
+    purpose: ConnectionPurpose
     public_key: PublicKey
     """Empty for a newcomer, which has no certificate yet."""
     admitted: Admitted | None
@@ -49,7 +49,7 @@ class Security(Protocol):
     """Encrypts between nodes, and proves who they are. `gossipcache.net.tls.Tls` is the
     implementation; the simulator has cheap ones, whose runs can be repeated."""
 
-    async def connect(self, raw: ByteStream, purpose: Purpose) -> Secured:
+    async def connect(self, raw: ByteStream, purpose: ConnectionPurpose) -> Secured:
         """Secures a connection that this node has dialled. Raises `trio.BrokenResourceError`, or a
         `GossipcacheError` that says why not."""
 

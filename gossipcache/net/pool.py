@@ -40,10 +40,16 @@ from gossipcache.net.interface import (
 )
 from gossipcache.net.rpc import ControlLink, Handlers
 from gossipcache.protocol.codec import Message
-from gossipcache.protocol.messages.rpc import RUN_BYTES, AskDial, AskUpload, DialAsked, DialNode
+from gossipcache.protocol.messages.rpc import (
+    RUN_ID_BYTES,
+    ReverseDialNotification,
+    ReverseDialRequest,
+    ReverseDialResponse,
+    ReverseUploadNotification,
+)
 from gossipcache.protocol.signing import Identity
-from gossipcache.system.concurrency import attempt, note_failure
-from gossipcache.system.env import ByteStream, Env, Port
+from gossipcache.system.concurrency import log_failure, run_and_log_errors
+from gossipcache.system.env import BoundPort, ByteStream, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import SourceBudgets
 
@@ -111,7 +117,7 @@ class LinkPool:
         self._trust = trust
         self._terms = Terms(
             own_key=identity.public_key,
-            run=env.entropy(RUN_BYTES),
+            run=env.entropy(RUN_ID_BYTES),
             security=security,
             trust=trust,
             entropy=env.entropy,
@@ -133,9 +139,9 @@ class LinkPool:
         """Who waits for a piece channel that a node opens to this one."""
         self._hidden_until: dict[NodeId, float] = {}
         self._dials_caused = SourceBudgets(DIALS_BURST, DIALS_PER_S)
-        self.handle(AskDial, self._pass_dial)
-        self.handle(DialNode, self._dial_as_asked)
-        self.handle(AskUpload, self._upload_as_asked)
+        self.handle(ReverseDialRequest, self._pass_dial)
+        self.handle(ReverseDialNotification, self._dial_as_asked)
+        self.handle(ReverseUploadNotification, self._upload_as_asked)
 
     def handle(self, kind: type[M], handler: Handler[M]) -> None:
         """Names who answers messages of `kind`."""
@@ -146,7 +152,7 @@ class LinkPool:
         self._channel_handler = handler
 
     async def serve(
-        self, port: Port | None, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+        self, port: BoundPort | None, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Accepts on `port` and keeps all connections until it is cancelled.
 
@@ -315,7 +321,7 @@ class LinkPool:
         except GossipcacheError as error:
             dial.outcome = error
         except Exception as error:
-            note_failure(self._metrics, f"the connection to {address}", error)
+            log_failure(self._metrics, f"the connection to {address}", error)
         finally:
             del self._dials[expected, address]
             dial.done.set()
@@ -457,18 +463,20 @@ class LinkPool:
                 # Not by `_link_to`, which would ask further schedulers about this one.
                 link = self._open_link(scheduler)
                 link = link or await self._link_at(self._address_of(scheduler))
-                await link.request(AskDial(node=node), DialAsked)
+                await link.request(ReverseDialRequest(node=node), ReverseDialResponse)
                 return
         raise NodeUnreachable(f"no scheduler is connected to {node.hex()}")
 
-    async def _pass_dial(self, peer: Peer, message: AskDial) -> DialAsked:
+    async def _pass_dial(self, peer: Peer, message: ReverseDialRequest) -> ReverseDialResponse:
         address, link = self.members.resolve(peer.node_id), self._open_link(NodeId(message.node))
         if address is None or link is None:
             raise NodeUnreachable("the node has no connection to this scheduler")
         self._check_dials(peer.node_id)
         self._dials_caused.charge(peer.node_id, 1, trio.current_time())
-        await link.notify(DialNode(node=peer.node_id, host=address.host, port=address.port))
-        return DialAsked()
+        await link.notify(
+            ReverseDialNotification(node=peer.node_id, host=address.host, port=address.port)
+        )
+        return ReverseDialResponse()
 
     @contextmanager
     def _dialled_for(self, node: NodeId) -> Iterator[None]:
@@ -485,7 +493,7 @@ class LinkPool:
         if self._dials_caused.is_spent(node, trio.current_time()):
             raise Busy("the node has others dial it too often")
 
-    async def _dial_as_asked(self, peer: Peer, message: DialNode) -> None:
+    async def _dial_as_asked(self, peer: Peer, message: ReverseDialNotification) -> None:
         if "scheduler" not in peer.roles:
             raise NotPermitted("only a scheduler may have a node dial another one")
         node = NodeId(message.node)
@@ -498,7 +506,7 @@ class LinkPool:
         waiting = self._uploads.setdefault(node, [])
         waiting.append(give)
         try:
-            await link.notify(AskUpload())
+            await link.notify(ReverseUploadNotification())
             with take, trio.move_on_after(HANDSHAKE_TIMEOUT_S):
                 return await take.receive()
         finally:
@@ -517,9 +525,9 @@ class LinkPool:
         waiting.pop(0).send_nowait(channel)
         await channel.wait_ended()
 
-    async def _upload_as_asked(self, peer: Peer, _message: AskUpload) -> None:
+    async def _upload_as_asked(self, peer: Peer, _message: ReverseUploadNotification) -> None:
         work = partial(self._run_upload, peer.node_id, self._address_of(peer.node_id))
-        self._running().start_soon(attempt, self._metrics, "an upload on request", work)
+        self._running().start_soon(run_and_log_errors, self._metrics, "an upload on request", work)
 
     async def _run_upload(self, node: NodeId, address: Address) -> None:
         async def body(connection: Connection) -> None:
@@ -537,7 +545,7 @@ class LinkPool:
 
     # --- accepting
 
-    async def _accept(self, port: Port, nursery: trio.Nursery) -> None:
+    async def _accept(self, port: BoundPort, nursery: trio.Nursery) -> None:
         while True:
             try:
                 stream = await port.accept()
@@ -547,7 +555,11 @@ class LinkPool:
                     "start the node again",
                 ) from error
             nursery.start_soon(
-                attempt, self._metrics, "an accepted connection", self._run_accepted, stream
+                run_and_log_errors,
+                self._metrics,
+                "an accepted connection",
+                self._run_accepted,
+                stream,
             )
 
     async def _run_accepted(self, stream: ByteStream) -> None:
@@ -631,7 +643,7 @@ class LinkPool:
 
     def _ended(self, error: Exception) -> None:
         if not isinstance(error, GossipcacheError):
-            note_failure(self._metrics, "a connection", error)
+            log_failure(self._metrics, "a connection", error)
             return
         self._metrics.count("link_ended", error=error.code)
         _log.debug("a connection ended: %s", error)

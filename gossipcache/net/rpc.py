@@ -18,9 +18,9 @@ from msgspec import Struct
 
 from gossipcache.errors import (
     Busy,
+    DuplicateNodeKey,
     GossipcacheError,
     IntegrityError,
-    KeyInUse,
     NodeUnreachable,
     ProtocolError,
     from_code,
@@ -35,13 +35,13 @@ from gossipcache.protocol.codec import (
     encode_unsigned,
 )
 from gossipcache.protocol.messages.rpc import (
-    Body,
-    Cancel,
-    Envelope,
-    Failure,
-    Notice,
-    Reply,
-    Request,
+    RpcBody,
+    RpcCancel,
+    RpcEnvelope,
+    RpcFailure,
+    RpcNotification,
+    RpcRequest,
+    RpcResponse,
 )
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import SourceBudgets
@@ -64,7 +64,7 @@ MAX_CALLS = 256
 MAX_PENDING = 4096
 """Own requests that wait for an answer on one connection."""
 
-_ENVELOPES: Any = Envelope
+_ENVELOPES: Any = RpcEnvelope
 Kinds = dict[str, type[Message]]
 
 _log = logging.getLogger(__name__)
@@ -144,27 +144,27 @@ class RpcCore:
         if len(self._pending) >= MAX_PENDING:
             raise Busy("too many requests to one node are waiting")
         call_id = self._last_id + 1
-        data = _bounded(Request(id=call_id, body=_body(message)))
+        data = _bounded(RpcRequest(id=call_id, body=_body(message)))
         self._last_id = call_id
         self._pending[call_id] = reply
         return call_id, data
 
     def notice(self, message: Message) -> bytes:
         """The bytes of a notice. Raises `ProtocolError` if it is too large."""
-        return _bounded(Notice(body=_body(message)))
+        return _bounded(RpcNotification(body=_body(message)))
 
     def abandon(self, call_id: int) -> list[Effect]:
         """Nobody waits for `call_id` any more."""
         if self._pending.pop(call_id, None) is None:
             return []
-        return [Send(encode_unsigned(Cancel(id=call_id)))]
+        return [Send(encode_unsigned(RpcCancel(id=call_id)))]
 
     def reply(self, call_id: int, message: Message | None) -> list[Effect]:
         """The handler's answer to the remote's request `call_id`; it counts until `done`."""
         if message is None:
             return self.fail(call_id, GossipcacheError("the node gave no answer"))
         try:
-            data = _bounded(Reply(id=call_id, body=_body(message)))
+            data = _bounded(RpcResponse(id=call_id, body=_body(message)))
         except ProtocolError as error:
             return self.fail(call_id, error)
         return self._wanted(call_id, data)
@@ -181,21 +181,21 @@ class RpcCore:
 
     def receive(self, data: bytes) -> list[Effect]:
         """One message. Raises `ProtocolError`, after which the connection must end."""
-        envelope: Envelope = decode_unsigned(data, _ENVELOPES)
+        envelope: RpcEnvelope = decode_unsigned(data, _ENVELOPES)
         match envelope:
-            case Request():
+            case RpcRequest():
                 return self._on_request(envelope)
-            case Notice():
+            case RpcNotification():
                 return self._on_notice(envelope)
-            case Cancel(id=call_id):
+            case RpcCancel(id=call_id):
                 if not self._calls.get(call_id):
                     return []
                 self._calls[call_id] = False
                 return [Abandoned(call_id)]
-            case Reply() | Failure():
+            case RpcResponse() | RpcFailure():
                 return self._on_answer(envelope)
 
-    def _on_request(self, request: Request) -> list[Effect]:
+    def _on_request(self, request: RpcRequest) -> list[Effect]:
         if request.id in self._calls:
             raise ProtocolError("a request id that is in use")
         if len(self._calls) >= MAX_CALLS:
@@ -208,19 +208,19 @@ class RpcCore:
         self._calls[request.id] = True
         return [Call(request.id, message)]
 
-    def _on_notice(self, notice: Notice) -> list[Effect]:
+    def _on_notice(self, notice: RpcNotification) -> list[Effect]:
         try:
             return [Told(self._typed(notice.body))]
         except ProtocolError:
             return [Dropped("message")]
 
-    def _on_answer(self, answer: Reply | Failure) -> list[Effect]:
+    def _on_answer(self, answer: RpcResponse | RpcFailure) -> list[Effect]:
         if answer.id > self._last_id:
             raise ProtocolError("an answer to a request that was never made")
         kind = self._pending.pop(answer.id, None)
         if kind is None:
             return [Dropped("late_answer")]
-        if isinstance(answer, Failure):
+        if isinstance(answer, RpcFailure):
             error = from_code(answer.code, answer.message)
             return [Failed(answer.id, error)]
         try:
@@ -228,7 +228,7 @@ class RpcCore:
         except ProtocolError as error:
             return [Failed(answer.id, error)]
 
-    def _typed(self, body: Body) -> Message:
+    def _typed(self, body: RpcBody) -> Message:
         tag = body.get("t")
         kind = self._kinds.get(tag) if isinstance(tag, str) else None
         if kind is None:
@@ -239,8 +239,8 @@ class RpcCore:
         return [Send(data)] if self._calls.get(call_id) else []
 
 
-def _body(message: Message) -> Body:
-    body: Body = msgspec.to_builtins(message, builtin_types=(bytes,))
+def _body(message: Message) -> RpcBody:
+    body: RpcBody = msgspec.to_builtins(message, builtin_types=(bytes,))
     return body
 
 
@@ -253,7 +253,7 @@ def _bounded(envelope: Message) -> bytes:
 
 def _failure(call_id: int, error: GossipcacheError) -> bytes:
     return encode_unsigned(
-        Failure(
+        RpcFailure(
             id=call_id,
             code=error.code,
             message=error.message[:1024],
@@ -483,7 +483,7 @@ class ControlLink:
         except GossipcacheError as error:
             self._blame_for(error)
             # The peer is a copy of a node. What others send to that node must not come to the copy.
-            self._ended = self._ended or isinstance(error, KeyInUse)
+            self._ended = self._ended or isinstance(error, DuplicateNodeKey)
             return self._core.fail(call_id, error)
         except Exception:
             _log.exception("a handler of %s failed", type(message).__name__)

@@ -19,13 +19,13 @@ import trio
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import Trust, loopback_credentials, read_certificate
-from gossipcache.errors import OtherCluster, ProtocolError, VersionUnsupported
+from gossipcache.errors import ClusterMismatch, ProtocolError, UnsupportedVersion
 from gossipcache.model.ids import Address
 from gossipcache.net.aead_stream import SealedStream
 from gossipcache.net.datagram_crypto import Boxes
 from gossipcache.net.interface import Secured
 from gossipcache.net.websocket import BulkStream
-from gossipcache.protocol.messages.rpc import Purpose
+from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.disk import memory_file
 from gossipcache.system.env import ByteStream, Env
@@ -38,7 +38,7 @@ _CONTROL, _JOIN = "gossipcache/1", "gossipcache-join/1"
 _SEALED, _CLEAR = "gossipcache-pieces/1", "gossipcache-clear-pieces/1"
 _SEALED_UPLOAD, _CLEAR_UPLOAD = "gossipcache-upload/1", "gossipcache-clear-upload/1"
 """What a connection is for, how it goes on, and the version of the protocol (ALPN, RFC 7301)."""
-_PURPOSES: dict[str | None, Purpose] = {
+_PURPOSES: dict[str | None, ConnectionPurpose] = {
     _CONTROL: "control", _JOIN: "join", _SEALED: "pieces", _CLEAR: "pieces",
     _SEALED_UPLOAD: "upload", _CLEAR_UPLOAD: "upload",
 }  # fmt: skip
@@ -73,7 +73,7 @@ class Tls(Boxes):
         """Uses other certificates for new connections."""
         self._credentials, self._contexts = credentials, None
 
-    async def connect(self, raw: ByteStream, purpose: Purpose) -> Secured:
+    async def connect(self, raw: ByteStream, purpose: ConnectionPurpose) -> Secured:
         """Secures a dialled connection; see `Security.connect`."""
         contexts = await self._ready()
         by_purpose = {"pieces": contexts.pieces, "upload": contexts.upload}
@@ -97,7 +97,7 @@ class Tls(Boxes):
     ) -> Secured:
         purpose = _PURPOSES.get(secure.selected_alpn_protocol())
         if purpose is None:
-            raise VersionUnsupported(
+            raise UnsupportedVersion(
                 f"{raw.remote} speaks another version of the protocol between nodes",
                 "upgrade the older of the two nodes",
             )
@@ -225,7 +225,7 @@ def _why_not(error: trio.BrokenResourceError, remote: Address) -> Exception:
     """Why a handshake with the node at `remote` failed."""
     cause = error.__cause__
     if isinstance(cause, ssl.SSLCertVerificationError):
-        return OtherCluster(f"the node at {remote} belongs to another cluster")
+        return ClusterMismatch(f"the node at {remote} belongs to another cluster")
     if getattr(cause, "reason", None) == "WRONG_VERSION_NUMBER":
         return ProtocolError(f"{remote} speaks without encryption", "check the address")
     return error

@@ -96,7 +96,7 @@ class BulkStream(trio.abc.Stream):
     @property
     def received_bytes(self) -> int:
         """Bytes that have come in so far."""
-        return self._received_bytes + self._stream.unopened_bytes
+        return self._received_bytes + self._stream.undecrypted_bytes
 
     async def open(self, nursery: trio.Nursery, opening: trio.CancelScope) -> WebSocketConnection:
         """Opens the websocket, whose tasks run in `nursery`. Cancels `opening` if the stream ends
@@ -148,7 +148,7 @@ class BulkStream(trio.abc.Stream):
         has four random bytes for each, or nothing at a server."""
         async with self._sending:
             data = self._after_posted(*_frames(messages, masks))
-            if left := data[self._stream.send_now(data) :]:
+            if left := data[self._stream.send_nowait(data) :]:
                 await self._stream.send_all(left)
 
     def post(self, messages: Sequence[bytes], masks: Sequence[bytes]) -> bool:
@@ -156,7 +156,7 @@ class BulkStream(trio.abc.Stream):
         self._posted += b"".join(_frames(messages, masks))
         if not (self._sending.is_taken or self.has_closed):
             try:
-                del self._posted[: self._stream.send_now(self._posted)]
+                del self._posted[: self._stream.send_nowait(self._posted)]
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 return False
         return not self._posted

@@ -14,7 +14,13 @@ import trio
 from gossipcache.auth.trust import Cluster
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordService
-from gossipcache.errors import GossipcacheError, Interrupted, NotPermitted, TaskNotFound, as_typed
+from gossipcache.errors import (
+    GossipcacheError,
+    Interrupted,
+    NotPermitted,
+    TaskNotFound,
+    normalize_error,
+)
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import NodeId, TaskId, task_id_of
 from gossipcache.model.results import FailedExport, Progress, ReportProgress, Source
@@ -25,7 +31,7 @@ from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.signing import Identity
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import AnnounceService
-from gossipcache.system.concurrency import beside
+from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import TokenBucket
@@ -173,7 +179,9 @@ class Services:
             finally:
                 abandoned = True
 
-        return await beside(watch, lambda: self.env.workers.run(lambda: work(progress)))
+        return await run_with_background(
+            watch, lambda: self.env.workers.run(lambda: work(progress))
+        )
 
 
 # The progress of a verb. Workers count it, and the event loop reports it.
@@ -301,7 +309,7 @@ def remembered(services: Services, query: TaskQuery) -> Iterator[None]:
     try:
         yield
     except (GossipcacheError, OSError) as error:
-        typed = as_typed(error)
+        typed = normalize_error(error)
         failed.pop(task_id, None)
         at = int(services.env.wall_time())
         failed[task_id] = FailedExport(at, typed.code, typed.message, typed.hint)

@@ -18,7 +18,7 @@ from gossipcache.errors import (
     NodeUnreachable,
     NoSpace,
     TimedOut,
-    as_typed,
+    normalize_error,
 )
 from gossipcache.model.config import NodeConfig, Role, WritePolicy
 from gossipcache.model.ids import Address, TaskId, task_id_of
@@ -69,7 +69,7 @@ from gossipcache.node.commands.follow import Following
 from gossipcache.node.content import eviction, maintenance
 from gossipcache.node.context import MAX_NAMED, Services, remembered, reporting
 from gossipcache.node.wiring import Assembly, MakeSecurity
-from gossipcache.protocol.messages.membership import State
+from gossipcache.protocol.messages.membership import MemberState
 from gossipcache.protocol.signing import Identity
 from gossipcache.requests import (
     DeleteRequest,
@@ -80,8 +80,8 @@ from gossipcache.requests import (
     TaskLimitsChange,
     TaskQuery,
 )
-from gossipcache.system.concurrency import contained
-from gossipcache.system.env import Env, Port
+from gossipcache.system.concurrency import log_errors
+from gossipcache.system.env import BoundPort, Env
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.store.recovery import open_store
@@ -123,13 +123,13 @@ class Node:
         """Until then, imports do not check again whether others can reach this node."""
         self.metrics = Metrics()
         self.node_id = identity.node_id
-        self._port: Port | None = None
+        self._port: BoundPort | None = None
         self.port = 0
         """The port on which it listens. 0 before `run`, and for a node without a network port."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Opens the store, listens and joins the cluster. `started` when the verbs may be
-        called. Raises `OSError` if it cannot listen, `VersionUnsupported` for a store of a newer
+        called. Raises `OSError` if it cannot listen, `UnsupportedVersion` for a store of a newer
         program."""
         run_in_worker = self._env.workers.run
         store = await run_in_worker(
@@ -140,7 +140,7 @@ class Node:
                 self._config.store,
             )
         )
-        port: Port | None = None
+        port: BoundPort | None = None
         try:
             if self._config.listen is not None:
                 port = await self._env.network.bind(self._config.listen)
@@ -163,7 +163,7 @@ class Node:
             with trio.CancelScope(shield=True):
                 if port is not None:
                     await port.aclose()
-                with contained(self.metrics, "closing the store"):
+                with log_errors(self.metrics, "closing the store"):
                     await run_in_worker(store.close)
 
     def _scheduler_time(self) -> float:
@@ -535,7 +535,7 @@ class Node:
         metrics.set("store_used_bytes", store.used_bytes)
         metrics.set("store_quota_bytes", store.quota_bytes)
         members = Counter(member.state for member in services.membership.members())
-        for state in get_args(State):
+        for state in get_args(MemberState):
             metrics.set("members", members[state], state=state)
         metrics.set("records", services.records.record_count)
         metrics.set("downloads", services.downloads.count)
@@ -575,7 +575,7 @@ def timed(metrics: Metrics, verb: str) -> Iterator[None]:
     try:
         yield
     except (GossipcacheError, OSError) as error:
-        note_end(metrics, verb, began_at, as_typed(error))
+        note_end(metrics, verb, began_at, normalize_error(error))
         raise
     note_end(metrics, verb, began_at)
 

@@ -15,7 +15,7 @@ from gossipcache.dht.membership.service import MembershipService, keep_contacts
 from gossipcache.dht.membership.snapshot import FILE_NAME, LastMembers
 from gossipcache.dht.records.client import RecordService
 from gossipcache.dht.records.server import Surroundings
-from gossipcache.errors import TaskNotFound, VersionUnsupported
+from gossipcache.errors import TaskNotFound, UnsupportedVersion
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, NodeId, TaskId
 from gossipcache.net.connection import Wire
@@ -48,14 +48,23 @@ from gossipcache.node.content.replication_queue import Deliveries
 from gossipcache.node.context import Services
 from gossipcache.protocol.codec import PROTOCOL_MAX
 from gossipcache.protocol.manifest import SignedManifest, open_tombstone
-from gossipcache.protocol.messages.diagnostics import AskCallBack, AskCause, AskClock, CallBack
-from gossipcache.protocol.messages.replication import DropTask, ShowCopy, SuccessorRequest
-from gossipcache.protocol.messages.transfer import GetContents
+from gossipcache.protocol.messages.diagnostics import (
+    AvailabilityRequest,
+    ClockRequest,
+    DialBackDatagram,
+    DialBackRequest,
+)
+from gossipcache.protocol.messages.replication import (
+    DeleteCopyRequest,
+    StorageProofRequest,
+    SuccessorRequest,
+)
+from gossipcache.protocol.messages.transfer import InlineContentRequest
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.schedule.client import AnnounceService
 from gossipcache.schedule.server import SchedulerService
-from gossipcache.system.concurrency import contained, keep_running
-from gossipcache.system.env import Env, Port
+from gossipcache.system.concurrency import log_errors, supervise
+from gossipcache.system.env import BoundPort, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import SourceBudgets
 from gossipcache.transfer.download.manager import Downloads
@@ -236,16 +245,18 @@ class Assembly:
             ),
             limits=limits,
         )
-        links.handle(DropTask, partial(handle_drop, self.services))
-        links.handle(ShowCopy, partial(handle_show_copy, self.services))
+        links.handle(DeleteCopyRequest, partial(handle_drop, self.services))
+        links.handle(StorageProofRequest, partial(handle_show_copy, self.services))
         links.handle(SuccessorRequest, partial(handle_successor_request, self.services))
         name_holders = self._scheduler.name_holders
-        links.handle(GetContents, partial(handle_get_contents, self.services, name_holders))
-        links.handle(AskClock, partial(handle_ask_clock, self.services))
-        links.handle(AskCallBack, partial(handle_ask_call_back, self.services))
-        self._membership.hear(CallBack, partial(handle_call_back, self.services))
+        links.handle(
+            InlineContentRequest, partial(handle_get_contents, self.services, name_holders)
+        )
+        links.handle(ClockRequest, partial(handle_ask_clock, self.services))
+        links.handle(DialBackRequest, partial(handle_ask_call_back, self.services))
+        self._membership.hear(DialBackDatagram, partial(handle_call_back, self.services))
         lost_holders = self._scheduler.lost_holders
-        links.handle(AskCause, partial(handle_ask_cause, self.services, lost_holders))
+        links.handle(AvailabilityRequest, partial(handle_ask_cause, self.services, lost_holders))
         self._deliveries = Deliveries(self.services)
         self.following = Following(self.services)
         self._seen: dict[NodeId, Address] = {}
@@ -253,7 +264,7 @@ class Assembly:
 
     async def run(
         self,
-        port: Port | None,
+        port: BoundPort | None,
         address: Address | None,
         task_status: trio.TaskStatus[None],
     ) -> None:
@@ -271,7 +282,7 @@ class Assembly:
             metrics = services.metrics
             self._seen = self._live()
             follow = self._follow_membership
-            nursery.start_soon(keep_running, metrics, "following the members", follow)
+            nursery.start_soon(supervise, metrics, "following the members", follow)
             if self._membership.joined.is_set():
                 await self._become_active(nursery)
             else:
@@ -296,19 +307,19 @@ class Assembly:
                 ("replacing lost copies", keep_copies),
                 ("looking after deletions", keep_deletions),
             ):
-                nursery.start_soon(keep_running, metrics, what, partial(loop, services))
+                nursery.start_soon(supervise, metrics, what, partial(loop, services))
             nursery.start_soon(self._deliveries.run)
             nursery.start_soon(self.following.run)
             nursery.start_soon(self._decisions.run)
             task_status.started()
 
     async def _publish_taken(self, taken: list[SignedManifest], over: trio.Event) -> None:
-        with contained(self.services.metrics, "publishing tasks that came along"):
+        with log_errors(self.services.metrics, "publishing tasks that came along"):
             await publish_taken(self.services, taken)
         over.set()
 
     async def take_part(
-        self, nursery: trio.Nursery, port: Port | None, address: Address | None
+        self, nursery: trio.Nursery, port: BoundPort | None, address: Address | None
     ) -> None:
         """Starts the connections and the membership in `nursery`."""
         services = self.services
@@ -319,13 +330,13 @@ class Assembly:
         if port is not None:
             keep = partial(self._last_members.keep, self._membership)
             metrics = services.metrics
-            nursery.start_soon(keep_running, metrics, "keeping the list of members", keep)
+            nursery.start_soon(supervise, metrics, "keeping the list of members", keep)
             if services.cluster.is_closed and "scheduler" in self._config.roles:
                 keep = partial(keep_contacts, services.links, self._membership, services.me)
-                nursery.start_soon(keep_running, metrics, "calling schedulers", keep)
+                nursery.start_soon(supervise, metrics, "calling schedulers", keep)
             if self._config.advertise is None:
                 watch = partial(self._follow_address, port)
-                nursery.start_soon(keep_running, metrics, "following the address", watch)
+                nursery.start_soon(supervise, metrics, "following the address", watch)
 
     # Calls between services
 
@@ -349,7 +360,7 @@ class Assembly:
         self._security.renew(credentials)
         self._membership.show_admission(credentials.admission)
 
-    async def _follow_address(self, port: Port) -> None:
+    async def _follow_address(self, port: BoundPort) -> None:
         """Tells the members when this machine gets another address."""
         while True:
             await trio.sleep(ADDRESS_CHECK_S)
@@ -402,7 +413,7 @@ class Assembly:
             self._membership.set_active()
             was_tried.set()
 
-        keep = partial(keep_running, fatal=(VersionUnsupported,))
+        keep = partial(supervise, fatal=(UnsupportedVersion,))
         nursery.start_soon(keep, self.services.metrics, "keeping records", keep_records)
         nursery.start_soon(activate)
         await was_tried.wait()

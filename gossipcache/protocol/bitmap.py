@@ -12,9 +12,9 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 
 from gossipcache.errors import ProtocolError
-from gossipcache.protocol.messages.schedule import MAX_RUNS, PieceRun
+from gossipcache.protocol.messages.schedule import MAX_PIECE_RUNS, PieceRun
 from gossipcache.protocol.messages.transfer import MAX_HAVE_BYTES, Have
-from gossipcache.protocol.swarm import SHARES
+from gossipcache.protocol.swarm import STRIPE_COUNT
 
 _ONES = re.compile("1+")
 
@@ -150,10 +150,10 @@ def runs_of(bits: int) -> list[PieceRun]:
 
 def cut_runs(runs: list[PieceRun]) -> tuple[tuple[PieceRun, ...], list[PieceRun]]:
     """The runs that fit into one message, and the rest."""
-    return tuple(runs[:MAX_RUNS]), runs[MAX_RUNS:]
+    return tuple(runs[:MAX_PIECE_RUNS]), runs[MAX_PIECE_RUNS:]
 
 
 def pieces_of_shares(shares: int, piece_count: int) -> int:
     """The pieces (bitmap) of a bitmap of shares."""
-    rows = -(-piece_count // SHARES)
+    rows = -(-piece_count // STRIPE_COUNT)
     return int.from_bytes(bytes([shares]) * rows, "little") & (1 << piece_count) - 1

@@ -27,11 +27,11 @@ MAX_MESSAGE_BYTES = 66 * 1024
 """Limit of one encoded control message: 64 KiB of content, and 2 KiB for all else.
 Pieces travel outside this limit."""
 
-ANSWER_BYTES = 56 * 1024
+MAX_RESPONSE_ROWS_BYTES = 56 * 1024
 """What the rows of a long answer may take together."""
 
 T = TypeVar("T")
-_ATOMS = (
+_SCALAR_TYPES = (
     msgspec.inspect.BoolType,
     msgspec.inspect.BytesType,
     msgspec.inspect.IntType,
@@ -45,7 +45,7 @@ class Message(msgspec.Struct, frozen=True, tag_field="t"):
     """Base of everything sent between nodes; a subclass gives its own `tag`."""
 
 
-class Record(msgspec.Struct, frozen=True):
+class MapRecord(msgspec.Struct, frozen=True):
     """Base of the parts of messages: the same strictness, without a kind."""
 
 
@@ -69,22 +69,22 @@ def encode_plain(value: object) -> bytes:
     return cbor2.dumps(value, canonical=True)
 
 
-def fitting(rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[T, ...]:
+def take_page(rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[T, ...]:
     """The first rows, as many as fit into one answer, and at least one. `size_of` returns the most
     bytes that a row takes."""
-    some: list[T] = []
-    left_bytes = ANSWER_BYTES
+    page: list[T] = []
+    remaining_bytes = MAX_RESPONSE_ROWS_BYTES
     for row in rows:
-        left_bytes -= size_of(row)
-        if some and left_bytes < 0:
+        remaining_bytes -= size_of(row)
+        if page and remaining_bytes < 0:
             break
-        some.append(row)
-    return tuple(some)
+        page.append(row)
+    return tuple(page)
 
 
 def encode(message: msgspec.Struct) -> bytes:
     """The exact bytes of a message or record."""
-    return _encoded(_built(message), _keys_of(type(message)))
+    return _encode_in_key_order(_to_builtins(message), _canonical_keys(type(message)))
 
 
 def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> T:
@@ -92,13 +92,15 @@ def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> 
 
     Raises `ProtocolError` naming the place of the first value that does not fit.
     """
-    plain = _loaded(data, limit_bytes)
-    message: T = convert(plain, _class_in(kind, plain))
-    found: Any = type(message)
-    if (keys := _keys_of(found)) is not None:
+    plain = _load_cbor(data, limit_bytes)
+    message: T = convert(plain, _select_union_member(kind, plain))
+    message_type: Any = type(message)
+    if (keys := _canonical_keys(message_type)) is not None:
         # What has a default may be left out.
-        given = keys if len(keys) == len(plain) else tuple(key for key in keys if key in plain)
-        if _encoded(_built(message), given) == data:
+        present_keys = (
+            keys if len(keys) == len(plain) else tuple(key for key in keys if key in plain)
+        )
+        if _encode_in_key_order(_to_builtins(message), present_keys) == data:
             return message
     _check_canonical(data, encode_plain(plain))
     return message
@@ -107,13 +109,13 @@ def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> 
 def encode_unsigned(message: msgspec.Struct) -> bytes:
     """The bytes of a message that nobody signs or stores. The keys of maps stand in any order. This
     takes a third of the time of `encode`."""
-    return cbor2.dumps(_built(message))
+    return cbor2.dumps(_to_builtins(message))
 
 
 def decode_unsigned(data: bytes, kind: type[T]) -> T:
     """The message in the bytes of `encode_unsigned`. Raises `ProtocolError` as `decode` does."""
-    plain = _loaded(data, MAX_MESSAGE_BYTES)
-    message: T = convert(plain, _class_in(kind, plain))
+    plain = _load_cbor(data, MAX_MESSAGE_BYTES)
+    message: T = convert(plain, _select_union_member(kind, plain))
     return message
 
 
@@ -127,18 +129,18 @@ def convert(plain: object, kind: type[T]) -> T:
         raise ProtocolError(f"a message that does not fit: {error}") from error
 
 
-def _built(message: object) -> Any:
+def _to_builtins(message: object) -> Any:
     return msgspec.to_builtins(message, builtin_types=(bytes,))
 
 
-def _encoded(plain: Any, keys: tuple[str, ...] | None) -> bytes:
+def _encode_in_key_order(plain: Any, keys: tuple[str, ...] | None) -> bytes:
     """What `encode_plain` gives, but three times as fast if `keys` says in which order."""
     if keys is None:
         return encode_plain(plain)
     return cbor2.dumps({key: plain[key] for key in keys} if keys else plain)
 
 
-def _loaded(data: bytes, limit_bytes: int) -> Any:
+def _load_cbor(data: bytes, limit_bytes: int) -> Any:
     if len(data) > limit_bytes:
         raise ProtocolError(f"a message of {len(data)} bytes, the limit is {limit_bytes}")
     try:
@@ -151,10 +153,10 @@ def _loaded(data: bytes, limit_bytes: int) -> Any:
             allow_duplicate_keys=False,
         )
     except (cbor2.CBORError, ValueError, TypeError, RecursionError, MemoryError) as error:
-        raise _invalid(error) from error
+        raise _invalid_cbor_error(error) from error
 
 
-def _invalid(error: Exception) -> ProtocolError:
+def _invalid_cbor_error(error: Exception) -> ProtocolError:
     return ProtocolError(f"not valid CBOR ({type(error).__name__})")
 
 
@@ -164,42 +166,44 @@ def _check_canonical(data: bytes, canonical: bytes) -> None:
 
 
 @cache
-def _keys_of(kind: Any) -> tuple[str, ...] | None:
+def _canonical_keys(kind: Any) -> tuple[str, ...] | None:
     """The keys of `kind` in canonical order, none if it is an array; None if what it holds can
     only be put in order when it is encoded."""
-    known = msgspec.inspect.type_info(kind)
-    if not isinstance(known, msgspec.inspect.StructType):
+    info = msgspec.inspect.type_info(kind)
+    if not isinstance(info, msgspec.inspect.StructType):
         return None
-    if known.array_like:
-        return () if _is_ordered(known) else None
-    if not all(_is_ordered(field.type) for field in known.fields):
+    if info.array_like:
+        return () if _has_unique_encoding(info) else None
+    if not all(_has_unique_encoding(field.type) for field in info.fields):
         return None
-    keys = [field.encode_name for field in known.fields]
-    if known.tag_field is not None:
-        keys.append(known.tag_field)
+    keys = [field.encode_name for field in info.fields]
+    if info.tag_field is not None:
+        keys.append(info.tag_field)
     return tuple(sorted(keys, key=encode_plain))
 
 
-def _is_ordered(kind: msgspec.inspect.Type) -> bool:
+def _has_unique_encoding(kind: msgspec.inspect.Type) -> bool:
     """Whether there is one way only to write a value of `kind`: not so for maps and floats."""
     match kind:
         case msgspec.inspect.StructType():
-            return kind.array_like and all(_is_ordered(field.type) for field in kind.fields)
+            return kind.array_like and all(
+                _has_unique_encoding(field.type) for field in kind.fields
+            )
         case msgspec.inspect.VarTupleType():
-            return _is_ordered(kind.item_type)
+            return _has_unique_encoding(kind.item_type)
         case msgspec.inspect.UnionType():
-            return all(_is_ordered(each) for each in kind.types)
+            return all(_has_unique_encoding(member) for member in kind.types)
         case _:
-            return isinstance(kind, _ATOMS)
+            return isinstance(kind, _SCALAR_TYPES)
 
 
-def _class_in(kind: Any, plain: Any) -> Any:
+def _select_union_member(kind: Any, plain: Any) -> Any:
     """The class of a union that the tag in `plain` names: msgspec would make its own index of
     the union at each call."""
     tag = plain.get("t") if isinstance(kind, UnionType) and isinstance(plain, dict) else None
-    return _by_tag(kind).get(tag, kind) if isinstance(tag, str) else kind
+    return _members_by_tag(kind).get(tag, kind) if isinstance(tag, str) else kind
 
 
 @cache
-def _by_tag(union: UnionType) -> dict[str, Any]:
-    return {str(each.__struct_config__.tag): each for each in get_args(union)}
+def _members_by_tag(union: UnionType) -> dict[str, Any]:
+    return {str(member.__struct_config__.tag): member for member in get_args(union)}

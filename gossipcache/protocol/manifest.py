@@ -28,7 +28,7 @@ from gossipcache.model.ids import (
     TaskId,
     task_id_of,
 )
-from gossipcache.protocol.codec import Record, decode, encode
+from gossipcache.protocol.codec import MapRecord, decode, encode
 from gossipcache.protocol.signing import Identity, Signed, verify, verify_shared
 
 MANIFEST_DOMAIN = b"gossipcache/manifest/1"
@@ -56,7 +56,7 @@ Generation = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 Needers = Annotated[tuple[TaskIdBytes, ...], Meta(max_length=MAX_NEEDERS)]
 
 
-class Manifest(Record, frozen=True, kw_only=True):
+class Manifest(MapRecord, frozen=True, kw_only=True):
     """What a task's content is. Sizes in bytes, times in seconds since 1970."""
 
     version: Literal[1] = 1
@@ -111,7 +111,7 @@ class Manifest(Record, frozen=True, kw_only=True):
         return self.cid == self.digest
 
 
-class Renewal(Record, frozen=True, kw_only=True):
+class Renewal(MapRecord, frozen=True, kw_only=True):
     """A later import of the same content wants the task to live longer, or more copies of it, or
     more tasks need it.
 
@@ -150,7 +150,7 @@ class SignedManifest:
         return TaskId(self.manifest.task_id)
 
 
-class Tombstone(Record, frozen=True, kw_only=True):
+class Tombstone(MapRecord, frozen=True, kw_only=True):
     """The deletion of one generation of a task."""
 
     version: Literal[1] = 1

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from gossipcache.errors import IntegrityError, ProtocolError, UsageError
 from gossipcache.model.config import Role, WritePolicy
 from gossipcache.model.ids import NodeId
-from gossipcache.protocol.codec import CompactRecord, Record, decode, encode
+from gossipcache.protocol.codec import CompactRecord, MapRecord, decode, encode
 from gossipcache.protocol.manifest import ClusterIdBytes, NodeIdBytes
 from gossipcache.protocol.signing import Identity, PublicKey, Signature, Signed, verify
 
@@ -53,7 +53,7 @@ class StampedAdmission(CompactRecord, frozen=True):
     signature: Signature
 
 
-class SigningKeys(Record, frozen=True, kw_only=True):
+class SigningKeys(MapRecord, frozen=True, kw_only=True):
     """The root key says which signing keys count: the last one, and older ones until all nodes have
     new certificates. The highest `number` counts."""
 
@@ -63,7 +63,7 @@ class SigningKeys(Record, frozen=True, kw_only=True):
     keys: Annotated[tuple[PublicKey, ...], Meta(min_length=1, max_length=2)]
 
 
-class Policy(Record, frozen=True, kw_only=True):
+class Policy(MapRecord, frozen=True, kw_only=True):
     """What holds for the whole cluster. Revocations are only ever added."""
 
     version: Literal[1] = 1

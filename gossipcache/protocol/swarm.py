@@ -20,30 +20,30 @@ class PieceReport:
     failures: int
 
 
-SHARES = 8
+STRIPE_COUNT = 8
 """A task is divided into this many shares if one zone fetches it from others. Share `i` is the
 pieces whose index is `i` modulo this number."""
 
 
 @dataclass(frozen=True, slots=True)
-class Border:
+class CrossZonePlan:
     """What a download fetches from other zones, so that each piece crosses only once."""
 
     parents: tuple[NodeId, ...] = ()
     """The parents in other zones."""
-    shares: int = 0
+    stripes: int = 0
     """The shares to fetch there (bit set)."""
 
 
-NO_BORDER = Border()
+NO_CROSS_ZONE_PLAN = CrossZonePlan()
 """All parents are in the download's own zone."""
 
 
-class Swarm(Protocol):
+class ParentSource(Protocol):
     """A *session*: the part of one node in the download of a task. If the owner of the task dies,
     the session moves to the next replica by itself."""
 
-    async def parents(self) -> tuple[NodeId, ...]:
+    async def next_parents(self) -> tuple[NodeId, ...]:
         """Waits for the next assignment and returns it, best parent first.
 
         The first call returns as soon as any scheduler has answered. Each assignment replaces the
@@ -52,13 +52,13 @@ class Swarm(Protocol):
         """
 
     @property
-    def border(self) -> Border:
+    def cross_zone_plan(self) -> CrossZonePlan:
         """The parents in other zones among the last `parents`, and the pieces to fetch from
         them."""
 
-    def report(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
+    def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
         """Reports what came in since the last report. The session sends reports in batches."""
 
-    def failed(self, parent: NodeId, reason: str) -> None:
+    def report_failure(self, parent: NodeId, reason: str) -> None:
         """Reports that `parent` lied, refused or broke the connection, so that another one is
         assigned."""

@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Iterator
 
 from gossipcache.model.ids import TaskId
-from gossipcache.protocol.messages.schedule import SET_DIGEST_BYTES, Held
+from gossipcache.protocol.messages.schedule import SET_DIGEST_BYTES, AnnouncedTask
 
 _SET_DIGEST_MASK = (1 << 8 * SET_DIGEST_BYTES) - 1
 
@@ -19,7 +19,7 @@ class HeldSet:
     """What one node has announced to one replica, with its hash. Both sides keep it."""
 
     def __init__(self) -> None:
-        self._held: dict[TaskId, Held] = {}
+        self._held: dict[TaskId, AnnouncedTask] = {}
         self._sum = 0
 
     def __len__(self) -> int:
@@ -31,11 +31,11 @@ class HeldSet:
     def __contains__(self, task_id: TaskId) -> bool:
         return task_id in self._held
 
-    def get(self, task_id: TaskId) -> Held | None:
+    def get(self, task_id: TaskId) -> AnnouncedTask | None:
         """What the node holds of a task, or None."""
         return self._held.get(task_id)
 
-    def put(self, held: Held) -> None:
+    def put(self, held: AnnouncedTask) -> None:
         """Adds the entry of a task, or replaces it."""
         task_id = TaskId(held.task_id)
         self.remove(task_id)
@@ -54,7 +54,7 @@ class HeldSet:
         return (self._sum & _SET_DIGEST_MASK).to_bytes(SET_DIGEST_BYTES, "big")
 
 
-def _entry_hash(held: Held) -> int:
+def _entry_hash(held: AnnouncedTask) -> int:
     numbers = held.pieces.to_bytes(8, "big") + held.piece_count.to_bytes(8, "big")
     entry = held.task_id + held.manifest_name + numbers
     return int.from_bytes(hashlib.blake2b(entry, digest_size=SET_DIGEST_BYTES).digest(), "big")

@@ -18,11 +18,11 @@ from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.messages.schedule import (
     MAX_BATCH_ENTRIES,
     AnnounceBatch,
-    AnnounceReply,
-    DeletedTask,
-    Heartbeat,
-    HeartbeatReply,
-    Held,
+    AnnouncedTask,
+    AnnounceResponse,
+    DeletionProof,
+    HeartbeatRequest,
+    HeartbeatResponse,
 )
 from gossipcache.schedule.announced_set import HeldSet
 
@@ -45,7 +45,7 @@ class Send:
     """Send `message` to `replica`. Then call `answered` or `failed`."""
 
     replica: NodeId
-    message: AnnounceBatch | Heartbeat
+    message: AnnounceBatch | HeartbeatRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class RestoreRecord:
 class DropDeleted:
     """A replica proves that a task was deleted that this node holds."""
 
-    proof: DeletedTask
+    proof: DeletionProof
 
 
 Effect = Send | RestoreRecord | DropDeleted
@@ -80,14 +80,14 @@ class Announcer:
         self._replicas_of = replicas_of
         self._is_alive = is_alive
         self._rng = rng
-        self._held: dict[TaskId, Held] = {}
+        self._held: dict[TaskId, AnnouncedTask] = {}
         self._replicas: dict[TaskId, tuple[NodeId, ...]] = {}
         self._lines: dict[NodeId, Line] = {}
         self._sweep: deque[TaskId] = deque()
         """Tasks whose replicas have to be looked up again."""
         self._sweep_at = float("inf")
 
-    def hold(self, held: Held, now: float) -> None:
+    def hold(self, held: AnnouncedTask, now: float) -> None:
         """This node now holds this many pieces of a task. New and complete tasks are announced at
         once, progress within a second."""
         task_id = TaskId(held.task_id)
@@ -133,23 +133,23 @@ class Announcer:
         self._sweep_at = min(self._sweep_at, now + delay)
 
     def answered(
-        self, sent: Send, reply: AnnounceReply | HeartbeatReply, now: float
+        self, sent: Send, reply: AnnounceResponse | HeartbeatResponse, now: float
     ) -> list[Effect]:
         """The replica has answered a message."""
         line = self._lines.get(sent.replica, Line())
         if not line.ends(sent.message):
             return []
         line.succeeded(now + self._config.lease_interval_s * self._jitter())
-        if isinstance(sent.message, AnnounceBatch) and isinstance(reply, AnnounceReply):
+        if isinstance(sent.message, AnnounceBatch) and isinstance(reply, AnnounceResponse):
             return self._batch_answered(line, sent.message, reply, now)
-        if isinstance(reply, HeartbeatReply) and reply.resync:
+        if isinstance(reply, HeartbeatResponse) and reply.resync:
             line.start_afresh()
         return [
             DropDeleted(proof) for proof in reply.deleted if TaskId(proof.task_id) in self._held
         ]
 
     def _batch_answered(
-        self, line: Line, batch: AnnounceBatch, reply: AnnounceReply, now: float
+        self, line: Line, batch: AnnounceBatch, reply: AnnounceResponse, now: float
     ) -> list[Effect]:
         proofs = {TaskId(proof.task_id): proof for proof in reply.deleted}
         not_taken = dict.fromkeys((*reply.refused, *reply.mismatched, *proofs))
@@ -280,11 +280,11 @@ class Announcer:
             return []
         line.under_way = self._next_batch(line)
         if line.under_way is None and line.told and line.heartbeat_at <= now:
-            line.under_way = Heartbeat(entries=len(line.told), set_digest=line.told.digest)
+            line.under_way = HeartbeatRequest(entries=len(line.told), set_digest=line.told.digest)
         return [] if line.under_way is None else [Send(replica, line.under_way)]
 
     def _next_batch(self, line: Line) -> AnnounceBatch | None:
-        held: list[Held] = []
+        held: list[AnnouncedTask] = []
         withdrawn: list[TaskId] = []
         while line.ready and len(held) + len(withdrawn) < MAX_BATCH_ENTRIES:
             task_id = next(iter(line.ready))
@@ -318,7 +318,7 @@ class Line:
     due: dict[TaskId, float] = field(default_factory=dict)
     tries: dict[TaskId, int] = field(default_factory=dict)
     """How often the replica did not accept an entry."""
-    under_way: AnnounceBatch | Heartbeat | None = None
+    under_way: AnnounceBatch | HeartbeatRequest | None = None
     fresh: bool = True
     failures: int = 0
     retry_at: float = float("-inf")
@@ -338,7 +338,7 @@ class Line:
                 del self.due[task_id]
                 self.ready[task_id] = None
 
-    def ends(self, message: AnnounceBatch | Heartbeat) -> bool:
+    def ends(self, message: AnnounceBatch | HeartbeatRequest) -> bool:
         """The message was answered, or has failed. Returns False if it was given up before."""
         if self.under_way is not message:
             return False

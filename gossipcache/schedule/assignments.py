@@ -15,8 +15,8 @@ from typing import TypeVar
 from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.bitmap import pieces_of_shares
-from gossipcache.protocol.messages.schedule import Held
-from gossipcache.protocol.swarm import Border
+from gossipcache.protocol.messages.schedule import AnnouncedTask
+from gossipcache.protocol.swarm import CrossZonePlan
 from gossipcache.schedule.holder_index import Directory
 from gossipcache.schedule.outliers import behind_below
 from gossipcache.schedule.parent_selection import Candidate, Standings, choose_parents
@@ -87,7 +87,7 @@ class Assignments:
         chosen = choose(near, self._config.max_parents + self._help(child, swarm, now))
         chosen = tuple(dict.fromkeys((*chosen, *self._publisher(child, now))))
         far = self._far_parents(child, swarm, shares, elsewhere, now) if shares else ()
-        border = Border(tuple(sorted(far)), shares)
+        border = CrossZonePlan(tuple(sorted(far)), shares)
         is_same = {*chosen, *far} == set(child.parents) and border == child.border
         changed = child.version == 0 or not is_same
         if changed:
@@ -232,7 +232,7 @@ class Assignments:
         kept = self._sample(able, (parent for parent in able if parent in child.parents))
         return {parent: useful[parent] for parent in kept}
 
-    def _holders(self, child: Child) -> list[tuple[NodeId, Held]]:
+    def _holders(self, child: Child) -> list[tuple[NodeId, AnnouncedTask]]:
         """The complete holders in the child's zone, or all holders if there are none."""
         holders = list(self._directory.holders(child.task_id))
         near = [

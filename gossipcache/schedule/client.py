@@ -17,19 +17,19 @@ from gossipcache.net.interface import Links, Peer
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import (
     AnnounceBatch,
-    AnnounceReply,
-    AskHolders,
-    AskRelease,
+    AnnouncedTask,
+    AnnounceResponse,
     AssignParents,
-    DeletedTask,
-    HeartbeatReply,
-    Held,
-    HoldersReply,
-    ReleaseReply,
-    SessionReply,
+    DeletionProof,
+    EvictRequest,
+    EvictResponse,
+    HeartbeatResponse,
+    HoldersRequest,
+    HoldersResponse,
+    SessionResponse,
 )
 from gossipcache.protocol.signing import Identity, Signed
-from gossipcache.protocol.swarm import NO_BORDER, Border, PieceReport, Swarm
+from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, ParentSource, PieceReport
 from gossipcache.schedule.announcer import (
     Announcer,
     DropDeleted,
@@ -40,7 +40,7 @@ from gossipcache.schedule.announcer import (
 from gossipcache.schedule.session import Ask, Conversation
 from gossipcache.schedule.signing import sign_announcement
 from gossipcache.schedule.swarm_state import RingView
-from gossipcache.system.concurrency import Alarm, attempt, contained, keep_running
+from gossipcache.system.concurrency import Wakeup, log_errors, run_and_log_errors, supervise
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 
@@ -111,7 +111,7 @@ class AnnounceService:
         self._on_deleted = on_deleted
         self._restore = restore
         self._core = Announcer(config, self._replicas_of, is_alive, env.rng)
-        self._alarm = Alarm()
+        self._alarm = Wakeup()
         self._settled = trio.Event()
 
         self._restores = Repairs(MAX_RESTORES, metrics)
@@ -127,7 +127,7 @@ class AnnounceService:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
-            await keep_running(self._metrics, "announcing", partial(self._announce, nursery))
+            await supervise(self._metrics, "announcing", partial(self._announce, nursery))
 
     async def _announce(self, nursery: trio.Nursery) -> None:
         while True:
@@ -139,14 +139,14 @@ class AnnounceService:
         self, task_id: TaskId, manifest_name: bytes, pieces_have: int, piece_count: int
     ) -> None:
         """This node now has this many pieces of a manifest."""
-        held = Held(task_id, manifest_name, pieces_have, piece_count)
+        held = AnnouncedTask(task_id, manifest_name, pieces_have, piece_count)
         self._core.hold(held, trio.current_time())
-        self._alarm.ring()
+        self._alarm.notify()
 
     def drop(self, task_id: TaskId) -> None:
         """This node no longer holds the task."""
         self._core.drop(task_id)
-        self._alarm.ring()
+        self._alarm.notify()
 
     def on_ring_change(self) -> None:
         """The ring changed, or members died or came back."""
@@ -156,7 +156,7 @@ class AnnounceService:
             self._core.ring_changed(trio.current_time())
         else:
             self._core.members_changed(trio.current_time())
-        self._alarm.ring()
+        self._alarm.notify()
         for session in self._sessions.values():
             session.ring_changed()
 
@@ -196,7 +196,7 @@ class AnnounceService:
             nonlocal answers, covered
             try:
                 reply = await self._links.request(
-                    replica, AskHolders(task_id=task_id), HoldersReply, timeout_s
+                    replica, HoldersRequest(task_id=task_id), HoldersResponse, timeout_s
                 )
             except GossipcacheError:
                 return
@@ -240,13 +240,13 @@ class AnnounceService:
         and have no such permission. A replica that does not answer counts as a no.
         """
         replicas = self._replicas_of(task_id)
-        question = AskRelease(task_id=task_id, others=tuple(others))
+        question = EvictRequest(task_id=task_id, others=tuple(others))
         granted = 0
 
         async def ask(replica: NodeId) -> None:
             nonlocal granted
             try:
-                reply = await self._links.request(replica, question, ReleaseReply, timeout_s)
+                reply = await self._links.request(replica, question, EvictResponse, timeout_s)
             except GossipcacheError:
                 return
             granted += reply.granted
@@ -259,7 +259,7 @@ class AnnounceService:
     @asynccontextmanager
     async def session(
         self, manifest: SignedManifest, have: Collection[int]
-    ) -> AsyncIterator[Swarm]:
+    ) -> AsyncIterator[ParentSource]:
         """Takes part in the swarm of a task, for a download that already has the pieces `have`. If
         the task was deleted, this node's pieces are removed before the session ends."""
         if self._nursery is None:
@@ -307,25 +307,25 @@ class AnnounceService:
                     self._drops.add(nursery, TaskId(proof.task_id), drop)
 
     async def _send(self, nursery: trio.Nursery, sent: Send) -> None:
-        with contained(self._metrics, "an announcement"), suppress(GossipcacheError):
+        with log_errors(self._metrics, "an announcement"), suppress(GossipcacheError):
             reply = await self._request(sent)
             self._perform(nursery, self._core.answered(sent, reply, trio.current_time()))
         # Changes nothing after an answer. Without one, nothing else would be sent to this replica.
         self._core.failed(sent, trio.current_time())
-        self._alarm.ring()
+        self._alarm.notify()
         self._settled.set()
         self._settled = trio.Event()
 
-    async def _request(self, sent: Send) -> AnnounceReply | HeartbeatReply:
+    async def _request(self, sent: Send) -> AnnounceResponse | HeartbeatResponse:
         replica, message = sent.replica, sent.message
         if not isinstance(message, AnnounceBatch):
-            return await self._links.request(replica, message, HeartbeatReply, REQUEST_TIMEOUT_S)
+            return await self._links.request(replica, message, HeartbeatResponse, REQUEST_TIMEOUT_S)
         request = sign_announcement(
             message, self._identity, cluster_id=self._cluster_id, replica=replica
         )
-        return await self._links.request(replica, request, AnnounceReply, REQUEST_TIMEOUT_S)
+        return await self._links.request(replica, request, AnnounceResponse, REQUEST_TIMEOUT_S)
 
-    async def _drop_deleted(self, proof: DeletedTask) -> None:
+    async def _drop_deleted(self, proof: DeletionProof) -> None:
         try:
             await self._on_deleted(proof.tombstone, proof.manifest)
         except (GossipcacheError, OSError):  # The replicas tell it again with each heartbeat.
@@ -368,17 +368,17 @@ class Session:
             rng=env.rng,
         )
         self.task_id = manifest.task_id
-        self._alarm = Alarm()
-        self._told: tuple[tuple[NodeId, ...] | None, Border] = (None, NO_BORDER)
+        self._alarm = Wakeup()
+        self._told: tuple[tuple[NodeId, ...] | None, CrossZonePlan] = (None, NO_CROSS_ZONE_PLAN)
         self._assigned = trio.Event()
 
     @property
-    def deletion(self) -> DeletedTask | None:
+    def deletion(self) -> DeletionProof | None:
         """The proof that the task was deleted, if there is one."""
         return self._core.deletion
 
-    async def parents(self) -> tuple[NodeId, ...]:
-        """See `Swarm.parents`. Raises `TaskNotFound`."""
+    async def next_parents(self) -> tuple[NodeId, ...]:
+        """See `ParentSource.next_parents`. Raises `TaskNotFound`."""
         while self._assignment == self._told and self.deletion is None:
             await self._assigned.wait()
         if self.deletion is not None:
@@ -389,19 +389,19 @@ class Session:
         return self._core.parents or ()
 
     @property
-    def border(self) -> Border:
-        """See `Swarm.border`."""
+    def cross_zone_plan(self) -> CrossZonePlan:
+        """See `ParentSource.cross_zone_plan`."""
         return self._core.border
 
-    def report(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
-        """See `Swarm.report`."""
-        self._core.report(have, reports)
-        self._alarm.ring()
+    def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
+        """See `ParentSource.report_pieces`."""
+        self._core.report_pieces(have, reports)
+        self._alarm.notify()
 
-    def failed(self, parent: NodeId, reason: str) -> None:
-        """See `Swarm.failed`."""
-        self._core.failed(parent, reason)
-        self._alarm.ring()
+    def report_failure(self, parent: NodeId, reason: str) -> None:
+        """See `ParentSource.report_failure`."""
+        self._core.report_failure(parent, reason)
+        self._alarm.notify()
 
     def assigned(self, message: AssignParents, sender: NodeId) -> None:
         """A replica pushed new parents."""
@@ -411,7 +411,7 @@ class Session:
     def ring_changed(self) -> None:
         """The owner of the task may have changed."""
         self._core.ring_changed()
-        self._alarm.ring()
+        self._alarm.notify()
 
     async def run(self) -> None:
         """Registers and reports until cancelled, or until the task turns out to be deleted."""
@@ -434,7 +434,9 @@ class Session:
 
     async def _ask(self, ask: Ask) -> None:
         try:
-            reply = await self._links.request(ask.replica, ask.message, SessionReply, ask.timeout_s)
+            reply = await self._links.request(
+                ask.replica, ask.message, SessionResponse, ask.timeout_s
+            )
         except GossipcacheError:
             self._core.unanswered(trio.current_time())
         else:
@@ -442,7 +444,7 @@ class Session:
         self._look_up()
 
     @property
-    def _assignment(self) -> tuple[tuple[NodeId, ...] | None, Border]:
+    def _assignment(self) -> tuple[tuple[NodeId, ...] | None, CrossZonePlan]:
         return self._core.parents, self._core.border
 
     def _look_up(self) -> None:
@@ -451,14 +453,14 @@ class Session:
             self._assigned.set()
             self._assigned = trio.Event()
         if self.deletion is not None:
-            self._alarm.ring()
+            self._alarm.notify()
 
 
 async def _run_session(metrics: Metrics, session: Session, scope: trio.CancelScope) -> None:
     with scope:
-        await keep_running(metrics, "the session of a download", session.run)
+        await supervise(metrics, "the session of a download", session.run)
     with trio.move_on_after(LEAVE_TIMEOUT_S):
-        await attempt(metrics, "the end of a session", session.leave)
+        await run_and_log_errors(metrics, "the end of a session", session.leave)
 
 
 class Repairs:
@@ -487,7 +489,7 @@ class Repairs:
             while self._queue:
                 task_id, work = self._queue.popleft()
                 try:
-                    with contained(self._metrics, "the repair of an announcement"):
+                    with log_errors(self._metrics, "the repair of an announcement"):
                         await self._try(work)
                 finally:
                     self._known.discard(task_id)

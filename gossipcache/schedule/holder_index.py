@@ -12,11 +12,11 @@ from gossipcache.protocol.codec import encode
 from gossipcache.protocol.messages.schedule import (
     MAX_TOMBSTONES,
     AnnounceBatch,
-    AnnounceReply,
-    DeletedTask,
-    Heartbeat,
-    HeartbeatReply,
-    Held,
+    AnnouncedTask,
+    AnnounceResponse,
+    DeletionProof,
+    HeartbeatRequest,
+    HeartbeatResponse,
 )
 from gossipcache.schedule.announced_set import HeldSet
 from gossipcache.schedule.swarm_state import View
@@ -55,7 +55,7 @@ class Directory:
         self._view = view
         self._announcers: OrderedDict[NodeId, _Announcer] = OrderedDict()
         """In the order in which their leases end."""
-        self._holders: dict[TaskId, dict[NodeId, Held]] = {}
+        self._holders: dict[TaskId, dict[NodeId, AnnouncedTask]] = {}
         self._count = 0
         """How many tasks all nodes have announced, each node's for itself."""
         self._releases: OrderedDict[tuple[TaskId, NodeId], float] = OrderedDict()
@@ -63,7 +63,7 @@ class Directory:
         self._lost: OrderedDict[TaskId, dict[NodeId, None]] = OrderedDict()
         """For tasks without a complete copy: the nodes that had one when they went offline."""
 
-    def announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceReply:
+    def announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceResponse:
         """Accepts the entries of a batch. Raises `NotReady`."""
         self._view.check_member(sender)
         if batch.fresh:
@@ -73,17 +73,19 @@ class Directory:
             self._withdraw(sender, announcer, TaskId(task_id))
         return self._take_all(sender, announcer, batch)
 
-    def heartbeat(self, heartbeat: Heartbeat, sender: NodeId, now: float) -> HeartbeatReply:
+    def heartbeat(
+        self, heartbeat: HeartbeatRequest, sender: NodeId, now: float
+    ) -> HeartbeatResponse:
         """Renews the lease of all that `sender` announced, if both sides have the same set. Raises
         `NotReady`."""
         self._view.check_member(sender)
         announcer = self._announcers.get(sender)
         if announcer is None or not _agrees(announcer.held, heartbeat):
-            return HeartbeatReply(resync=True)
+            return HeartbeatResponse(resync=True)
         self._renew(sender, now)
-        return HeartbeatReply(deleted=self._proofs(announcer.doomed))
+        return HeartbeatResponse(deleted=self._proofs(announcer.doomed))
 
-    def holders(self, task_id: TaskId) -> Iterator[tuple[NodeId, Held]]:
+    def holders(self, task_id: TaskId) -> Iterator[tuple[NodeId, AnnouncedTask]]:
         """The alive nodes that announced the task's present manifest."""
         present = self._view.present(task_id)
         if present is None and self._view.deletion(task_id) is not None:
@@ -186,7 +188,7 @@ class Directory:
 
     def _take_all(
         self, sender: NodeId, announcer: _Announcer, batch: AnnounceBatch
-    ) -> AnnounceReply:
+    ) -> AnnounceResponse:
         refused: list[TaskId] = []
         unknown: list[TaskId] = []
         mismatched: list[TaskId] = []
@@ -213,7 +215,7 @@ class Directory:
         deleted = self._proofs(doomed)
         told = {proof.task_id for proof in deleted}
         refused.extend(task_id for task_id in doomed if task_id not in told)
-        return AnnounceReply(
+        return AnnounceResponse(
             refused=tuple(refused),
             unknown=tuple(unknown),
             mismatched=tuple(mismatched),
@@ -248,8 +250,8 @@ class Directory:
         if not holders:
             self._holders.pop(task_id, None)
 
-    def _proofs(self, task_ids: dict[TaskId, None]) -> tuple[DeletedTask, ...]:
-        proofs: list[DeletedTask] = []
+    def _proofs(self, task_ids: dict[TaskId, None]) -> tuple[DeletionProof, ...]:
+        proofs: list[DeletionProof] = []
         size = 0
         for task_id in task_ids:
             proof = self._view.deletion(task_id)
@@ -262,5 +264,5 @@ class Directory:
         return tuple(proofs)
 
 
-def _agrees(held: HeldSet, heartbeat: Heartbeat) -> bool:
+def _agrees(held: HeldSet, heartbeat: HeartbeatRequest) -> bool:
     return len(held) == heartbeat.entries and held.digest == heartbeat.set_digest

@@ -21,23 +21,23 @@ from gossipcache.errors import Busy, ProtocolError
 from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.bitmap import all_pieces, bitmap_of_runs
-from gossipcache.protocol.codec import encode, fitting
-from gossipcache.protocol.messages.diagnostics import MAX_TRANSFERS, RunningTransfer
+from gossipcache.protocol.codec import encode, take_page
+from gossipcache.protocol.messages.diagnostics import MAX_LISTED_TRANSFERS, RunningTransfer
 from gossipcache.protocol.messages.records import TaskName
 from gossipcache.protocol.messages.schedule import (
     MAX_HOLDERS,
     AnnounceBatch,
-    AnnounceReply,
-    AskRelease,
+    AnnounceResponse,
     AssignParents,
-    Heartbeat,
-    HeartbeatReply,
+    EvictRequest,
+    HeartbeatRequest,
+    HeartbeatResponse,
     HolderEntry,
-    HoldersReply,
+    HoldersResponse,
     LeaveTask,
-    RegisterPeer,
-    ReportPieces,
-    SessionReply,
+    RegisterPeerRequest,
+    ReportPiecesRequest,
+    SessionResponse,
 )
 from gossipcache.schedule.assignments import Assignments
 from gossipcache.schedule.holder_index import Directory
@@ -52,7 +52,7 @@ KEPT_PARENTS = 2
 TIRED_S = 3600.0
 """A parent that gave a child nothing is not assigned to it again for this long."""
 
-M = TypeVar("M", AssignParents, SessionReply)
+M = TypeVar("M", AssignParents, SessionResponse)
 
 MAX_SESSIONS_PER_PEER = 1024
 SESSION_PIECES = 2**15
@@ -96,7 +96,7 @@ class Scheduler:
         self._reviews: list[tuple[float, NodeId, TaskId]] = []
         """A heap. An entry is void if the child's `review_at` has changed."""
 
-    def announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceReply:
+    def announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceResponse:
         """A batch of announcements came in. Children that can use the new holder are reviewed
         soon."""
         reply = self._directory.announce(batch, sender, now)
@@ -111,14 +111,16 @@ class Scheduler:
             self._children_may_gain(task_id, sender, now)
         return reply
 
-    def heartbeat(self, heartbeat: Heartbeat, sender: NodeId, now: float) -> HeartbeatReply:
+    def heartbeat(
+        self, heartbeat: HeartbeatRequest, sender: NodeId, now: float
+    ) -> HeartbeatResponse:
         """A heartbeat came in."""
         return self._directory.heartbeat(heartbeat, sender, now)
 
-    def holders(self, task_id: TaskId) -> HoldersReply:
+    def holders(self, task_id: TaskId) -> HoldersResponse:
         """The alive nodes that have pieces: holders that announced the task, and children."""
         if not self._keeps(task_id):
-            return HoldersReply(holders=(), replicas=self._view.replicas_of(task_id))
+            return HoldersResponse(holders=(), replicas=self._view.replicas_of(task_id))
         lacking = -1
         found = {
             node_id: HolderEntry(node_id, held.pieces, held.complete)
@@ -144,11 +146,13 @@ class Scheduler:
             key=lambda entry: (not entry.complete, entry.node_id != publisher, -entry.pieces),
         )
         covered = lacking == 0 or any(entry.complete for entry in ranked)
-        return HoldersReply(holders=tuple(ranked[:MAX_HOLDERS]), covered=covered)
+        return HoldersResponse(holders=tuple(ranked[:MAX_HOLDERS]), covered=covered)
 
     def transfers(self) -> tuple[RunningTransfer, ...]:
         """The downloads that have a session here."""
-        return fitting(islice(self._running(), MAX_TRANSFERS), lambda one: len(encode(one)))
+        return take_page(
+            islice(self._running(), MAX_LISTED_TRANSFERS), lambda one: len(encode(one))
+        )
 
     def _running(self) -> Iterator[RunningTransfer]:
         for child in self._swarms.all():
@@ -180,7 +184,7 @@ class Scheduler:
         """See `Directory.lost_holders`."""
         return self._directory.lost_holders(task_id)
 
-    def release(self, message: AskRelease, sender: NodeId, now: float) -> bool:
+    def release(self, message: EvictRequest, sender: NodeId, now: float) -> bool:
         """Whether `sender` may drop its complete copy; see `Directory.release`. Raises
         `NotReady`."""
         self._view.check_member(sender)
@@ -190,7 +194,7 @@ class Scheduler:
         others = [NodeId(node_id) for node_id in message.others]
         return self._directory.release(task_id, sender, now, others)
 
-    def register(self, message: RegisterPeer, sender: NodeId, now: float) -> SessionReply:
+    def register(self, message: RegisterPeerRequest, sender: NodeId, now: float) -> SessionResponse:
         """A child opens a session, or comes from another replica.
 
         Raises `Busy` if this child has too many sessions here, `ProtocolError` if the number of
@@ -227,9 +231,9 @@ class Scheduler:
         self._assign(child, now)
         if child.have:
             self._children_may_gain(task_id, sender, now)
-        return _told(SessionReply, child, status="assigned")
+        return _told(SessionResponse, child, status="assigned")
 
-    def report(self, message: ReportPieces, sender: NodeId, now: float) -> SessionReply:
+    def report(self, message: ReportPiecesRequest, sender: NodeId, now: float) -> SessionResponse:
         """A child reports new pieces, and the parents that gave them."""
         task_id = TaskId(message.task_id)
         child = self._session(task_id, sender, message.session)
@@ -239,7 +243,7 @@ class Scheduler:
                 self._end(child)
             return refusal
         if child is None:
-            return SessionReply(status="unregistered")
+            return SessionResponse(status="unregistered")
         child.lease_until = now + self._config.lease_ttl_s
         for report in message.reports:
             parent = NodeId(report.parent)
@@ -262,7 +266,7 @@ class Scheduler:
         if had_none and child.have:
             self._swarms.of_task(task_id).gives(child)
             self._children_may_gain(task_id, sender, now)
-        return _told(SessionReply, child, status="assigned")
+        return _told(SessionResponse, child, status="assigned")
 
     def leave(self, message: LeaveTask, sender: NodeId, now: float) -> None:
         """A session ends. A complete child still counts as a holder for one lease, until its own
@@ -341,12 +345,12 @@ class Scheduler:
     def _keeps(self, task_id: TaskId) -> bool:
         return self._me in self._view.replicas_of(task_id)
 
-    def _refusal(self, task_id: TaskId) -> SessionReply | None:
+    def _refusal(self, task_id: TaskId) -> SessionResponse | None:
         if not self._keeps(task_id):
             replicas = self._view.replicas_of(task_id)
-            return SessionReply(status="not_replica", replicas=replicas)
+            return SessionResponse(status="not_replica", replicas=replicas)
         proof = self._view.deletion(task_id)
-        return SessionReply(status="deleted", deleted=proof) if proof is not None else None
+        return SessionResponse(status="deleted", deleted=proof) if proof is not None else None
 
     def _session(self, task_id: TaskId, sender: NodeId, session: int) -> Child | None:
         child = self._swarms.child(sender, task_id)
@@ -434,7 +438,7 @@ def _told(make: Callable[..., M], child: Child, **more: Any) -> M:
         version=child.version,
         parents=child.parents,
         far=border.parents,
-        shares=border.shares,
+        shares=border.stripes,
         **more,
     )
 

@@ -17,18 +17,18 @@ from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.bitmap import all_pieces, bitmap_of, bitmap_of_runs, cut_runs, runs_of
 from gossipcache.protocol.manifest import SignedManifest, open_tombstone
 from gossipcache.protocol.messages.schedule import (
+    MAX_PARENT_REPORTS,
     MAX_PARENTS,
-    MAX_REPORTS,
     AssignParents,
-    DeletedTask,
+    DeletionProof,
     LeaveTask,
     ParentFailure,
     ParentReport,
-    RegisterPeer,
-    ReportPieces,
-    SessionReply,
+    RegisterPeerRequest,
+    ReportPiecesRequest,
+    SessionResponse,
 )
-from gossipcache.protocol.swarm import NO_BORDER, Border, PieceReport
+from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, PieceReport
 
 REQUEST_TIMEOUT_S = 2.0
 FIRST_TIMEOUT_S = 0.5
@@ -43,11 +43,11 @@ MAX_REASON = 200
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Send `message` to `replica`; its `SessionReply` goes into `answered`, or `unanswered` is
+    """Send `message` to `replica`; its `SessionResponse` goes into `answered`, or `unanswered` is
     called after `timeout_s` or a failure."""
 
     replica: NodeId
-    message: RegisterPeer | ReportPieces
+    message: RegisterPeerRequest | ReportPiecesRequest
     timeout_s: float
 
 
@@ -98,17 +98,17 @@ class Conversation:
         """When to look for a replica. None: the child has one."""
         self._has_news = False
         self._is_urgent = False
-        self.parents: tuple[NodeId, ...] | None = None
+        self.next_parents: tuple[NodeId, ...] | None = None
         """The last assignment, best parent first. None: there was none yet."""
-        self.border = NO_BORDER
+        self.cross_zone_plan = NO_CROSS_ZONE_PLAN
         """Which parents are in other zones."""
-        self.deletion: DeletedTask | None = None
+        self.deletion: DeletionProof | None = None
         """The proof that the task was deleted, if a replica sent one. The conversation is then
         over."""
 
     # Events of the child
 
-    def report(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
+    def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
         """These pieces came in since the last report. The first pieces are reported at once, since
         the child can then feed others."""
         self._is_urgent = self._is_urgent or not self._have
@@ -119,7 +119,7 @@ class Conversation:
             self._tally(report)
         self._has_news = True
 
-    def failed(self, parent: NodeId, reason: str) -> None:
+    def report_failure(self, parent: NodeId, reason: str) -> None:
         """`parent` lied, refused or broke the connection. The child needs another one at once."""
         self._failed[parent] = ParentFailure(parent, reason[:MAX_REASON])
         self._has_news = self._is_urgent = True
@@ -150,12 +150,12 @@ class Conversation:
         else:
             self._take(message)
 
-    def answered(self, reply: SessionReply, now: float) -> None:
+    def answered(self, reply: SessionResponse, now: float) -> None:
         """The replica that was asked last has answered."""
         asked = self._settle(now)
         if asked is None:
             return
-        if isinstance(asked.message, ReportPieces) and reply.status == "assigned":
+        if isinstance(asked.message, ReportPiecesRequest) and reply.status == "assigned":
             self._unsent &= ~self._sending
             for failure in asked.message.failed:
                 if self._failed.get(NodeId(failure.parent)) is failure:
@@ -241,8 +241,8 @@ class Conversation:
         now_have, rest = cut_runs(runs_of(self._have))
         self._unsent = bitmap_of_runs(rest, self._piece_count)
         self._replica, self._version, self._look_at = replica, 0, None
-        parents = tuple(parent for parent in self.parents or () if parent not in self._failed)
-        message = RegisterPeer(
+        parents = tuple(parent for parent in self.next_parents or () if parent not in self._failed)
+        message = RegisterPeerRequest(
             task_id=self.task_id,
             manifest_name=self._manifest.name,
             session=self._number,
@@ -256,18 +256,18 @@ class Conversation:
     def _next_report(self, replica: NodeId) -> Ask:
         have, _ = cut_runs(runs_of(self._unsent))
         self._sending = bitmap_of_runs(have, self._piece_count)
-        message = ReportPieces(
+        message = ReportPiecesRequest(
             task_id=self.task_id,
             session=self._number,
             have=have,
-            reports=tuple(self._reports.values())[:MAX_REPORTS],
+            reports=tuple(self._reports.values())[:MAX_PARENT_REPORTS],
             failed=tuple(self._failed.values())[:MAX_PARENTS],
         )
         self._reports.clear()
         self._has_news = self._is_urgent = False
         return Ask(replica, message, REQUEST_TIMEOUT_S)
 
-    def _judge(self, replica: NodeId, reply: SessionReply, now: float) -> None:
+    def _judge(self, replica: NodeId, reply: SessionResponse, now: float) -> None:
         match reply.status:
             case "assigned":
                 self._resting.pop(replica, None)
@@ -287,15 +287,17 @@ class Conversation:
             case "unregistered":
                 self._lose()
 
-    def _take(self, assigned: SessionReply | AssignParents) -> None:
+    def _take(self, assigned: SessionResponse | AssignParents) -> None:
         """Takes these parents, unless newer ones have come already."""
         if assigned.version <= self._version:
             return
         self._version = assigned.version
-        self.parents = tuple(NodeId(parent) for parent in assigned.parents)
-        self.border = Border(tuple(NodeId(parent) for parent in assigned.far), assigned.shares)
+        self.next_parents = tuple(NodeId(parent) for parent in assigned.parents)
+        self.cross_zone_plan = CrossZonePlan(
+            tuple(NodeId(parent) for parent in assigned.far), assigned.shares
+        )
 
-    def _judge_deletion(self, proof: DeletedTask) -> bool:
+    def _judge_deletion(self, proof: DeletionProof) -> bool:
         """Checks that this manifest or a later one was deleted."""
         mine = self._manifest.manifest
         try:

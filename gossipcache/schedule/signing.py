@@ -12,23 +12,23 @@ from gossipcache.model.ids import NodeId
 from gossipcache.protocol.codec import decode, encode
 from gossipcache.protocol.messages.schedule import (
     ANNOUNCEMENT_DOMAIN,
-    Announce,
     AnnounceBatch,
     Announcement,
+    AnnounceRequest,
 )
 from gossipcache.protocol.signing import Identity, verify
 
 
 def sign_announcement(
     batch: AnnounceBatch, holder: Identity, *, cluster_id: bytes, replica: NodeId
-) -> Announce:
+) -> AnnounceRequest:
     """Return the request that announces `batch` to `replica`."""
     payload = encode(Announcement(cluster_id, replica, batch))
-    return Announce(signed=holder.sign(ANNOUNCEMENT_DOMAIN, payload))
+    return AnnounceRequest(signed=holder.sign(ANNOUNCEMENT_DOMAIN, payload))
 
 
 def verify_announcement(
-    request: Announce, sender: NodeId, *, cluster_id: bytes, replica: NodeId
+    request: AnnounceRequest, sender: NodeId, *, cluster_id: bytes, replica: NodeId
 ) -> AnnounceBatch:
     """Return the batch in a request that `replica` received on the connection of `sender`.
 

@@ -10,9 +10,9 @@ from gossipcache.errors import NotReady
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.bitmap import all_pieces
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
-from gossipcache.protocol.messages.records import Revision
-from gossipcache.protocol.messages.schedule import DeletedTask
-from gossipcache.protocol.swarm import NO_BORDER, Border
+from gossipcache.protocol.messages.records import RecordRevision
+from gossipcache.protocol.messages.schedule import DeletionProof
+from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan
 
 MAX_BANS = 64
 STARVED_S = 30.0
@@ -31,7 +31,7 @@ class RecordView(Protocol):
         """The deletion, if the task is deleted."""
 
     @property
-    def history(self) -> Sequence[Revision]:
+    def history(self) -> Sequence[RecordRevision]:
         """The last versions, the current one last."""
 
 
@@ -79,13 +79,13 @@ class View:
         publishers = (NodeId(revision.publisher) for revision in reversed(record.history))
         return tuple(filter(self.is_alive, dict.fromkeys(publishers)))
 
-    def deletion(self, task_id: TaskId) -> DeletedTask | None:
+    def deletion(self, task_id: TaskId) -> DeletionProof | None:
         """The proof that the task is deleted, if it is."""
         record = self.record_of(task_id)
         if record is None or record.manifest is not None or record.tombstone is None:
             return None
         tombstone = record.tombstone
-        return DeletedTask(
+        return DeletionProof(
             task_id=task_id, tombstone=tombstone.signed, manifest=tombstone.manifest.signed
         )
 
@@ -121,7 +121,7 @@ class Child:
     parents: tuple[NodeId, ...] = ()
     fed_at: dict[NodeId, float] = field(default_factory=dict)
     """When each parent last gave something, or was assigned."""
-    border: Border = NO_BORDER
+    border: CrossZonePlan = NO_CROSS_ZONE_PLAN
     """Which parents are in other zones, and what to fetch there."""
     version: int = 0
     depth: int = 1

@@ -14,7 +14,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from gossipcache.protocol.bitmap import pieces_of_shares
-from gossipcache.protocol.swarm import SHARES
+from gossipcache.protocol.swarm import STRIPE_COUNT
 from gossipcache.schedule.outliers import slow_below
 from gossipcache.schedule.swarm_state import STARVED_S, Child
 
@@ -34,9 +34,9 @@ class Gateways:
     """The gateways of one task and zone."""
 
     def __init__(self) -> None:
-        self._fetchers: list[Child | None] = [None] * SHARES
-        self._since = [float("-inf")] * SHARES
-        self._trial_until = [float("-inf")] * SHARES
+        self._fetchers: list[Child | None] = [None] * STRIPE_COUNT
+        self._since = [float("-inf")] * STRIPE_COUNT
+        self._trial_until = [float("-inf")] * STRIPE_COUNT
         """Until this time a child keeps a share that it took because nothing of the share had
         reached it."""
         self._gains: dict[Child, list[_Gain]] = {}
@@ -73,7 +73,7 @@ class Gateways:
         return tuple(robbed)
 
     def _look(self, child: Child, now: float) -> None:
-        gains = self._gains.setdefault(child, [_Gain(-1, now) for _ in range(SHARES)])
+        gains = self._gains.setdefault(child, [_Gain(-1, now) for _ in range(STRIPE_COUNT)])
         for share, gain in enumerate(gains):
             pieces = self._came(share, child)
             if pieces != gain.pieces:

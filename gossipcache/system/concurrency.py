@@ -1,7 +1,7 @@
 """Runs work at the same time: in the background, beside other work, and in threads.
 
 A node runs some thirty loops. If one raises, Trio ends all of them, and with them the process. So a
-full disk would stop the node. Therefore each loop runs under `keep_running`, and each piece of work
+full disk would stop the node. Therefore each loop runs under `supervise`, and each piece of work
 that a loop starts runs under `attempt`.
 
 Refusals of a disk, the network or another node are expected. Any other exception is a bug. The log
@@ -18,19 +18,19 @@ from typing import Any, TypeVar
 
 import trio
 
-from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, as_typed
+from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, normalize_error
 from gossipcache.system.metrics import Metrics
 
-FIRST_DELAY_S = 1.0
-MAX_DELAY_S = 60.0
+INITIAL_RESTART_DELAY_S = 1.0
+MAX_RESTART_DELAY_S = 60.0
 _log = logging.getLogger(__name__)
 R = TypeVar("R")
 T = TypeVar("T")
 
 
-async def keep_running(
+async def supervise(
     metrics: Metrics,
-    what: str,
+    description: str,
     loop: Callable[[], Awaitable[object]],
     fatal: tuple[type[Exception], ...] = (),
 ) -> None:
@@ -40,29 +40,29 @@ async def keep_running(
     So `loop` must not keep state in local variables that has to survive a failure. Raises the
     errors in `fatal`, which end the node.
     """
-    delay_s = FIRST_DELAY_S
+    delay_s = INITIAL_RESTART_DELAY_S
     while True:
-        began_at = trio.current_time()
-        with contained(metrics, what, fatal):
+        started_at = trio.current_time()
+        with log_errors(metrics, description, fatal):
             await loop()
             return
-        if trio.current_time() - began_at > MAX_DELAY_S:
-            delay_s = FIRST_DELAY_S
+        if trio.current_time() - started_at > MAX_RESTART_DELAY_S:
+            delay_s = INITIAL_RESTART_DELAY_S
         await trio.sleep(delay_s)
-        delay_s = min(2 * delay_s, MAX_DELAY_S)
+        delay_s = min(2 * delay_s, MAX_RESTART_DELAY_S)
 
 
-async def attempt(
-    metrics: Metrics, what: str, work: Callable[..., Awaitable[object]], *args: object
+async def run_and_log_errors(
+    metrics: Metrics, description: str, work: Callable[..., Awaitable[object]], *args: object
 ) -> None:
     """Runs `work` once. Its failure ends nothing else."""
-    with contained(metrics, what):
+    with log_errors(metrics, description):
         await work(*args)
 
 
 @contextmanager
-def contained(
-    metrics: Metrics, what: str, fatal: tuple[type[Exception], ...] = ()
+def log_errors(
+    metrics: Metrics, description: str, fatal: tuple[type[Exception], ...] = ()
 ) -> Iterator[None]:
     """An exception ends this block only, unless it is one of `fatal`. `what` names the work in the
     log."""
@@ -73,22 +73,22 @@ def contained(
     except BaseExceptionGroup as group:
         failure, cancellation = group.split(Exception)
         if failure is not None:
-            note_failure(metrics, what, failure)
+            log_failure(metrics, description, failure)
         if cancellation is not None:
             raise cancellation from None
     except Exception as error:
-        note_failure(metrics, what, error)
+        log_failure(metrics, description, error)
 
 
-def note_failure(metrics: Metrics, what: str, error: BaseException) -> None:
+def log_failure(metrics: Metrics, description: str, error: BaseException) -> None:
     """Logs and counts an exception that ended some background work."""
     causes = list(_causes(error))
     if all(isinstance(cause, OSError | NoSpace | NotPermitted) for cause in causes):
         metrics.count("background_refusals")
-        _log.warning("%s stopped (%s); it is tried again", what, causes[0])
+        _log.warning("%s stopped (%s); it is tried again", description, causes[0])
     else:
         metrics.count("background_bugs")
-        _log.error("%s failed, which is a bug; it is tried again", what, exc_info=error)
+        _log.error("%s failed, which is a bug; it is tried again", description, exc_info=error)
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
@@ -99,35 +99,39 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
         yield error
 
 
-async def each(items: Iterable[T], run: Callable[[T], Awaitable[None]], *, at_once: int) -> None:
+async def for_each_concurrent(
+    items: Iterable[T], run: Callable[[T], Awaitable[None]], *, limit: int
+) -> None:
     """Runs `run` for each item, for some of them at the same time."""
-    waiting = iter(items)
+    pending = iter(items)
 
-    async def some() -> None:
-        for item in waiting:
+    async def worker() -> None:
+        for item in pending:
             await run(item)
 
     async with trio.open_nursery() as nursery:
-        for _ in range(at_once):
-            nursery.start_soon(some)
+        for _ in range(limit):
+            nursery.start_soon(worker)
 
 
-async def settled(work: Callable[[], Awaitable[T]]) -> T | GossipcacheError:
+async def result_or_error(work: Callable[[], Awaitable[T]]) -> T | GossipcacheError:
     """The result of `work`, or its error."""
     try:
         return await work()
     except (GossipcacheError, OSError) as error:
-        return as_typed(error)
+        return normalize_error(error)
 
 
-async def beside(companion: Callable[[], Awaitable[object]], work: Callable[[], Awaitable[R]]) -> R:
+async def run_with_background(
+    background: Callable[[], Awaitable[object]], work: Callable[[], Awaitable[R]]
+) -> R:
     """Runs `work`, with `companion` at the same time. `companion` is cancelled when `work` ends.
 
     An error of `work` is raised itself, not in the group that a nursery makes.
     """
     failure: Exception | None = None
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(companion)
+        nursery.start_soon(background)
         try:
             result = await work()
         except Exception as error:
@@ -145,28 +149,28 @@ def only_error(error: BaseException) -> BaseException:
     return error
 
 
-class Alarm:
+class Wakeup:
     """Lets the loop that drives a core sleep until its deadline, or until the core has changed. One
     loop waits; any code may ring."""
 
     def __init__(self) -> None:
-        self._rung = trio.Event()
+        self._event = trio.Event()
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         """Ends the current wait. Without one, the next wait ends at once."""
-        self._rung.set()
+        self._event.set()
 
     async def wait_until(self, deadline: float | None) -> bool:
         """Waits for a ring until `deadline` (monotonic s; None: without end). Returns whether it
         rang."""
         with trio.move_on_at(math.inf if deadline is None else deadline):
-            await self._rung.wait()
-        was_rung = self._rung.is_set()
-        self._rung = trio.Event()
-        return was_rung
+            await self._event.wait()
+        was_notified = self._event.is_set()
+        self._event = trio.Event()
+        return was_notified
 
 
-async def in_thread(work: Callable[[], R]) -> R:
+async def run_in_thread(work: Callable[[], R]) -> R:
     """Runs `work` in a thread; a cancellation waits for its end.
 
     As `trio.to_thread.run_sync`, without its limit, its names for threads and copies of contexts:
@@ -178,5 +182,5 @@ async def in_thread(work: Callable[[], R]) -> R:
         token.run_sync_soon(trio.lowlevel.reschedule, task, result)
 
     trio.lowlevel.start_thread_soon(work, deliver)
-    done: R = await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
-    return done
+    value: R = await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
+    return value

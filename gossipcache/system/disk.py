@@ -24,9 +24,9 @@ from typing import Literal
 from gossipcache.errors import IntegrityError, NoSpace
 from gossipcache.system.filesystem import (
     Buffer,
+    DirHandle,
     DiskFile,
-    DiskFolder,
-    FileStamp,
+    FileStat,
     OpenMode,
     RenameMode,
 )
@@ -152,7 +152,7 @@ class OsFile:
         with _about(self._path):
             os.ftruncate(self._open(), size)
 
-    def punch(self, offset: int, count: int) -> bool:
+    def punch_hole(self, offset: int, count: int) -> bool:
         """A hole by fallocate(2); False where the file system makes none."""
         start, length = ctypes.c_int64(offset), ctypes.c_int64(count)
         try:
@@ -168,7 +168,7 @@ class OsFile:
         """The file's length in bytes."""
         return os.fstat(self._open()).st_size
 
-    def stamp(self) -> FileStamp:
+    def stat(self) -> FileStat:
         """The stamp of the open file, whatever its names are by now."""
         return _stamp_of(os.fstat(self._open()))
 
@@ -201,16 +201,16 @@ class OsDisk:
         """Opens a regular file; raises `OSError` for a link or anything else."""
         return _opened_file(path, mode)
 
-    def open_folder(self, path: PurePath) -> OsFolder:
+    def open_dir(self, path: PurePath) -> OsFolder:
         """Opens the folder that `path` leads to; links are followed."""
         with _about(path):
             return OsFolder(_opened_folder(path, _FOLDER_FLAGS), path)
 
-    def stamp(self, path: PurePath) -> FileStamp | None:
+    def stat(self, path: PurePath) -> FileStat | None:
         """The stamp of `path` itself, never of what a link points to."""
         return _stamp(path)
 
-    def make_folder(self, path: PurePath) -> None:
+    def make_dirs(self, path: PurePath) -> None:
         """Makes `path` and its missing parents, mode 0700."""
         try:
             with _about(path):
@@ -221,12 +221,12 @@ class OsDisk:
         except FileNotFoundError:
             if path.parent == path:
                 raise
-            self.make_folder(path.parent)
-            self.make_folder(path)
+            self.make_dirs(path.parent)
+            self.make_dirs(path)
         else:
             os.chmod(path, FOLDER_MODE)
 
-    def list_folder(self, path: PurePath) -> list[str]:
+    def list_dir(self, path: PurePath) -> list[str]:
         """The names in `path`, sorted."""
         return sorted(os.listdir(path))
 
@@ -237,7 +237,7 @@ class OsDisk:
 
     def link(self, existing: DiskFile, new: PurePath) -> None:
         """Another name for an open file. Raises `OSError` (EXDEV) across file systems."""
-        with closing(self.open_folder(new.parent)) as folder:
+        with closing(self.open_dir(new.parent)) as folder:
             folder.link(existing, new.name)
 
     def read_symlink(self, path: PurePath) -> str:
@@ -246,7 +246,7 @@ class OsDisk:
 
     def clone(self, source: DiskFile, new: PurePath) -> bool:
         """A reflink by ioctl FICLONE; False, and nothing at `new`, where there is none."""
-        with closing(self.open_folder(new.parent)) as folder:
+        with closing(self.open_dir(new.parent)) as folder:
             return folder.clone(source, new.name)
 
     def set_mode(self, path: PurePath, mode: int) -> None:
@@ -268,7 +268,7 @@ class OsDisk:
                 raise
             shutil.rmtree(path)
 
-    def sync_folder(self, path: PurePath) -> None:
+    def sync_dir(self, path: PurePath) -> None:
         """Returns when the names in `path` are durable."""
         descriptor = os.open(path, _FOLDER_FLAGS)
         try:
@@ -302,7 +302,7 @@ class OsDisk:
 
 
 class OsFolder:
-    """`DiskFolder`: a descriptor, and calls relative to it (openat(2))."""
+    """`DirHandle`: a descriptor, and calls relative to it (openat(2))."""
 
     def __init__(self, descriptor: int, path: PurePath) -> None:
         """`path` is for messages only."""
@@ -313,13 +313,13 @@ class OsFolder:
         """Opens a regular file; raises `OSError` for a link or anything else."""
         return _opened_file(self._path / name, mode, self._open())
 
-    def open_folder(self, name: str) -> OsFolder:
+    def open_dir(self, name: str) -> OsFolder:
         """Opens a folder in this one; raises `OSError` for a link or anything else."""
         with _about(self._path, name):
             descriptor = _opened_folder(name, _FOLDER_FLAGS | os.O_NOFOLLOW, self._open())
         return OsFolder(descriptor, self._path / name)
 
-    def make_folder(self, name: str) -> OsFolder:
+    def make_dir(self, name: str) -> OsFolder:
         """Makes and opens a folder, mode 0700.
 
         Another user who may write to this folder could put another folder in its place before it
@@ -328,17 +328,17 @@ class OsFolder:
         path = self._path / name
         with _about(path):
             os.mkdir(name, FOLDER_MODE, dir_fd=self._open())
-            made = self.open_folder(name)
+            made = self.open_dir(name)
             try:
                 _set_mode(made._open(), FOLDER_MODE | _set_group_id(made._open()))
-                if not made.is_own() or _names(made._open()):
+                if not made.is_owned_by_user() or _names(made._open()):
                     raise PermissionError(errno.EPERM, "another user changed this folder")
             except BaseException:
                 made.close()
                 raise
         return made
 
-    def stamp(self, name: str = ".") -> FileStamp | None:
+    def stat(self, name: str = ".") -> FileStat | None:
         """The stamp of what stands at `name`, never of what a link points to."""
         return _stamp(name, self._open())
 
@@ -346,7 +346,7 @@ class OsFolder:
         """The names in the folder, sorted."""
         return sorted(_names(self._open()))
 
-    def is_own(self) -> bool:
+    def is_owned_by_user(self) -> bool:
         """Whether the folder belongs to this user."""
         owner = os.fstat(self._open()).st_uid
         return owner == os.geteuid() or owner == self._owner_of_new_files()
@@ -358,11 +358,11 @@ class OsFolder:
             return os.fstat(probe.fileno()).st_uid
         return -1
 
-    def rename(self, name: str, folder: DiskFolder, new: str, mode: RenameMode) -> None:
+    def rename(self, name: str, target_dir: DirHandle, new: str, mode: RenameMode) -> None:
         """Moves a file, link or folder by renameat2(2)."""
-        assert isinstance(folder, OsFolder)
-        with _about(folder._path, new):
-            source, target = self._open(), folder._open()
+        assert isinstance(target_dir, OsFolder)
+        with _about(target_dir._path, new):
+            source, target = self._open(), target_dir._open()
             if mode == "replace":
                 os.replace(name, new, src_dir_fd=source, dst_dir_fd=target)
                 return
@@ -401,7 +401,7 @@ class OsFolder:
         with _about(self._path, name):
             os.symlink(target, name, dir_fd=self._open())
 
-    def mode_of_new(self, mode: int, umask: int) -> int:
+    def creation_mode(self, mode: int, umask: int) -> int:
         """The mode of a new file or folder in this one (acl(5), object creation)."""
         try:
             acl = os.getxattr(self._open(), "system.posix_acl_default")
@@ -446,7 +446,7 @@ class OsFolder:
                 if _unlinked(name, self._open()):
                     continue
                 _make_usable(name, self._open())
-                with closing(self.open_folder(name)) as inner:
+                with closing(self.open_dir(name)) as inner:
                     for below in _names(inner._open()):
                         if not _unlinked(below, inner._open()):
                             _make_usable(below, inner._open())
@@ -528,7 +528,7 @@ def _opened_file(path: PurePath, mode: OpenMode, folder: int | None = None) -> O
     return OsFile(descriptor, path)
 
 
-def _stamp(name: PurePath | str, folder: int | None = None) -> FileStamp | None:
+def _stamp(name: PurePath | str, folder: int | None = None) -> FileStat | None:
     try:
         found = os.stat(name, dir_fd=folder, follow_symlinks=False)
     except (FileNotFoundError, NotADirectoryError):
@@ -536,15 +536,15 @@ def _stamp(name: PurePath | str, folder: int | None = None) -> FileStamp | None:
     return _stamp_of(found)
 
 
-def _stamp_of(found: os.stat_result) -> FileStamp:
-    return FileStamp(
+def _stamp_of(found: os.stat_result) -> FileStat:
+    return FileStat(
         kind=_kind(found.st_mode),
         inode=found.st_ino,
         size=found.st_size,
         mtime_ns=found.st_mtime_ns,
         ctime_ns=found.st_ctime_ns,
         mode=stat.S_IMODE(found.st_mode),
-        blocks_bytes=found.st_blocks * 512,
+        allocated_bytes=found.st_blocks * 512,
         device=found.st_dev,
         owner=found.st_uid,
         links=found.st_nlink,

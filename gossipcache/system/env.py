@@ -27,7 +27,7 @@ from gossipcache.system.filesystem import Disk, DiskFile
 R = TypeVar("R")
 
 
-NO_ROOM = memoryview(bytearray())
+EMPTY_BUFFER = memoryview(bytearray())
 MAX_CONNECTIONS = 2**15
 
 
@@ -36,17 +36,17 @@ class ByteStream(trio.abc.HalfCloseableStream):
 
     local: Address
     remote: Address
-    unopened_bytes = 0
+    undecrypted_bytes = 0
     """What has come of an encrypted record that is not whole yet."""
 
-    async def receive_into(self, buffer: memoryview, spare: memoryview = NO_ROOM) -> int:
+    async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
         """Receives at least one byte straight into `buffer`; 0 at the end of the stream.
 
         It may wait a moment for more, so as not to wake up for each packet of a large buffer. What
         is there already of what follows may go to `spare`, and counts too."""
         raise NotImplementedError
 
-    def send_now(self, data: bytes | bytearray) -> int:
+    def send_nowait(self, data: bytes | bytearray) -> int:
         """How many bytes of `data` could be sent without waiting, while nobody else sends.
 
         Raises what `send_all` raises."""
@@ -68,7 +68,7 @@ class DatagramRefused(ConnectionRefusedError):
         self.address = address
 
 
-class Datagrams(Protocol):
+class DatagramSocket(Protocol):
     """An unreliable datagram socket."""
 
     def send_to(self, data: bytes, address: Address) -> None:
@@ -85,10 +85,10 @@ class Datagrams(Protocol):
         """
 
 
-class Port(Protocol):
+class BoundPort(Protocol):
     """One port number for both streams and datagrams."""
 
-    datagrams: Datagrams
+    datagrams: DatagramSocket
 
     @property
     def address(self) -> Address:
@@ -104,7 +104,7 @@ class Port(Protocol):
 class Network(Protocol):
     """Streams and datagrams."""
 
-    async def bind(self, address: Address) -> Port:
+    async def bind(self, address: Address) -> BoundPort:
         """Listens on `address`; port 0 picks one number that is free for TCP and UDP."""
 
     async def dial(self, address: Address) -> ByteStream:
@@ -114,26 +114,28 @@ class Network(Protocol):
         """All addresses that the host of `address` has now. Raises `OSError`."""
 
 
-class Lane(Protocol):
+class SerialWorker(Protocol):
     """Takes work off a worker, one step at a time and in order, on another processor."""
 
-    def do(self, work: Callable[[], object]) -> None:
+    def submit(self, work: Callable[[], object]) -> None:
         """Begins `work` when the step before has ended. Raises what that one raised."""
 
-    def finish(self) -> None:
+    def wait(self) -> None:
         """Waits for the last step. Raises what it raised."""
 
 
-Lanes = Callable[[], AbstractContextManager[Lane]]
+SerialWorkerFactory = Callable[[], AbstractContextManager[SerialWorker]]
 
 
-class Workers(Protocol):
+class WorkerPool(Protocol):
     """Where blocking and hashing work runs: threads in production, inline in the simulator."""
 
     async def run(self, work: Callable[[], R]) -> R:
         """Runs `work` off the event loop. A cancellation is delivered after it has ended."""
 
-    async def run_each(self, queue: deque[Callable[[], R]], done: Callable[[R], None]) -> None:
+    async def drain_queue(
+        self, queue: deque[Callable[[], R]], on_result: Callable[[R], None]
+    ) -> None:
         """Runs what stands in `queue` and is added meanwhile, one after the other, off the event
         loop and without waiting for it in between, until nothing is left or other work waits for
         a worker. `done`, which may not raise, is called on the event loop with each result, before
@@ -141,7 +143,7 @@ class Workers(Protocol):
 
         Raises what a step raises; those behind it stay in the queue."""
 
-    def lane(self) -> AbstractContextManager[Lane]:
+    def serial_worker(self) -> AbstractContextManager[SerialWorker]:
         """For a worker that has enough to do for two; at the end its last step has ended."""
 
 
@@ -151,7 +153,7 @@ class Env:
 
     network: Network
     disk: Disk
-    workers: Workers
+    workers: WorkerPool
     wall_time: Callable[[], float]
     """Seconds since 1970, for expiry and display; never for measuring durations."""
     entropy: Callable[[int], bytes]

@@ -39,15 +39,15 @@ class DiskFile(Protocol):
     def truncate(self, size: int) -> None:
         """Makes the file exactly `size` bytes long."""
 
-    def punch(self, offset: int, count: int) -> bool:
+    def punch_hole(self, offset: int, count: int) -> bool:
         """Gives back the room of these bytes, which read as zeros then; False where the file
         system cannot. Not durable before `sync`."""
 
     def size(self) -> int:
         """The file's length in bytes."""
 
-    def stamp(self) -> FileStamp:
-        """As `Disk.stamp`."""
+    def stat(self) -> FileStat:
+        """As `Disk.stat`."""
 
     def sync(self) -> None:
         """Returns when all writes are durable."""
@@ -81,7 +81,7 @@ class ReadOnlyFile:
         """As `write_at`."""
         self.write_at(size, b"")
 
-    def punch(self, offset: int, count: int) -> bool:
+    def punch_hole(self, offset: int, count: int) -> bool:
         """As `write_at`."""
         self.write_at(offset, b"")
         return False
@@ -107,9 +107,9 @@ class BytesFile(ReadOnlyFile):
         """As of any file."""
         return len(self.data)
 
-    def stamp(self) -> FileStamp:
+    def stat(self) -> FileStat:
         """Only the size says something."""
-        return FileStamp("file", 0, len(self.data), 0, 0, 0o600, len(self.data))
+        return FileStat("file", 0, len(self.data), 0, 0, 0o600, len(self.data))
 
     def sync(self) -> None:
         """Does nothing."""
@@ -118,12 +118,12 @@ class BytesFile(ReadOnlyFile):
         """Does nothing."""
 
 
-Identity = tuple[int, int]
+FileId = tuple[int, int]
 """Device and inode number of a file or folder."""
 
 
 @dataclass(frozen=True, slots=True)
-class FileStamp:
+class FileStat:
     """The fields of stat(2) that show whether a file has changed since it was read."""
 
     kind: Literal["file", "directory", "link", "other"]
@@ -133,7 +133,7 @@ class FileStamp:
     ctime_ns: int = field(compare=False)
     """A new hard link changes it too, so it is no sign of new content."""
     mode: int
-    blocks_bytes: int = field(compare=False)
+    allocated_bytes: int = field(compare=False)
     """Room it takes on the disk; file systems allocate late, so it is no sign of a change."""
     device: int = 0
     """The file system that `inode` belongs to."""
@@ -143,12 +143,12 @@ class FileStamp:
     """How many names it has."""
 
     @property
-    def identity(self) -> Identity:
+    def file_id(self) -> FileId:
         """Tells one file or folder from all others."""
         return self.device, self.inode
 
 
-class DiskFolder(Protocol):
+class DirHandle(Protocol):
     """An open folder.
 
     Each call works in this very folder, even if another one stands at its path by now. `name` is
@@ -159,22 +159,22 @@ class DiskFolder(Protocol):
     def open(self, name: str, mode: OpenMode) -> DiskFile:
         """As `Disk.open`."""
 
-    def open_folder(self, name: str) -> DiskFolder:
+    def open_dir(self, name: str) -> DirHandle:
         """Opens a folder in this one. Raises `OSError` for a link or anything else."""
 
-    def make_folder(self, name: str) -> DiskFolder:
+    def make_dir(self, name: str) -> DirHandle:
         """Makes and opens a folder, mode 0700. Raises `FileExistsError`."""
 
-    def stamp(self, name: str = ".") -> FileStamp | None:
-        """As `Disk.stamp`; without a name the stamp of the folder itself."""
+    def stat(self, name: str = ".") -> FileStat | None:
+        """As `Disk.stat`; without a name the stamp of the folder itself."""
 
     def list_names(self) -> list[str]:
         """The names in the folder, sorted."""
 
-    def is_own(self) -> bool:
+    def is_owned_by_user(self) -> bool:
         """Whether the folder belongs to this user."""
 
-    def rename(self, name: str, folder: DiskFolder, new: str, mode: RenameMode) -> None:
+    def rename(self, name: str, target_dir: DirHandle, new: str, mode: RenameMode) -> None:
         """Moves a file, link or folder atomically to the name `new` in `folder`.
 
         `new`: raises `FileExistsError` if something stands there · `replace`: takes the place of
@@ -191,7 +191,7 @@ class DiskFolder(Protocol):
     def symlink(self, target: str, name: str) -> None:
         """Makes a symbolic link whose text is `target`."""
 
-    def mode_of_new(self, mode: int, umask: int) -> int:
+    def creation_mode(self, mode: int, umask: int) -> int:
         """The mode of a new file or folder in this one: `mode` less what the folder's default ACL
         takes away, or else the umask (umask(2))."""
 
@@ -222,16 +222,16 @@ class Disk(Protocol):
         """`read`: must exist · `write`: read and write, must exist · `create`: made anew, 0600,
         must not exist. Never follows a symbolic link in the last part."""
 
-    def open_folder(self, path: PurePath) -> DiskFolder:
+    def open_dir(self, path: PurePath) -> DirHandle:
         """Opens the folder that `path` leads to; links are followed."""
 
-    def stamp(self, path: PurePath) -> FileStamp | None:
+    def stat(self, path: PurePath) -> FileStat | None:
         """The file's stamp without following links, or None if nothing is there."""
 
-    def make_folder(self, path: PurePath) -> None:
+    def make_dirs(self, path: PurePath) -> None:
         """Makes `path` and its missing parents, mode 0700; an existing folder is fine."""
 
-    def list_folder(self, path: PurePath) -> list[str]:
+    def list_dir(self, path: PurePath) -> list[str]:
         """The names in `path`, sorted."""
 
     def rename(self, old: PurePath, new: PurePath) -> None:
@@ -253,7 +253,7 @@ class Disk(Protocol):
     def remove(self, path: PurePath) -> None:
         """Removes a file, a link, or a folder with all that is in it; absence is fine."""
 
-    def sync_folder(self, path: PurePath) -> None:
+    def sync_dir(self, path: PurePath) -> None:
         """Returns when the names in `path` are durable."""
 
     def sync_all(self, paths: Iterable[PurePath]) -> None:
@@ -267,25 +267,25 @@ class Disk(Protocol):
         """Return the size of the file system of `path`."""
 
 
-def write_file(disk: Disk, path: PurePath, data: bytes) -> None:
+def write_file_atomically(disk: Disk, path: PurePath, data: bytes) -> None:
     """Puts `data` at `path`, whole or not at all, durable on return."""
-    new_path = path.with_name(path.name + ".new")
-    disk.remove(new_path)
-    file = disk.open(new_path, "create")
+    temp_path = path.with_name(path.name + ".new")
+    disk.remove(temp_path)
+    file = disk.open(temp_path, "create")
     try:
         file.write_at(0, data)
         file.sync()
     finally:
         file.close()
-    disk.rename(new_path, path)
-    disk.sync_folder(path.parent)
+    disk.rename(temp_path, path)
+    disk.sync_dir(path.parent)
 
 
-def path_bytes(text: str) -> bytes:
+def encode_path(text: str) -> bytes:
     """A path that a `Disk` gave, as the bytes that stand on the disk (PEP 383)."""
     return text.encode("utf-8", "surrogateescape")
 
 
-def path_text(raw: bytes) -> str:
+def decode_path(raw: bytes) -> str:
     """The path to give to a `Disk`."""
     return raw.decode("utf-8", "surrogateescape")

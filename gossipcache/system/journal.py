@@ -20,7 +20,7 @@ from hashlib import blake2b
 from pathlib import PurePath
 from typing import NamedTuple
 
-from gossipcache.errors import IntegrityError, NoSpace, UsageError, VersionUnsupported
+from gossipcache.errors import IntegrityError, NoSpace, UnsupportedVersion, UsageError
 from gossipcache.system.filesystem import Disk, DiskFile
 
 FORMAT_VERSION = 1
@@ -99,19 +99,19 @@ class Journal:
         values has them at the price of one reading, that of `items` comes on top. `reserve`: some
         room beside the log is set aside, so that a full disk takes some more entries.
 
-        Raises `VersionUnsupported` for a newer format, and `IntegrityError` if entries that had
+        Raises `UnsupportedVersion` for a newer format, and `IntegrityError` if entries that had
         been durable are damaged: the file is then moved to `PATH.bad`, so that the next open
         starts anew, and the caller chooses how to rebuild.
         """
-        disk.make_folder(path.parent)
+        disk.make_dirs(path.parent)
         disk.remove(_beside(path, ".new"))
-        if disk.stamp(path) is None:
+        if disk.stat(path) is None:
             journal = cls(disk, path, _made_anew(disk, path))
         else:
             journal = cls._opened(disk, path, take, READ_ATTEMPTS)
         if reserve:
             journal._reserve = _beside(path, ".reserve")
-            journal._has_reserve = disk.stamp(journal._reserve) is not None
+            journal._has_reserve = disk.stat(journal._reserve) is not None
             journal._set_room_aside()
         return journal
 
@@ -276,7 +276,7 @@ class Journal:
         self._end = self._durable = end
         self._live_bytes = end - len(_HEADER)
         self._must_rewrite = True
-        self._disk.sync_folder(self._path.parent)
+        self._disk.sync_dir(self._path.parent)
         self._must_rewrite = False
 
     def close(self) -> None:
@@ -327,7 +327,7 @@ class Journal:
         if not header.startswith(_MAGIC) or len(header) < len(_HEADER):
             raise self._set_aside(0)
         if (version := int.from_bytes(header[len(_MAGIC) :], "big")) > FORMAT_VERSION:
-            raise VersionUnsupported(
+            raise UnsupportedVersion(
                 f"{self._path} has format {version}, this program knows up to {FORMAT_VERSION}"
             )
         for entry in _scan(self._file, len(_HEADER)):
@@ -343,7 +343,7 @@ class Journal:
         self._must_rewrite = True
         with suppress(OSError):
             self._file.sync()
-            self._disk.sync_folder(self._path.parent)
+            self._disk.sync_dir(self._path.parent)
             self._durable, self._must_rewrite = self._end, False
 
     def _drop_tail(self) -> None:
@@ -354,10 +354,10 @@ class Journal:
 
     def _set_aside(self, offset: int) -> IntegrityError:
         bad, number = _beside(self._path, ".bad"), 1
-        while self._disk.stamp(bad) is not None:
+        while self._disk.stat(bad) is not None:
             bad, number = _beside(self._path, f".bad{number}"), number + 1
         self._disk.rename(self._path, bad)
-        self._disk.sync_folder(self._path.parent)
+        self._disk.sync_dir(self._path.parent)
         return IntegrityError(
             f"{self._path} is damaged at byte {offset}",
             f"it was kept as {bad}; what it held is rebuilt where that can be done",
@@ -404,7 +404,7 @@ def _made_anew(disk: Disk, path: PurePath) -> DiskFile:
         file.write_at(0, _HEADER)
         file.sync()
         disk.rename(new_path, path)
-        disk.sync_folder(path.parent)
+        disk.sync_dir(path.parent)
     except BaseException:
         file.close()
         raise

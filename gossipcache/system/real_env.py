@@ -15,9 +15,9 @@ from typing import TypeVar
 
 import trio
 
-from gossipcache.system.concurrency import in_thread
+from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.disk import OsDisk
-from gossipcache.system.env import MAX_CONNECTIONS, Env, Lane
+from gossipcache.system.env import MAX_CONNECTIONS, Env, SerialWorker
 from gossipcache.system.sockets import TrioNetwork
 
 R = TypeVar("R")
@@ -26,7 +26,7 @@ MIN_WORKERS = 4
 
 
 class ThreadWorkers:
-    """`Workers` over threads, at most `limit` at once; further work queues."""
+    """`WorkerPool` over threads, at most `limit` at once; further work queues."""
 
     def __init__(self, limit: int | None = None) -> None:
         self._waiting = 0
@@ -45,11 +45,13 @@ class ThreadWorkers:
             finally:
                 self._waiting -= 1
         try:
-            return await in_thread(work)
+            return await run_in_thread(work)
         finally:
             self._limiter.release()
 
-    async def run_each(self, queue: deque[Callable[[], R]], done: Callable[[R], None]) -> None:
+    async def drain_queue(
+        self, queue: deque[Callable[[], R]], on_result: Callable[[R], None]
+    ) -> None:
         """Runs what stands in `queue` in one thread. A cancellation waits for the last."""
         token = trio.lowlevel.current_trio_token()
 
@@ -59,32 +61,32 @@ class ThreadWorkers:
                     step = queue.popleft()
                 except IndexError:
                     return
-                token.run_sync_soon(done, step())
+                token.run_sync_soon(on_result, step())
                 if self._waiting:
                     return
 
         await self.run(work)
 
     @contextmanager
-    def lane(self) -> Iterator[Lane]:
+    def serial_worker(self) -> Iterator[SerialWorker]:
         """A thread beside the one that asks."""
         with closing(ThreadLane()) as lane:
             yield lane
 
 
 class ThreadLane:
-    """`gossipcache.system.env.Lane` on a thread of its own, which begins with the first step."""
+    """`gossipcache.system.env.SerialWorker` on a thread of its own, which begins with the first step."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(max_workers=1)
         self._step: Future[object] | None = None
 
-    def do(self, work: Callable[[], object]) -> None:
+    def submit(self, work: Callable[[], object]) -> None:
         """Begins `work` when the step before has ended. Raises what that one raised."""
-        self.finish()
+        self.wait()
         self._step = self._thread.submit(work)
 
-    def finish(self) -> None:
+    def wait(self) -> None:
         """Waits for the last step. Raises what it raised."""
         step, self._step = self._step, None
         if step is not None:

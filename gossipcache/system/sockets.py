@@ -19,8 +19,8 @@ from typing import TypeVar
 import trio
 
 from gossipcache.model.ids import Address, is_numeric
-from gossipcache.system.concurrency import in_thread
-from gossipcache.system.env import NO_ROOM, ByteStream, DatagramRefused, Datagrams
+from gossipcache.system.concurrency import run_in_thread
+from gossipcache.system.env import EMPTY_BUFFER, ByteStream, DatagramRefused, DatagramSocket
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.fork_safety import close_in_children
 
@@ -135,7 +135,7 @@ class TcpStream(ByteStream):
                 except BlockingIOError:
                     continue
 
-    async def receive_into(self, buffer: memoryview, spare: memoryview = NO_ROOM) -> int:
+    async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
         """Receives at least one byte straight into `buffer`; 0 at the end of the stream."""
         if not buffer:
             raise ValueError("the buffer is empty")
@@ -167,7 +167,7 @@ class TcpStream(ByteStream):
             self._unused = trio.Event()
         self._threads += 1
         try:
-            return await in_thread(lambda: work(number))
+            return await run_in_thread(lambda: work(number))
         finally:
             self._threads -= 1
             if not self._threads:
@@ -208,7 +208,7 @@ class TcpStream(ByteStream):
                 await self._stream.send_all(chunk)
                 offset += len(chunk)
 
-    def send_now(self, data: bytes | bytearray) -> int:
+    def send_nowait(self, data: bytes | bytearray) -> int:
         """How many bytes of `data` the kernel took at once."""
         with self._sending:
             return self._write(data)
@@ -267,7 +267,7 @@ class TrioPort:
         self._listener = listener
         close_in_children(listener)
         self._datagrams = datagrams
-        self.datagrams: Datagrams = datagrams
+        self.datagrams: DatagramSocket = datagrams
         self._bound, self._family = address_of(listener.getsockname()), int(listener.family)
         self._address = reachable(self._bound, self._family)
 
@@ -503,7 +503,7 @@ def interface_hosts() -> Iterator[tuple[str, ipaddress.IPv4Address]]:
                 yield name, ipaddress.IPv4Address(found[20:24])
 
 
-class UdpDatagrams(Datagrams):
+class UdpDatagrams(DatagramSocket):
     """A UDP socket that says which destination refused a datagram.
 
     By IP_RECVERR (ip(7)) the kernel queues the ICMP errors of an unconnected socket with the

@@ -112,7 +112,7 @@ async def _vanish(strike: Strike, fault: VanishedFile) -> Bites:
         return nothing
     with disk.unhindered():
         disk.remove(path)
-        disk.sync_folder(path.parent)
+        disk.sync_dir(path.parent)
     disk.medium.vanished[path] = None
     return _bites(disk, "vanished")
 
@@ -124,5 +124,5 @@ def _bites(disk: SimDisk, kind: str) -> Bites:
 
 
 def _is_file(disk: SimDisk, path: str) -> bool:
-    stamp = disk.stamp(PurePath(path))
+    stamp = disk.stat(PurePath(path))
     return stamp is not None and stamp.kind == "file"

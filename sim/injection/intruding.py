@@ -11,10 +11,14 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import NodeId, task_id_of
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest, sign_manifest, sign_tombstone
-from gossipcache.protocol.messages.enrollment import DecisionNews
+from gossipcache.protocol.messages.enrollment import PolicyUpdate
 from gossipcache.protocol.messages.membership import SyncPush
-from gossipcache.protocol.messages.records import RecordsWritten, TaskChange, WriteRecords
-from gossipcache.protocol.messages.replication import DropTask, TaskDropped
+from gossipcache.protocol.messages.records import (
+    RecordChange,
+    WriteRecordsRequest,
+    WriteRecordsResponse,
+)
+from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
 from gossipcache.protocol.policy import first_policy, sign_policy
 from gossipcache.protocol.signing import SEED_BYTES, Identity
 from sim.faults import ForgedDeletion, ForgedPolicy, MintedKeys, RivalManifest
@@ -71,10 +75,10 @@ async def _rival(strike: Strike, fault: RivalManifest) -> Bites:
         )
         signed = sign_manifest(other, liar.identity).signed
         for condition in ("", "any"):
-            change = TaskChange(
+            change = RecordChange(
                 task_id=other.task_id, write_id=b"a rival!", manifest=signed, condition=condition
             )
-            requests.append((WriteRecords(changes=(change,)), RecordsWritten))
+            requests.append((WriteRecordsRequest(changes=(change,)), WriteRecordsResponse))
     return await _request_all(strike, liar, requests)
 
 
@@ -90,10 +94,12 @@ async def _delete(strike: Strike, fault: ForgedDeletion) -> Bites:
     for dead in (genuine, own):
         for number in sorted({0, present, FAR_NUMBER}):
             stone = sign_tombstone(dead, liar.identity, policy_number=number, deleted_at=0)
-            change = TaskChange(task_id=dead.task_id, write_id=b"deleted!", tombstone=stone.signed)
-            drop = DropTask(tombstone=stone.signed, manifest=dead.signed)
-            requests.append((WriteRecords(changes=(change,)), RecordsWritten))
-            requests.append((drop, TaskDropped))
+            change = RecordChange(
+                task_id=dead.task_id, write_id=b"deleted!", tombstone=stone.signed
+            )
+            drop = DeleteCopyRequest(tombstone=stone.signed, manifest=dead.signed)
+            requests.append((WriteRecordsRequest(changes=(change,)), WriteRecordsResponse))
+            requests.append((drop, DeleteCopyResponse))
     return await _request_all(strike, liar, requests)
 
 
@@ -106,7 +112,7 @@ async def _decree(strike: Strike, fault: ForgedPolicy) -> Bites:
     made_up = replace(first_policy(liar.cluster.cluster_id, "anyone"), number=FAR_NUMBER)
     keys = world.node(fault.node).services.decisions.trust.signed_keys
     assert keys is not None
-    news = DecisionNews(signing_keys=keys, policy=sign_policy(made_up, liar.identity))
+    news = PolicyUpdate(signing_keys=keys, policy=sign_policy(made_up, liar.identity))
     before = _counted(strike, "decisions_forged")
     for target in _others(strike, liar):
         await world.on(fault.node, partial(_tell, target, news))
@@ -152,4 +158,4 @@ async def _ask(target: NodeId, message: Message, reply: type[Message], node: Cal
         answer = await node.services.links.request(target, message, reply, ANSWER_TIMEOUT_S)
     except GossipcacheError:
         return False
-    return not isinstance(answer, RecordsWritten) or not answer.results[0].code
+    return not isinstance(answer, WriteRecordsResponse) or not answer.results[0].code

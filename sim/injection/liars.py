@@ -19,14 +19,14 @@ from gossipcache.net.interface import ChannelHandler, Peer, PieceChannel
 from gossipcache.net.websocket import frame_header
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, Message
 from gossipcache.protocol.messages.transfer import (
-    Contents,
-    GetContents,
+    InlineContentRequest,
+    InlineContentResponse,
+    OpenTaskResponse,
     PieceQueued,
     PieceRefused,
-    RequestPiece,
-    TaskOpened,
+    PieceRequest,
 )
-from gossipcache.system.concurrency import beside
+from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.filesystem import DiskFile
 from sim.faults import (
     BadSignature,
@@ -73,17 +73,17 @@ async def _serve_wrong_bytes(strike: Strike, fault: LyingParent) -> Bites:
         return bytes(((data[0] + 1) % 256,)) + data[1:]
 
     handlers = _pool_of(life.node)._handlers._handlers
-    honest = handlers[GetContents]
+    honest = handlers[InlineContentRequest]
 
-    async def answer(peer: Peer, question: GetContents) -> Contents:
+    async def answer(peer: Peer, question: InlineContentRequest) -> InlineContentResponse:
         """Content also travels in replies."""
-        true: Contents = await honest(peer, question)
+        true: InlineContentResponse = await honest(peer, question)
         if lie not in lies:
             return true
         contents = (replace(one, data=lie(one.data)) if one.data else one for one in true.contents)
-        return Contents(contents=tuple(contents))
+        return InlineContentResponse(contents=tuple(contents))
 
-    handlers[GetContents] = answer
+    handlers[InlineContentRequest] = answer
     strike.stands(lies, lie, fault.for_s)
     return lambda: told[0]
 
@@ -215,7 +215,7 @@ async def _told_to_go(
         patience.cancel()
 
     with trio.CancelScope() as patience:
-        return await beside(wait, provoke)
+        return await run_with_background(wait, provoke)
     # A firewall may have forgotten the connection. Then nobody hears that the victim hung up.
     return any(stream.is_forgotten for stream in opened)
 
@@ -339,8 +339,8 @@ class _Boasting(_LyingChannel):
 
     async def send(self, message: Message) -> None:
         """Turns "I have some pieces" into "I have all"."""
-        if isinstance(message, TaskOpened) and not message.complete:
-            message = TaskOpened(complete=True)
+        if isinstance(message, OpenTaskResponse) and not message.complete:
+            message = OpenTaskResponse(complete=True)
         await self.true.send(message)
 
     async def send_piece(
@@ -379,7 +379,7 @@ class _Promising(_LyingChannel):
         while True:
             with trio.move_on_after(2.0):
                 message: Message = await self.true.receive()
-                if not isinstance(message, RequestPiece):
+                if not isinstance(message, PieceRequest):
                     return message
                 self._asked = message.request_id
             if self._asked is not None:

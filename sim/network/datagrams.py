@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from gossipcache.model.ids import Address
-from gossipcache.system.env import DatagramRefused, Datagrams
+from gossipcache.system.env import DatagramRefused, DatagramSocket
 from sim.network.impairment import Packet
 
 if TYPE_CHECKING:
@@ -22,8 +22,8 @@ _OVERHEAD_BYTES = 28
 _INBOX_SIZE = 4096
 
 
-class SimDatagrams(Datagrams):
-    """`gossipcache.system.env.Datagrams` of a simulated host."""
+class SimDatagrams(DatagramSocket):
+    """`gossipcache.system.env.DatagramSocket` of a simulated host."""
 
     def __init__(self, host: SimHost, address: Address) -> None:
         self._host = host

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 import trio
 
 from gossipcache.model.ids import Address
-from gossipcache.system.env import ByteStream, Datagrams
+from gossipcache.system.env import ByteStream, DatagramSocket
 from gossipcache.system.filesystem import DiskFile
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import Streams
@@ -367,14 +367,14 @@ class _Attempt:
 
 
 class SimPort:
-    """`gossipcache.system.env.Port` of a simulated host."""
+    """`gossipcache.system.env.BoundPort` of a simulated host."""
 
     def __init__(self, host: SimHost, address: Address) -> None:
         self._host = host
         self.address = address
         self._offered, self._accepted = trio.open_memory_channel[SimStream](_BACKLOG)
         self.inbox = SimDatagrams(host, address)
-        self.datagrams: Datagrams = self.inbox
+        self.datagrams: DatagramSocket = self.inbox
 
     @property
     def has_room(self) -> bool:

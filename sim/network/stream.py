@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from gossipcache.model.ids import Address
-from gossipcache.system.env import NO_ROOM, ByteStream
+from gossipcache.system.env import EMPTY_BUFFER, ByteStream
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.sockets import Exclusive
 from sim.network.pipe import SEGMENT_BYTES, Pipe
@@ -123,7 +123,7 @@ class SimStream(ByteStream):
             self._check_unbroken()
         return segment
 
-    async def receive_into(self, buffer: memoryview, spare: memoryview = NO_ROOM) -> int:
+    async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
         """Receives at least one byte straight into `buffer`; 0 at the end of the stream."""
         data = await self.receive_some(len(buffer))
         buffer[: len(data)] = data

@@ -64,8 +64,8 @@ async def child_power_loss(stage: Stage) -> None:
     await world.start_cluster(stage.nodes)
     await world.import_content("n0", CID, SIZE)
     machine = world.machines["n1"]
-    machine.disk.make_folder(DATA)
-    machine.disk.sync_folder(DATA.parent)
+    machine.disk.make_dirs(DATA)
+    machine.disk.sync_dir(DATA.parent)
     path = DATA / "weights"
     request = ExportRequest(task=TaskQuery(CID), path=path, sync=True)
     await world.on("n1", lambda node: node.export(request))
@@ -148,7 +148,7 @@ async def rotten_index(stage: Stage) -> None:
     await stage.faults.inject(Kill(node="n0"))
     disk = world.machines["n0"].disk
     index = next(path for path in _files(disk, HOME) if "index" in path.name)
-    stamp = disk.stamp(index)
+    stamp = disk.stat(index)
     assert stamp is not None
     offset = world.streams.named("scenario").randrange(stamp.size)
     await stage.faults.inject(BitRot(node="n0", path=str(index), offset=offset))
@@ -184,7 +184,7 @@ async def quota_of_the_last_copy(stage: Stage) -> None:
 def _data_file(machine: Machine, size: int) -> PurePath:
     """Where a node's store keeps content of `size` bytes."""
     for path in _files(machine.disk, HOME / "store"):
-        stamp = machine.disk.stamp(path)
+        stamp = machine.disk.stat(path)
         if stamp is not None and stamp.size == size:
             return path
     raise AssertionError(f"no file of {size} bytes in the store of {machine.name}")
@@ -193,8 +193,8 @@ def _data_file(machine: Machine, size: int) -> PurePath:
 def _files(disk: SimDisk, folder: PurePath) -> Iterator[PurePath]:
     waiting = [folder]
     for path in waiting:  # grows while it is walked
-        stamp = disk.stamp(path)
+        stamp = disk.stat(path)
         if stamp is not None and stamp.kind == "file":
             yield path
         if stamp is not None and stamp.kind == "directory":
-            waiting.extend(path / name for name in disk.list_folder(path))
+            waiting.extend(path / name for name in disk.list_dir(path))

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from gossipcache.errors import IntegrityError
 from gossipcache.model.config import Role
 from gossipcache.model.ids import NodeId
-from gossipcache.protocol.messages.schedule import Announce, AnnounceBatch, AnnounceReply
+from gossipcache.protocol.messages.schedule import AnnounceBatch, AnnounceRequest, AnnounceResponse
 from gossipcache.schedule.signing import sign_announcement
 from sim.faults import (
     AnyFault,
@@ -189,16 +189,18 @@ async def forged_announcements(stage: Stage) -> None:
     valid = sign(withdraw_all, attacker.identity).signed
     other_payload = sign(AnnounceBatch(), attacker.identity).signed.payload
     forgeries = {
-        "unsigned": Announce(signed=replace(valid, signature=bytes(len(valid.signature)))),
-        "altered": Announce(signed=replace(valid, payload=other_payload)),
+        "unsigned": AnnounceRequest(signed=replace(valid, signature=bytes(len(valid.signature)))),
+        "altered": AnnounceRequest(signed=replace(valid, payload=other_payload)),
         "relayed": sign(withdraw_all, holder.identity),
         "for another replica": sign(withdraw_all, attacker.identity, replica=NodeId(bytes(16))),
         "for another cluster": sign(withdraw_all, attacker.identity, cluster_id=bytes(8)),
     }
 
-    async def is_accepted(request: Announce, node: CalledNode) -> bool:
+    async def is_accepted(request: AnnounceRequest, node: CalledNode) -> bool:
         try:
-            await node.services.links.request(replica.identity.node_id, request, AnnounceReply, 5.0)
+            await node.services.links.request(
+                replica.identity.node_id, request, AnnounceResponse, 5.0
+            )
         except IntegrityError:
             return False
         return True
@@ -206,6 +208,6 @@ async def forged_announcements(stage: Stage) -> None:
     for kind, request in forgeries.items():
         if await world.on(attacker.name, partial(is_accepted, request)):
             world.report(f"{replica.name} accepted an announcement that was {kind}")
-    if not await world.on(attacker.name, partial(is_accepted, Announce(signed=valid))):
+    if not await world.on(attacker.name, partial(is_accepted, AnnounceRequest(signed=valid))):
         world.report(f"{replica.name} rejected a valid announcement")
     check.only_from(world, await world.export(reader.name, CID), (holder.name,))

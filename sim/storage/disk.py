@@ -19,7 +19,7 @@ from pathlib import PurePath
 from typing import Literal
 
 from gossipcache.errors import NoSpace
-from gossipcache.system.filesystem import DiskFile, FileStamp, OpenMode
+from gossipcache.system.filesystem import DiskFile, FileStat, OpenMode
 from sim.storage import tree
 from sim.storage.condition import DEFAULT_CAPACITY_BYTES, DiskCondition
 from sim.storage.file import SimFile
@@ -105,19 +105,19 @@ class SimDisk(DiskCondition):
     def put(self, path: PurePath, content: bytes) -> None:
         """Makes a file at `path` that has always been there: all of it is durable."""
         with self.unhindered():
-            self.make_folder(path.parent)
+            self.make_dirs(path.parent)
             self.remove(path)
             file = self.open(path, "create")
             file.write_at(0, content)
             file.sync()
             file.close()
             for folder in path.parents:
-                self.sync_folder(folder)
+                self.sync_dir(folder)
 
     def get(self, path: PurePath) -> bytes | None:
         """The content of the file at `path`, or None if there is none."""
         with self.unhindered():
-            stamp = self.stamp(path)
+            stamp = self.stat(path)
             if stamp is None:
                 return None
             file = self.open(path, "read")
@@ -198,11 +198,11 @@ class SimDisk(DiskCondition):
         self._enter(folder, name, inode)
         return SimFile(self, inode, path, True)
 
-    def open_folder(self, path: PurePath) -> SimFolder:
+    def open_dir(self, path: PurePath) -> SimFolder:
         """Opens the folder that `path` leads to; links are followed."""
         return SimFolder(self, self._folder(path), path)
 
-    def stamp(self, path: PurePath) -> FileStamp | None:
+    def stat(self, path: PurePath) -> FileStat | None:
         """The stamp of `path` itself, or None."""
         self.check_alive()
         try:
@@ -210,7 +210,7 @@ class SimDisk(DiskCondition):
         except (FileNotFoundError, NotADirectoryError):
             return None
 
-    def stamp_of(self, inode: Inode) -> FileStamp:
+    def stamp_of(self, inode: Inode) -> FileStat:
         """The stamp of a file, folder or link."""
         kind: Literal["file", "directory", "link"] = "directory"
         size, links = 0, 1
@@ -218,7 +218,7 @@ class SimDisk(DiskCondition):
             kind, size, links = "file", len(inode.data), inode.names
         elif isinstance(inode, LinkInode):
             kind, size = "link", len(inode.target.encode())
-        return FileStamp(
+        return FileStat(
             kind,
             inode.number,
             size,
@@ -229,7 +229,7 @@ class SimDisk(DiskCondition):
             links=links,
         )
 
-    def make_folder(self, path: PurePath) -> None:
+    def make_dirs(self, path: PurePath) -> None:
         """Makes `path` and its missing parents; an existing folder is fine."""
         self.check_alive()
         if path == path.parent:
@@ -237,7 +237,7 @@ class SimDisk(DiskCondition):
         try:
             folder, name = self._parent(path)
         except FileNotFoundError:
-            self.make_folder(path.parent)
+            self.make_dirs(path.parent)
             folder, name = self._parent(path)
         if name in folder.entries:
             self._folder(path)
@@ -250,7 +250,7 @@ class SimDisk(DiskCondition):
         number, now_ns = self._new_inode()
         self._enter(folder, name, FolderInode(number, FOLDER_MODE, now_ns, now_ns))
 
-    def list_folder(self, path: PurePath) -> list[str]:
+    def list_dir(self, path: PurePath) -> list[str]:
         """The names in `path`, sorted."""
         self.check_alive()
         return sorted(self._folder(path).entries)
@@ -367,7 +367,7 @@ class SimDisk(DiskCondition):
         self._touch(folder)
         self._forget(inode)
 
-    def sync_folder(self, path: PurePath) -> None:
+    def sync_dir(self, path: PurePath) -> None:
         """Returns when the names in `path` are durable."""
         self.sync(self._folder(path))
 

@@ -8,7 +8,7 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING
 
 from gossipcache.errors import IntegrityError
-from gossipcache.system.filesystem import Buffer, DiskFile, FileStamp
+from gossipcache.system.filesystem import Buffer, DiskFile, FileStat
 from sim.storage.medium import FileInode
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ class SimFile:
         self._check(write=True)
         self._disk.resize(self.inode, self.path, size)
 
-    def punch(self, offset: int, count: int) -> bool:
+    def punch_hole(self, offset: int, count: int) -> bool:
         """Gives back the room of these bytes, which read as zeros then."""
         self._check(write=True)
         self._disk.punch(self.inode, offset, count)
@@ -68,8 +68,8 @@ class SimFile:
         self._check()
         return len(self.inode.data)
 
-    def stamp(self) -> FileStamp:
-        """As `Disk.stamp`."""
+    def stat(self) -> FileStat:
+        """As `Disk.stat`."""
         self._check()
         return self._disk.stamp_of(self.inode)
 

@@ -1,4 +1,4 @@
-"""An open folder of a simulated disk: `gossipcache.system.filesystem.DiskFolder`."""
+"""An open folder of a simulated disk: `gossipcache.system.filesystem.DirHandle`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import errno
 from pathlib import PurePath
 from typing import TYPE_CHECKING
 
-from gossipcache.system.filesystem import DiskFile, DiskFolder, FileStamp, OpenMode, RenameMode
+from gossipcache.system.filesystem import DirHandle, DiskFile, FileStat, OpenMode, RenameMode
 from sim.storage import tree
 from sim.storage.medium import FolderInode, Inode, LinkInode
 
@@ -30,21 +30,21 @@ class SimFolder:
         """Opens a regular file."""
         return self._disk.open_in(self._open(), name, self._path / name, mode)
 
-    def open_folder(self, name: str) -> SimFolder:
+    def open_dir(self, name: str) -> SimFolder:
         """Opens a folder in this one."""
         inode = self._at(name)
         if not isinstance(inode, FolderInode):
             raise tree.os_error(errno.ENOTDIR, self._path / name)
         return SimFolder(self._disk, inode, self._path / name)
 
-    def make_folder(self, name: str) -> SimFolder:
+    def make_dir(self, name: str) -> SimFolder:
         """Makes and opens a folder."""
         if name in self._open().entries:
             raise tree.os_error(errno.EEXIST, self._path / name)
         self._disk.make_folder_in(self._open(), name)
-        return self.open_folder(name)
+        return self.open_dir(name)
 
-    def stamp(self, name: str = ".") -> FileStamp | None:
+    def stat(self, name: str = ".") -> FileStat | None:
         """The stamp of what stands at `name`."""
         inode = self._open() if name == "." else self._open().entries.get(name)
         return None if inode is None else self._disk.stamp_of(inode)
@@ -53,19 +53,19 @@ class SimFolder:
         """The names in the folder, sorted."""
         return sorted(self._open().entries)
 
-    def is_own(self) -> bool:
+    def is_owned_by_user(self) -> bool:
         """A simulated machine has one user."""
         return True
 
-    def rename(self, name: str, folder: DiskFolder, new: str, mode: RenameMode) -> None:
+    def rename(self, name: str, target_dir: DirHandle, new: str, mode: RenameMode) -> None:
         """Moves a file, link or folder."""
-        assert isinstance(folder, SimFolder)
+        assert isinstance(target_dir, SimFolder)
         self._at(name)
-        target, path = folder._open(), folder._path / new
+        target, path = target_dir._open(), target_dir._path / new
         if mode == "new" and new in target.entries:
             raise tree.os_error(errno.EEXIST, path)
         if mode == "exchange":
-            folder._at(new)
+            target_dir._at(new)
         self._disk.rename_in(self._open(), name, target, new, path, swap=mode == "exchange")
 
     def link(self, existing: DiskFile, name: str) -> None:
@@ -82,7 +82,7 @@ class SimFolder:
             raise tree.os_error(errno.EEXIST, self._path / name)
         self._disk.symlink_in(target, self._open(), name)
 
-    def mode_of_new(self, mode: int, umask: int) -> int:
+    def creation_mode(self, mode: int, umask: int) -> int:
         """A simulated disk has no ACLs."""
         return mode & ~umask
 
@@ -108,7 +108,7 @@ class SimFolder:
         """Removes all that is in the folder."""
         for name in self.list_names():
             if isinstance(self._at(name), FolderInode):
-                self.open_folder(name).clear()
+                self.open_dir(name).clear()
             self.remove(name)
 
     def sync(self) -> None:

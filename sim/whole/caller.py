@@ -19,8 +19,8 @@ from gossipcache.node.commands.import_ import Source
 from gossipcache.node.commands.import_batch import SINGLES_AT_ONCE
 from gossipcache.node.node import Node
 from gossipcache.requests import MAX_SMALL_BYTES, ExportRequest, FetchRequest, ImportRequest
-from gossipcache.system.concurrency import each, settled
-from gossipcache.system.filesystem import Buffer, Disk, FileStamp
+from gossipcache.system.concurrency import for_each_concurrent, result_or_error
+from gossipcache.system.filesystem import Buffer, Disk, FileStat
 from gossipcache.transfer.files.atomic_write import OutputOptions
 from gossipcache.transfer.files.batch import Target, place_small
 from gossipcache.transfer.files.ingest import found_at, open_source
@@ -87,10 +87,10 @@ class CalledNode(Node):
         )
 
         async def import_alone(number: int) -> None:
-            tell(number, await settled(lambda: self.import_file(requests[number])))
+            tell(number, await result_or_error(lambda: self.import_file(requests[number])))
 
         others = [number for number in range(len(requests)) if number not in small]
-        await each(others, import_alone, at_once=SINGLES_AT_ONCE)
+        await for_each_concurrent(others, import_alone, limit=SINGLES_AT_ONCE)
 
     async def export(
         self, request: ExportRequest, *, progress: ReportProgress | None = None
@@ -158,10 +158,10 @@ class CalledNode(Node):
             tell(number, failed.get(number) or told.exported(path, seconds))
 
         async def export_alone(number: int) -> None:
-            tell(number, await settled(lambda: self.export(requests[number])))
+            tell(number, await result_or_error(lambda: self.export(requests[number])))
 
         others = [number for number in range(len(requests)) if number not in small]
-        await each(others, export_alone, at_once=SINGLES_AT_ONCE)
+        await for_each_concurrent(others, export_alone, limit=SINGLES_AT_ONCE)
 
 
 def _fetch_of(request: ExportRequest) -> FetchRequest:
@@ -171,7 +171,7 @@ def _fetch_of(request: ExportRequest) -> FetchRequest:
     )
 
 
-def _with_attributes(request: ImportRequest, stamp: FileStamp) -> ImportRequest:
+def _with_attributes(request: ImportRequest, stamp: FileStat) -> ImportRequest:
     """The request with what is kept of a file besides its content."""
     return request._replace(executable=bool(stamp.mode & 0o100), times=pack_times([stamp.mtime_ns]))
 

@@ -60,7 +60,7 @@ def _pieces_are_true(world: World, name: str) -> None:
         manifest = stored.signed.manifest
         expected = world.witness.model.stored.get(manifest.task_id.hex())
         path = store.data_path(stored.task_id)
-        stamp = disk.stamp(path)
+        stamp = disk.stat(path)
         if stamp is None or (stored.linked is not None and LinkStamp.of(stamp) != stored.linked):
             continue  # gone, or edited: it is not served either
         file = disk.open(path, "read")

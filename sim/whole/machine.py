@@ -19,7 +19,7 @@ from gossipcache.model.config import NodeConfig
 from gossipcache.net.interface import ChannelHandler
 from gossipcache.node.wiring import Assembly, MakeSecurity
 from gossipcache.protocol.signing import Identity
-from gossipcache.system.env import Env, Lane
+from gossipcache.system.env import Env, SerialWorker
 from gossipcache.transfer.files.chunks import inline_lane
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import CURRENT_STREAM, WALL_EPOCH_S
@@ -42,7 +42,7 @@ class NodeKilled(Exception):
 
 
 class SimWorkers:
-    """`gossipcache.system.env.Workers`: runs work inline, then lets its virtual cost pass."""
+    """`gossipcache.system.env.WorkerPool`: runs work inline, then lets its virtual cost pass."""
 
     def __init__(self, disk: SimDisk) -> None:
         self._disk = disk
@@ -56,12 +56,14 @@ class SimWorkers:
             with trio.CancelScope(shield=True):
                 await trio.sleep(self._disk.take_cost_s())
 
-    async def run_each(self, queue: deque[Callable[[], R]], done: Callable[[R], None]) -> None:
+    async def drain_queue(
+        self, queue: deque[Callable[[], R]], on_result: Callable[[R], None]
+    ) -> None:
         """Runs all that stands in `queue`, each as `run` does."""
         while queue:
-            done(await self.run(queue.popleft()))
+            on_result(await self.run(queue.popleft()))
 
-    def lane(self) -> AbstractContextManager[Lane]:
+    def serial_worker(self) -> AbstractContextManager[SerialWorker]:
         """Nothing runs beside anything."""
         return inline_lane()
 

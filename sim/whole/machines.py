@@ -230,9 +230,9 @@ class Machines:
 
     def _new_disk(self, name: str) -> SimDisk:
         disk = SimDisk(timing=DiskTiming())
-        disk.make_folder(HOME)
+        disk.make_dirs(HOME)
         for folder in (HOME.parent.parent, HOME.parent):
-            disk.sync_folder(folder)
+            disk.sync_dir(folder)
         disk.medium.observer = self._disk_observer(name)
         return disk
 

@@ -6,14 +6,14 @@ import trio
 
 from gossipcache.model.ids import Address
 from gossipcache.node.wiring import Assembly
-from gossipcache.system.env import Port
+from gossipcache.system.env import BoundPort
 
 
 class MembersOnly(Assembly):
     """Runs the membership of a node and its connections, and no other service."""
 
     async def run(
-        self, port: Port | None, address: Address | None, task_status: trio.TaskStatus[None]
+        self, port: BoundPort | None, address: Address | None, task_status: trio.TaskStatus[None]
     ) -> None:
         """Runs until cancelled. A scheduler is on the ring as soon as it is a member."""
         async with trio.open_nursery() as nursery:

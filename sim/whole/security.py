@@ -16,14 +16,14 @@ import trio
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import Cluster, Trust
-from gossipcache.errors import IntegrityError, NotPermitted, OtherCluster
+from gossipcache.errors import ClusterMismatch, IntegrityError, NotPermitted
 from gossipcache.model.config import ALL_ROLES, Role, WritePolicy
 from gossipcache.model.ids import node_id_of
 from gossipcache.net.interface import Secured
 from gossipcache.net.websocket import BulkStream
 from gossipcache.protocol import signing as identity
-from gossipcache.protocol.codec import Record, decode, encode
-from gossipcache.protocol.messages.rpc import Purpose
+from gossipcache.protocol.codec import MapRecord, decode, encode
+from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.policy import (
     INVITE_BYTES,
     Admission,
@@ -79,10 +79,10 @@ class Authority:
         )  # fmt: skip
 
 
-class _Card(Record, frozen=True, kw_only=True):
+class _Card(MapRecord, frozen=True, kw_only=True):
     key: PublicKey
     admission: bytes
-    purpose: Purpose
+    purpose: ConnectionPurpose
 
 
 class PlainSecurity:
@@ -96,7 +96,7 @@ class PlainSecurity:
         assert credentials is not None
         self._key, self._admission, self._trust = identity.public_key, credentials.admission, trust
 
-    async def connect(self, raw: ByteStream, purpose: Purpose) -> Secured:
+    async def connect(self, raw: ByteStream, purpose: ConnectionPurpose) -> Secured:
         """Shows this node's admission, and reads the other one's."""
         await self._show(raw, purpose)
         return self._secured(raw, await _read(raw))
@@ -107,7 +107,7 @@ class PlainSecurity:
         await self._show(raw, card.purpose)
         return self._secured(raw, card)
 
-    async def _show(self, raw: ByteStream, purpose: Purpose) -> None:
+    async def _show(self, raw: ByteStream, purpose: ConnectionPurpose) -> None:
         data = encode(_Card(key=self._key, admission=self._admission, purpose=purpose))
         await raw.send_all(len(data).to_bytes(2) + data)
 
@@ -115,7 +115,7 @@ class PlainSecurity:
         try:
             admitted = self._trust.admitted(node_id_of(card.key), card.admission)
         except NotPermitted as error:
-            raise OtherCluster(f"{raw.remote} shows no certificate of this cluster") from error
+            raise ClusterMismatch(f"{raw.remote} shows no certificate of this cluster") from error
         return Secured(raw, card.purpose, card.key, admitted)
 
     def renew(self, credentials: Credentials) -> None:

@@ -16,21 +16,21 @@ from gossipcache.errors import ProtocolError
 from gossipcache.model.ids import NodeId
 from gossipcache.net.frames import is_piece
 from gossipcache.protocol.codec import decode
-from gossipcache.protocol.messages.diagnostics import CallBack
+from gossipcache.protocol.messages.diagnostics import DialBackDatagram
 from gossipcache.protocol.messages.membership import (
     Ack,
     Datagram,
     Gossip,
+    IndirectPing,
     MemberRecord,
     Ping,
-    PingRequest,
 )
 from gossipcache.protocol.signing import Signed
 from sim.chronicle import Chronicle, Message
 from sim.whole.light import Part, Word
 from sim.whole.security import OVERHEAD_BYTES
 
-_DATAGRAM: Any = Datagram | CallBack
+_DATAGRAM: Any = Datagram | DialBackDatagram
 _HEAD_END = b"\r\n\r\n"
 """What ends the HTTP head that opens a websocket."""
 _BINARY = 2
@@ -84,13 +84,13 @@ def told(message: Gossip, name_of: Callable[[NodeId], str]) -> tuple[str, str, b
         f"{name_of(NodeId(each.subject))} {each.verdict}, says {name_of(NodeId(each.accuser))}"
         for each in message.accusations
     ]
-    about = [f"of {name_of(NodeId(message.target))}"] if isinstance(message, PingRequest) else []
+    about = [f"of {name_of(NodeId(message.target))}"] if isinstance(message, IndirectPing) else []
     is_routine = isinstance(message, Ping | Ack) and not news
     return kind, ", ".join([*about, *news]), is_routine
 
 
 def _in_words(message: Gossip) -> str:
-    """`PingRequest` as "ping request"."""
+    """`IndirectPing` as "ping request"."""
     return re.sub(r"\B([A-Z])", r" \1", type(message).__name__).lower()
 
 

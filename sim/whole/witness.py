@@ -166,7 +166,7 @@ class Witness:
 
     def _look(self, output: Output, disk: SimDisk, *, is_new: bool = False) -> bool:
         """Whether something stands there. What is new was verified; later it may rot."""
-        if disk.stamp(output.path) is None:
+        if disk.stat(output.path) is None:
             return False
         output.seen = True
         with disk.unhindered():
@@ -183,12 +183,12 @@ class Witness:
 
 def put_tree(disk: SimDisk, path: PurePath, tree: Tree) -> None:
     """Writes a folder."""
-    disk.make_folder(path)
+    disk.make_dirs(path)
     for name, content in tree.items():
         place = path / name
-        disk.make_folder(place if content is None else place.parent)
+        disk.make_dirs(place if content is None else place.parent)
         if isinstance(content, str):
-            with closing(disk.open_folder(place.parent)) as folder:
+            with closing(disk.open_dir(place.parent)) as folder:
                 folder.symlink(content, place.name)
         elif content is not None:
             file = disk.open(place, "create")
@@ -200,7 +200,7 @@ def put_tree(disk: SimDisk, path: PurePath, tree: Tree) -> None:
 
 def get_content(disk: SimDisk, path: PurePath) -> Content:
     """The file or folder at `path`."""
-    stamp = disk.stamp(path)
+    stamp = disk.stat(path)
     assert stamp is not None
     if stamp.kind == "file":
         file = disk.open(path, "read")
@@ -208,8 +208,8 @@ def get_content(disk: SimDisk, path: PurePath) -> Content:
         file.close()
         return content
     found: Tree = {}
-    for name in disk.list_folder(path):
-        inner = disk.stamp(path / name)
+    for name in disk.list_dir(path):
+        inner = disk.stat(path / name)
         assert inner is not None
         if inner.kind == "link":
             found[name] = disk.read_symlink(path / name)

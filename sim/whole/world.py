@@ -187,7 +187,7 @@ class World(Machines):
         path = DATA / f"export-{self._exports}"
         machine = self.machines[name]
         with machine.disk.unhindered():
-            machine.disk.make_folder(DATA)
+            machine.disk.make_dirs(DATA)
         request = ExportRequest(task=TaskQuery(cid), path=path, timeout_s=timeout_s, sync=sync)
         with self.witness.output(name, path, (cid, "")) as output:
             try:
@@ -229,7 +229,7 @@ class World(Machines):
         """Exports tasks by one request: each output is what was imported, or not there."""
         machine = self.machines[name]
         with machine.disk.unhindered():
-            machine.disk.make_folder(DATA)
+            machine.disk.make_dirs(DATA)
         ended: dict[str, Outcome] = {}
         requests: list[ExportRequest] = []
         with ExitStack() as stack:

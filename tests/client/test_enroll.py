@@ -15,17 +15,17 @@ import pytest
 from gossipcache.auth.invites import TOKEN_BYTES, Code
 from gossipcache.client import enroll
 from gossipcache.client.enroll import ALPN, admitted
-from gossipcache.errors import NodeUnreachable, OtherCluster
+from gossipcache.errors import ClusterMismatch, NodeUnreachable
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import Address
 from gossipcache.protocol.codec import Message, encode
-from gossipcache.protocol.messages.enrollment import RootHeld
-from gossipcache.protocol.messages.rpc import Refusal
+from gossipcache.protocol.messages.enrollment import RootCertificateResponse
+from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
 
 NOBODY = Address("127.0.0.1", 1)
-OTHER = RootHeld(certificate=FakeCluster("other").authority.root)
+OTHER = RootCertificateResponse(certificate=FakeCluster("other").authority.root)
 
 
 @contextmanager
@@ -63,8 +63,8 @@ def stranger(folder: Path, answer: Message, *, pause_s: float = 0.0) -> Iterator
     ("answer", "pause_s", "reason"),
     [
         (OTHER, 0.0, "another cluster"),
-        (Refusal(code="not_permitted", message="go away"), 0.0, "shows no cluster"),
-        (RootHeld(certificate="made up"), 0.0, "shows no cluster"),
+        (HandshakeRefusal(code="not_permitted", message="go away"), 0.0, "shows no cluster"),
+        (RootCertificateResponse(certificate="made up"), 0.0, "shows no cluster"),
         (OTHER, 0.05, "timed out"),
     ],
 )
@@ -84,5 +84,8 @@ def test_a_stranger_at_one_address_does_not_hide_the_others(
 def test_who_has_only_an_address_of_another_cluster_hears_so(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     home.prepare()
-    with stranger(tmp_path, OTHER) as address, pytest.raises(OtherCluster, match="than the code"):
+    with (
+        stranger(tmp_path, OTHER) as address,
+        pytest.raises(ClusterMismatch, match="than the code"),
+    ):
         admitted(home, Code(b"r" * 16, bytes(TOKEN_BYTES), (address,)))

@@ -142,7 +142,7 @@ def test_a_folder_that_cannot_be_listed_fails_alone(
             raise PermissionError(errno.EACCES, "Permission denied", str(path))
         return os.listdir(path)
 
-    monkeypatch.setattr(OsDisk, "list_folder", listed)
+    monkeypatch.setattr(OsDisk, "list_dir", listed)
     with Cache(fake.home.path) as cache:
         closed, opened = cache.import_files([tmp_path / "closed", tmp_path / "open"])
     assert isinstance(closed.error, NotPermitted)

@@ -13,7 +13,7 @@ import pytest
 
 from gossipcache.errors import IntegrityError
 from gossipcache.system.disk import OsDisk
-from gossipcache.system.filesystem import Disk, DiskFile, DiskFolder
+from gossipcache.system.filesystem import DirHandle, Disk, DiskFile
 from sim.storage.disk import SimDisk
 
 
@@ -25,7 +25,7 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Disk
         os.umask(before)
     else:
         disk = SimDisk()
-        disk.make_folder(PurePath("/home/node"))
+        disk.make_dirs(PurePath("/home/node"))
         yield disk, PurePath("/home/node")
 
 
@@ -58,7 +58,7 @@ def put(disk: Disk, path: PurePath, data: bytes) -> None:
 
 
 def symlink(disk: Disk, target: str, path: PurePath) -> None:
-    with closing(disk.open_folder(path.parent)) as folder:
+    with closing(disk.open_dir(path.parent)) as folder:
         folder.symlink(target, path.name)
 
 
@@ -99,14 +99,14 @@ def test_allocate_and_truncate_set_the_length(disk: Disk, home: PurePath) -> Non
 
 
 def test_modes_ignore_the_umask(disk: Disk, home: PurePath) -> None:
-    disk.make_folder(home / "p" / "q")
+    disk.make_dirs(home / "p" / "q")
     put(disk, home / "p" / "q" / "f", b"")
     for path, mode in [("p", 0o700), ("p/q", 0o700), ("p/q/f", 0o600)]:
-        stamp = disk.stamp(home / path)
+        stamp = disk.stat(home / path)
         assert stamp is not None
         assert stamp.mode == mode
     disk.set_mode(home / "p/q/f", 0o755)
-    stamp = disk.stamp(home / "p/q/f")
+    stamp = disk.stat(home / "p/q/f")
     assert stamp is not None
     assert stamp.mode == 0o755
 
@@ -139,7 +139,7 @@ def test_a_file_opened_to_read_is_not_writable(disk: Disk, home: PurePath) -> No
 def test_open_never_follows_a_link_nor_opens_a_folder(disk: Disk, home: PurePath) -> None:
     put(disk, home / "a", b"old")
     symlink(disk, "a", home / "link")
-    disk.make_folder(home / "folder")
+    disk.make_dirs(home / "folder")
     for name in ("link", "folder"):
         for mode in ("read", "write"):
             with pytest.raises(OSError):
@@ -150,27 +150,27 @@ def test_open_never_follows_a_link_nor_opens_a_folder(disk: Disk, home: PurePath
 
 
 def test_links_to_folders_are_followed_on_the_way(disk: Disk, home: PurePath) -> None:
-    disk.make_folder(home / "folder")
+    disk.make_dirs(home / "folder")
     put(disk, home / "folder" / "a", b"x")
     symlink(disk, "folder", home / "link")
     assert content(disk, home / "link" / "a") == b"x"
-    assert disk.list_folder(home / "link") == ["a"]
+    assert disk.list_dir(home / "link") == ["a"]
 
 
 def test_stamp_tells_kinds_and_changes(disk: Disk, home: PurePath) -> None:
     file = written(disk, home / "f", b"12345")
-    disk.make_folder(home / "d")
+    disk.make_dirs(home / "d")
     symlink(disk, "anywhere", home / "l")
-    stamps = [disk.stamp(home / name) for name in "fdl"]
+    stamps = [disk.stat(home / name) for name in "fdl"]
     assert [stamp and stamp.kind for stamp in stamps] == ["file", "directory", "link"]
     first = stamps[0]
     assert first is not None
     assert first.size == 5
-    assert disk.stamp(home / "f") == first
+    assert disk.stat(home / "f") == first
     file.truncate(4)
-    assert disk.stamp(home / "f") != first
-    assert disk.stamp(home / "none") is None
-    assert disk.stamp(home / "f" / "none") is None
+    assert disk.stat(home / "f") != first
+    assert disk.stat(home / "none") is None
+    assert disk.stat(home / "f" / "none") is None
     file.close()
 
 
@@ -178,66 +178,66 @@ def test_rename_replaces(disk: Disk, home: PurePath) -> None:
     put(disk, home / "a", b"new")
     put(disk, home / "b", b"old")
     disk.rename(home / "a", home / "b")
-    assert disk.list_folder(home) == ["b"]
+    assert disk.list_dir(home) == ["b"]
     assert content(disk, home / "b") == b"new"
     with pytest.raises(FileNotFoundError):
         disk.rename(home / "a", home / "b")
 
 
 def test_rename_moves_folders_but_onto_empty_ones_only(disk: Disk, home: PurePath) -> None:
-    disk.make_folder(home / "full")
+    disk.make_dirs(home / "full")
     put(disk, home / "full" / "x", b"")
-    disk.make_folder(home / "empty")
+    disk.make_dirs(home / "empty")
     disk.rename(home / "full", home / "empty")
-    assert disk.list_folder(home / "empty") == ["x"]
-    disk.make_folder(home / "other")
+    assert disk.list_dir(home / "empty") == ["x"]
+    disk.make_dirs(home / "other")
     with pytest.raises(OSError):
         disk.rename(home / "other", home / "empty")
 
 
 @pytest.fixture
-def folder(disk: Disk, home: PurePath) -> Iterator[DiskFolder]:
-    disk.make_folder(home / "folder")
-    with closing(disk.open_folder(home / "folder")) as opened:
+def folder(disk: Disk, home: PurePath) -> Iterator[DirHandle]:
+    disk.make_dirs(home / "folder")
+    with closing(disk.open_dir(home / "folder")) as opened:
         yield opened
 
 
 def test_an_open_folder_stays_the_same_wherever_its_path_leads(
-    disk: Disk, home: PurePath, folder: DiskFolder
+    disk: Disk, home: PurePath, folder: DirHandle
 ) -> None:
     disk.rename(home / "folder", home / "moved")
     symlink(disk, "/", home / "folder")
     folder.open("a", "create").close()
-    folder.make_folder("b").close()
-    assert disk.list_folder(home / "moved") == folder.list_names() == ["a", "b"]
-    assert folder.stamp() == disk.stamp(home / "moved")
-    assert folder.is_own()
+    folder.make_dir("b").close()
+    assert disk.list_dir(home / "moved") == folder.list_names() == ["a", "b"]
+    assert folder.stat() == disk.stat(home / "moved")
+    assert folder.is_owned_by_user()
 
 
-def test_an_open_folder_follows_no_link(disk: Disk, home: PurePath, folder: DiskFolder) -> None:
+def test_an_open_folder_follows_no_link(disk: Disk, home: PurePath, folder: DirHandle) -> None:
     put(disk, home / "precious", b"")
-    disk.make_folder(home / "other")
+    disk.make_dirs(home / "other")
     folder.symlink("../precious", "file")
     folder.symlink("../other", "inner")
-    before = disk.stamp(home / "precious")
+    before = disk.stat(home / "precious")
     for call in (
         lambda: folder.open("file", "write"),
-        lambda: folder.open_folder("inner"),
+        lambda: folder.open_dir("inner"),
         lambda: folder.set_mode("file", 0o777),
-        lambda: folder.make_folder("inner"),
+        lambda: folder.make_dir("inner"),
     ):
         with pytest.raises(OSError):
             call()
     folder.clear()
     assert folder.list_names() == []
-    assert disk.stamp(home / "precious") == before
-    assert disk.list_folder(home) == ["folder", "other", "precious"]
+    assert disk.stat(home / "precious") == before
+    assert disk.list_dir(home) == ["folder", "other", "precious"]
 
 
 def test_a_rename_between_open_folders_replaces_only_if_asked(
-    disk: Disk, home: PurePath, folder: DiskFolder
+    disk: Disk, home: PurePath, folder: DirHandle
 ) -> None:
-    with closing(folder.make_folder("inner")) as inner:
+    with closing(folder.make_dir("inner")) as inner:
         for name in ("a", "b", "c"):
             put(disk, home / "folder" / "inner" / name, name.encode())
         inner.rename("a", folder, "a", "new")
@@ -256,17 +256,17 @@ def test_a_rename_between_open_folders_replaces_only_if_asked(
 
 
 def test_an_open_folder_removes_only_what_is_empty_but_clears_all(
-    disk: Disk, home: PurePath, folder: DiskFolder
+    disk: Disk, home: PurePath, folder: DirHandle
 ) -> None:
-    disk.make_folder(home / "folder" / "a" / "b" / "c")
+    disk.make_dirs(home / "folder" / "a" / "b" / "c")
     put(disk, home / "folder" / "a" / "b" / "f", b"")
     with pytest.raises(OSError):
         folder.remove("a")
     folder.clear()
     assert folder.list_names() == []
-    folder.make_folder("a").close()
+    folder.make_dir("a").close()
     with pytest.raises(FileExistsError):
-        folder.make_folder("a")
+        folder.make_dir("a")
     folder.remove("a")
     folder.sync()
     folder.close()
@@ -310,20 +310,20 @@ def test_clone_is_a_copy_of_its_own_or_nothing(disk: Disk, home: PurePath) -> No
         changed.close()
         assert content(disk, home / "b") == b"Data"
     else:
-        assert disk.stamp(home / "b") is None
+        assert disk.stat(home / "b") is None
     assert content(disk, home / "a") == b"data"
     file.close()
 
 
 def test_remove_takes_whole_folders_and_forgives_absence(disk: Disk, home: PurePath) -> None:
-    disk.make_folder(home / "d" / "e")
+    disk.make_dirs(home / "d" / "e")
     put(disk, home / "d" / "e" / "f", b"")
     put(disk, home / "kept", b"kept")
     symlink(disk, "../kept", home / "d" / "link")
     disk.remove(home / "d")
     disk.remove(home / "d")
     disk.remove(home / "kept" / "beneath")
-    assert disk.list_folder(home) == ["kept"]
+    assert disk.list_dir(home) == ["kept"]
 
 
 def test_an_open_file_outlives_its_name(disk: Disk, home: PurePath) -> None:
@@ -336,10 +336,10 @@ def test_an_open_file_outlives_its_name(disk: Disk, home: PurePath) -> None:
 def test_folders_list_sorted_and_sync(disk: Disk, home: PurePath) -> None:
     for name in ("b", "ä", "a b", "a"):
         put(disk, home / name, b"")
-    assert disk.list_folder(home) == sorted(["b", "ä", "a b", "a"])
-    disk.sync_folder(home)
+    assert disk.list_dir(home) == sorted(["b", "ä", "a b", "a"])
+    disk.sync_dir(home)
     with pytest.raises(FileNotFoundError):
-        disk.list_folder(home / "none")
+        disk.list_dir(home / "none")
 
 
 def test_many_files_and_folders_sync_at_once(disk: Disk, home: PurePath) -> None:
@@ -397,9 +397,9 @@ def test_a_read_only_disk_refuses_to_remove_only_what_is_there(
 def test_making_a_folder_over_a_file_fails(disk: Disk, home: PurePath) -> None:
     put(disk, home / "a", b"")
     with pytest.raises(OSError):
-        disk.make_folder(home / "a")
+        disk.make_dirs(home / "a")
     with pytest.raises(OSError):
-        disk.make_folder(home / "a" / "b")
+        disk.make_dirs(home / "a" / "b")
 
 
 def test_there_is_room(disk: Disk, home: PurePath) -> None:
@@ -409,7 +409,7 @@ def test_there_is_room(disk: Disk, home: PurePath) -> None:
 def test_a_hole_reads_as_zeros_and_leaves_the_length(disk: Disk, home: PurePath) -> None:
     file = written(disk, home / "a", b"x" * 3 * 4096)
     file.sync()
-    hole = bytes(4096) if file.punch(4096, 4096) else b"x" * 4096
+    hole = bytes(4096) if file.punch_hole(4096, 4096) else b"x" * 4096
     assert file.size() == 3 * 4096
     assert file.read_at(0, 3 * 4096) == b"x" * 4096 + hole + b"x" * 4096
     file.write_at(5000, b"y")
@@ -419,6 +419,6 @@ def test_a_hole_reads_as_zeros_and_leaves_the_length(disk: Disk, home: PurePath)
 
 def test_a_hole_beyond_the_end_makes_nothing_longer(disk: Disk, home: PurePath) -> None:
     file = written(disk, home / "a", b"")
-    file.punch(0, 1)
+    file.punch_hole(0, 1)
     assert file.size() == 0
     file.close()

@@ -11,7 +11,7 @@ from gossipcache.errors import NodeUnreachable, NotPermitted, ProtocolError, Tim
 from gossipcache.model.ids import Address
 from gossipcache.net.interface import Links, PieceChannel
 from gossipcache.protocol.codec import Message
-from gossipcache.protocol.messages.transfer import TaskOpened, TaskRefused
+from gossipcache.protocol.messages.transfer import OpenTaskResponse, TaskRefused
 from tests.fakes.identities import node_id
 from tests.fakes.links import Switchboard
 from tests.net.harness import Answer, Ask, LinkNode, make_node, serving
@@ -95,14 +95,14 @@ async def test_the_sender_of_a_notice_hears_of_no_error(two: Two) -> None:
 
 async def test_a_piece_channel_carries_messages_both_ways_and_ends_in_order(two: Two) -> None:
     async def serve(channel: PieceChannel) -> None:
-        assert await channel.receive() == TaskOpened(complete=True)
+        assert await channel.receive() == OpenTaskResponse(complete=True)
         await channel.send(TaskRefused(code="not_found"))
         await channel.aclose()
 
     two.other_links.handle_channels(serve)
     channel = await two.links.open_channel(two.other.node_id)
     assert channel.peer.node_id == two.other.node_id
-    await channel.send(TaskOpened(complete=True))
+    await channel.send(OpenTaskResponse(complete=True))
     assert await channel.receive() == TaskRefused(code="not_found")
     with pytest.raises(trio.EndOfChannel):
         await channel.receive()

@@ -16,7 +16,7 @@ import trio.testing
 
 from gossipcache.model.ids import Address
 from gossipcache.system.disk import OsDisk
-from gossipcache.system.env import ByteStream, DatagramRefused, Network, Port
+from gossipcache.system.env import BoundPort, ByteStream, DatagramRefused, Network
 from gossipcache.system.filesystem import Disk
 from gossipcache.system.sockets import PATIENCE_S, TrioNetwork
 from sim.kernel import engine
@@ -39,7 +39,7 @@ class Two:
     home: PurePath
 
     @asynccontextmanager
-    async def ports(self) -> AsyncIterator[tuple[Port, Port]]:
+    async def ports(self) -> AsyncIterator[tuple[BoundPort, BoundPort]]:
         one, other = await self.a.bind(self.at_a), await self.b.bind(self.at_b)
         try:
             yield one, other
@@ -103,7 +103,7 @@ async def clog(stream: ByteStream) -> None:
             break
         with trio.move_on_after(0.05):
             await stream.send_all(bytes(1 << 16))
-    while stream.send_now(bytes(1 << 16)):  # the kernel has more room than it owns to
+    while stream.send_nowait(bytes(1 << 16)):  # the kernel has more room than it owns to
         pass
 
 
@@ -155,7 +155,7 @@ async def test_what_is_sent_now_keeps_its_place_and_what_is_not_is_left_to_the_c
     two: Two,
 ) -> None:
     one, other = await two.connected()
-    sent = one.send_now(b"first")
+    sent = one.send_nowait(b"first")
     await one.send_all(b"first"[sent:] + b"second")
     await one.send_eof()
     received = bytearray()
@@ -171,7 +171,7 @@ async def test_sending_now_never_waits_for_a_remote_that_does_not_read(two: Two)
     one, other = await two.connected()
     data = bytes(1 << 20)
     for _ in range(64):
-        if one.send_now(data) < len(data):
+        if one.send_nowait(data) < len(data):
             break
     else:
         raise AssertionError("the stream took 64 MiB that nobody reads")

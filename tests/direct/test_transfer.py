@@ -40,7 +40,13 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.model.ids import Address
-from gossipcache.protocol.messages.direct import PART_BYTES, AllSent, Held, Offer, Part
+from gossipcache.protocol.messages.direct import (
+    PART_BYTES,
+    EndOfTransfer,
+    PartHeader,
+    ResumeOffset,
+    TransferOffer,
+)
 from gossipcache.system.disk import OsDisk, OsFile, OsFolder
 from gossipcache.transfer.files.atomic_write import OutputOptions
 
@@ -528,10 +534,10 @@ def test_send_fails_when_first_receiver_never_confirms_and_second_is_refused(
     sender = send(tmp_path / "file", ttl_s=2 * LIMIT_S)
 
     async def steal(partner: Partner) -> None:
-        await partner.receive(Offer)
-        await partner.send(Held(parts=0))
-        await partner.receive_bytes((await partner.receive(Part)).size)
-        await partner.receive(AllSent)
+        await partner.receive(TransferOffer)
+        await partner.send(ResumeOffset(parts=0))
+        await partner.receive_bytes((await partner.receive(PartHeader)).size)
+        await partner.receive(EndOfTransfer)
 
     call(sender.code, steal, ignore, "", home="thief")
     with pytest.raises(NotPermitted):
@@ -634,9 +640,9 @@ def test_send_times_out_when_receiver_freezes(
     thawed = threading.Event()
 
     async def freeze(partner: Partner) -> None:
-        await partner.receive(Offer)
+        await partner.receive(TransferOffer)
         monkeypatch.setattr(rendezvous, "CONNECT_S", 0.1)
-        await partner.send(Held(parts=0))
+        await partner.send(ResumeOffset(parts=0))
         thawed.wait(LIMIT_S)
 
     receiver = Side(freeze)

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from gossipcache.system.env import Env, Lane
+from gossipcache.system.env import Env, SerialWorker
 from gossipcache.system.filesystem import Disk
 from gossipcache.transfer.files.chunks import inline_lane
 
@@ -20,19 +20,21 @@ START_S = 1_800_000_000.0
 
 
 class InlineWorkers:
-    """`gossipcache.system.env.Workers`: runs work at once, after letting others run."""
+    """`gossipcache.system.env.WorkerPool`: runs work at once, after letting others run."""
 
     async def run(self, work: Callable[[], R]) -> R:
         """Runs `work`."""
         await trio.lowlevel.checkpoint()
         return work()
 
-    async def run_each(self, queue: deque[Callable[[], R]], done: Callable[[R], None]) -> None:
+    async def drain_queue(
+        self, queue: deque[Callable[[], R]], on_result: Callable[[R], None]
+    ) -> None:
         """Runs all that stands in `queue`."""
         while queue:
-            done(await self.run(queue.popleft()))
+            on_result(await self.run(queue.popleft()))
 
-    def lane(self) -> AbstractContextManager[Lane]:
+    def serial_worker(self) -> AbstractContextManager[SerialWorker]:
         """Nothing runs beside anything."""
         return inline_lane()
 

@@ -14,7 +14,7 @@ import pytest
 import trio
 import trio.testing
 
-from gossipcache.errors import GossipcacheError, TokenWanted
+from gossipcache.errors import GossipcacheError, Unauthenticated
 from gossipcache.home.directory import Home
 from gossipcache.httpd.server import (
     AUTH_FAILURE_DELAY_S,
@@ -68,7 +68,7 @@ async def run_server(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Connector
     async def handle(exchange: Exchange) -> None:
         def verify() -> None:
             if exchange.request.headers.get("authorization") != "right":
-                raise TokenWanted("wrong token")
+                raise Unauthenticated("wrong token")
 
         if exchange.request.path[0] == "private":
             await exchange.authenticate(verify)

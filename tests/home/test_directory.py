@@ -16,7 +16,7 @@ import pytest
 from gossipcache.auth.credentials import decode_credentials
 from gossipcache.auth.trust import replace_signing_key
 from gossipcache.errors import HomeInUse, IntegrityError, NotPermitted, UsageError
-from gossipcache.errors import VersionUnsupported as Newer
+from gossipcache.errors import UnsupportedVersion as Newer
 from gossipcache.home.directory import Home, RunningNode, home_of, write_private
 from gossipcache.protocol.codec import decode, encode
 from gossipcache.protocol.policy import MAX_REVOKED, SigningKeys

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossipcache.errors import NotPermitted, UsageError, VersionUnsupported
+from gossipcache.errors import NotPermitted, UnsupportedVersion, UsageError
 from gossipcache.home.settings import Settings, check_exposure, load_settings, to_toml_value
 from gossipcache.model.ids import Address
 from gossipcache.model.units import format_size, parse_duration, parse_size
@@ -163,7 +163,7 @@ def test_an_empty_variable_sets_nothing() -> None:
 
 
 def test_a_newer_config_file_is_refused() -> None:
-    with pytest.raises(VersionUnsupported, match="version 2"):
+    with pytest.raises(UnsupportedVersion, match="version 2"):
         load("version = 2\nunheard_of = 1")
 
 

@@ -12,7 +12,7 @@ import trio
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import LOOPBACK, Cluster, Trust
-from gossipcache.errors import IntegrityError, KeyInUse, NotPermitted
+from gossipcache.errors import DuplicateNodeKey, IntegrityError, NotPermitted
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.connection import Admit
 from gossipcache.net.interface import Peer
@@ -20,9 +20,9 @@ from gossipcache.net.pool import LinkPool
 from gossipcache.net.tls import Tls
 from gossipcache.node.cluster.policy_sync import trust_in
 from gossipcache.protocol.codec import Message, decode, encode
-from gossipcache.protocol.messages.rpc import RUN_BYTES, Hello, Purpose
+from gossipcache.protocol.messages.rpc import RUN_ID_BYTES, ConnectionPurpose, Hello
 from gossipcache.protocol.signing import Identity
-from gossipcache.system.env import ByteStream, Env, Network, Port
+from gossipcache.system.env import BoundPort, ByteStream, Env, Network
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.real_env import real_env
 from gossipcache.system.sockets import TrioNetwork
@@ -83,7 +83,7 @@ class LinkNode:
         if ask.text == "forbidden":
             raise NotPermitted("this is forbidden", "ask for something else")
         if ask.text == "copy":
-            raise KeyInUse("another node runs with the same key")
+            raise DuplicateNodeKey("another node runs with the same key")
         if ask.text == "forged":
             raise IntegrityError("nobody has signed this")
         if ask.text == "crash":
@@ -169,7 +169,7 @@ def env_over(network: Network) -> Env:
 async def member_stream(
     node: LinkNode,
     identity: Identity,
-    purpose: Purpose = "control",
+    purpose: ConnectionPurpose = "control",
     raw: ByteStream | None = None,
 ) -> ByteStream:
     """A stream to a node's port as another node has it: encrypted and greeted."""
@@ -180,9 +180,9 @@ async def member_stream(
     return secured.stream
 
 
-async def greeted_stream(port: Port, identity: Identity) -> ByteStream:
+async def greeted_stream(port: BoundPort, identity: Identity) -> ByteStream:
     """The same for the next node that connects to `port`."""
     secured = await tls_of(identity).accept(await port.accept())
-    greeting = encode(Hello(run=bytes(RUN_BYTES)))
+    greeting = encode(Hello(run=bytes(RUN_ID_BYTES)))
     await secured.stream.send_all(len(greeting).to_bytes(2) + greeting)
     return secured.stream

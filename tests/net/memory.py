@@ -6,7 +6,7 @@ import trio
 from trio.testing import MemoryReceiveStream, MemorySendStream, memory_stream_pair
 
 from gossipcache.model.ids import Address
-from gossipcache.system.env import NO_ROOM, ByteStream, Datagrams
+from gossipcache.system.env import EMPTY_BUFFER, ByteStream, DatagramSocket
 from gossipcache.system.filesystem import DiskFile
 
 
@@ -32,7 +32,7 @@ class MemoryStream(ByteStream):
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
         return await self._end.receive_some(max_bytes)
 
-    async def receive_into(self, buffer: memoryview, spare: memoryview = NO_ROOM) -> int:
+    async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
         data = await self._end.receive_some(len(buffer))
         buffer[: len(data)] = data
         return len(data)
@@ -59,7 +59,7 @@ def stream_pair() -> tuple[MemoryStream, MemoryStream]:
 class MemoryPort:
     """A listening port of a `MemoryNetwork`."""
 
-    datagrams: Datagrams
+    datagrams: DatagramSocket
 
     def __init__(self, address: Address) -> None:
         self.address = address

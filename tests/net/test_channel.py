@@ -21,10 +21,10 @@ from gossipcache.net.aead_stream import SealedStream
 from gossipcache.net.interface import PieceChannel
 from gossipcache.net.websocket import RESOURCE
 from gossipcache.protocol.codec import encode
-from gossipcache.protocol.messages.transfer import Have, RequestPiece, TaskOpened
+from gossipcache.protocol.messages.transfer import Have, OpenTaskResponse, PieceRequest
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.disk import OsDisk
-from gossipcache.system.env import ByteStream, Port
+from gossipcache.system.env import BoundPort, ByteStream
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.rate_limit import SLICE_BYTES
 from gossipcache.system.sockets import TcpStream, TrioNetwork
@@ -53,12 +53,12 @@ def file(tmp_path: Path) -> DiskFile:
 
 
 def serve_pieces(node: LinkNode, file: DiskFile, size: int = PIECE) -> None:
-    """The node answers `RequestPiece` with `size` bytes, and a `Have` after each piece."""
+    """The node answers `PieceRequest` with `size` bytes, and a `Have` after each piece."""
 
     async def serve(channel: PieceChannel) -> None:
         while True:
             request = await channel.receive()
-            assert isinstance(request, RequestPiece)
+            assert isinstance(request, PieceRequest)
             await channel.send_piece(request.request_id, file, request.index * size, size)
             await channel.send(Have(first=0, bits=b"\x80"))
 
@@ -73,7 +73,7 @@ async def fetch(channel: PieceChannel, request_id: int, index: int, size: int = 
     buffer = bytearray(size)
     arrived = trio.Event()
     channel.expect(request_id, memoryview(buffer), arrived.set)
-    await channel.send(RequestPiece(request_id=request_id, index=index))
+    await channel.send(PieceRequest(request_id=request_id, index=index))
     assert await channel.receive() == Have(first=0, bits=b"\x80")
     assert arrived.is_set()
     return bytes(buffer)
@@ -101,7 +101,7 @@ async def test_requests_are_pipelined(file: DiskFile) -> None:
         arrived: list[int] = []
         for index, buffer in enumerate(buffers):
             channel.expect(index + 1, memoryview(buffer), partial(arrived.append, index))
-            await channel.send(RequestPiece(request_id=index + 1, index=index))
+            await channel.send(PieceRequest(request_id=index + 1, index=index))
         for _ in buffers:
             assert isinstance(await channel.receive(), Have)
         assert arrived == [0, 1, 2]
@@ -120,7 +120,7 @@ async def test_what_is_posted_goes_at_once_or_by_the_next_flush_and_in_order() -
         ) -> None:
             while len(asked) < 4:
                 request = await channel.receive()
-                assert isinstance(request, RequestPiece)
+                assert isinstance(request, PieceRequest)
                 asked.append(request.request_id)
             done.set()
 
@@ -128,10 +128,10 @@ async def test_what_is_posted_goes_at_once_or_by_the_next_flush_and_in_order() -
         async with serving(parent, child, network=None if env is None else network):
             channel = await child.pool.open_channel(parent.node_id)
             for request_id in (1, 2):
-                message = RequestPiece(request_id=request_id, index=0)
+                message = PieceRequest(request_id=request_id, index=0)
                 assert channel.post(message) is at_once
-            await channel.send(RequestPiece(request_id=3, index=0))
-            channel.post(RequestPiece(request_id=4, index=0))
+            await channel.send(PieceRequest(request_id=3, index=0))
+            channel.post(PieceRequest(request_id=4, index=0))
             await channel.flush()
             with trio.fail_after(5):
                 await done.wait()
@@ -149,7 +149,7 @@ async def test_what_is_posted_on_a_channel_that_ended_is_told_by_the_flush() -> 
         channel = await child.pool.open_channel(parent.node_id)
         with pytest.raises(trio.EndOfChannel):
             await channel.receive()
-        assert not channel.post(RequestPiece(request_id=1, index=0))
+        assert not channel.post(PieceRequest(request_id=1, index=0))
         with pytest.raises(NodeUnreachable):
             await channel.flush()
 
@@ -162,7 +162,7 @@ async def test_a_forgotten_piece_is_discarded_and_the_channel_lives(file: DiskFi
         for size in (PIECE, PIECE, PIECE):
             buffer = bytearray(size)
             channel.expect(1, memoryview(buffer), never_told)
-            await channel.send(RequestPiece(request_id=1, index=0))
+            await channel.send(PieceRequest(request_id=1, index=0))
             channel.forget(1)
             assert isinstance(await channel.receive(), Have)
             assert buffer == bytes(size)
@@ -181,7 +181,7 @@ async def test_a_piece_forgotten_half_way_writes_no_more_to_its_buffer() -> None
 
     async def serve(channel: PieceChannel) -> None:
         request = await channel.receive()
-        assert isinstance(request, RequestPiece)
+        assert isinstance(request, PieceRequest)
         stream = network.streams[-1][1]
         whole = stream.send_file
 
@@ -193,7 +193,7 @@ async def test_a_piece_forgotten_half_way_writes_no_more_to_its_buffer() -> None
 
         stream.send_file = in_halves  # type: ignore[method-assign]
         await channel.send_piece(request.request_id, cast(DiskFile, SlowFile()), 0, PIECE)
-        await channel.send(TaskOpened(complete=True))
+        await channel.send(OpenTaskResponse(complete=True))
         await trio.sleep_forever()
 
     parent.pool.handle_channels(serve)
@@ -201,14 +201,14 @@ async def test_a_piece_forgotten_half_way_writes_no_more_to_its_buffer() -> None
         channel = await child.pool.open_channel(parent.node_id)
         buffer = bytearray(PIECE)
         channel.expect(1, memoryview(buffer), never_told)
-        await channel.send(RequestPiece(request_id=1, index=0))
+        await channel.send(PieceRequest(request_id=1, index=0))
         await half.wait()
         await trio.testing.wait_all_tasks_blocked()
         assert 0 < buffer.count(b"x") < PIECE
         channel.forget(1)
         buffer[:] = bytes(PIECE)
         rest.set()
-        assert await channel.receive() == TaskOpened(complete=True)
+        assert await channel.receive() == OpenTaskResponse(complete=True)
         assert buffer == bytes(PIECE)
 
 
@@ -222,7 +222,7 @@ async def test_a_piece_not_asked_for_like_this_is_the_parents_fault(
         channel = await child.pool.open_channel(parent.node_id)
         if registered is not None:
             channel.expect(1, memoryview(bytearray(registered)), never_told)
-        await channel.send(RequestPiece(request_id=1, index=0))
+        await channel.send(PieceRequest(request_id=1, index=0))
         with pytest.raises(ProtocolError):
             await channel.receive()
         assert child.metrics.value("link_rejected", reason="piece") == 1
@@ -244,13 +244,13 @@ async def test_a_cancellation_in_the_middle_of_a_piece_ends_the_channel() -> Non
         with trio.move_on_after(0.01):
             await channel.send_piece(1, cast(DiskFile, None), 0, PIECE)
         with pytest.raises(NodeUnreachable):
-            await channel.send(TaskOpened(complete=True))
+            await channel.send(OpenTaskResponse(complete=True))
 
     parent.pool.handle_channels(serve)
     async with serving(parent, child, network=network):
         channel = await child.pool.open_channel(parent.node_id)
         channel.expect(1, memoryview(bytearray(PIECE)), never_told)
-        await channel.send(RequestPiece(request_id=1, index=0))
+        await channel.send(PieceRequest(request_id=1, index=0))
         with pytest.raises(NodeUnreachable):
             await channel.receive()
 
@@ -261,7 +261,7 @@ async def test_a_file_that_ends_early_ends_the_channel_not_the_node(file: DiskFi
     async with serving(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         channel.expect(1, memoryview(bytearray(PIECE)), never_told)
-        await channel.send(RequestPiece(request_id=1, index=3))
+        await channel.send(PieceRequest(request_id=1, index=3))
         with pytest.raises(NodeUnreachable):
             await channel.receive()
         assert await child.ask(parent) == "HI"
@@ -285,7 +285,7 @@ async def test_closing_is_told_to_the_other_side(file: DiskFile) -> None:
         with pytest.raises(trio.ClosedResourceError):
             await channel.receive()
         with pytest.raises(NodeUnreachable):
-            await channel.send(TaskOpened(complete=True))
+            await channel.send(OpenTaskResponse(complete=True))
 
 
 @pytest.mark.parametrize("ending", ["in order", "without a word", "by a reset"])
@@ -337,7 +337,7 @@ async def test_nobody_is_told_of_a_piece_that_comes_while_its_channel_closes(
     async with serving(parent, child, network=network):
         channel = await child.pool.open_channel(parent.node_id)
         channel.expect(1, memoryview(bytearray(PIECE)), arrived.set)
-        await channel.send(RequestPiece(request_id=1, index=0))
+        await channel.send(PieceRequest(request_id=1, index=0))
         await trio.testing.wait_all_tasks_blocked()
         monkeypatch.setattr(network.streams[-1][0], "send_all", slow_goodbye)
         await channel.aclose()
@@ -370,12 +370,12 @@ async def test_a_parent_that_ends_its_handler_closes_in_order(file: DiskFile) ->
     parent, child = make_node(1), make_node(2)
 
     async def serve(channel: PieceChannel) -> None:
-        await channel.send(TaskOpened(complete=True))
+        await channel.send(OpenTaskResponse(complete=True))
 
     parent.pool.handle_channels(serve)
     async with serving(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
-        assert await channel.receive() == TaskOpened(complete=True)
+        assert await channel.receive() == OpenTaskResponse(complete=True)
         with pytest.raises(trio.EndOfChannel):
             await channel.receive()
 
@@ -413,7 +413,7 @@ async def test_a_piece_under_a_rate_limit_is_paid_for_before_it_is_sent(
 
     async def serve(channel: PieceChannel) -> None:
         request = await channel.receive()
-        assert isinstance(request, RequestPiece)
+        assert isinstance(request, PieceRequest)
         await channel.send_piece(request.request_id, file, 7, PIECE, pay)
         await channel.send(Have(first=0, bits=b"\x80"))
 
@@ -481,7 +481,7 @@ async def test_a_stock_child_reads_our_pieces(file: DiskFile) -> None:
             nursery, stream, "x", RESOURCE, max_message_size=2 * PIECE
         )
         for number in (1, 2):
-            await socket.send_message(encode(RequestPiece(request_id=number, index=number)))
+            await socket.send_message(encode(PieceRequest(request_id=number, index=number)))
             piece = cbor2.loads(cast(bytes, await socket.get_message()))
             assert piece == ["piece", number, CONTENT[number * PIECE :][:PIECE]]
             have = cbor2.loads(cast(bytes, await socket.get_message()))
@@ -490,7 +490,7 @@ async def test_a_stock_child_reads_our_pieces(file: DiskFile) -> None:
 
 
 @asynccontextmanager
-async def stock_parent(port: Port, sizes: list[int]) -> AsyncIterator[None]:
+async def stock_parent(port: BoundPort, sizes: list[int]) -> AsyncIterator[None]:
     async def serve(nursery: trio.Nursery) -> None:
         stream = cast(Any, await greeted_stream(port, Identity(bytes([1]) * 32)))
         socket = await (await wrap_server_stream(nursery, stream)).accept()

@@ -14,9 +14,14 @@ from gossipcache.errors import Busy, NodeUnreachable, NotPermitted
 from gossipcache.model.ids import Address
 from gossipcache.net import pool
 from gossipcache.net.interface import Peer, PieceChannel
-from gossipcache.protocol.messages.rpc import AskDial, AskUpload, DialAsked, DialNode
+from gossipcache.protocol.messages.rpc import (
+    ReverseDialNotification,
+    ReverseDialRequest,
+    ReverseDialResponse,
+    ReverseUploadNotification,
+)
 from gossipcache.protocol.messages.transfer import TaskRefused
-from gossipcache.system.env import ByteStream, Network, Port
+from gossipcache.system.env import BoundPort, ByteStream, Network
 from gossipcache.system.sockets import TrioNetwork
 from tests.fakes.authority import FakeCluster
 from tests.net.harness import Answer, Ask, LinkNode, env_over, make_node, serving
@@ -36,7 +41,7 @@ class FirewalledNetwork:
         self.dials = 0
         """How often a closed address was dialled."""
 
-    async def bind(self, address: Address) -> Port:
+    async def bind(self, address: Address) -> BoundPort:
         return await self._network.bind(address)
 
     async def dial(self, address: Address) -> ByteStream:
@@ -239,7 +244,9 @@ async def test_a_peer_cannot_have_a_node_dial_another_one(three: Trio) -> None:
     async with three.running():
         target, dialler = three.scheduler, three.hidden
         assert target.address is not None
-        asked = DialNode(node=target.node_id, host=target.address.host, port=target.address.port)
+        asked = ReverseDialNotification(
+            node=target.node_id, host=target.address.host, port=target.address.port
+        )
         peer = Peer(three.asker.node_id, b"", frozenset({"peer"}), 1, target.address)
         with pytest.raises(NotPermitted, match="only a scheduler"):
             await dialler.pool._dial_as_asked(peer, asked)
@@ -254,13 +261,13 @@ async def test_a_node_can_have_others_dial_it_only_so_often(
     three = Trio(None, MemoryNetwork())
     async with three.running():
         await three.hidden.ask(three.scheduler)
-        question = AskDial(node=three.hidden.node_id)
+        question = ReverseDialRequest(node=three.hidden.node_id)
         for allowed in (5, 1, 1):
             passed = 0
             for _ in range(20):
                 with suppress(Busy):
                     node = three.scheduler.node_id
-                    await three.asker.pool.request(node, question, DialAsked, 5.0)
+                    await three.asker.pool.request(node, question, ReverseDialResponse, 5.0)
                     passed += 1
             assert passed == allowed
             await trio.sleep(10)
@@ -276,7 +283,7 @@ async def test_a_node_cannot_be_called_without_end_at_an_address_that_it_names(
     async with three.running():
         three.scheduler.knows(three.hidden)
         for _ in range(100):
-            await three.hidden.pool.notify(three.scheduler.node_id, AskUpload())
+            await three.hidden.pool.notify(three.scheduler.node_id, ReverseUploadNotification())
         await three.hidden.ask(three.scheduler)  # Requests and notices are taken in order.
         with trio.fail_after(LIMIT_S):
             while three.network.dials < 5:

@@ -23,7 +23,7 @@ from gossipcache.net.pool import PendingHandshakes
 from gossipcache.net.rpc import MAX_CALLS
 from gossipcache.net.websocket import RESOURCE
 from gossipcache.protocol.codec import Message
-from gossipcache.protocol.messages.rpc import Purpose
+from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.env import ByteStream
 from gossipcache.system.real_env import real_env
@@ -206,7 +206,7 @@ async def test_who_has_proved_its_key_is_in_no_crowd_of_strangers() -> None:
 
 @asynccontextmanager
 async def member(
-    node: LinkNode, purpose: Purpose = "control"
+    node: LinkNode, purpose: ConnectionPurpose = "control"
 ) -> AsyncIterator[WebSocketConnection]:
     """A websocket to a node that has greeted us."""
     async with trio.open_nursery() as nursery:

@@ -13,14 +13,14 @@ import trio.testing
 from gossipcache.client import enroll
 from gossipcache.errors import (
     Busy,
+    ClusterMismatch,
+    DuplicateNodeKey,
     GossipcacheError,
     IntegrityError,
-    KeyInUse,
     NodeUnreachable,
     NotPermitted,
-    OtherCluster,
-    OwnAddress,
     ProtocolError,
+    SelfConnection,
     TimedOut,
 )
 from gossipcache.model.ids import NodeId
@@ -28,7 +28,7 @@ from gossipcache.net import pool, rpc
 from gossipcache.net.interface import Peer, PieceChannel
 from gossipcache.net.websocket import BulkStream
 from gossipcache.protocol.codec import decode
-from gossipcache.protocol.messages.transfer import TaskOpened
+from gossipcache.protocol.messages.transfer import OpenTaskResponse
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.system.env import ByteStream
 from gossipcache.system.rate_limit import VOID_COST, SourceBudgets
@@ -460,7 +460,7 @@ async def test_of_two_connections_with_a_node_the_one_that_is_left_is_used() -> 
 async def test_a_connection_ends_when_its_node_is_refused_as_a_copy() -> None:
     one, two = make_node(1), make_node(2)
     async with serving(one, two):
-        with pytest.raises(KeyInUse):
+        with pytest.raises(DuplicateNodeKey):
             await one.ask(two, "copy")
         assert await two.ask(one) == "HI"
         assert two.metrics.value("link_opened") == 2
@@ -471,7 +471,7 @@ async def test_a_node_that_dials_itself_is_told_so(cluster: FakeCluster | None) 
     one = make_node(1, cluster=cluster)
     async with serving(one):
         assert one.address is not None
-        with pytest.raises(OwnAddress):
+        with pytest.raises(SelfConnection):
             await one.pool.request_address(one.address, Ask(text="x"), Answer, 5)
 
 
@@ -527,14 +527,14 @@ async def test_a_node_with_many_piece_channels_gets_no_further_one(
     parent, child = make_node(1), make_node(2)
 
     async def serve(channel: PieceChannel) -> None:
-        await channel.send(TaskOpened(complete=True))
+        await channel.send(OpenTaskResponse(complete=True))
         await channel.receive()
 
     parent.pool.handle_channels(serve)
     async with serving(parent, child):
         for _ in range(2):
             channel = await child.pool.open_channel(parent.node_id)
-            assert await channel.receive() == TaskOpened(complete=True)
+            assert await channel.receive() == OpenTaskResponse(complete=True)
         further = await child.pool.open_channel(parent.node_id)
         with pytest.raises(trio.EndOfChannel):
             await further.receive()
@@ -550,7 +550,7 @@ async def test_a_piece_channel_that_ended_makes_room_for_the_next(
 
     async def serve(channel: PieceChannel) -> None:
         nonlocal served
-        await channel.send(TaskOpened(complete=True))
+        await channel.send(OpenTaskResponse(complete=True))
         try:
             if ending == "the parent fails":
                 raise RuntimeError("a bug")
@@ -563,7 +563,7 @@ async def test_a_piece_channel_that_ended_makes_room_for_the_next(
     async with serving(parent, child):
         for _ in range(3):
             channel = await child.pool.open_channel(parent.node_id)
-            assert await channel.receive() == TaskOpened(complete=True)
+            assert await channel.receive() == OpenTaskResponse(complete=True)
             await channel.aclose()
             with trio.fail_after(5):
                 await served.wait()
@@ -576,9 +576,9 @@ async def test_a_node_of_another_cluster_is_refused(others: FakeCluster | None) 
     one, two = make_node(1, cluster=FakeCluster()), make_node(2, cluster=others)
     async with serving(one, two):
         for asker, asked in ((one, two), (two, one)):
-            with pytest.raises(OtherCluster, match="another cluster"):
+            with pytest.raises(ClusterMismatch, match="another cluster"):
                 await asker.ask(asked)
-            with pytest.raises(OtherCluster, match="another cluster"):
+            with pytest.raises(ClusterMismatch, match="another cluster"):
                 await asker.pool.open_channel(asked.node_id)
     assert one.told == two.told == []
 

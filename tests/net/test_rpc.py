@@ -17,7 +17,13 @@ from gossipcache.net.rpc import (
     Send,
 )
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, decode_unsigned, encode
-from gossipcache.protocol.messages.rpc import Cancel, Failure, Notice, Reply, Request
+from gossipcache.protocol.messages.rpc import (
+    RpcCancel,
+    RpcFailure,
+    RpcNotification,
+    RpcRequest,
+    RpcResponse,
+)
 from tests.net.harness import Answer, Ask
 
 
@@ -26,16 +32,16 @@ def core() -> RpcCore:
 
 
 def asked(call_id: int) -> bytes:
-    return encode(Request(id=call_id, body={"t": "test_ask", "text": "x"}))
+    return encode(RpcRequest(id=call_id, body={"t": "test_ask", "text": "x"}))
 
 
 def cancelled(call_id: int) -> bytes:
-    return encode(Cancel(id=call_id))
+    return encode(RpcCancel(id=call_id))
 
 
-def sent(effects: list[Effect]) -> Reply | Failure:
+def sent(effects: list[Effect]) -> RpcResponse | RpcFailure:
     (send,) = (effect for effect in effects if isinstance(effect, Send))
-    answer: Reply | Failure = decode_unsigned(send.data, Reply | Failure)  # type: ignore[arg-type]
+    answer: RpcResponse | RpcFailure = decode_unsigned(send.data, RpcResponse | RpcFailure)  # type: ignore[arg-type]
     return answer
 
 
@@ -65,7 +71,7 @@ def test_a_request_that_is_taken_back_counts_until_its_work_has_ended() -> None:
 
 def test_an_unknown_notice_changes_nothing() -> None:
     rpc = core()
-    notice = Notice(body={"t": "of a newer program"})
+    notice = RpcNotification(body={"t": "of a newer program"})
     assert rpc.receive(encode(notice)) == [Dropped("message")]
     assert isinstance(rpc.receive(asked(1))[0], Call)
 

@@ -87,7 +87,7 @@ async def test_what_is_posted_while_a_frame_goes_out_follows_it(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(bulk.send_messages, [b"first"], ())
         await half.wait()
-        monkeypatch.setattr(near, "send_now", take_all)
+        monkeypatch.setattr(near, "send_nowait", take_all)
         assert not bulk.post([b"second"], ())
         rest.set()
     await bulk.send_messages([], ())
@@ -103,7 +103,7 @@ async def test_what_was_posted_is_sent_to_its_end_before_the_next_frame(
         return 3
 
     near, _far = stream_pair()
-    monkeypatch.setattr(near, "send_now", take_three)
+    monkeypatch.setattr(near, "send_nowait", take_three)
     bulk = BulkStream(near, Metrics(), dialled=False)
     assert not bulk.post([b"message"], ())
     if next_frame == "a pong":

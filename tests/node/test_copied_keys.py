@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from gossipcache.errors import KeyInUse
+from gossipcache.errors import DuplicateNodeKey
 from gossipcache.model.ids import Address, task_id_of
 from sim.storage.disk import SimDisk
 from tests.node.harness import World, in_cluster
@@ -35,7 +35,7 @@ def test_a_copy_of_a_scheduler_keeps_no_records_until_the_other_one_has_ended(co
             task_id = task_id_of(f"task-{number}", "")
             assert all(node.services.records.local(task_id) for node in nodes)
         problems = world.node(copy).services.membership.problems()
-        assert {one.code for one in problems} == {KeyInUse.code}
+        assert {one.code for one in problems} == {DuplicateNodeKey.code}
 
         await world.kill(copied)
         await trio.sleep(20)

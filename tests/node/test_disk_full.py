@@ -34,13 +34,13 @@ RATE = SIZE // 8  # eight seconds
 
 def outputs(world: World, machine: str) -> list[str]:
     """Whatever stands where exports go, temporary files too."""
-    return [name for name in world.machines[machine].disk.list_folder(DATA) if "out" in name]
+    return [name for name in world.machines[machine].disk.list_dir(DATA) if "out" in name]
 
 
 async def add_full_node(world: World) -> str:
     """Adds a node whose store has no room, on a disk that has. Returns its name."""
     machine = world.add_machine(store=StoreConfig(quota_bytes=1))
-    machine.disk.make_folder(DATA)
+    machine.disk.make_dirs(DATA)
     await world.start(machine.name)
     await world.wait_views(len(world.machines))
     return machine.name
@@ -55,7 +55,7 @@ def fill(world: World, machine: str, free_bytes: int = 0) -> None:
 def test_a_download_that_has_begun_does_not_mind_a_disk_that_fills_up() -> None:
     async def test(world: World) -> None:
         await world.import_content("n0", "report", SIZE)
-        world.machines["n1"].disk.make_folder(DATA)
+        world.machines["n1"].disk.make_dirs(DATA)
 
         async def fill_midway() -> None:
             await trio.sleep(4.0)
@@ -73,7 +73,7 @@ def test_a_download_that_has_begun_does_not_mind_a_disk_that_fills_up() -> None:
 def test_an_export_without_room_says_so_and_works_when_there_is_room() -> None:
     async def test(world: World) -> None:
         await world.import_content("n0", "report", SIZE)
-        world.machines["n1"].disk.make_folder(DATA)
+        world.machines["n1"].disk.make_dirs(DATA)
         fill(world, "n1", free_bytes=SIZE // 2)
         with pytest.raises(NoSpace):
             await world.on("n1", lambda node: node.export(exporting("report", "out")))
@@ -168,13 +168,13 @@ def test_a_folder_reaches_its_output_while_the_store_is_full(exists: bool) -> No
         await world.import_tree("n0", "site", {"one": content, "sub/two": content[7:]})
         name = await add_full_node(world)
         if exists:
-            world.machines[name].disk.make_folder(DATA / "out")
+            world.machines[name].disk.make_dirs(DATA / "out")
         done = await world.on(name, lambda node: node.export(exporting("site", "out")))
         assert read(world, name, "out/one") == content
         assert read(world, name, "out/sub/two") == content[7:]
         assert done.warnings == (NOT_KEPT,)
-        assert world.machines[name].disk.list_folder(DATA) == ["out"]
-        assert world.machines[name].disk.list_folder(DATA / "out") == ["one", "sub"]
+        assert world.machines[name].disk.list_dir(DATA) == ["out"]
+        assert world.machines[name].disk.list_dir(DATA / "out") == ["one", "sub"]
 
     in_cluster(test)
 
@@ -265,7 +265,7 @@ def test_a_scheduler_whose_journal_goes_bad_copies_the_records_of_the_others() -
     async def test(world: World) -> None:
         await world.import_content("n0", "old", SIZE)
         disk = world.machines["n1"].disk
-        journal = next(HOME / name for name in disk.list_folder(HOME) if name.startswith("records"))
+        journal = next(HOME / name for name in disk.list_dir(HOME) if name.startswith("records"))
         for offset in range(100, disk.room(journal), 100):
             disk.rot(journal, offset)
         disk.fail("sync")

@@ -13,7 +13,7 @@ import trio
 from gossipcache.errors import GossipcacheError, NoSpace, TaskNotFound
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.results import ImportResult, NamedNode, Outcome
-from gossipcache.protocol.messages.transfer import Contents, GetContents
+from gossipcache.protocol.messages.transfer import InlineContentRequest, InlineContentResponse
 from sim.whole.caller import CalledNode
 from tests.node.harness import (
     PIECE_BYTES,
@@ -175,10 +175,10 @@ def test_other_nodes_get_no_expired_content_in_a_reply() -> None:
     async def test(world: World) -> None:
         imported = await put(world, "n0", b"small", ttl_s=TTL_S)
         holder = world.node("n0").node_id
-        message = GetContents(task_ids=(bytes.fromhex(imported.task_id),))
+        message = InlineContentRequest(task_ids=(bytes.fromhex(imported.task_id),))
 
         async def ask(node: CalledNode) -> bytes | None:
-            answer = await node.services.links.request(holder, message, Contents, 2.0)
+            answer = await node.services.links.request(holder, message, InlineContentResponse, 2.0)
             return answer.contents[0].data
 
         assert await world.on("n1", ask) == b"small"

@@ -18,7 +18,7 @@ from tests.node.harness import DATA, PIECE_BYTES, World, exporting, in_cluster, 
 
 async def cut_power(world: World, directory: str = "") -> None:
     """Lose the unsynced data of `n1` but keep its renames, as ext4 does after a journal commit."""
-    world.machines["n1"].disk.sync_folder(DATA / directory)
+    world.machines["n1"].disk.sync_dir(DATA / directory)
     await world.kill("n1", power_loss=True, lose_all=True)
 
 
@@ -42,7 +42,7 @@ def test_directory_overwrite_keeps_new_files_when_power_is_cut(file_count: int) 
         await world.import_tree("n0", "model", dict(files))
         for name in files:
             world.machines["n1"].put_file(f"out/{name}", b"old")
-        world.machines["n1"].disk.sync_folder(DATA)
+        world.machines["n1"].disk.sync_dir(DATA)
         await world.on("n1", lambda node: node.export(exporting("model", "out", overwrite=True)))
         await cut_power(world, "out")
         assert {name: read(world, "n1", f"out/{name}") for name in files} == files
@@ -73,7 +73,7 @@ def test_linked_output_is_durable_when_its_source_was_not(sync: bool) -> None:
         content = OpenContent(file, 3, is_own=not sync)
         options = OutputOptions(overwrite=True, sync=sync)
         place(disk, content, DATA / "out", options, token="t", link=sync)
-    disk.sync_folder(DATA)
+    disk.sync_dir(DATA)
     assert disk.crash().get(DATA / "out") == b"new"
 
 
@@ -88,7 +88,7 @@ def test_overwrite_syncs_when_target_appears_during_export() -> None:
         token="t",
         progress=lambda _done: disk.put(DATA / "out", b"old"),
     )
-    disk.sync_folder(DATA)
+    disk.sync_dir(DATA)
     assert disk.crash().get(DATA / "out") == b"new"
 
 
@@ -104,7 +104,7 @@ async def test_get_syncs_output_before_publishing_it(
     def record_sync(file: OsFile) -> None:
         sync(file)
         if not list(tmp_path.glob(f"home/files/**/{cid}")):
-            synced.add(file.stamp().inode)
+            synced.add(file.stat().inode)
 
     async with open_node(tmp_path / "home") as cache:
         await cache.import_file(tmp_path / ("source/part" if cid == "file" else "source"), cid)

@@ -16,7 +16,7 @@ from gossipcache.protocol.messages.membership import (
     Gossip,
     Ping,
     SyncEntry,
-    SyncOpen,
+    SyncOpenRequest,
 )
 from gossipcache.protocol.messages.paxos import Ballot, Register
 from gossipcache.protocol.signing import Signed
@@ -33,7 +33,7 @@ PING = Ping(
     incarnation=2**60,
     view=b"12345678",
 )
-OPEN = SyncOpen(cluster_id=b"cluster!", digest=b"d" * 16, record=RECORD, decision=300)
+OPEN = SyncOpenRequest(cluster_id=b"cluster!", digest=b"d" * 16, record=RECORD, decision=300)
 
 
 class Holds(Message, frozen=True, kw_only=True, tag="holds"):

@@ -13,13 +13,13 @@ from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.bitmap import bitmap_of, runs_of
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, open_tombstone
-from gossipcache.protocol.messages.records import Revision
+from gossipcache.protocol.messages.records import RecordRevision
 from gossipcache.protocol.messages.schedule import (
     AnnounceBatch,
-    AnnounceReply,
-    Held,
-    RegisterPeer,
-    SessionReply,
+    AnnouncedTask,
+    AnnounceResponse,
+    RegisterPeerRequest,
+    SessionResponse,
 )
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.schedule.client import AnnounceService
@@ -40,13 +40,15 @@ class Record:
 
     manifest: SignedManifest | None = None
     tombstone: SignedTombstone | None = None
-    history: tuple[Revision, ...] = ()
+    history: tuple[RecordRevision, ...] = ()
 
 
-def held_of(manifest: SignedManifest, pieces: int | None = None) -> Held:
+def held_of(manifest: SignedManifest, pieces: int | None = None) -> AnnouncedTask:
     """That a node has `pieces` of it, or all."""
     total = manifest.manifest.piece_count
-    return Held(manifest.task_id, manifest.name, total if pieces is None else pieces, total)
+    return AnnouncedTask(
+        manifest.task_id, manifest.name, total if pieces is None else pieces, total
+    )
 
 
 @dataclass
@@ -77,13 +79,13 @@ class Replica:
         for manifest in manifests:
             self.records[manifest.task_id] = Record(manifest)
 
-    def announce(self, node: Identity, *held: Held, **changed: Any) -> AnnounceReply:
+    def announce(self, node: Identity, *held: AnnouncedTask, **changed: Any) -> AnnounceResponse:
         """A batch of `node` comes in."""
         return self.core.announce(AnnounceBatch(held=held, **changed), node.node_id, self.now)
 
     def register(
         self, node: Identity, manifest: SignedManifest, *have: int, **changed: Any
-    ) -> SessionReply:
+    ) -> SessionResponse:
         """`node` opens a session, having some pieces."""
         total = manifest.manifest.piece_count
         fields: dict[str, Any] = {
@@ -94,7 +96,7 @@ class Replica:
             "have": tuple(runs_of(bitmap_of(have, total))),
             "parents": (),
         }
-        return self.core.register(RegisterPeer(**(fields | changed)), node.node_id, self.now)
+        return self.core.register(RegisterPeerRequest(**(fields | changed)), node.node_id, self.now)
 
 
 @dataclass

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from gossipcache.model.ids import TaskId
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, encode
-from gossipcache.protocol.messages.schedule import MAX_BATCH_ENTRIES, AnnounceBatch, Held
+from gossipcache.protocol.messages.schedule import MAX_BATCH_ENTRIES, AnnounceBatch, AnnouncedTask
 from gossipcache.schedule.announced_set import HeldSet
 from gossipcache.schedule.signing import sign_announcement
 from tests.fakes.identities import identity, node_id
@@ -17,7 +17,7 @@ from tests.fakes.identities import identity, node_id
 
 def test_the_largest_batch_fits_in_one_message() -> None:
     held = tuple(
-        Held(TaskId(number.to_bytes(32, "big")), bytes(32), 2**22, 2**22)
+        AnnouncedTask(TaskId(number.to_bytes(32, "big")), bytes(32), 2**22, 2**22)
         for number in range(MAX_BATCH_ENTRIES)
     )
     request = sign_announcement(
@@ -27,7 +27,7 @@ def test_the_largest_batch_fits_in_one_message() -> None:
 
 
 entries = st.builds(
-    Held,
+    AnnouncedTask,
     st.integers(0, 5).map(lambda number: number.to_bytes(32, "big")),
     st.integers(0, 2).map(lambda number: number.to_bytes(32, "big")),
     st.integers(0, 3),
@@ -37,7 +37,7 @@ entries = st.builds(
 
 @given(st.lists(entries), st.randoms(use_true_random=False))
 @settings(max_examples=50)
-def test_the_set_hash_depends_on_the_set_alone(history: list[Held], rng: Any) -> None:
+def test_the_set_hash_depends_on_the_set_alone(history: list[AnnouncedTask], rng: Any) -> None:
     grown = HeldSet()
     for held in history:
         grown.put(held)
@@ -54,7 +54,9 @@ def test_the_set_hash_depends_on_the_set_alone(history: list[Held], rng: Any) ->
 
 @given(st.sets(entries, max_size=4), st.sets(entries, max_size=4))
 @settings(max_examples=50)
-def test_different_sets_have_different_hashes(one: set[Held], other: set[Held]) -> None:
+def test_different_sets_have_different_hashes(
+    one: set[AnnouncedTask], other: set[AnnouncedTask]
+) -> None:
     first, second = HeldSet(), HeldSet()
     for held in one:
         first.put(held)

@@ -11,10 +11,10 @@ import pytest
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.messages.schedule import (
     AnnounceBatch,
-    AnnounceReply,
-    DeletedTask,
-    Heartbeat,
-    HeartbeatReply,
+    AnnounceResponse,
+    DeletionProof,
+    HeartbeatRequest,
+    HeartbeatResponse,
 )
 from gossipcache.protocol.signing import Signed
 from gossipcache.schedule.announcer import (
@@ -79,9 +79,9 @@ class Holder:
     def take(self, sent: Send) -> None:
         """The replica takes all of it."""
         is_batch = isinstance(sent.message, AnnounceBatch)
-        assert self.answer(sent, AnnounceReply() if is_batch else HeartbeatReply()) == []
+        assert self.answer(sent, AnnounceResponse() if is_batch else HeartbeatResponse()) == []
 
-    def answer(self, sent: Send, reply: AnnounceReply | HeartbeatReply) -> list[Effect]:
+    def answer(self, sent: Send, reply: AnnounceResponse | HeartbeatResponse) -> list[Effect]:
         return self.core.answered(sent, reply, self.now)
 
 
@@ -183,7 +183,7 @@ def test_each_replica_gets_heartbeats_over_what_it_was_told(holder: Holder) -> N
     beats = [
         (sent.replica, sent.message.entries)
         for sent in holder.run(30.0)
-        if isinstance(sent.message, Heartbeat)
+        if isinstance(sent.message, HeartbeatRequest)
     ]
     assert dict(beats) == {ONE: 2, TWO: 1}
     assert 8 <= len(beats) <= 16
@@ -193,8 +193,8 @@ def test_a_replica_that_lost_track_is_told_everything_anew(holder: Holder) -> No
     holder.now = 10.0
     (beat, _) = holder.due()
     assert isinstance(beat, Send)
-    assert isinstance(beat.message, Heartbeat)
-    assert holder.answer(beat, HeartbeatReply(resync=True)) == []
+    assert isinstance(beat.message, HeartbeatRequest)
+    assert holder.answer(beat, HeartbeatResponse(resync=True)) == []
     (batch,) = holder.batches().values()
     assert (batch.fresh, batch.held) == (True, (held_of(TASK),))
 
@@ -298,13 +298,13 @@ def test_a_late_answer_to_a_batch_given_up_is_ignored(holder: Holder) -> None:
     sent = the_batch(holder.due())
     holder.dead.add(ONE)
     holder.core.ring_changed(holder.now)
-    assert holder.answer(sent, AnnounceReply(unknown=(OTHER.task_id,))) == []
+    assert holder.answer(sent, AnnounceResponse(unknown=(OTHER.task_id,))) == []
 
 
 def test_a_missing_record_is_restored_and_the_entry_repeated(holder: Holder) -> None:
     holder.core.hold(held_of(OTHER), holder.now)
     sent = the_batch(holder.due())
-    assert holder.answer(sent, AnnounceReply(unknown=(OTHER.task_id,))) == [
+    assert holder.answer(sent, AnnounceResponse(unknown=(OTHER.task_id,))) == [
         RestoreRecord(OTHER.task_id)
     ]
     again = [batch.held for replica, batch in batches_in(holder.run(2.0)) if replica == ONE]
@@ -315,7 +315,7 @@ def test_a_missing_record_is_restored_and_the_entry_repeated(holder: Holder) -> 
 def test_a_task_counts_as_taken_once_its_record_is_back(holder: Holder) -> None:
     holder.default = (ONE,)
     holder.core.hold(held_of(OTHER), holder.now)
-    holder.answer(the_batch(holder.due()), AnnounceReply(unknown=(OTHER.task_id,)))
+    holder.answer(the_batch(holder.due()), AnnounceResponse(unknown=(OTHER.task_id,)))
     assert not holder.core.is_taken(OTHER.task_id, holder.now)
     holder.run(2.0)
     assert holder.core.is_taken(OTHER.task_id, holder.now)
@@ -325,8 +325,8 @@ def test_a_deletion_is_handed_on_and_the_entry_not_counted_as_told(holder: Holde
     holder.core.hold(held_of(OTHER), holder.now)
     sent = the_batch(holder.due())
     tombstone = tombstone_of(OTHER)
-    proof = DeletedTask(task_id=OTHER.task_id, tombstone=tombstone.signed, manifest=OTHER.signed)
-    assert holder.answer(sent, AnnounceReply(deleted=(proof,))) == [DropDeleted(proof)]
+    proof = DeletionProof(task_id=OTHER.task_id, tombstone=tombstone.signed, manifest=OTHER.signed)
+    assert holder.answer(sent, AnnounceResponse(deleted=(proof,))) == [DropDeleted(proof)]
     holder.core.drop(OTHER.task_id)
     assert not [one for one in holder.run(4.0) if one.replica == ONE]
 
@@ -338,8 +338,8 @@ def test_a_replica_cannot_have_a_task_dropped_that_it_was_not_told_of(holder: Ho
     holder.core.hold(held_of(third), holder.now)
     sent = the_batch(holder.due())
     empty = Signed(b"", bytes(32), bytes(64))
-    proof = DeletedTask(task_id=OTHER.task_id, tombstone=empty, manifest=empty)
-    assert holder.answer(sent, AnnounceReply(deleted=(proof,))) == []
+    proof = DeletionProof(task_id=OTHER.task_id, tombstone=empty, manifest=empty)
+    assert holder.answer(sent, AnnounceResponse(deleted=(proof,))) == []
 
 
 def test_settled_means_told_where_it_can_be(holder: Holder) -> None:
@@ -357,7 +357,7 @@ def test_an_earlier_refusal_does_not_settle_a_task_that_is_held_again(holder: Ho
     holder.core.hold(held_of(OTHER), holder.now)
     effects = holder.due()
     holder.take(the_batch(effects, ONE))
-    holder.answer(the_batch(effects, TWO), AnnounceReply(refused=(OTHER.task_id,)))
+    holder.answer(the_batch(effects, TWO), AnnounceResponse(refused=(OTHER.task_id,)))
     assert holder.core.is_settled(OTHER.task_id)
     holder.core.drop(OTHER.task_id)
     holder.run(0.0)

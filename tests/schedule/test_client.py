@@ -12,11 +12,11 @@ from gossipcache.errors import NodeUnreachable, TaskNotFound, TimedOut
 from gossipcache.model.ids import NodeId
 from gossipcache.net.interface import Peer
 from gossipcache.protocol.messages.schedule import (
-    AskHolders,
     AssignParents,
-    HoldersReply,
-    RegisterPeer,
-    ReportPieces,
+    HoldersRequest,
+    HoldersResponse,
+    RegisterPeerRequest,
+    ReportPiecesRequest,
 )
 from gossipcache.protocol.swarm import PieceReport
 from gossipcache.schedule.client import (
@@ -110,14 +110,14 @@ async def test_replicas_that_send_a_lookup_in_circles_are_asked_once(
 ) -> None:
     stage = await set_stage(nursery)
 
-    async def redirect(_peer: Peer, _message: AskHolders) -> HoldersReply:
-        return HoldersReply(holders=(), replicas=(ONE,))
+    async def redirect(_peer: Peer, _message: HoldersRequest) -> HoldersResponse:
+        return HoldersResponse(holders=(), replicas=(ONE,))
 
     for number in (101, 102, 103):
-        stage.cast.board.join(identity(number)).handle(AskHolders, redirect)
+        stage.cast.board.join(identity(number)).handle(HoldersRequest, redirect)
     with pytest.raises(NodeUnreachable):
         await stage.child.holders(TASK.task_id, 5.0)
-    assert [stage.requests(AskHolders, replica) for replica in (ONE, TWO, THREE)] == [1, 1, 1]
+    assert [stage.requests(HoldersRequest, replica) for replica in (ONE, TWO, THREE)] == [1, 1, 1]
 
 
 async def test_a_flush_waits_for_the_first_replica_that_answers(
@@ -276,7 +276,7 @@ async def test_a_session_is_told_its_parents(
 ) -> None:
     stage = await set_stage(nursery)
     async with stage.child.session(TASK, ()) as swarm:
-        assert await swarm.parents() == (SEED,)
+        assert await swarm.next_parents() == (SEED,)
 
 
 async def test_downloads_that_begin_together_have_sessions_of_their_own(
@@ -286,18 +286,18 @@ async def test_downloads_that_begin_together_have_sessions_of_their_own(
     other = manifest_named("b")
     stage.cast.publish(other)
     async with stage.child.session(TASK, ()) as swarm, stage.child.session(other, ()) as without:
-        assert await swarm.parents() == (SEED,)
-        assert await without.parents() == ()
+        assert await swarm.next_parents() == (SEED,)
+        assert await without.next_parents() == ()
 
 
 async def test_a_better_parent_is_pushed(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     stage = await set_stage(nursery)
     second = await stage.cast.add(nursery, 4)
     async with stage.child.session(TASK, ()) as swarm:
-        await swarm.parents()
+        await swarm.next_parents()
         second.set(TASK.task_id, TASK.name, 8, 8)
         with trio.fail_after(1.0):
-            assert set(await swarm.parents()) == {SEED, identity(4).node_id}
+            assert set(await swarm.next_parents()) == {SEED, identity(4).node_id}
 
 
 async def test_pieces_are_reported_in_batches_and_make_the_child_a_holder(
@@ -305,13 +305,13 @@ async def test_pieces_are_reported_in_batches_and_make_the_child_a_holder(
 ) -> None:
     stage = await set_stage(nursery)
     async with stage.child.session(TASK, (0,)) as swarm:
-        await swarm.parents()
+        await swarm.next_parents()
         for piece in range(1, 6):
             report = PieceReport(SEED, (piece,), 1024, 0.01, 0)
-            swarm.report((piece,), (report,))
+            swarm.report_pieces((piece,), (report,))
             await trio.sleep(0.01)
         await trio.sleep(1.0)
-        assert stage.requests(ReportPieces, ONE) <= 2
+        assert stage.requests(ReportPiecesRequest, ONE) <= 2
         found = (await stage.child.holders(TASK.task_id, 5.0)).known
         assert HolderInfo(CHILD, 6, complete=False) in found
     await trio.sleep(0.1)
@@ -323,26 +323,26 @@ async def test_when_the_owner_dies_the_session_moves_with_its_pieces(
 ) -> None:
     stage = await set_stage(nursery)
     async with stage.child.session(TASK, (0, 1)) as swarm:
-        assert await swarm.parents() == (SEED,)
+        assert await swarm.next_parents() == (SEED,)
         stage.cast.kill(101)
-        swarm.report((2,), ())
+        swarm.report_pieces((2,), ())
         await trio.sleep(3.0)
         (moved,) = [
             message
             for _, target, message in stage.cast.board.sent
-            if target == TWO and isinstance(message, RegisterPeer)
+            if target == TWO and isinstance(message, RegisterPeerRequest)
         ]
         assert sum(run.count for run in moved.have) == 3
         assert moved.parents == (SEED,)
         stage.cast.notice_death(101)
-        swarm.report((3,), ())
+        swarm.report_pieces((3,), ())
         await trio.sleep(3.0)
         assert (
             HolderInfo(CHILD, 4, complete=False)
             in (await stage.child.holders(TASK.task_id, 5.0)).known
         )
         with trio.move_on_after(5.0):
-            assert await swarm.parents() == (SEED,), "the parents never were in doubt"
+            assert await swarm.next_parents() == (SEED,), "the parents never were in doubt"
 
 
 async def test_a_silent_owner_is_left_too(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
@@ -350,7 +350,7 @@ async def test_a_silent_owner_is_left_too(nursery: trio.Nursery, autojump_clock:
     stage.cast.board.silence(ONE)
     async with stage.child.session(TASK, ()) as swarm:
         with trio.fail_after(3.0):
-            assert await swarm.parents() == (SEED,)
+            assert await swarm.next_parents() == (SEED,)
 
 
 async def test_two_replicas_may_die_at_once(
@@ -361,7 +361,7 @@ async def test_two_replicas_may_die_at_once(
     stage.cast.kill(102)
     async with stage.child.session(TASK, ()) as swarm:
         with trio.fail_after(3.0):
-            assert await swarm.parents() == (SEED,)
+            assert await swarm.next_parents() == (SEED,)
 
 
 async def test_while_no_scheduler_answers_it_keeps_trying(
@@ -372,11 +372,11 @@ async def test_while_no_scheduler_answers_it_keeps_trying(
         stage.cast.kill(number)
     async with stage.child.session(TASK, ()) as swarm:
         with trio.move_on_after(60.0) as waited:
-            await swarm.parents()
+            await swarm.next_parents()
         assert waited.cancelled_caught
         stage.cast.board.revive(ONE, TWO, THREE)
         with trio.fail_after(30.0):
-            while SEED not in await swarm.parents():
+            while SEED not in await swarm.next_parents():
                 pass
 
 
@@ -385,10 +385,10 @@ async def test_when_the_owner_changes_the_session_follows(
 ) -> None:
     stage = await set_stage(nursery)
     async with stage.child.session(TASK, ()) as swarm:
-        await swarm.parents()
+        await swarm.next_parents()
         stage.cast.set_ring(TWO, THREE, ONE)
         await trio.sleep(1.0)
-        assert stage.requests(RegisterPeer, TWO) == 1
+        assert stage.requests(RegisterPeerRequest, TWO) == 1
 
 
 async def test_a_node_that_is_not_a_replica_redirects(
@@ -410,7 +410,7 @@ async def test_a_node_that_is_not_a_replica_redirects(
     assert (await lost.holders(TASK.task_id, 5.0)).known == (HolderInfo(SEED, 8, complete=True),)
     async with lost.session(TASK, ()) as swarm:
         with trio.fail_after(5.0):
-            assert await swarm.parents() == (SEED,)
+            assert await swarm.next_parents() == (SEED,)
 
 
 async def test_a_deleted_task_ends_the_session(
@@ -418,12 +418,12 @@ async def test_a_deleted_task_ends_the_session(
 ) -> None:
     stage = await set_stage(nursery)
     async with stage.child.session(TASK, ()) as swarm:
-        await swarm.parents()
+        await swarm.next_parents()
         for replica, scheduler in stage.cast.schedulers.items():
             stage.cast.records[replica][TASK.task_id] = Record(tombstone=tombstone_of(TASK))
             scheduler.generation_over(TASK.task_id)
         with trio.fail_after(1.0), pytest.raises(TaskNotFound, match="was deleted"):
-            await swarm.parents()
+            await swarm.next_parents()
     assert (CHILD, TASK.task_id) in stage.cast.dropped, "what it had of it is gone"
 
 
@@ -439,7 +439,7 @@ async def test_a_download_hears_of_a_deletion_though_the_disk_refuses_to_remove_
         stage.cast.records[replica][TASK.task_id] = Record(tombstone=tombstone_of(TASK))
     with pytest.raises(TaskNotFound, match="was deleted"):
         async with stage.child.session(TASK, ()) as swarm:
-            await swarm.parents()
+            await swarm.next_parents()
 
 
 async def test_a_deletion_of_an_older_generation_does_not_end_it(
@@ -453,7 +453,7 @@ async def test_a_deletion_of_an_older_generation_does_not_end_it(
     stage.cast.records[ONE][TASK.task_id] = Record(tombstone=tombstone_of(TASK))
     async with stage.child.session(newer, ()) as swarm:
         with trio.fail_after(5.0):
-            assert await swarm.parents() == (SEED,)
+            assert await swarm.next_parents() == (SEED,)
 
 
 async def test_only_the_present_replica_assigns(
@@ -461,7 +461,7 @@ async def test_only_the_present_replica_assigns(
 ) -> None:
     stage = await set_stage(nursery)
     async with stage.child.session(TASK, ()) as swarm:
-        assert await swarm.parents() == (SEED,)
+        assert await swarm.next_parents() == (SEED,)
         (number,) = stage.child._sessions
         links = stage.cast.board.join(identity(66))
         await links.notify(
@@ -474,7 +474,7 @@ async def test_only_the_present_replica_assigns(
             ),
         )
         with trio.move_on_after(5.0):
-            assert await swarm.parents() == (), "a stranger's assignment was taken"
+            assert await swarm.next_parents() == (), "a stranger's assignment was taken"
 
 
 async def test_a_failed_parent_is_replaced_at_once(
@@ -485,10 +485,10 @@ async def test_a_failed_parent_is_replaced_at_once(
     second.set(TASK.task_id, TASK.name, 8, 8)
     await second.flush(TASK.task_id, 5.0)
     async with stage.child.session(TASK, ()) as swarm:
-        assert set(await swarm.parents()) == {SEED, identity(4).node_id}
-        swarm.failed(SEED, "a piece did not match its digest")
+        assert set(await swarm.next_parents()) == {SEED, identity(4).node_id}
+        swarm.report_failure(SEED, "a piece did not match its digest")
         with trio.fail_after(0.1):
-            assert await swarm.parents() == (identity(4).node_id,)
+            assert await swarm.next_parents() == (identity(4).node_id,)
 
 
 async def test_a_dead_parent_is_replaced_at_once(
@@ -496,11 +496,11 @@ async def test_a_dead_parent_is_replaced_at_once(
 ) -> None:
     stage = await set_stage(nursery)
     async with stage.child.session(TASK, ()) as swarm:
-        assert await swarm.parents() == (SEED,)
+        assert await swarm.next_parents() == (SEED,)
         await trio.sleep(1.5)
         stage.cast.notice_death(2)
         with trio.fail_after(0.1):
-            assert await swarm.parents() == ()
+            assert await swarm.next_parents() == ()
 
 
 async def test_the_last_complete_copy_may_not_be_dropped(

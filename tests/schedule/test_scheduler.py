@@ -12,19 +12,19 @@ from gossipcache.protocol.bitmap import bitmap_of, runs_of
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import (
-    AskRelease,
-    Heartbeat,
-    HeartbeatReply,
-    Held,
+    AnnouncedTask,
+    EvictRequest,
+    HeartbeatRequest,
+    HeartbeatResponse,
     HolderEntry,
     LeaveTask,
     ParentFailure,
     ParentReport,
-    ReportPieces,
-    SessionReply,
+    ReportPiecesRequest,
+    SessionResponse,
 )
 from gossipcache.protocol.signing import Identity
-from gossipcache.protocol.swarm import SHARES
+from gossipcache.protocol.swarm import STRIPE_COUNT
 from gossipcache.schedule import holder_index
 from gossipcache.schedule import scheduler as scheduler_module
 from gossipcache.schedule.announced_set import HeldSet
@@ -75,11 +75,11 @@ def holders(replica: Replica, manifest: SignedManifest = TASK) -> list[tuple[Nod
     ]
 
 
-def heartbeat(replica: Replica, node: Identity, *held: Held) -> HeartbeatReply:
+def heartbeat(replica: Replica, node: Identity, *held: AnnouncedTask) -> HeartbeatResponse:
     announced = HeldSet()
     for entry in held:
         announced.put(entry)
-    beat = Heartbeat(entries=len(announced), set_digest=announced.digest)
+    beat = HeartbeatRequest(entries=len(announced), set_digest=announced.digest)
     return replica.core.heartbeat(beat, node.node_id, replica.now)
 
 
@@ -90,7 +90,7 @@ def report(
     session: int = 1,
     task: SignedManifest = TASK,
     **changed: Any,
-) -> SessionReply:
+) -> SessionResponse:
     fields: dict[str, Any] = {
         "task_id": task.task_id,
         "session": session,
@@ -98,12 +98,14 @@ def report(
         "reports": (),
         "failed": (),
     }
-    return replica.core.report(ReportPieces(**(fields | changed)), child.node_id, replica.now)
+    return replica.core.report(
+        ReportPiecesRequest(**(fields | changed)), child.node_id, replica.now
+    )
 
 
 def release(replica: Replica, holder: Identity, other: Identity) -> bool:
     """Whether `holder` may drop its copy, relying on the one of `other`."""
-    asked = AskRelease(task_id=TASK.task_id, others=(other.node_id,))
+    asked = EvictRequest(task_id=TASK.task_id, others=(other.node_id,))
     return replica.core.release(asked, holder.node_id, replica.now)
 
 
@@ -142,9 +144,9 @@ class TestAnnouncements:
     def test_pieces_that_the_manifest_has_not_are_neither_announced_nor_fetched(
         self, replica: Replica
     ) -> None:
-        reply = replica.announce(identity(3), Held(TASK.task_id, TASK.name, 5, 5))
+        reply = replica.announce(identity(3), AnnouncedTask(TASK.task_id, TASK.name, 5, 5))
         assert reply.mismatched == (TASK.task_id,)
-        more_than_all = Held(TASK.task_id, TASK.name, 9, 8)
+        more_than_all = AnnouncedTask(TASK.task_id, TASK.name, 9, 8)
         assert replica.announce(identity(3), more_than_all).refused == (TASK.task_id,)
         with pytest.raises(ProtocolError):
             replica.register(identity(3), TASK, piece_count=5)
@@ -154,7 +156,7 @@ class TestAnnouncements:
         self,
     ) -> None:
         replica = Replica()
-        replica.announce(identity(3), Held(TASK.task_id, TASK.name, 5, 5))
+        replica.announce(identity(3), AnnouncedTask(TASK.task_id, TASK.name, 5, 5))
         replica.announce(SEED, held_of(TASK))
         replica.register(identity(4), TASK, *range(5), piece_count=5)
         replica.knows(TASK)
@@ -341,7 +343,7 @@ class TestLeases:
         (proof,) = heartbeat(replica, SEED, held_of(TASK)).deleted
         assert proof.task_id == TASK.task_id
         replica.announce(SEED, withdrawn=(TASK.task_id,))
-        assert heartbeat(replica, SEED) == HeartbeatReply()
+        assert heartbeat(replica, SEED) == HeartbeatResponse()
 
 
 class TestHopelessParents:
@@ -578,7 +580,7 @@ class TestZones:
         for _ in range(300):
             far.announce(SEED, held_of(LARGE))
             report(far, liar, *said, task=LARGE)
-            fresh = [index for index in range(64) if mine >> index % SHARES & 1 and has_far]
+            fresh = [index for index in range(64) if mine >> index % STRIPE_COUNT & 1 and has_far]
             fresh = [index for index in fresh if index not in told][:2]
             told.update(fresh)
             report(far, honest, *fresh, task=LARGE)
@@ -949,7 +951,7 @@ class TestSessions:
         replica.register(CHILDREN[0], TASK)
         replica.foreign.add(TASK.task_id)
         for reply in (report(replica, CHILDREN[0]), replica.register(CHILDREN[1], TASK)):
-            assert reply == SessionReply(status="not_replica", replicas=(identity(101).node_id,))
+            assert reply == SessionResponse(status="not_replica", replicas=(identity(101).node_id,))
         assert replica.core.transfers() == ()
 
     def test_one_peer_cannot_fill_the_memory(self, replica: Replica) -> None:

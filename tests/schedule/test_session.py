@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.messages.schedule import (
     AssignParents,
-    DeletedTask,
+    DeletionProof,
     PieceRun,
-    RegisterPeer,
-    ReportPieces,
-    SessionReply,
+    RegisterPeerRequest,
+    ReportPiecesRequest,
+    SessionResponse,
 )
 from gossipcache.protocol.swarm import PieceReport
 from gossipcache.schedule.session import (
@@ -58,7 +58,7 @@ class Talk:
 
     def registered(self) -> Conversation:
         assert self.ask(0.0).replica == OWNER
-        self.core.answered(SessionReply(status="assigned", version=1, parents=(SEED,)), 0.0)
+        self.core.answered(SessionResponse(status="assigned", version=1, parents=(SEED,)), 0.0)
         return self.core
 
 
@@ -66,10 +66,10 @@ def test_it_registers_with_the_owner_and_learns_its_parents() -> None:
     talk = Talk()
     asked = talk.ask(0.0)
     assert (asked.replica, asked.timeout_s) == (OWNER, FIRST_TIMEOUT_S)
-    assert isinstance(asked.message, RegisterPeer)
+    assert isinstance(asked.message, RegisterPeerRequest)
     assert asked.message.have == (PieceRun(0, 1),)
     assert talk.core.next_ask(0.0) is None, "one request at a time"
-    talk.core.answered(SessionReply(status="assigned", version=1, parents=(SEED,)), 0.1)
+    talk.core.answered(SessionResponse(status="assigned", version=1, parents=(SEED,)), 0.1)
     assert talk.core.parents == (SEED,)
 
 
@@ -77,37 +77,37 @@ def test_what_came_in_is_reported_together() -> None:
     core = Talk().registered()
     assert core.next_timeout() == CONFIG.lease_interval_s, "nothing to tell but that it lives"
     for piece in (1, 2, 4):
-        core.report((piece,), (PieceReport(SEED, (piece,), 1024, 0.25, 0),))
+        core.report_pieces((piece,), (PieceReport(SEED, (piece,), 1024, 0.25, 0),))
     assert core.next_timeout() == CONFIG.report_interval_s
     asked = core.next_ask(CONFIG.report_interval_s)
     assert asked is not None
-    assert isinstance(asked.message, ReportPieces)
+    assert isinstance(asked.message, ReportPiecesRequest)
     assert asked.message.have == (PieceRun(1, 2), PieceRun(4, 1))
     assert [(each.size_bytes, each.elapsed_ms) for each in asked.message.reports] == [(3072, 750)]
-    core.answered(SessionReply(status="assigned", version=1), 1.0)
-    core.report((5,), ())
+    core.answered(SessionResponse(status="assigned", version=1), 1.0)
+    core.report_pieces((5,), ())
     asked = core.next_ask(2.0)
     assert asked is not None
-    assert isinstance(asked.message, ReportPieces)
+    assert isinstance(asked.message, ReportPiecesRequest)
     assert asked.message.reports == (), "these bytes have been counted"
 
 
 def test_a_failed_parent_is_told_at_once() -> None:
     core = Talk().registered()
-    core.failed(SEED, "it lied")
+    core.report_failure(SEED, "it lied")
     asked = core.next_ask(0.01)
     assert asked is not None
-    assert isinstance(asked.message, ReportPieces)
+    assert isinstance(asked.message, ReportPiecesRequest)
     assert [each.parent for each in asked.message.failed] == [SEED]
 
 
 def test_the_first_piece_is_told_at_once() -> None:
     talk = Talk(())
     core = talk.registered()
-    core.report((1,), ())
-    assert isinstance(talk.ask(0.01).message, ReportPieces)
-    core.answered(SessionReply(status="assigned", version=1), 0.01)
-    core.report((2,), ())
+    core.report_pieces((1,), ())
+    assert isinstance(talk.ask(0.01).message, ReportPiecesRequest)
+    core.answered(SessionResponse(status="assigned", version=1), 0.01)
+    core.report_pieces((2,), ())
     assert core.next_ask(0.02) is None
 
 
@@ -117,7 +117,7 @@ def test_an_assignment_that_comes_late_does_not_replace_a_newer_one() -> None:
     talk.ask(CONFIG.lease_interval_s)
     pushed = AssignParents(task_id=TASK.task_id, session=7, version=3, parents=(OTHER,))
     core.assigned(pushed, OWNER)
-    core.answered(SessionReply(status="assigned", version=2, parents=(SEED,)), 6.0)
+    core.answered(SessionResponse(status="assigned", version=2, parents=(SEED,)), 6.0)
     assert core.parents == (OTHER,)
 
 
@@ -127,7 +127,7 @@ def test_a_child_that_is_sent_in_circles_asks_the_replicas_of_the_ring_again() -
     asked: list[NodeId] = []
     for further in (SECOND, THIRD, SEED):
         asked.append(talk.ask(0.0).replica)
-        talk.core.answered(SessionReply(status="not_replica", replicas=(further,)), 0.0)
+        talk.core.answered(SessionResponse(status="not_replica", replicas=(further,)), 0.0)
     assert talk.core.next_ask(0.0) is None
     assert [*asked, talk.ask(1.0).replica] == [OWNER, SECOND, THIRD, OWNER]
 
@@ -139,18 +139,18 @@ def test_a_task_may_move_again_and_again() -> None:
     for number, further in enumerate((SECOND, THIRD, SEED), start=1):
         now = number * CONFIG.lease_interval_s
         talk.ask(now)
-        talk.core.answered(SessionReply(status="not_replica", replicas=(further,)), now)
+        talk.core.answered(SessionResponse(status="not_replica", replicas=(further,)), now)
         assert talk.ask(now).replica == further
-        talk.core.answered(SessionReply(status="assigned", version=1), now)
+        talk.core.answered(SessionResponse(status="assigned", version=1), now)
 
 
 def test_a_child_that_was_sent_on_follows_the_next_change_of_the_ring() -> None:
     talk = Talk()
     talk.replicas = (OWNER,)
     talk.ask(0.0)
-    talk.core.answered(SessionReply(status="not_replica", replicas=(SECOND,)), 0.0)
+    talk.core.answered(SessionResponse(status="not_replica", replicas=(SECOND,)), 0.0)
     assert talk.ask(0.0).replica == SECOND
-    talk.core.answered(SessionReply(status="assigned", version=1), 0.0)
+    talk.core.answered(SessionResponse(status="assigned", version=1), 0.0)
     talk.replicas = (THIRD,)
     talk.core.ring_changed()
     assert talk.ask(1.0).replica == THIRD
@@ -159,17 +159,17 @@ def test_a_child_that_was_sent_on_follows_the_next_change_of_the_ring() -> None:
 def test_what_happens_during_a_report_goes_with_the_next_one() -> None:
     talk = Talk()
     core = talk.registered()
-    core.report((1,), ())
-    core.failed(SEED, "it lied")
+    core.report_pieces((1,), ())
+    core.report_failure(SEED, "it lied")
     talk.ask(1.0)
-    core.report((2,), ())
-    core.failed(SEED, "it lied again")
-    core.answered(SessionReply(status="assigned", version=1), 1.0)
+    core.report_pieces((2,), ())
+    core.report_failure(SEED, "it lied again")
+    core.answered(SessionResponse(status="assigned", version=1), 1.0)
     for have, failed in (((PieceRun(2, 1),), ["it lied again"]), ((), [])):
         asked = talk.ask(100.0).message
-        assert isinstance(asked, ReportPieces)
+        assert isinstance(asked, ReportPiecesRequest)
         assert (asked.have, [each.reason for each in asked.failed]) == (have, failed)
-        core.answered(SessionReply(status="assigned", version=1), 1.0)
+        core.answered(SessionResponse(status="assigned", version=1), 1.0)
 
 
 def test_a_replica_that_answered_again_rests_as_shortly_as_at_first() -> None:
@@ -186,19 +186,19 @@ def test_a_replica_that_answered_again_rests_as_shortly_as_at_first() -> None:
     assert pauses[4] > 4 * REST_S
     assert max(pauses) < 1.25 * MAX_REST_S
     assert talk.ask(900.0).timeout_s == REQUEST_TIMEOUT_S
-    talk.core.answered(SessionReply(status="assigned", version=1), 900.0)
+    talk.core.answered(SessionResponse(status="assigned", version=1), 900.0)
     assert rest_s(1000.0) < 2 * REST_S
 
 
 def test_pieces_of_a_report_that_was_lost_go_to_the_next_replica() -> None:
     talk = Talk()
     core = talk.registered()
-    core.report((1,), ())
+    core.report_pieces((1,), ())
     assert talk.ask(0.25).replica == OWNER
     core.unanswered(2.25)
     asked = talk.ask(2.25)
     assert asked.replica == SECOND
-    assert isinstance(asked.message, RegisterPeer)
+    assert isinstance(asked.message, RegisterPeerRequest)
     assert (asked.message.have, asked.message.parents) == ((PieceRun(0, 2),), (SEED,))
 
 
@@ -236,11 +236,11 @@ def test_only_the_present_replica_pushes_parents(sender: NodeId) -> None:
 def test_a_replica_that_forgot_the_session_gets_it_anew() -> None:
     talk = Talk()
     core = talk.registered()
-    assert isinstance(talk.ask(CONFIG.lease_interval_s).message, ReportPieces)
-    core.answered(SessionReply(status="unregistered"), 5.0)
+    assert isinstance(talk.ask(CONFIG.lease_interval_s).message, ReportPiecesRequest)
+    core.answered(SessionResponse(status="unregistered"), 5.0)
     asked = talk.ask(5.0)
     assert asked.replica == OWNER
-    assert isinstance(asked.message, RegisterPeer)
+    assert isinstance(asked.message, RegisterPeerRequest)
 
 
 @pytest.mark.parametrize("status", ["unregistered", "not_replica"])
@@ -249,15 +249,15 @@ def test_a_scheduler_without_the_session_learns_which_parent_failed(
 ) -> None:
     talk = Talk()
     core = talk.registered()
-    core.failed(SEED, "it lied")
-    assert isinstance(talk.ask(1.0).message, ReportPieces)
-    core.answered(SessionReply(status=status), 1.0)
+    core.report_failure(SEED, "it lied")
+    assert isinstance(talk.ask(1.0).message, ReportPiecesRequest)
+    core.answered(SessionResponse(status=status), 1.0)
     asked = talk.ask(1.0).message
-    assert isinstance(asked, RegisterPeer)
+    assert isinstance(asked, RegisterPeerRequest)
     assert asked.parents == (), "a parent that failed is not claimed again"
-    core.answered(SessionReply(status="assigned", version=1, parents=(SEED,)), 1.0)
+    core.answered(SessionResponse(status="assigned", version=1, parents=(SEED,)), 1.0)
     asked = talk.ask(2.0).message
-    assert isinstance(asked, ReportPieces)
+    assert isinstance(asked, ReportPiecesRequest)
     assert [each.parent for each in asked.failed] == [SEED]
 
 
@@ -265,8 +265,8 @@ def test_a_scheduler_that_makes_up_a_deletion_is_not_asked_again_soon() -> None:
     talk = Talk()
     assert talk.ask(0.0).replica == OWNER
     forged = replace(tombstone_of(TASK).signed, signature=bytes(64))
-    proof = DeletedTask(task_id=TASK.task_id, tombstone=forged, manifest=TASK.signed)
-    talk.core.answered(SessionReply(status="deleted", deleted=proof), 0.0)
+    proof = DeletionProof(task_id=TASK.task_id, tombstone=forged, manifest=TASK.signed)
+    talk.core.answered(SessionResponse(status="deleted", deleted=proof), 0.0)
     assert talk.core.deletion is None
     assert talk.ask(LIAR_REST_S / 2).replica == SECOND
 
@@ -277,4 +277,4 @@ def test_who_leaves_says_whether_it_has_all() -> None:
         farewell = core.leave()
         assert farewell is not None
         assert (farewell[0], farewell[1].complete) == (OWNER, is_complete)
-        core.report(range(8), ())
+        core.report_pieces(range(8), ())

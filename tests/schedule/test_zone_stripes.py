@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.protocol.swarm import SHARES
+from gossipcache.protocol.swarm import STRIPE_COUNT
 from gossipcache.schedule.swarm_state import STARVED_S, Child
 from gossipcache.schedule.zone_stripes import TRIAL_S, Gateways
 
@@ -34,7 +34,7 @@ def test_a_child_that_goes_short_takes_one_share_and_may_show_that_it_does_bette
     other.gained_at = STARVED_S
     assert gateways.settle(starving, STARVED_S / 2) == ()
     assert gateways.settle(starving, STARVED_S) == (other,)
-    assert gateways.shares(starving).bit_count() == SHARES / 2 + 1
+    assert gateways.shares(starving).bit_count() == STRIPE_COUNT / 2 + 1
     gateways.settle(other, STARVED_S + 1)
     assert gateways.shares(starving).bit_count() == 1, "it lost the others, for it gains nothing"
 
@@ -43,20 +43,20 @@ def test_every_share_is_fetched_by_one_child() -> None:
     for count in range(1, 12):
         gateways, children = settled(count)
         masks = [gateways.shares(one) for one in children]
-        assert sum(masks) == (1 << SHARES) - 1, "none twice, none by nobody"
+        assert sum(masks) == (1 << STRIPE_COUNT) - 1, "none twice, none by nobody"
         parts = [mask.bit_count() for mask in masks]
-        assert max(parts[:SHARES]) - min(parts[:SHARES]) <= 1
+        assert max(parts[:STRIPE_COUNT]) - min(parts[:STRIPE_COUNT]) <= 1
 
 
 def test_a_share_of_who_is_gone_goes_to_the_next_that_asks() -> None:
     gateways, children = settled(3)
     gateways.remove(children[0])
     assert gateways.settle(children[1], 0.0) == ()
-    assert gateways.shares(children[1]) | gateways.shares(children[2]) == (1 << SHARES) - 1
+    assert gateways.shares(children[1]) | gateways.shares(children[2]) == (1 << STRIPE_COUNT) - 1
 
 
 def test_a_share_that_falls_behind_the_others_is_taken_over_once() -> None:
-    gateways, children = settled(SHARES)
+    gateways, children = settled(STRIPE_COUNT)
     slow, helper = children[0], child(100)
     for one in children:
         one.gained_at = TRIAL_S
@@ -73,4 +73,4 @@ def test_a_child_that_needs_other_zones_again_first_waits_for_what_it_is_given()
     gateways.remove(back)
     other.gained_at = 2 * STARVED_S
     assert gateways.settle(back, 2 * STARVED_S) == ()
-    assert gateways.shares(back).bit_count() == SHARES / 2
+    assert gateways.shares(back).bit_count() == STRIPE_COUNT / 2

@@ -19,7 +19,7 @@ from gossipcache.model.ids import Address, NodeId, parse_address
 from gossipcache.net.datagram_crypto import Boxes
 from gossipcache.net.pool import LinkPool
 from gossipcache.protocol.codec import encode
-from gossipcache.protocol.messages.membership import Gossip, SyncOpen, SyncOpened
+from gossipcache.protocol.messages.membership import Gossip, SyncOpenRequest, SyncOpenResponse
 from gossipcache.protocol.signing import Identity, PublicKey, Signed
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.real_env import real_env
@@ -142,10 +142,10 @@ async def linked(
 
 async def join(pool: LinkPool, victim: NodeId, identity: Identity, address: Address) -> None:
     """Makes the key a member in the victim's view."""
-    opening = SyncOpen(
+    opening = SyncOpenRequest(
         cluster_id=LOOPBACK.cluster_id, digest=bytes(16), record=member_record(identity, address)
     )
-    await pool.request(victim, opening, SyncOpened, LIMIT_S)
+    await pool.request(victim, opening, SyncOpenResponse, LIMIT_S)
 
 
 def noise(seed: int, count: int, most_bytes: int) -> list[bytes]:

@@ -10,7 +10,7 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.model.config import Role
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.codec import Message
-from gossipcache.protocol.messages.enrollment import DecisionNews
+from gossipcache.protocol.messages.enrollment import PolicyUpdate
 from sim.whole.caller import CalledNode
 from sim.whole.machine import Machine
 from sim.whole.world import World
@@ -79,7 +79,7 @@ class Governed:
         """The numbers of the policies that honest nodes go by."""
         return {self.world.node(name).cluster().number for name in self.honest}
 
-    async def decide(self, on: str, **changes: object) -> DecisionNews:
+    async def decide(self, on: str, **changes: object) -> PolicyUpdate:
         """Has the node on `on` decide the `changes`. Returns the decision when all know it."""
         decisions = self.world.node(on).services.decisions
         await self.world.on(on, lambda _node: decisions.decide(**changes))

@@ -22,12 +22,16 @@ from gossipcache.protocol.manifest import (
 from gossipcache.protocol.messages.membership import SyncPush, Verdict
 from gossipcache.protocol.messages.paxos import (
     NO_BALLOT,
-    AcceptRegisters,
+    PaxosAcceptRequest,
+    PaxosResponse,
     Proposal,
-    RegistersAnswer,
 )
-from gossipcache.protocol.messages.records import RecordsWritten, TaskChange, WriteRecords
-from gossipcache.protocol.messages.replication import DropTask, TaskDropped
+from gossipcache.protocol.messages.records import (
+    RecordChange,
+    WriteRecordsRequest,
+    WriteRecordsResponse,
+)
+from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
 from gossipcache.protocol.signing import Identity, Signed
 from sim.whole.machine import Machine
 from tests.node.harness import forget
@@ -170,8 +174,8 @@ def test_one_that_is_no_scheduler_keeps_no_records_for_others() -> None:
         record = await genuine_record(cluster)
         ring = cluster.world.node("n0").services.records.ring
         proposal = Proposal(record.task_id, 1, b"")
-        message = AcceptRegisters(ring=ring, ballot=NO_BALLOT, proposals=(proposal,))
-        answer = await cluster.ask(liar.name, "n0", message, RegistersAnswer)
+        message = PaxosAcceptRequest(ring=ring, ballot=NO_BALLOT, proposals=(proposal,))
+        answer = await cluster.ask(liar.name, "n0", message, PaxosResponse)
         assert isinstance(answer, NotPermitted)
 
     governed(test)
@@ -231,12 +235,12 @@ def test_it_replaces_no_task_of_another() -> None:
 
 async def refusal(cluster: Governed, liar: Machine, scheduler: str, **change: Any) -> str:
     """Why a scheduler refuses the liar's change of the record."""
-    wanted = TaskChange(task_id=task_id_of(CID, ""), write_id=b"the liar", **change)
-    request = WriteRecords(changes=(wanted,))
-    answer = await cluster.ask(liar.name, scheduler, request, RecordsWritten)
+    wanted = RecordChange(task_id=task_id_of(CID, ""), write_id=b"the liar", **change)
+    request = WriteRecordsRequest(changes=(wanted,))
+    answer = await cluster.ask(liar.name, scheduler, request, WriteRecordsResponse)
     if isinstance(answer, GossipcacheError):
         return answer.code
-    assert isinstance(answer, RecordsWritten)
+    assert isinstance(answer, WriteRecordsResponse)
     return answer.results[0].code
 
 
@@ -256,10 +260,10 @@ def tombstones(
 async def try_to_delete(cluster: Governed, liar: Machine, numbers: tuple[int, ...]) -> None:
     """All ways in which a member could bring its own deletions to replicas and holders."""
     for stone in tombstones(await genuine_record(cluster), liar, numbers):
-        drop = DropTask(tombstone=stone.signed, manifest=stone.manifest.signed)
+        drop = DeleteCopyRequest(tombstone=stone.signed, manifest=stone.manifest.signed)
         for honest in cluster.honest:
             assert await refusal(cluster, liar, honest, tombstone=stone.signed)
-            await cluster.ask(liar.name, honest, drop, TaskDropped)
+            await cluster.ask(liar.name, honest, drop, DeleteCopyResponse)
     held = cluster.world.node("n0").list_tasks()
     assert [task.cid for task in held] == [CID]
 

@@ -9,8 +9,17 @@ import trio
 from gossipcache.dht.membership.effects import SendDatagram
 from gossipcache.errors import Busy
 from gossipcache.model.ids import Address, task_id_of
-from gossipcache.protocol.messages.membership import Gossip, LinkPing, LinkPong, SyncPush
-from gossipcache.protocol.messages.records import RecordsWritten, TaskChange, WriteRecords
+from gossipcache.protocol.messages.membership import (
+    Gossip,
+    SyncPush,
+    TcpPingRequest,
+    TcpPingResponse,
+)
+from gossipcache.protocol.messages.records import (
+    RecordChange,
+    WriteRecordsRequest,
+    WriteRecordsResponse,
+)
 from gossipcache.protocol.signing import Signed
 from gossipcache.system.rate_limit import BURST_CHECKS, CHECKS_PER_S, VOID_COST
 from sim.whole.caller import CalledNode
@@ -48,13 +57,19 @@ def test_void_records_are_soon_not_looked_at() -> None:
         for page in range(20):
             push = SyncPush(records=void(liar, 100, 100 * page), accusations=())
             await cluster.tell(liar.name, push, ["n0"])
-        assert isinstance(await cluster.ask(liar.name, "n0", LinkPing(), LinkPong), Busy)
+        assert isinstance(
+            await cluster.ask(liar.name, "n0", TcpPingRequest(), TcpPingResponse), Busy
+        )
         checked = cluster.metric("gossip_forged") - before
         assert VOIDS <= checked < VOIDS + 2 * CHECKS_PER_S / VOID_COST
         # Others are heard, and so is the liar once it has kept quiet for long enough.
-        assert isinstance(await cluster.ask("n1", "n0", LinkPing(), LinkPong), LinkPong)
+        assert isinstance(
+            await cluster.ask("n1", "n0", TcpPingRequest(), TcpPingResponse), TcpPingResponse
+        )
         await trio.sleep(20.0)
-        assert isinstance(await cluster.ask(liar.name, "n0", LinkPing(), LinkPong), LinkPong)
+        assert isinstance(
+            await cluster.ask(liar.name, "n0", TcpPingRequest(), TcpPingResponse), TcpPingResponse
+        )
         await cluster.until_on_ring([*cluster.honest, liar.name])
 
     governed(test)
@@ -87,13 +102,13 @@ def test_void_entries_of_records_are_paid_for_as_well() -> None:
         liar = await with_liar(cluster)
         await cluster.world.import_content("n0", CID, SIZE)
         changes = tuple(
-            TaskChange(task_id=task_id_of(str(number), ""), write_id=b"the liar", manifest=one)
+            RecordChange(task_id=task_id_of(str(number), ""), write_id=b"the liar", manifest=one)
             for number, one in enumerate(void(liar, 60))
         )
-        write = WriteRecords(changes=changes)
+        write = WriteRecordsRequest(changes=changes)
         for _ in range(VOIDS // 60 + 1):
-            await cluster.ask(liar.name, "n1", write, RecordsWritten)
-        answer = await cluster.ask(liar.name, "n1", write, RecordsWritten)
+            await cluster.ask(liar.name, "n1", write, WriteRecordsResponse)
+        answer = await cluster.ask(liar.name, "n1", write, WriteRecordsResponse)
         assert isinstance(answer, Busy)
         await cluster.world.export("n2", CID)
 

@@ -14,8 +14,16 @@ from gossipcache.errors import NotPermitted, NotReady, TaskNotFound
 from gossipcache.model.config import ALL_ROLES
 from gossipcache.model.ids import NodeId, task_id_of
 from gossipcache.protocol.manifest import sign_tombstone
-from gossipcache.protocol.messages.enrollment import AskSigningKey, DecisionNews, SigningKeyHeld
-from gossipcache.protocol.messages.records import RecordsWritten, TaskChange, WriteRecords
+from gossipcache.protocol.messages.enrollment import (
+    PolicyUpdate,
+    SigningKeyRequest,
+    SigningKeyResponse,
+)
+from gossipcache.protocol.messages.records import (
+    RecordChange,
+    WriteRecordsRequest,
+    WriteRecordsResponse,
+)
 from gossipcache.protocol.policy import amended, first_policy, sign_policy
 from sim.whole.machine import Machine
 from tests.node.harness import forget
@@ -151,7 +159,7 @@ def test_only_schedulers_decide_and_old_decisions_do_not_come_back() -> None:
         old = await cluster.decide("n0", write="publisher")
         await cluster.decide("n0", admission="closed")
         made_up = structs.replace(first_policy(liar.cluster.cluster_id, "anyone"), number=9)
-        own = DecisionNews(
+        own = PolicyUpdate(
             signing_keys=old.signing_keys, policy=sign_policy(made_up, liar.identity)
         )
         await cluster.tell(liar.name, own)
@@ -170,7 +178,7 @@ def test_a_peer_decides_nothing() -> None:
             await cluster.world.on(peer.name, lambda node: node.change_cluster(write="publisher"))
         with pytest.raises(NotPermitted, match="no scheduler"):
             await cluster.world.on(peer.name, lambda node: node.invite(None, None))
-        answer = await cluster.ask(peer.name, "n0", AskSigningKey(), SigningKeyHeld)
+        answer = await cluster.ask(peer.name, "n0", SigningKeyRequest(), SigningKeyResponse)
         assert isinstance(answer, NotPermitted)
 
     governed(test)
@@ -190,15 +198,15 @@ async def with_peer(cluster: Governed) -> Machine:
     return peer
 
 
-async def deletion(cluster: Governed, liar: Machine, number: int) -> WriteRecords:
+async def deletion(cluster: Governed, liar: Machine, number: int) -> WriteRecordsRequest:
     record = await cluster.world.on(
         "n1", lambda node: node.services.records.read(task_id_of(CID, ""), timeout_s=10.0)
     )
     assert record is not None
     assert record.manifest is not None
     stone = sign_tombstone(record.manifest, liar.identity, policy_number=number, deleted_at=0)
-    change = TaskChange(task_id=stone.task_id, write_id=b"the liar", tombstone=stone.signed)
-    return WriteRecords(changes=(change,))
+    change = RecordChange(task_id=stone.task_id, write_id=b"the liar", tombstone=stone.signed)
+    return WriteRecordsRequest(changes=(change,))
 
 
 def test_a_replica_that_is_behind_fetches_the_policy_before_it_judges() -> None:
@@ -213,8 +221,8 @@ def test_a_replica_that_is_behind_fetches_the_policy_before_it_judges() -> None:
             cluster.world.node(ahead).services.decisions.trust.enact(None, policy)
         assert cluster.numbers() == {1, 2}
         write = await deletion(cluster, liar, 2)
-        answer = await cluster.ask(liar.name, "n2", write, RecordsWritten)
-        assert isinstance(answer, RecordsWritten)
+        answer = await cluster.ask(liar.name, "n2", write, WriteRecordsResponse)
+        assert isinstance(answer, WriteRecordsResponse)
         assert answer.results[0].code == "not_permitted"
         assert cluster.numbers() == {2}
 
@@ -227,7 +235,7 @@ def test_a_deletion_under_a_policy_that_nobody_has_is_not_judged() -> None:
         await cluster.world.import_content("n0", CID, SIZE)
         write = await deletion(cluster, liar, 7)
         for honest in cluster.honest:
-            answer = await cluster.ask(liar.name, honest, write, RecordsWritten)
+            answer = await cluster.ask(liar.name, honest, write, WriteRecordsResponse)
             assert isinstance(answer, NotReady)
         await cluster.world.export("n1", CID)
 

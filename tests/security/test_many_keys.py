@@ -7,7 +7,7 @@ import trio
 
 from gossipcache.model.ids import task_id_of
 from gossipcache.node.content.eviction import may_drop
-from gossipcache.protocol.messages.schedule import ReportPieces
+from gossipcache.protocol.messages.schedule import ReportPiecesRequest
 from gossipcache.schedule import holder_index
 from gossipcache.schedule.assignments import DRY_S
 from tests.fakes.identities import identity
@@ -54,7 +54,7 @@ def test_many_false_holders_do_not_hide_the_publisher() -> None:
     replica.register(child, task)
     replica.now = DRY_S
     replica.core.handle_timeout(replica.now)
-    told = ReportPieces(task_id=task.task_id, session=1, have=(), reports=(), failed=())
+    told = ReportPiecesRequest(task_id=task.task_id, session=1, have=(), reports=(), failed=())
     assert publisher.node_id in replica.core.report(told, child.node_id, replica.now).parents
 
 

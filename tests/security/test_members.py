@@ -12,12 +12,12 @@ from gossipcache.errors import IntegrityError, NotReady
 from gossipcache.model.ids import Address, NodeId, task_id_of
 from gossipcache.protocol.messages.membership import SyncPush
 from gossipcache.protocol.messages.schedule import (
-    Announce,
     AnnounceBatch,
-    AnnounceReply,
-    Heartbeat,
-    HeartbeatReply,
-    Held,
+    AnnouncedTask,
+    AnnounceRequest,
+    AnnounceResponse,
+    HeartbeatRequest,
+    HeartbeatResponse,
 )
 from gossipcache.protocol.signing import Identity
 from gossipcache.schedule.signing import sign_announcement
@@ -33,7 +33,7 @@ def key(number: int) -> Identity:
     return Identity(number.to_bytes(32, "big"))
 
 
-def announce(holder: Identity, replica: NodeId, *held: Held) -> Announce:
+def announce(holder: Identity, replica: NodeId, *held: AnnouncedTask) -> AnnounceRequest:
     batch = AnnounceBatch(held=held, withdrawn=(TASK,))
     return sign_announcement(batch, holder, cluster_id=LOOPBACK.cluster_id, replica=replica)
 
@@ -49,7 +49,7 @@ def test_a_member_at_an_impossible_address_stops_nobody(target: Target, host: st
             await pool.notify(victim, SyncPush(records=(record,), accusations=()))
             # Requests and notices of one link are taken in order.
             with pytest.raises(NotReady):
-                await pool.request(victim, announce(liar, victim), AnnounceReply, 5.0)
+                await pool.request(victim, announce(liar, victim), AnnounceResponse, 5.0)
 
     trio.run(push)
     assert target.victim.metric("gossip_forged") == before + 1
@@ -66,7 +66,7 @@ def test_a_name_that_drives_a_terminal_is_refused(target: Target) -> None:
         async with linked(liar, target.victim) as (pool, victim):
             await pool.notify(victim, SyncPush(records=records, accusations=()))
             with pytest.raises(NotReady):
-                await pool.request(victim, announce(liar, victim), AnnounceReply, 5.0)
+                await pool.request(victim, announce(liar, victim), AnnounceResponse, 5.0)
 
     trio.run(push)
     assert target.victim.metric("gossip_forged") == before + 3
@@ -81,11 +81,14 @@ def test_announcements_without_sense_make_no_holder(target: Target) -> None:
             mute.bind(("127.0.0.1", 0))
             async with linked(liar, target.victim) as (pool, victim):
                 await join(pool, victim, liar, Address(*mute.getsockname()))
-                for held in (Held(TASK, bytes(32), 1, 1), Held(TASK, bytes(32), 9, 1)):
+                for held in (
+                    AnnouncedTask(TASK, bytes(32), 1, 1),
+                    AnnouncedTask(TASK, bytes(32), 9, 1),
+                ):
                     message = announce(liar, victim, held, held)
-                    await pool.request(victim, message, AnnounceReply, LIMIT_S)
-                beat = Heartbeat(entries=2**62, set_digest=bytes(16))
-                assert (await pool.request(victim, beat, HeartbeatReply, LIMIT_S)).resync
+                    await pool.request(victim, message, AnnounceResponse, LIMIT_S)
+                beat = HeartbeatRequest(entries=2**62, set_digest=bytes(16))
+                assert (await pool.request(victim, beat, HeartbeatResponse, LIMIT_S)).resync
 
     trio.run(attack)
     holders = {holder["node"] for holder in target.friend.stat("precious")["holders"]}
@@ -99,7 +102,7 @@ def test_replica_rejects_announcement_when_another_node_signed_it(target: Target
     async def relay() -> None:
         async with linked(key(4), target.victim) as (pool, victim):
             with pytest.raises(IntegrityError):
-                await pool.request(victim, announce(holder, victim), AnnounceReply, LIMIT_S)
+                await pool.request(victim, announce(holder, victim), AnnounceResponse, LIMIT_S)
 
     trio.run(relay)
     assert target.victim.metric("announcements_forged") == before + 1

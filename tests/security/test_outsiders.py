@@ -17,8 +17,8 @@ import trio
 
 from gossipcache.errors import NotPermitted
 from gossipcache.model.ids import Address
-from gossipcache.protocol.messages.records import ReadRecords, RecordsRead
-from gossipcache.protocol.messages.schedule import AskHolders, HoldersReply
+from gossipcache.protocol.messages.records import ReadRecordsRequest, ReadRecordsResponse
+from gossipcache.protocol.messages.schedule import HoldersRequest, HoldersResponse
 from gossipcache.protocol.signing import Identity
 from tests.e2e.cluster import LIMIT_S, Node, cluster_in, open_links, random_file, wait_until
 from tests.e2e.cluster import Cluster as Nodes
@@ -133,8 +133,8 @@ def shoot_at_port(node: Node, port: int, datagram: bytes) -> None:
 def test_a_stranger_can_neither_join_nor_ask(sealed: Sealed, others: FakeCluster | None) -> None:
     credentials = None if others is None else others.credentials(STRANGER)
     asked = (
-        (ReadRecords(task_ids=(bytes(32),)), RecordsRead),
-        (AskHolders(task_id=bytes(32)), HoldersReply),
+        (ReadRecordsRequest(task_ids=(bytes(32),)), ReadRecordsResponse),
+        (HoldersRequest(task_id=bytes(32)), HoldersResponse),
     )
 
     async def attack() -> None:

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.errors import NodeUnreachable, OtherCluster
+from gossipcache.errors import ClusterMismatch, NodeUnreachable
 from gossipcache.net.tls import Side
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.env import ByteStream
@@ -61,7 +61,7 @@ async def between(victim: LinkNode, target: LinkNode, wrap: Wrap) -> AsyncIterat
         async with await port.accept() as raw, await TrioNetwork().dial(address) as other_raw:
             try:
                 inner, outer = await wrap(raw, "acceptor"), await wrap(other_raw, "dialler")
-            except (trio.BrokenResourceError, OtherCluster):
+            except (trio.BrokenResourceError, ClusterMismatch):
                 return  # the victim or the target has refused the attacker
             async with trio.open_nursery() as pumps:
                 pumps.start_soon(pass_on, inner, outer)
@@ -87,7 +87,7 @@ async def test_a_relay_of_another_cluster_is_refused() -> None:
     victim, target = make_node(1, cluster=CLUSTER), make_node(2, cluster=CLUSTER)
     wrap = own_certificate(FakeCluster("another").credentials(ATTACKER))
     async with serving(victim, target), between(victim, target, wrap):
-        with pytest.raises(OtherCluster):
+        with pytest.raises(ClusterMismatch):
             await victim.ask(target, MARK)
     assert target.told == []
 
@@ -110,7 +110,7 @@ async def test_of_two_nodes_in_different_clusters_the_address_is_named(
     dialler, acceptor = (inside, outside) if dialler_has_it else (outside, inside)
     async with serving(dialler, acceptor):
         assert acceptor.address is not None
-        with pytest.raises(OtherCluster) as raised:
+        with pytest.raises(ClusterMismatch) as raised:
             await dialler.pool.request_address(acceptor.address, Ask(text="hi"), Answer, 5)
     assert str(acceptor.address) in raised.value.message
     assert "gossipcache join" in str(raised.value.hint)

@@ -9,7 +9,11 @@ from gossipcache.errors import Conflict
 from gossipcache.model.ids import task_id_of
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.manifest import RENEWAL_DOMAIN, Manifest, Renewal
-from gossipcache.protocol.messages.records import RecordsWritten, TaskChange, WriteRecords
+from gossipcache.protocol.messages.records import (
+    RecordChange,
+    WriteRecordsRequest,
+    WriteRecordsResponse,
+)
 from tests.node.harness import World, in_cluster
 from tests.security.governed import CID, SIZE, Governed, governed
 
@@ -40,11 +44,11 @@ def test_scheduler_refuses_renewal_when_it_lowers_life_or_copies(
         name = world.node("n0").services.store.require(TASK_ID).manifest_name
         renewal = Renewal(manifest_name=name, expires_at=expires_at, copies=copies)
         signed = peer.identity.sign(RENEWAL_DOMAIN, encode(renewal))
-        change = TaskChange(task_id=TASK_ID, write_id=bytes(8), renewal=signed)
-        request = WriteRecords(changes=(change,))
-        response = await cluster.ask(peer.name, "n0", request, RecordsWritten)
+        change = RecordChange(task_id=TASK_ID, write_id=bytes(8), renewal=signed)
+        request = WriteRecordsRequest(changes=(change,))
+        response = await cluster.ask(peer.name, "n0", request, WriteRecordsResponse)
 
-        assert isinstance(response, RecordsWritten)
+        assert isinstance(response, WriteRecordsResponse)
         assert response.results[0].code == Conflict.code
         manifest = await read_manifest(world)
         assert (manifest.expires_at, manifest.copies) == (None, 2)

@@ -8,7 +8,7 @@ import cbor2
 
 from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.protocol.codec import decode, encode
-from gossipcache.protocol.messages.enrollment import DecisionNews
+from gossipcache.protocol.messages.enrollment import PolicyUpdate
 from gossipcache.protocol.messages.membership import MEMBER_DOMAIN
 from gossipcache.protocol.signing import Identity, verify
 from sim.injection.extremes import extreme, spoilt
@@ -26,13 +26,13 @@ def test_a_statement_is_changed_and_signed_anew() -> None:
     rng, identity = Random(1), Identity(bytes(32))
     payload = cbor2.dumps([7, "name", b"id"], canonical=True)
     said = identity.sign(MEMBER_DOMAIN, payload)
-    message = DecisionNews(signing_keys=said, policy=said)
+    message = PolicyUpdate(signing_keys=said, policy=said)
     signed = refused = 0
     for _ in range(200):
         changed = spoilt(encode(message), identity, rng)
         assert changed != encode(message)
         try:
-            news = decode(changed, DecisionNews)
+            news = decode(changed, PolicyUpdate)
             found = {verify(one, MEMBER_DOMAIN) for one in (news.signing_keys, news.policy)}
             signed += found != {payload}
         except (IntegrityError, ProtocolError):

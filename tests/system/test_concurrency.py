@@ -9,8 +9,13 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from gossipcache.errors import NoSpace, NotPermitted, VersionUnsupported
-from gossipcache.system.concurrency import MAX_DELAY_S, attempt, contained, keep_running
+from gossipcache.errors import NoSpace, NotPermitted, UnsupportedVersion
+from gossipcache.system.concurrency import (
+    MAX_RESTART_DELAY_S,
+    log_errors,
+    run_and_log_errors,
+    supervise,
+)
 from gossipcache.system.metrics import Metrics
 
 
@@ -25,9 +30,9 @@ async def test_a_loop_that_fails_runs_again_after_growing_pauses(
             raise OSError(errno.ENOSPC, "full")
 
     start = trio.current_time()
-    await keep_running(metrics, "a loop", loop)
+    await supervise(metrics, "a loop", loop)
     pauses = [later - earlier for earlier, later in pairwise(begun_at)]
-    assert pauses == [1, 2, 4, 8, 16, 32, MAX_DELAY_S, MAX_DELAY_S]
+    assert pauses == [1, 2, 4, 8, 16, 32, MAX_RESTART_DELAY_S, MAX_RESTART_DELAY_S]
     assert begun_at[0] == start
     assert metrics.value("background_refusals") == 8
 
@@ -36,7 +41,7 @@ def test_a_node_that_its_cluster_admits_no_more_has_no_bug(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     metrics = Metrics()
-    with contained(metrics, "looking after deletions"):
+    with log_errors(metrics, "looking after deletions"):
         raise NotPermitted("the certificate was replaced")
     assert metrics.value("background_bugs") == 0
     assert "looking after deletions stopped (the certificate was replaced" in caplog.text
@@ -49,11 +54,11 @@ async def test_after_a_good_time_the_pauses_are_short_again(autojump_clock: Mock
         begun_at.append(trio.current_time())
         if len(begun_at) == 5:
             return
-        await trio.sleep(2 * MAX_DELAY_S if len(begun_at) == 4 else 0.0)
+        await trio.sleep(2 * MAX_RESTART_DELAY_S if len(begun_at) == 4 else 0.0)
         ended_at.append(trio.current_time())
         raise NoSpace("full")
 
-    await keep_running(Metrics(), "a loop", loop)
+    await supervise(Metrics(), "a loop", loop)
     assert begun_at[-1] - ended_at[-1] == 1
 
 
@@ -68,7 +73,7 @@ async def test_a_bug_is_an_error_in_the_log_and_ends_nothing_else(bugs: list[str
     done: list[int] = []
     async with trio.open_nursery() as nursery:
         for number in range(3):
-            nursery.start_soon(attempt, metrics, "some work", work, number)
+            nursery.start_soon(run_and_log_errors, metrics, "some work", work, number)
     assert sorted(done) == [0, 2]
     assert metrics.value("background_bugs") == 1
     assert "ValueError: planted" in bugs.pop()
@@ -87,11 +92,11 @@ async def test_a_cancellation_that_meets_a_failure_goes_on(bugs: list[str]) -> N
             nursery.start_soon(trio.sleep_forever)
 
     with trio.move_on_after(0) as scope:
-        await keep_running(Metrics(), "a loop", loop)
+        await supervise(Metrics(), "a loop", loop)
     assert scope.cancelled_caught
     assert "planted" in bugs.pop()
 
 
 def test_an_error_that_must_end_the_node_does() -> None:
-    with pytest.raises(VersionUnsupported), contained(Metrics(), "work", (VersionUnsupported,)):
-        raise VersionUnsupported("newer")
+    with pytest.raises(UnsupportedVersion), log_errors(Metrics(), "work", (UnsupportedVersion,)):
+        raise UnsupportedVersion("newer")

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossipcache.errors import IntegrityError, NoSpace, UsageError, VersionUnsupported
+from gossipcache.errors import IntegrityError, NoSpace, UnsupportedVersion, UsageError
 from gossipcache.system import journal as journal_module
 from gossipcache.system.journal import MAX_KEY_BYTES, Change, Journal
 from sim.storage.disk import SimDisk, SimFile
@@ -22,9 +22,9 @@ BAD = PurePath("/home/records/journal.bad")
 def durable_disk() -> SimDisk:
     """A disk on which the folder of the log survives a power loss."""
     disk = SimDisk()
-    disk.make_folder(PATH.parent)
+    disk.make_dirs(PATH.parent)
     for folder in PATH.parents:
-        disk.sync_folder(folder)
+        disk.sync_dir(folder)
     return disk
 
 
@@ -194,7 +194,7 @@ def test_a_newer_format_is_refused_and_left_alone() -> None:
     newer[len(b"gossipcache-log") + 1] = 2
     disk.put(PATH, bytes(newer))
 
-    with pytest.raises(VersionUnsupported, match="format 2"):
+    with pytest.raises(UnsupportedVersion, match="format 2"):
         opened(disk)
     assert content_of(disk) == bytes(newer)
 
@@ -269,11 +269,11 @@ def test_a_write_counts_even_if_there_is_no_room_to_compact(
     fill(disk, 3000)
     for number in range(65):
         log.put(b"counter", bytes([number]) * 10)
-    assert disk.list_folder(PATH.parent) == [PATH.name], "nothing half made takes up room"
+    assert disk.list_dir(PATH.parent) == [PATH.name], "nothing half made takes up room"
     disk.medium.capacity_bytes = 2**30
     for number in range(200):
         log.put(b"counter", bytes([number]) * 10)
-    assert disk.stamp(PATH).size < 8192  # type: ignore[union-attr]
+    assert disk.stat(PATH).size < 8192  # type: ignore[union-attr]
     assert Journal.open(disk.crash(), PATH).get(b"counter") == bytes([199]) * 10
 
 
@@ -285,7 +285,7 @@ def test_after_a_compaction_whose_name_is_not_durable_nothing_is_lost(
     log = Journal.open(disk, PATH)
     log.put(b"a", b"1")
     with monkeypatch.context() as failing:
-        failing.setattr(disk, "sync_folder", fails)
+        failing.setattr(disk, "sync_dir", fails)
         with pytest.raises(OSError, match="no folder"):
             log.compact()
     log.put(b"b", b"2")
@@ -300,7 +300,7 @@ def test_a_process_killed_in_a_compaction_costs_the_next_one_nothing(
     log = opened(disk)
     log.put(b"a", b"1")
     with monkeypatch.context() as killed:
-        killed.setattr(disk, "sync_folder", fails)
+        killed.setattr(disk, "sync_dir", fails)
         with pytest.raises(OSError, match="no folder"):
             log.compact()
     disk = disk.crash(power_loss=False)

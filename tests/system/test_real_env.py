@@ -69,7 +69,7 @@ async def test_each_step_of_a_queue_is_told_as_it_ends() -> None:
             released.set()
 
     queue.append(lambda: int(released.wait(10)))
-    await ThreadWorkers().run_each(queue, done)
+    await ThreadWorkers().drain_queue(queue, done)
     assert told[0] == told[1] != loop
     assert told[2:] == [True, -1]
 
@@ -87,7 +87,7 @@ async def test_a_queue_makes_room_for_other_work() -> None:
 
     queue: deque[Callable[[], str]] = deque((step, step))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(workers.run_each, queue, told.append)
+        nursery.start_soon(workers.drain_queue, queue, told.append)
         await trio.testing.wait_all_tasks_blocked()
         nursery.start_soon(other)
         await trio.testing.wait_all_tasks_blocked()
@@ -99,7 +99,7 @@ async def test_a_step_that_fails_leaves_those_behind_it_in_the_queue() -> None:
     told: list[float] = []
     queue: deque[Callable[[], float]] = deque((lambda: 1, lambda: 1 / 0, lambda: 2))
     with pytest.raises(ZeroDivisionError):
-        await ThreadWorkers().run_each(queue, told.append)
+        await ThreadWorkers().drain_queue(queue, told.append)
     assert (told, len(queue)) == ([1], 1)
 
 
@@ -110,20 +110,20 @@ def test_a_lane_does_its_steps_in_order_beside_who_gives_them() -> None:
         released.wait(10)
         done.append("first")
 
-    with ThreadWorkers().lane() as lane:
-        lane.do(first)
+    with ThreadWorkers().serial_worker() as lane:
+        lane.submit(first)
         assert not done
         released.set()
-        lane.do(lambda: done.append("second"))
+        lane.submit(lambda: done.append("second"))
     assert done == ["first", "second"]
 
 
 def test_the_failure_of_a_step_comes_back_with_the_next() -> None:
-    with ThreadWorkers().lane() as lane:
-        lane.do(lambda: 1 // 0)
+    with ThreadWorkers().serial_worker() as lane:
+        lane.submit(lambda: 1 // 0)
         with pytest.raises(ZeroDivisionError):
-            lane.finish()
-        lane.finish()
+            lane.wait()
+        lane.wait()
 
 
 @pytest.mark.parametrize(("files", "most"), [(4096, 2048), (2**20, 2**15), (-1, 2**15)])

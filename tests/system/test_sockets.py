@@ -88,7 +88,7 @@ async def test_a_socket_closes_after_the_last_thread_that_uses_it() -> None:
 
 async def test_a_file_without_a_descriptor_that_is_too_short_is_an_error(tmp_path: Path) -> None:
     disk = SimDisk()
-    disk.make_folder(tmp_path)
+    disk.make_dirs(tmp_path)
     with closing(disk.open(tmp_path / "file", "create")) as file:
         file.write_at(0, b"short")
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
@@ -132,7 +132,7 @@ async def test_a_file_of_which_the_kernel_sends_nothing_is_sent_whole(
     monkeypatch.setattr(os, "sendfile", refuse)
     disk: Disk = OsDisk() if has_descriptor else SimDisk()
     path = tmp_path / "file"
-    disk.make_folder(tmp_path)
+    disk.make_dirs(tmp_path)
     data = bytes(range(256)) * (2 * READ_BYTES // 256) + b"end"
     with closing(disk.open(path, "create")) as file:
         file.write_at(0, data)

@@ -47,7 +47,7 @@ class Shop:
     def write_source(self, name: str, content: bytes) -> PurePath:
         """A file of the user's."""
         path = self.root / name
-        self.disk.make_folder(path.parent)
+        self.disk.make_dirs(path.parent)
         self.disk.remove(path)
         with closing(self.disk.open(path, "create")) as file:
             file.write_at(0, content)

@@ -14,7 +14,7 @@ from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.signing import Identity
-from gossipcache.protocol.swarm import NO_BORDER, Border, PieceReport, Swarm
+from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, ParentSource, PieceReport
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.runner import Downloader
 from gossipcache.transfer.limits import TransferLimits
@@ -83,26 +83,26 @@ class FakeSwarm:
         """The task has been deleted."""
         self._send.close()
 
-    async def parents(self) -> tuple[NodeId, ...]:
+    async def next_parents(self) -> tuple[NodeId, ...]:
         try:
             return await self._receive.receive()
         except trio.EndOfChannel:
             raise TaskNotFound("the task was deleted") from None
 
     @property
-    def border(self) -> Border:
-        return NO_BORDER
+    def cross_zone_plan(self) -> CrossZonePlan:
+        return NO_CROSS_ZONE_PLAN
 
-    def report(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
+    def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
         self.reported.extend(have)
         self.reports.extend(reports)
 
-    def failed(self, parent: NodeId, reason: str) -> None:
+    def report_failure(self, parent: NodeId, reason: str) -> None:
         self.failures.append((parent, reason))
 
     @asynccontextmanager
     async def session(
         self, _signed: SignedManifest, _have: Collection[int]
-    ) -> AsyncIterator[Swarm]:
+    ) -> AsyncIterator[ParentSource]:
         """This swarm as what `Downloads` opens."""
         yield self

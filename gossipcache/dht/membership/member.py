@@ -15,9 +15,9 @@ from gossipcache.protocol.messages.membership import (
     ACCUSATION_DOMAIN,
     MEMBER_DOMAIN,
     Accusation,
+    MemberPhase,
     MemberRecord,
-    Phase,
-    State,
+    MemberState,
     Verdict,
 )
 from gossipcache.protocol.policy import unchecked_admission
@@ -65,7 +65,7 @@ class Member:
     roles: frozenset[str]
     """The roles that it claims and may have."""
     incarnation: int
-    phase: Phase
+    phase: MemberPhase
     protocol_min: int
     protocol_max: int
     zone: str
@@ -79,7 +79,7 @@ class Member:
     """The invite by which the node came. Empty on loopback."""
     mark: int
     """16 bytes that stand for id and incarnation in the digest of a member list."""
-    state: State = "alive"
+    state: MemberState = "alive"
 
     @property
     def is_scheduler(self) -> bool:
@@ -101,7 +101,7 @@ class Member:
         """Whether it is on the ring: a live and active scheduler."""
         return self.is_live and self.phase == "active" and "scheduler" in self.roles
 
-    def in_state(self, state: State) -> Member:
+    def in_state(self, state: MemberState) -> Member:
         """The same member in another state."""
         return replace(self, state=state)
 
@@ -128,7 +128,7 @@ class Profile:
     admission: bytes = b""
     zone: str = ""
 
-    def sign(self, identity: Identity, incarnation: int, phase: Phase) -> Member:
+    def sign(self, identity: Identity, incarnation: int, phase: MemberPhase) -> Member:
         """This node's own signed record at `incarnation`."""
         payload = MemberRecord(
             cluster_id=self.cluster_id,

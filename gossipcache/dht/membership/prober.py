@@ -18,7 +18,7 @@ from gossipcache.dht.membership.table import MemberTable
 from gossipcache.dht.membership.timers import TimerKey, Timers
 from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address, NodeId
-from gossipcache.protocol.messages.membership import Ack, Nack, Ping, PingRequest
+from gossipcache.protocol.messages.membership import Ack, IndirectPing, Nack, Ping
 
 MAX_RELAYS = 256
 _NACK_SHARE = 0.8
@@ -106,7 +106,7 @@ class Prober:
         probe.helpers = tuple(helper.node_id for helper in helpers)
         for helper in helpers:
             self._writer.post(
-                PingRequest, helper.address, helper, sequence=sequence, target=probe.target
+                IndirectPing, helper.address, helper, sequence=sequence, target=probe.target
             )
         self._emit(PingLink(probe.target, sequence))
 
@@ -120,7 +120,7 @@ class Prober:
             self._health.worsen(missing if probe.helpers else 1)
         return probe.target
 
-    def help(self, request: PingRequest, origin: NodeId, source: Address, now: float) -> None:
+    def help(self, request: IndirectPing, origin: NodeId, source: Address, now: float) -> None:
         """Pings the target of `request` on behalf of `origin`."""
         target = self._table.get(NodeId(request.target))
         if target is None or not target.is_live or len(self._relays) >= MAX_RELAYS:

@@ -13,28 +13,28 @@ from gossipcache.dht.membership.effects import Effect
 from gossipcache.dht.membership.member import LastMember, claimed_address
 from gossipcache.dht.membership.swim import SwimCore
 from gossipcache.errors import (
+    DuplicateNodeKey,
     GossipcacheError,
-    KeyInUse,
     NodeUnreachable,
     NotPermitted,
     NotReady,
-    OwnAddress,
     ProtocolError,
+    SelfConnection,
     TimedOut,
-    VersionUnsupported,
+    UnsupportedVersion,
 )
 from gossipcache.model.ids import DNS, Address, NodeId
 from gossipcache.model.results import Problem
 from gossipcache.net.interface import Links, Peer
 from gossipcache.protocol.messages.membership import (
     Accusation,
-    SyncDiff,
-    SyncOpen,
-    SyncOpened,
+    SyncOpenRequest,
+    SyncOpenResponse,
     SyncPush,
-    SyncRange,
+    SyncRangeRequest,
+    SyncRangeResponse,
 )
-from gossipcache.protocol.messages.rpc import REFUSED
+from gossipcache.protocol.messages.rpc import REFUSAL_PREFIX
 from gossipcache.protocol.signing import Signed
 from gossipcache.system.env import Network
 from gossipcache.system.metrics import Metrics
@@ -60,7 +60,7 @@ MAX_COPIES = 16
 """Most copied keys that are reported."""
 _SHOWN = 3
 """Most addresses in one message."""
-_FINAL = (NotPermitted, KeyInUse, VersionUnsupported)
+_FINAL = (NotPermitted, DuplicateNodeKey, UnsupportedVersion)
 """Errors that waiting cannot solve."""
 
 _log = logging.getLogger(__name__)
@@ -102,8 +102,8 @@ class Syncing:
         """Set when another member has answered. Set at once if this node expects no others."""
         self.settled = trio.Event()
         """Set when the node has joined, or when no expected member has answered for a while."""
-        links.handle(SyncOpen, self._answer_open)
-        links.handle(SyncRange, self._answer_range)
+        links.handle(SyncOpenRequest, self._answer_open)
+        links.handle(SyncRangeRequest, self._answer_range)
         links.handle(SyncPush, self._take_push)
 
     def begin(
@@ -168,19 +168,19 @@ class Syncing:
             opening = self._opening(core)
             if isinstance(target, Address):
                 peer, opened = await self._links.request_address(
-                    target, opening, SyncOpened, SYNC_TIMEOUT_S
+                    target, opening, SyncOpenResponse, SYNC_TIMEOUT_S
                 )
                 node = peer.node_id
                 core.seed_answered(target, node)
             else:
                 node = target
-                opened = await self._links.request(node, opening, SyncOpened, SYNC_TIMEOUT_S)
+                opened = await self._links.request(node, opening, SyncOpenResponse, SYNC_TIMEOUT_S)
             if node != core.me.node_id:
                 self.refusal = None
                 await self._compare(core, node, opened, spread=spread)
             if node != core.me.node_id or len(self._seeds) == 1:
                 self._has_joined()
-        except OwnAddress:
+        except SelfConnection:
             if isinstance(target, Address):
                 self._is_own(target)
         except GossipcacheError as error:
@@ -191,7 +191,7 @@ class Syncing:
             self._under_way.discard(target)
 
     async def _compare(
-        self, core: SwimCore, node: NodeId, opened: SyncOpened, *, spread: bool
+        self, core: SwimCore, node: NodeId, opened: SyncOpenResponse, *, spread: bool
     ) -> None:
         """Exchanges what one of the two lists lacks, range by range. `spread`: what `node` sends
         may be new to other members."""
@@ -207,7 +207,7 @@ class Syncing:
         with trio.move_on_after(MAX_SYNC_S):
             while start is not None:
                 asked = push_pull_codec.range_from(core.view, start)
-                found = await self._links.request(node, asked, SyncDiff, SYNC_TIMEOUT_S)
+                found = await self._links.request(node, asked, SyncRangeResponse, SYNC_TIMEOUT_S)
                 take(found.records, found.accusations)
                 for push in push_pull_codec.pushes(core.view, found.wanted):
                     await self._links.notify(node, push)
@@ -218,7 +218,7 @@ class Syncing:
             return
         raise TimedOut(f"the views were not compared within {MAX_SYNC_S:g} s")
 
-    def _opening(self, core: SwimCore, copy: Signed | None = None) -> SyncOpen:
+    def _opening(self, core: SwimCore, copy: Signed | None = None) -> SyncOpenRequest:
         return push_pull_codec.open_sync(
             core.view, self._trust.cluster.cluster_id, self._trust.number, copy
         )
@@ -228,7 +228,9 @@ class Syncing:
     def problems(self) -> tuple[Problem, ...]:
         """Why this node is alone unexpectedly, and which nodes use the same key."""
         now = trio.current_time()
-        copies = [KeyInUse(message) for message, until in self._copies.items() if until > now]
+        copies = [
+            DuplicateNodeKey(message) for message, until in self._copies.items() if until > now
+        ]
         found: list[GossipcacheError] = [*copies]
         if not copies and self._is_alone:
             found.append(self._why_alone())
@@ -237,7 +239,9 @@ class Syncing:
     @property
     def is_copy(self) -> bool:
         """Whether other members refuse this node, since another one runs with its key."""
-        return self._is_alone and any(isinstance(e, KeyInUse) for e in self._failures.values())
+        return self._is_alone and any(
+            isinstance(e, DuplicateNodeKey) for e in self._failures.values()
+        )
 
     @property
     def _is_alone(self) -> bool:
@@ -265,9 +269,9 @@ class Syncing:
             return
         if isinstance(error, NotPermitted):
             self.refusal = error
-        if isinstance(error, KeyInUse):
+        if isinstance(error, DuplicateNodeKey):
             address = target if isinstance(target, Address) else self._awaited.get(target)
-            if address is not None and error.message.startswith(REFUSED):
+            if address is not None and error.message.startswith(REFUSAL_PREFIX):
                 error = _copied_key(self._core.me.address, address)
             self._note_copy(error)
         if target not in self._awaited or not self._is_alone:
@@ -306,7 +310,7 @@ class Syncing:
 
     # Copied keys
 
-    def _note_copy(self, found: KeyInUse) -> None:
+    def _note_copy(self, found: DuplicateNodeKey) -> None:
         now = trio.current_time()
         self._copies = {message: until for message, until in self._copies.items() if until > now}
         if found.message not in self._copies:
@@ -330,7 +334,7 @@ class Syncing:
             self._note_copy(_copied_key(known.address, shown.address))
 
     async def _check_key(self, peer: Peer, record: Signed) -> None:
-        """Raises `KeyInUse` if `peer` has the key of a member that runs elsewhere. If no node
+        """Raises `DuplicateNodeKey` if `peer` has the key of a member that runs elsewhere. If no node
         answers at the old address, the node has only moved."""
         core = self._core
         held = None if core is None else core.table.get(peer.node_id)
@@ -343,7 +347,7 @@ class Syncing:
             if claimed == held.address:
                 return
             other, opened = await self._links.request_address(
-                held.address, self._opening(core, record), SyncOpened, KEY_CHECK_S
+                held.address, self._opening(core, record), SyncOpenResponse, KEY_CHECK_S
             )
             if claimed_address(opened.record) != held.address:
                 return
@@ -371,7 +375,7 @@ class Syncing:
         self._act(core.absorb(records, accusations, trio.current_time(), payer=payer))
         return core
 
-    async def _answer_open(self, peer: Peer, message: SyncOpen) -> SyncOpened:
+    async def _answer_open(self, peer: Peer, message: SyncOpenRequest) -> SyncOpenResponse:
         if message.cluster_id != self._trust.cluster.cluster_id:
             raise NotPermitted("the nodes belong to different clusters")
         if message.record.signer != peer.node_id:
@@ -382,7 +386,7 @@ class Syncing:
         view = self.absorb(peer.node_id, [message.record], ()).view
         return push_pull_codec.answer_open(view, message, self._trust.number)
 
-    async def _answer_range(self, _peer: Peer, message: SyncRange) -> SyncDiff:
+    async def _answer_range(self, _peer: Peer, message: SyncRangeRequest) -> SyncRangeResponse:
         return push_pull_codec.diff(self._running.view, message)
 
     async def _take_push(self, peer: Peer, message: SyncPush) -> None:
@@ -393,7 +397,7 @@ def _reason(address: Address, error: GossipcacheError | None) -> str:
     """Why no node at `address` could be joined."""
     if error is None:
         return f"{address} has not answered yet"
-    message = error.message.removeprefix(REFUSED)
+    message = error.message.removeprefix(REFUSAL_PREFIX)
     if isinstance(error, ProtocolError):
         message = f"it is no node of gossipcache ({message})"
     if str(address) in message:
@@ -403,5 +407,5 @@ def _reason(address: Address, error: GossipcacheError | None) -> str:
     return f"{address} answers, but {message}"
 
 
-def _copied_key(one: Address, other: Address) -> KeyInUse:
-    return KeyInUse(f"{min(one, other)} and {max(one, other)} run with the same key")
+def _copied_key(one: Address, other: Address) -> DuplicateNodeKey:
+    return DuplicateNodeKey(f"{min(one, other)} and {max(one, other)} run with the same key")

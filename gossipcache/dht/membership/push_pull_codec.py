@@ -17,15 +17,15 @@ from gossipcache.protocol.messages.membership import (
     MAX_PAGE_BYTES,
     MAX_PAGE_ENTRIES,
     Accusation,
-    LeaseRenewal,
-    LeaseRenewed,
-    State,
-    SyncDiff,
+    LeaseRenewalRequest,
+    LeaseRenewalResponse,
+    MemberState,
     SyncEntry,
-    SyncOpen,
-    SyncOpened,
+    SyncOpenRequest,
+    SyncOpenResponse,
     SyncPush,
-    SyncRange,
+    SyncRangeRequest,
+    SyncRangeResponse,
 )
 from gossipcache.protocol.signing import Signed
 
@@ -34,10 +34,10 @@ _PAST_ALL = b"\xff" * 17
 
 def open_sync(
     view: View, cluster_id: bytes, decision: int = 0, copy: Signed | None = None
-) -> SyncOpen:
+) -> SyncOpenRequest:
     """The first message of a push/pull. `decision` is the number of this node's decision. `copy`:
-    see `SyncOpen`."""
-    return SyncOpen(
+    see `SyncOpenRequest`."""
+    return SyncOpenRequest(
         cluster_id=cluster_id,
         digest=view.table.digest(),
         record=view.me.record,
@@ -46,15 +46,15 @@ def open_sync(
     )
 
 
-def answer_open(view: View, message: SyncOpen, decision: int = 0) -> SyncOpened:
+def answer_open(view: View, message: SyncOpenRequest, decision: int = 0) -> SyncOpenResponse:
     """The answer, after the asker's record was handled."""
     equal = message.digest == view.table.digest()
-    return SyncOpened(equal=equal, record=view.me.record, decision=decision)
+    return SyncOpenResponse(equal=equal, record=view.me.record, decision=decision)
 
 
 def renewed(
-    view: View, peer: NodeId, message: LeaseRenewal, changes: Iterable[NodeId]
-) -> LeaseRenewed:
+    view: View, peer: NodeId, message: LeaseRenewalRequest, changes: Iterable[NodeId]
+) -> LeaseRenewalResponse:
     """The answer to a renewal by `peer`. `changes`: the members that changed lately."""
     held, page = view.table.get(peer), _Page(view)
     if held is not None and held.state != "alive":
@@ -64,7 +64,7 @@ def renewed(
             member = view.table.get(node)
             if member is not None and node != peer and not page.is_full:
                 page.add(member)
-    return LeaseRenewed(
+    return LeaseRenewalResponse(
         digest=view.table.digest(),
         is_known=held is not None and held.incarnation >= message.incarnation,
         records=tuple(page.records),
@@ -72,10 +72,10 @@ def renewed(
     )
 
 
-def range_from(view: View, start: bytes) -> SyncRange:
+def range_from(view: View, start: bytes) -> SyncRangeRequest:
     """The page of this list that begins at the id `start`."""
     members = list(islice(view.table.since(start), MAX_PAGE_ENTRIES + 1))
-    return SyncRange(
+    return SyncRangeRequest(
         start=start,
         end=members[-1].node_id if len(members) > MAX_PAGE_ENTRIES else b"",
         entries=tuple(
@@ -85,7 +85,7 @@ def range_from(view: View, start: bytes) -> SyncRange:
     )
 
 
-def diff(view: View, asked: SyncRange) -> SyncDiff:
+def diff(view: View, asked: SyncRangeRequest) -> SyncRangeResponse:
     """What the asker lacks in this range, and what this list lacks."""
     theirs = {NodeId(entry.node_id): entry for entry in asked.entries}
     page = _Page(view)
@@ -111,7 +111,7 @@ def diff(view: View, asked: SyncRange) -> SyncDiff:
         for node, entry in theirs.items()
         if entry.state in ("alive", "suspect") and view.table.get(node) is None
     ]
-    return SyncDiff(
+    return SyncRangeResponse(
         until=until,
         records=tuple(page.records),
         accusations=tuple(page.accusations),
@@ -160,5 +160,5 @@ class _Page:
         return SyncPush(records=tuple(self.records), accusations=tuple(self.accusations))
 
 
-def _rank(incarnation: int, state: State) -> tuple[int, bool]:
+def _rank(incarnation: int, state: MemberState) -> tuple[int, bool]:
     return incarnation, state in ("dead", "left")

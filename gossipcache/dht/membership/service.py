@@ -53,16 +53,16 @@ from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.membership import (
     Datagram,
     Gossip,
-    LeaseRenewal,
-    LeaseRenewed,
-    LinkPing,
-    LinkPong,
-    Phase,
+    LeaseRenewalRequest,
+    LeaseRenewalResponse,
+    MemberPhase,
+    TcpPingRequest,
+    TcpPingResponse,
 )
-from gossipcache.protocol.messages.rpc import REFUSED
+from gossipcache.protocol.messages.rpc import REFUSAL_PREFIX
 from gossipcache.protocol.signing import Identity, PublicKey
-from gossipcache.system.concurrency import attempt, contained, keep_running
-from gossipcache.system.env import DatagramRefused, Datagrams, Env
+from gossipcache.system.concurrency import log_errors, run_and_log_errors, supervise
+from gossipcache.system.env import DatagramRefused, DatagramSocket, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import SourceBudgets
 
@@ -135,12 +135,12 @@ class MembershipService:
         """Set when another member has answered. Set at once if this node expects no others."""
         self.settled = self._syncing.settled
         """Set when the node has joined, or when no expected member has answered for a while."""
-        links.handle(LinkPing, self._answer_ping)
-        links.handle(LeaseRenewal, self._answer_renewal)
+        links.handle(TcpPingRequest, self._answer_ping)
+        links.handle(LeaseRenewalRequest, self._answer_renewal)
 
     async def run(
         self,
-        datagrams: Datagrams | None,
+        datagrams: DatagramSocket | None,
         advertise: Address | None,
         last_members: tuple[LastMember, ...] = (),
         *,
@@ -185,10 +185,10 @@ class MembershipService:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 keep_time = partial(self._keep_time, core)
-                nursery.start_soon(keep_running, self._metrics, "the membership's clock", keep_time)
+                nursery.start_soon(supervise, self._metrics, "the membership's clock", keep_time)
                 if datagrams is not None:
                     receive = partial(self._receive, core, datagrams)
-                    nursery.start_soon(keep_running, self._metrics, "the datagrams", receive)
+                    nursery.start_soon(supervise, self._metrics, "the datagrams", receive)
                 task_status.started()
         finally:
             self._nursery = self._transport.datagrams = None
@@ -307,7 +307,7 @@ class MembershipService:
         found, refusal = self._syncing.problems(), self._syncing.refusal
         is_cut_off = self._core.is_cut_off(trio.current_time())
         if refusal is not None and not found and (is_cut_off or self._core.table.is_alone):
-            reason = refusal.message.removeprefix(REFUSED)
+            reason = refusal.message.removeprefix(REFUSAL_PREFIX)
             message = f"the cluster does not admit this node any more ({reason})"
             return (Problem(refusal.code, message, refusal.hint),)
         return (*found, CUT_OFF) if is_cut_off else found
@@ -339,7 +339,7 @@ class MembershipService:
             await self._changed.wait()
         return self.version
 
-    def _enter(self, phase: Phase) -> None:
+    def _enter(self, phase: MemberPhase) -> None:
         if self._core is not None:
             self._act(self._core.enter(phase, trio.current_time()))
 
@@ -368,7 +368,9 @@ class MembershipService:
 
     def _spawn(self, work: Callable[..., Awaitable[None]], *args: object) -> None:
         if self._nursery is not None:
-            self._nursery.start_soon(attempt, self._metrics, "a word with a member", work, *args)
+            self._nursery.start_soon(
+                run_and_log_errors, self._metrics, "a word with a member", work, *args
+            )
 
     def _note(self, member: Member) -> None:
         if member.owns_keys != (member.node_id in self._owners):
@@ -407,7 +409,7 @@ class MembershipService:
         if due != self._due:
             self._due = self._rest.deadline = due
 
-    async def _receive(self, core: SwimCore, datagrams: Datagrams) -> None:
+    async def _receive(self, core: SwimCore, datagrams: DatagramSocket) -> None:
         while True:
             try:
                 message, source = await self._transport.receive(datagrams)
@@ -415,7 +417,7 @@ class MembershipService:
                 self._act(core.address_refused(refusal.address, trio.current_time()))
             else:
                 # A bug in the handling of one datagram must not stop the others.
-                with contained(self._metrics, f"a datagram from {source}"):
+                with log_errors(self._metrics, f"a datagram from {source}"):
                     self._act(core.receive(message, source, trio.current_time()))
 
     # Datagrams of other services
@@ -435,7 +437,7 @@ class MembershipService:
     async def _ping_link(self, node: NodeId, sequence: int) -> None:
         timeout_s = self._config.swim.probe_interval_s
         try:
-            await self._links.request(node, LinkPing(), LinkPong, timeout_s)
+            await self._links.request(node, TcpPingRequest(), TcpPingResponse, timeout_s)
         except GossipcacheError:
             return
         if self._core is not None:
@@ -445,7 +447,9 @@ class MembershipService:
         core, timeout_s = self._core, LEASE_TIMEOUT_S
         assert core is not None
         try:
-            answer = await self._links.request(node, core.renewal(), LeaseRenewed, timeout_s)
+            answer = await self._links.request(
+                node, core.renewal(), LeaseRenewalResponse, timeout_s
+            )
         except GossipcacheError as error:
             if isinstance(error, NotPermitted):
                 self._syncing.refusal = error
@@ -454,15 +458,17 @@ class MembershipService:
             self._syncing.refusal = None
             self._act(core.lease_renewed(node, answer, trio.current_time()))
 
-    async def _answer_renewal(self, peer: Peer, message: LeaseRenewal) -> LeaseRenewed:
+    async def _answer_renewal(
+        self, peer: Peer, message: LeaseRenewalRequest
+    ) -> LeaseRenewalResponse:
         if self._core is None:
             raise NotReady("the node is starting")
         answer, effects = self._core.renew(peer.node_id, message, trio.current_time())
         self._act(effects)
         return answer
 
-    async def _answer_ping(self, _peer: Peer, _message: LinkPing) -> LinkPong:
-        return LinkPong()
+    async def _answer_ping(self, _peer: Peer, _message: TcpPingRequest) -> TcpPingResponse:
+        return TcpPingResponse()
 
 
 def _deadline(core: SwimCore) -> float:
@@ -479,7 +485,7 @@ class Transport:
         self._hearers: dict[type, Callable[[Any], None]] = {}
         self._senders: OrderedDict[Address, PublicKey] = OrderedDict()
         """The keys of the last senders, since an answer can go to a node that is no member yet."""
-        self.datagrams: Datagrams | None = None
+        self.datagrams: DatagramSocket | None = None
         """None while the node has no network. Messages are then lost."""
 
     def hear(self, kind: type[M], handler: Callable[[M], None]) -> None:
@@ -501,7 +507,7 @@ class Transport:
         except OSError:
             self._metrics.count("datagram_errors")
 
-    async def receive(self, datagrams: Datagrams) -> tuple[Datagram, Address]:
+    async def receive(self, datagrams: DatagramSocket) -> tuple[Datagram, Address]:
         """The next message for membership, and its source. Other messages go to their handlers.
         Raises `DatagramRefused`."""
         while True:
@@ -556,7 +562,7 @@ async def keep_contacts(links: Links, membership: MembershipService, me: NodeId)
 
     async def ping(node: NodeId) -> None:
         with suppress(GossipcacheError):
-            await links.request(node, LinkPing(), LinkPong, PING_TIMEOUT_S)
+            await links.request(node, TcpPingRequest(), TcpPingResponse, PING_TIMEOUT_S)
 
     while True:
         seen, called = membership.version, contacts()

@@ -17,7 +17,7 @@ from gossipcache.dht.membership.member import MAX_LAST_MEMBERS, LastMember
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import NODE_ID_BYTES, NodeId, parse_address
 from gossipcache.system.env import Env
-from gossipcache.system.filesystem import write_file
+from gossipcache.system.filesystem import write_file_atomically
 
 FILE_NAME = "members.json"
 SETTLE_S = 0.2
@@ -84,7 +84,7 @@ class LastMembers:
 
     def _read(self) -> tuple[LastMember, ...] | None:
         disk = self._env.disk
-        if disk.stamp(self._path) is None:
+        if disk.stat(self._path) is None:
             return ()
         file = disk.open(self._path, "read")
         try:
@@ -108,7 +108,9 @@ class LastMembers:
                 for member in members
             ],
         }
-        write_file(self._env.disk, self._path, json.dumps(fields, indent=1).encode() + b"\n")
+        write_file_atomically(
+            self._env.disk, self._path, json.dumps(fields, indent=1).encode() + b"\n"
+        )
 
 
 def _member_of(fields: dict[str, object]) -> LastMember:

@@ -35,7 +35,7 @@ from gossipcache.dht.membership.timers import Timers
 from gossipcache.errors import NotPermitted
 from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address, NodeId, node_id_of
-from gossipcache.protocol.messages.membership import Accusation, Phase, Verdict
+from gossipcache.protocol.messages.membership import Accusation, MemberPhase, Verdict
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.system.metrics import Metrics
 
@@ -282,7 +282,7 @@ class View:
         self._profile = replace(self._profile, address=address)
         self.enter(self.me.phase)
 
-    def enter(self, phase: Phase) -> None:
+    def enter(self, phase: MemberPhase) -> None:
         """This node joins, becomes active or leaves, and says so."""
         self._sign(self.me.incarnation + 1, phase)
 
@@ -355,7 +355,7 @@ class View:
             self._identity, self._profile.cluster_id, held.node_id, held.incarnation, verdict
         )
 
-    def _sign(self, incarnation: int, phase: Phase) -> None:
+    def _sign(self, incarnation: int, phase: MemberPhase) -> None:
         self._put(self._verifier.own(self._profile.sign(self._identity, incarnation, phase)))
         self.queue.add_record(self.me.node_id, self.me.record)
 

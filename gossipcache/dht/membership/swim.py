@@ -36,12 +36,12 @@ from gossipcache.protocol.messages.membership import (
     Ack,
     Datagram,
     Gossip,
-    LeaseRenewal,
-    LeaseRenewed,
+    IndirectPing,
+    LeaseRenewalRequest,
+    LeaseRenewalResponse,
+    MemberPhase,
     Nack,
-    Phase,
     Ping,
-    PingRequest,
 )
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.system.metrics import Metrics
@@ -159,7 +159,7 @@ class SwimCore:
         match message:
             case Ping():
                 self._answer(message, held, source, newer)
-            case PingRequest():
+            case IndirectPing():
                 if self._leases.holds(NodeId(message.target), now):
                     self._writer.post(Ack, source, held, sequence=message.sequence)
                 else:
@@ -250,20 +250,20 @@ class SwimCore:
 
     # Leases
 
-    def renewal(self) -> LeaseRenewal:
+    def renewal(self) -> LeaseRenewalRequest:
         """What this peer tells a scheduler to renew its lease."""
-        return LeaseRenewal(incarnation=self.me.incarnation, digest=self.table.digest())
+        return LeaseRenewalRequest(incarnation=self.me.incarnation, digest=self.table.digest())
 
     def renew(
-        self, peer: NodeId, message: LeaseRenewal, now: float
-    ) -> tuple[LeaseRenewed, list[Effect]]:
+        self, peer: NodeId, message: LeaseRenewalRequest, now: float
+    ) -> tuple[LeaseRenewalResponse, list[Effect]]:
         """Renews the lease of `peer`. Returns the answer."""
         self._leases.renewed(peer, now)
         self.view.answered(peer, now)
         answer = push_pull_codec.renewed(self.view, peer, message, self._leases.changes(now))
         return answer, self._finish(now)
 
-    def lease_renewed(self, node: NodeId, answer: LeaseRenewed, now: float) -> list[Effect]:
+    def lease_renewed(self, node: NodeId, answer: LeaseRenewalResponse, now: float) -> list[Effect]:
         """The scheduler `node` has renewed the lease of this peer."""
         self._heard_at = self._renewed_at = now
         self._take_in(answer.records, answer.accusations, now, node, spread=False)
@@ -320,7 +320,7 @@ class SwimCore:
         """`node` has the address of a seed. The seed is not tried again while that node is live."""
         self._anti_entropy.seed_answered(address, node)
 
-    def enter(self, phase: Phase, now: float) -> list[Effect]:
+    def enter(self, phase: MemberPhase, now: float) -> list[Effect]:
         """Changes the phase of this node, and tells others."""
         if self.me.phase != phase:
             self.view.enter(phase)

@@ -20,36 +20,36 @@ from msgspec.structs import replace
 from gossipcache.dht.ring import Ring
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import (
-    ANSWER_BYTES,
+    MAX_RESPONSE_ROWS_BYTES,
     CompactRecord,
     Message,
     decode,
     decode_unsigned,
     encode,
     encode_plain,
-    fitting,
+    take_page,
 )
 from gossipcache.protocol.manifest import Count
 from gossipcache.protocol.messages.paxos import (
     NO_BALLOT,
     NO_RING,
-    AcceptRegisters,
     Ballot,
-    CopiedRegister,
-    CopyRegisters,
-    Greet,
-    Greeted,
-    Members,
-    NumberedRing,
-    PrepareRegisters,
+    PaxosAcceptRequest,
+    PaxosPrepareRequest,
+    PaxosReadRequest,
+    PaxosResponse,
     Proposal,
-    ReadRegisters,
     Register,
-    RegisterAnswer,
-    RegistersAnswer,
-    RegistersCopied,
+    RegisterResult,
+    RingExchangeRequest,
+    RingExchangeResponse,
+    RingMembers,
+    StateTransferRequest,
+    StateTransferResponse,
+    TransferredRegister,
+    VersionedRing,
 )
-from gossipcache.protocol.messages.records import MAX_HISTORY, RecordValue
+from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, RecordValue
 
 MAX_SCANNED = 5000
 """A question for copies looks at so many records, so that other work goes on."""
@@ -113,13 +113,13 @@ def encoded(value: RecordValue) -> bytes:
 class State(CompactRecord, frozen=True):
     """What a scheduler stores beside the records."""
 
-    ring: NumberedRing = NO_RING
+    ring: VersionedRing = NO_RING
     born: Count = 0
     """The number of the first ring on this disk. The scheduler knows nothing of earlier ones, even
     if they name it: then its disk was lost."""
     is_ready: bool = True
     """Whether all records of this ring are here."""
-    since: tuple[Members, ...] | None = ()
+    since: tuple[RingMembers, ...] | None = ()
     """If not: the rings from the last one on which all records were here to the one before
     `ring`. Records that this scheduler kept on all of these are here. None: no record is."""
     next_ring: Register = Register()
@@ -160,7 +160,7 @@ class Replica:
         """Whether no record has been added since."""
 
     @property
-    def ring(self) -> NumberedRing:
+    def ring(self) -> VersionedRing:
         """The ring of this scheduler."""
         return self.state.ring
 
@@ -221,27 +221,27 @@ class Replica:
     def receive(self, message: Message, sender: NodeId) -> Message:
         """The answer to a message of a scheduler, also of this one."""
         match message:
-            case Greet():
+            case RingExchangeRequest():
                 self.meet(sender, message.ring)
-                return Greeted(ring=self.ring, is_ready=self.state.is_ready)
-            case CopyRegisters():
+                return RingExchangeResponse(ring=self.ring, is_ready=self.state.is_ready)
+            case StateTransferRequest():
                 return self._copy(message, sender)
-        assert isinstance(message, ReadRegisters | PrepareRegisters | AcceptRegisters)
+        assert isinstance(message, PaxosReadRequest | PaxosPrepareRequest | PaxosAcceptRequest)
         if not self._is_on(message.ring):
-            return RegistersAnswer(ring=self.ring)
-        answers: Iterable[RegisterAnswer]
+            return PaxosResponse(ring=self.ring)
+        answers: Iterable[RegisterResult]
         match message:
-            case ReadRegisters(keys=keys):
+            case PaxosReadRequest(keys=keys):
                 answers = map(self._read, keys)
-            case PrepareRegisters(keys=keys, ballot=ballot):
+            case PaxosPrepareRequest(keys=keys, ballot=ballot):
                 answers = (self._prepare(key, ballot) for key in keys)
-            case AcceptRegisters(proposals=proposals, ballot=ballot):
+            case PaxosAcceptRequest(proposals=proposals, ballot=ballot):
                 answers = (self._accept(one, ballot) for one in proposals)
-        return RegistersAnswer(answers=fitting(answers, _size_bytes))
+        return PaxosResponse(answers=take_page(answers, _size_bytes))
 
-    def _is_on(self, ring: NumberedRing) -> bool:
+    def _is_on(self, ring: VersionedRing) -> bool:
         self.adopt(ring)
-        return ring.name == self.ring.name
+        return ring.ring_id == self.ring.ring_id
 
     def find(self, key: bytes) -> Register:
         """What is stored of a record, or of the next ring."""
@@ -249,29 +249,29 @@ class Replica:
             return self.state.next_ring
         return self.registers.get(TaskId(key)) or Register(promised=self.state.floor)
 
-    def _read(self, key: bytes) -> RegisterAnswer:
-        return RegisterAnswer(self.is_ready(key), self.find(key))
+    def _read(self, key: bytes) -> RegisterResult:
+        return RegisterResult(self.is_ready(key), self.find(key))
 
-    def _prepare(self, key: bytes, ballot: Ballot) -> RegisterAnswer:
+    def _prepare(self, key: bytes, ballot: Ballot) -> RegisterResult:
         known = self.find(key)
         if not self.is_ready(key) or ballot <= known.promised:
-            return RegisterAnswer(False, Register(promised=known.promised))
+            return RegisterResult(False, Register(promised=known.promised))
         promised = Register(ballot, known.accepted, known.version, known.value)
         self._store(TaskId(key), promised)
-        return RegisterAnswer(True, promised)
+        return RegisterResult(True, promised)
 
-    def _accept(self, proposal: Proposal, ballot: Ballot) -> RegisterAnswer:
+    def _accept(self, proposal: Proposal, ballot: Ballot) -> RegisterResult:
         key = TaskId(proposal.key)
         known = self.find(key)
         if not self.is_ready(key) or ballot < known.promised:
-            return RegisterAnswer(False, Register(promised=known.promised))
+            return RegisterResult(False, Register(promised=known.promised))
         if proposal.value:
             self._store(key, Register(ballot, ballot, proposal.version, proposal.value))
         else:
             forgotten = max(self.state.forgotten, known.version)
             self._set(floor=max(self.state.floor, ballot), forgotten=forgotten)
             self._drop(key)
-        return RegisterAnswer(True, Register(ballot, ballot))
+        return RegisterResult(True, Register(ballot, ballot))
 
     # Which records are here
 
@@ -284,7 +284,7 @@ class Replica:
             return self.me in replicas_of(members, key)
         return stays(self.me, key, self.state.since, members)
 
-    def adopt(self, ring: NumberedRing) -> bool:
+    def adopt(self, ring: VersionedRing) -> bool:
         """Takes a newer ring. From now on this scheduler refuses the old one. Returns whether it
         did.
 
@@ -295,14 +295,14 @@ class Replica:
         remove it from the ring first. Then the scheduler copies all records again.
         """
         mine = self.ring
-        if ring.name == mine.name or not ring.number:
+        if ring.ring_id == mine.ring_id or not ring.number:
             return False
         if not mine.number and self.me in ring.members:
             return False
         is_next = ring.lineage == mine.lineage and ring.number > mine.number
-        if not (is_next or not mine.number or mine.former in ring.earlier):
+        if not (is_next or not mine.number or mine.as_previous in ring.earlier):
             return False
-        is_direct = ring.number == mine.number + 1 and {mine.former, *mine.earlier}.issuperset(
+        is_direct = ring.number == mine.number + 1 and {mine.as_previous, *mine.earlier}.issuperset(
             ring.earlier
         )
         since = () if self.state.is_ready else self.state.since
@@ -324,18 +324,18 @@ class Replica:
             self._tidy()
         return True
 
-    def meet(self, other: NodeId, ring: NumberedRing) -> None:
+    def meet(self, other: NodeId, ring: VersionedRing) -> None:
         """Another scheduler shows its ring. If it is a member here and can never take this ring,
         its disk was lost, or is an old one."""
         self.adopt(ring)
         mine = self.ring
-        can_take = ring.lineage == mine.lineage or ring.former in mine.earlier
+        can_take = ring.lineage == mine.lineage or ring.as_previous in mine.earlier
         if other in mine.members and not (ring.number and can_take):
             self.lost.add(other)
 
     def begin(self, lineage: bytes) -> None:
         """Makes the first ring of a cluster, with only this scheduler."""
-        self._set(ring=NumberedRing(1, lineage, (self.me,)), born=1)
+        self._set(ring=VersionedRing(1, lineage, (self.me,)), born=1)
 
     def _tidy(self) -> None:
         """Removes records that no new replica can ask for."""
@@ -344,15 +344,15 @@ class Replica:
             if not any(self.me in replicas_of(members, key) for members in groups):
                 self._drop(key)
 
-    def _copy(self, message: CopyRegisters, asker: NodeId) -> RegistersCopied:
+    def _copy(self, message: StateTransferRequest, asker: NodeId) -> StateTransferResponse:
         if not self._is_on(message.ring):
-            return RegistersCopied(ring=self.ring)
+            return StateTransferResponse(ring=self.ring)
         members, earlier = self.ring.members, self.ring.earlier
         if not message.after and not self._is_sorted:
             # Records that others make from now on are known to two ready replicas.
             self._sorted, self._is_sorted = sorted(self.registers), True
         keys = self._sorted
-        rows: list[CopiedRegister] = []
+        rows: list[TransferredRegister] = []
         size_bytes, start = 0, bisect_right(keys, message.after)
         scanned = keys[start : start + MAX_SCANNED]
         for at, key in enumerate(scanned):
@@ -364,14 +364,14 @@ class Replica:
                 and found.version >= message.newer_than
             ):
                 size_bytes += len(found.value) + ROW_BYTES
-                if rows and size_bytes > ANSWER_BYTES:
+                if rows and size_bytes > MAX_RESPONSE_ROWS_BYTES:
                     return self._copied(rows, scanned[at - 1])
-                rows.append(CopiedRegister(key, found.accepted, found.version, found.value))
+                rows.append(TransferredRegister(key, found.accepted, found.version, found.value))
         return self._copied(rows, scanned[-1] if start + len(scanned) < len(keys) else b"")
 
-    def _copied(self, rows: list[CopiedRegister], until: bytes) -> RegistersCopied:
+    def _copied(self, rows: list[TransferredRegister], until: bytes) -> StateTransferResponse:
         floor, forgotten = self.state.floor, self.state.forgotten
-        return RegistersCopied(
+        return StateTransferResponse(
             rows=tuple(rows),
             until=until,
             floor=floor,
@@ -379,7 +379,7 @@ class Replica:
             born=self.state.born,
         )
 
-    def take_copies(self, copies: Iterable[RegistersCopied]) -> None:
+    def take_copies(self, copies: Iterable[StateTransferResponse]) -> None:
         """All records that this scheduler lacked, as enough others store them. They replace what it
         had before."""
         found: dict[TaskId, list[Register]] = {}
@@ -401,7 +401,7 @@ class Replica:
 
 
 def stays(
-    node: NodeId, key: bytes, since: tuple[Members, ...] | None, members: tuple[bytes, ...]
+    node: NodeId, key: bytes, since: tuple[RingMembers, ...] | None, members: tuple[bytes, ...]
 ) -> bool:
     """Whether `node` was a replica of the record on all rings `since`, and is one among `members`.
 
@@ -426,9 +426,9 @@ def _merged(registers: Sequence[Register]) -> Register:
     for lost in map(value_of, losers):
         if lost is not None:
             lines |= {line.write_id: line for line in lost.history[-1:]}
-    history = sorted(lines.values(), key=lambda line: line.version)[-MAX_HISTORY:]
+    history = sorted(lines.values(), key=lambda line: line.version)[-MAX_HISTORY_ENTRIES:]
     return replace(best, value=encoded(replace(value, history=tuple(history))))
 
 
-def _size_bytes(answer: RegisterAnswer) -> int:
+def _size_bytes(answer: RegisterResult) -> int:
     return len(answer.register.value) + ROW_BYTES

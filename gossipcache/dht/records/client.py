@@ -34,8 +34,8 @@ from gossipcache.errors import (
     NodeUnreachable,
     NotPermitted,
     NotReady,
-    Outdated,
     ProtocolError,
+    StaleVersion,
     TimedOut,
     from_code,
 )
@@ -43,21 +43,21 @@ from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, TaskId, task_id_of
 from gossipcache.net.interface import Links
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
-from gossipcache.protocol.messages.paxos import NO_RING, NumberedRing
+from gossipcache.protocol.messages.paxos import NO_RING, VersionedRing
 from gossipcache.protocol.messages.records import (
-    MAX_TASKS,
+    MAX_TASKS_PER_MESSAGE,
     WRITE_ID_BYTES,
-    AwaitVersion,
     ListedTask,
-    ListTasks,
-    ReadRecords,
-    RecordsRead,
-    RecordsWritten,
-    TaskChange,
+    ListTasksRequest,
+    ListTasksResponse,
+    ReadRecordsRequest,
+    ReadRecordsResponse,
+    RecordChange,
     TaskName,
-    TasksListed,
-    VersionKnown,
-    WriteRecords,
+    WatchRecordRequest,
+    WatchRecordResponse,
+    WriteRecordsRequest,
+    WriteRecordsResponse,
     WriteResult,
 )
 from gossipcache.system.env import Env
@@ -85,7 +85,7 @@ MAX_UNCONFIRMED_S = 24 * 3600.0
 would ever expire in a cluster that has lost the others permanently."""
 
 _TRANSIENT = (Busy, NodeUnreachable, NotReady, ProtocolError, TimedOut)
-Reply = TypeVar("Reply", RecordsRead, RecordsWritten)
+Reply = TypeVar("Reply", ReadRecordsResponse, WriteRecordsResponse)
 
 
 @dataclass(frozen=True)
@@ -227,7 +227,7 @@ class RecordService:
         return () if self._server is None else self._server.tags(cid)
 
     @property
-    def ring(self) -> NumberedRing:
+    def ring(self) -> VersionedRing:
         """The ring on which the schedulers agreed, as this one knows it."""
         return NO_RING if self._server is None else self._server.replica.ring
 
@@ -267,9 +267,11 @@ class RecordService:
         left = list(dict.fromkeys(task_ids))
         with suppress(TimedOut):
             while left:
-                some = tuple(left[:MAX_TASKS])
+                some = tuple(left[:MAX_TASKS_PER_MESSAGE])
                 sent_at = trio.current_time()
-                answer = await self._ask(ReadRecords(task_ids=some), RecordsRead, deadline)
+                answer = await self._ask(
+                    ReadRecordsRequest(task_ids=some), ReadRecordsResponse, deadline
+                )
                 self.clock.update(
                     estimate_remote_time(self._env, answer.wall_s, sent_at),
                     estimate_remote_time(self._env, answer.latest_wall_s, sent_at),
@@ -316,17 +318,17 @@ class RecordService:
             return
         self._awaited += 1
         try:
-            await self._await_version(AwaitVersion(task_id=task_id, version=version))
+            await self._await_version(WatchRecordRequest(task_id=task_id, version=version))
         finally:
             self._awaited -= 1
 
-    async def _await_version(self, message: AwaitVersion) -> None:
+    async def _await_version(self, message: WatchRecordRequest) -> None:
         limit_s = AWAIT_S + self._config.request_timeout_s
 
         async def ask_owner() -> None:
             for owner in self._around.ring().replicas(TaskId(message.task_id), 1):
                 with suppress(GossipcacheError):
-                    await self._links.request(owner, message, VersionKnown, limit_s)
+                    await self._links.request(owner, message, WatchRecordResponse, limit_s)
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
@@ -349,7 +351,7 @@ class RecordService:
             with trio.move_on_after(self._config.join_wait_s):
                 await self.wait_synced()
         asked = self._around.ring().members or tuple(self._around.schedulers())
-        answers = await self._listed_by(asked, ListTasks(prefix=prefix, after=after))
+        answers = await self._listed_by(asked, ListTasksRequest(prefix=prefix, after=after))
         if not answers:
             raise TimedOut(
                 "no scheduler says which tasks there are",
@@ -379,18 +381,18 @@ class RecordService:
         return Page(tuple(found.values()), until, silent)
 
     async def _listed_by(
-        self, asked: Sequence[NodeId], message: ListTasks
-    ) -> dict[NodeId, TasksListed]:
+        self, asked: Sequence[NodeId], message: ListTasksRequest
+    ) -> dict[NodeId, ListTasksResponse]:
         """The pages of all schedulers but one, or of those that answer in time."""
         after = message.after
-        answers: dict[NodeId, TasksListed] = {}
+        answers: dict[NodeId, ListTasksResponse] = {}
         refusals: list[NotPermitted] = []
 
         async def ask(node: NodeId) -> None:
             while True:
                 try:
                     answer = await self._links.request(
-                        node, message, TasksListed, self._config.request_timeout_s
+                        node, message, ListTasksResponse, self._config.request_timeout_s
                     )
                 except (Busy, NotReady):
                     await trio.sleep(AGAIN_S)
@@ -428,16 +430,16 @@ class RecordService:
     ) -> Published:
         """Publishes a manifest. `sign_again` signs it for a later version, if that is needed.
 
-        `condition` says what may stand there now, see `TaskChange`; by default nothing, or the same
+        `condition` says what may stand there now, see `RecordChange`; by default nothing, or the same
         content, which is then adopted. `seen`: the version that was read before. Raises `Conflict`,
-        `NotPermitted`, `ClocksDiffer`, and `TimedOut`.
+        `NotPermitted`, `ClockSkew`, and `TimedOut`.
         """
         deadline = trio.current_time() + timeout_s
         change = self._change(mine.task_id, manifest=mine.signed, condition=condition, seen=seen)
         for attempt in count(1):
             try:
                 result = await self._write(change, deadline)
-            except Outdated as error:
+            except StaleVersion as error:
                 # Of many writers, others can be faster again and again. So the room grows.
                 mine = sign_again(self.next_version(error.version) + AHEAD_MS * 2**attempt)
                 change = replace(change, manifest=mine.signed)
@@ -445,9 +447,9 @@ class RecordService:
                 return self._published(mine, result)
         raise AssertionError
 
-    def _change(self, task_id: TaskId, **fields: Any) -> TaskChange:
+    def _change(self, task_id: TaskId, **fields: Any) -> RecordChange:
         write_id = self._env.rng.randbytes(WRITE_ID_BYTES)
-        return TaskChange(task_id=task_id, write_id=write_id, **fields)
+        return RecordChange(task_id=task_id, write_id=write_id, **fields)
 
     def _published(self, mine: SignedManifest, result: WriteResult) -> Published:
         if not result.value:
@@ -469,9 +471,9 @@ class RecordService:
         found: dict[TaskId, Published] = {}
 
         async def write(at: int) -> None:
-            request = WriteRecords(changes=tuple(changes[at : at + MAX_WRITTEN]))
+            request = WriteRecordsRequest(changes=tuple(changes[at : at + MAX_WRITTEN]))
             try:
-                answer = await self._ask(request, RecordsWritten, deadline)
+                answer = await self._ask(request, WriteRecordsResponse, deadline)
             except GossipcacheError:
                 return
             for mine, result in zip(manifests[at:], answer.results, strict=False):
@@ -528,18 +530,18 @@ class RecordService:
         stands = None if record is None else record.manifest
         return not result.value or (stands is not None and stands.name == manifest.name)
 
-    async def _write(self, change: TaskChange, deadline: float) -> WriteResult:
+    async def _write(self, change: RecordChange, deadline: float) -> WriteResult:
         """The result of one change. Raises its error."""
-        request = WriteRecords(changes=(replace(change, seen=None),))
-        again = WriteRecords(changes=(replace(change, seen=change.seen or 0),))
+        request = WriteRecordsRequest(changes=(replace(change, seen=None),))
+        again = WriteRecordsRequest(changes=(replace(change, seen=change.seen or 0),))
         while True:
-            answer = await self._ask(request, RecordsWritten, deadline, again)
+            answer = await self._ask(request, WriteRecordsResponse, deadline, again)
             request = again
             for result in answer.results:
                 if not result.code:
                     return result
                 error = from_code(result.code, result.message)
-                if isinstance(error, Outdated):
+                if isinstance(error, StaleVersion):
                     error.version = result.version
                 if not isinstance(error, _TRANSIENT):
                     raise error
@@ -554,10 +556,10 @@ class RecordService:
 
     async def _ask(
         self,
-        request: ReadRecords | WriteRecords,
+        request: ReadRecordsRequest | WriteRecordsRequest,
         kind: type[Reply],
         deadline: float,
-        again: ReadRecords | WriteRecords | None = None,
+        again: ReadRecordsRequest | WriteRecordsRequest | None = None,
     ) -> Reply:
         """The answer of a scheduler. If it is late, the next one is asked too, by the request
         `again`."""
@@ -565,7 +567,7 @@ class RecordService:
         news = trio.Event()
         config = self._config
 
-        async def ask(node: NodeId, request: ReadRecords | WriteRecords) -> None:
+        async def ask(node: NodeId, request: ReadRecordsRequest | WriteRecordsRequest) -> None:
             try:
                 limit_s = config.request_timeout_s
                 outcomes.append(await self._links.request(node, request, kind, limit_s))
@@ -575,8 +577,8 @@ class RecordService:
                 outcomes.append(error)
             news.set()
 
-        is_one_write = isinstance(request, WriteRecords) and len(request.changes) == 1
-        if isinstance(request, ReadRecords):
+        is_one_write = isinstance(request, WriteRecordsRequest) and len(request.changes) == 1
+        if isinstance(request, ReadRecordsRequest):
             task_id, wait_s = request.task_ids[0], config.read_budget_s
         else:  # A busy machine takes longer for many writes, and would do all of them twice.
             task_id = request.changes[0].task_id

@@ -12,7 +12,7 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from gossipcache.dht.records.acceptor import Replica, encoded, replicas_of, value_of
-from gossipcache.errors import ClocksDiffer, Conflict, NotPermitted, Outdated, TimedOut
+from gossipcache.errors import ClockSkew, Conflict, NotPermitted, StaleVersion, TimedOut
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import decode, encode_plain
 from gossipcache.protocol.manifest import (
@@ -29,7 +29,12 @@ from gossipcache.protocol.manifest import (
     with_renewal,
 )
 from gossipcache.protocol.messages.paxos import Register
-from gossipcache.protocol.messages.records import MAX_HISTORY, RecordValue, Revision, TaskChange
+from gossipcache.protocol.messages.records import (
+    MAX_HISTORY_ENTRIES,
+    RecordChange,
+    RecordRevision,
+    RecordValue,
+)
 
 CLOCK_SKEW_MS = 300_000
 """How far ahead the clock of a publisher may be. If it is further behind, the record gets a later
@@ -65,7 +70,7 @@ class TaskRecord:
     manifest: SignedManifest | None
     tombstone: SignedTombstone | None
     version: int
-    history: tuple[Revision, ...]
+    history: tuple[RecordRevision, ...]
 
     @property
     def generation(self) -> int:
@@ -94,7 +99,7 @@ def record_of(value: bytes) -> TaskRecord | None:
 class Write:
     """A change of one record, as its scheduler carries it out."""
 
-    change: TaskChange
+    change: RecordChange
     manifest: SignedManifest | None
     """The manifest in `change`, checked."""
     sender: NodeId
@@ -118,7 +123,7 @@ class Write:
     def apply(self, register: Register) -> Register | None:
         """The new register, None if the record already is as wanted.
 
-        Raises `Conflict`, `NotPermitted`, `ClocksDiffer`, `Outdated` if the manifest must be signed
+        Raises `Conflict`, `NotPermitted`, `ClockSkew`, `StaleVersion` if the manifest must be signed
         for a later version, and `TimedOut` if it is not known whether an earlier try succeeded.
         """
         self.now_s = self.wall_s()
@@ -129,7 +134,7 @@ class Write:
             return None
         if change.seen is None:
             change = self.change = replace(change, seen=register.version)
-        elif len(history) == MAX_HISTORY and change.seen < history[0].version:
+        elif len(history) == MAX_HISTORY_ENTRIES and change.seen < history[0].version:
             raise TimedOut("the record was changed too often to know whether a write succeeded")
         changed = self._changed(value)
         self.is_present = changed is None
@@ -140,8 +145,10 @@ class Write:
             digest, publisher = self.manifest.manifest.digest, self.manifest.publisher
         elif changed.tombstone is None and (renewed := manifest_of(changed)) is not None:
             digest = renewed.manifest.digest
-        revision = Revision(changed.version, int(self.now_s), publisher, digest, change.write_id)
-        changed = replace(changed, history=(*history, revision)[-MAX_HISTORY:])
+        revision = RecordRevision(
+            changed.version, int(self.now_s), publisher, digest, change.write_id
+        )
+        changed = replace(changed, history=(*history, revision)[-MAX_HISTORY_ENTRIES:])
         return Register(version=changed.version, value=encoded(changed))
 
     def _changed(self, value: RecordValue | None) -> RecordValue | None:
@@ -161,10 +168,10 @@ class Write:
         elif not self._may_publish(value, self.manifest):
             return None
         elif version <= last:
-            raise Outdated(f"the record has version {last} already")
+            raise StaleVersion(f"the record has version {last} already")
         # The next version must always be free, also after the highest that the clock allows.
         if version > max(last, self.now_s * 1000) + CLOCK_SKEW_MS:
-            raise ClocksDiffer("the clock of the publisher is ahead of the scheduler's")
+            raise ClockSkew("the clock of the publisher is ahead of the scheduler's")
         if not change.is_restore:
             # A scheduler that was down looks for the latest versions only (`find_missed`).
             version = max(version, int(self.now_s * 1000) - CLOCK_SKEW_MS)
@@ -254,7 +261,7 @@ class Write:
         return RecordValue(version=version, manifest=value.manifest, tombstone=tombstone.signed)
 
 
-def policy_number(change: TaskChange) -> int:
+def policy_number(change: RecordChange) -> int:
     """The number of the charter that the sender of a deletion knew."""
     if change.tombstone is None:
         return 0

@@ -13,14 +13,14 @@ from itertools import chain
 from gossipcache.dht.records.acceptor import Replica, replicas_of
 from gossipcache.dht.records.mutations import record_of
 from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId
-from gossipcache.protocol.codec import ANSWER_BYTES
+from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES
 from gossipcache.protocol.messages.records import (
-    MAX_LISTED,
-    MAX_NAMED_COPIES,
+    MAX_LISTED_HOLDERS,
+    MAX_TASKS_PER_PAGE,
     ListedTask,
-    ListTasks,
+    ListTasksRequest,
+    ListTasksResponse,
     TaskName,
-    TasksListed,
 )
 
 MAX_LEARNED = 200
@@ -58,10 +58,10 @@ class Names:
 
     def page(
         self,
-        message: ListTasks,
+        message: ListTasksRequest,
         now_s: float,
         copies: Callable[[TaskId, bytes], Sequence[NodeId]],
-    ) -> TasksListed:
+    ) -> ListTasksResponse:
         """The next tasks in order, as many as fit into a message. `copies` returns the nodes that
         have all pieces of a manifest."""
         self._sort()
@@ -73,19 +73,21 @@ class Names:
         last = scanned[-1] if start + MAX_SCANNED < len(self._sorted) else None
         before: _Name | None = None
         tasks: list[ListedTask] = []
-        left_bytes = ANSWER_BYTES
+        left_bytes = MAX_RESPONSE_ROWS_BYTES
         for name in scanned:
             if not name[0].startswith(message.prefix):
                 last = None
                 break
             if (task := self._listed(name, now_s, copies)) is not None:
                 left_bytes -= _size_bytes(task)
-                if left_bytes < 0 or len(tasks) == MAX_LISTED:
+                if left_bytes < 0 or len(tasks) == MAX_TASKS_PER_PAGE:
                     last = before
                     break
                 tasks.append(task)
             before = name
-        return TasksListed(tasks=tuple(tasks), until=None if last is None else TaskName(*last[:2]))
+        return ListTasksResponse(
+            tasks=tuple(tasks), until=None if last is None else TaskName(*last[:2])
+        )
 
     def _listed(
         self, name: _Name, now_s: float, copies: Callable[[TaskId, bytes], Sequence[NodeId]]
@@ -108,7 +110,7 @@ class Names:
             manifest.created_at,
             task.publisher,
             len(holders),
-            tuple(holders[:MAX_NAMED_COPIES]),
+            tuple(holders[:MAX_LISTED_HOLDERS]),
         )
 
     def _sort(self) -> None:

@@ -16,15 +16,15 @@ from gossipcache.errors import GossipcacheError, TimedOut
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import (
-    AcceptRegisters,
     Ballot,
-    NumberedRing,
-    PrepareRegisters,
+    PaxosAcceptRequest,
+    PaxosPrepareRequest,
+    PaxosReadRequest,
+    PaxosResponse,
     Proposal,
-    ReadRegisters,
     Register,
-    RegisterAnswer,
-    RegistersAnswer,
+    RegisterResult,
+    VersionedRing,
 )
 
 ATTEMPTS = 8
@@ -87,7 +87,7 @@ class Proposer:
         without an answer are missing in the result."""
         ring = self.replica.ring
         answers = await self._ask(
-            ring, keys, lambda keys: ReadRegisters(ring=ring, keys=tuple(keys))
+            ring, keys, lambda keys: PaxosReadRequest(ring=ring, keys=tuple(keys))
         )
         agreed = {key: _agreed(ring, key, registers) for key, registers in answers.items()}
         found: Results = {key: one for key, one in agreed.items() if one is not None}
@@ -135,7 +135,7 @@ class Proposer:
         promised = await self._ask(
             ring,
             changes,
-            lambda keys: PrepareRegisters(ring=ring, keys=tuple(keys), ballot=ballot),
+            lambda keys: PaxosPrepareRequest(ring=ring, keys=tuple(keys), ballot=ballot),
         )
         results: Results = {}
         proposals: dict[TaskId, Proposal] = {}
@@ -154,7 +154,7 @@ class Proposer:
         stored = await self._ask(
             ring,
             proposals,
-            lambda keys: AcceptRegisters(
+            lambda keys: PaxosAcceptRequest(
                 ring=ring, ballot=ballot, proposals=tuple(proposals[key] for key in keys)
             ),
             everywhere=everywhere,
@@ -165,7 +165,7 @@ class Proposer:
 
     async def _ask(
         self,
-        ring: NumberedRing,
+        ring: VersionedRing,
         keys: Iterable[TaskId],
         message: Callable[[list[TaskId]], Message],
         *,
@@ -196,18 +196,18 @@ class Proposer:
             lambda answers: len(told(answers)) == len(needed),
         )
         for node, answer in answers.items():
-            if isinstance(answer, RegistersAnswer) and answer.ring is not None:
+            if isinstance(answer, PaxosResponse) and answer.ring is not None:
                 self.replica.meet(node, answer.ring)
             for one in _rows(answer):
                 self._counter = max(self._counter, one.register.promised.counter)
         return told(answers)
 
 
-def _rows(answer: Message) -> tuple[RegisterAnswer, ...]:
-    return answer.answers if isinstance(answer, RegistersAnswer) else ()
+def _rows(answer: Message) -> tuple[RegisterResult, ...]:
+    return answer.answers if isinstance(answer, PaxosResponse) else ()
 
 
-def _agreed(ring: NumberedRing, key: TaskId, registers: Collection[Register]) -> Register | None:
+def _agreed(ring: VersionedRing, key: TaskId, registers: Collection[Register]) -> Register | None:
     """The register that a majority of the replicas store, if the answers show it."""
     needed = quorum(replicas_of(ring.members, key))
     for one in registers:

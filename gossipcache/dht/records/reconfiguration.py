@@ -23,14 +23,14 @@ from gossipcache.dht.records.proposer import Proposer
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import decode, encode
 from gossipcache.protocol.messages.paxos import (
-    MAX_EARLIER,
-    CopyRegisters,
-    FormerRing,
-    Greet,
-    Greeted,
-    NumberedRing,
+    MAX_PREVIOUS_RINGS,
+    PreviousRing,
     Register,
-    RegistersCopied,
+    RingExchangeRequest,
+    RingExchangeResponse,
+    StateTransferRequest,
+    StateTransferResponse,
+    VersionedRing,
 )
 
 ALONE_AFTER_S = 6.0
@@ -45,7 +45,7 @@ silence."""
 class NextRing:
     """Makes a ring the next one, unless another ring may be the next one already."""
 
-    ring: NumberedRing
+    ring: VersionedRing
 
     def apply(self, register: Register) -> Register | None:
         """See `Change`."""
@@ -111,13 +111,15 @@ class Agreement:
         able = (NodeId(node) for node in ring.members if node in live and node not in lost)
         return next(able, live[0])
 
-    async def _greet(self, nodes: Iterable[bytes]) -> dict[NodeId, Greeted]:
+    async def _greet(self, nodes: Iterable[bytes]) -> dict[NodeId, RingExchangeResponse]:
         """Exchanges rings with `nodes`, and takes a newer one. Returns the answers."""
-        me, greet = self._replica.me, Greet(ring=self._replica.ring)
+        me, greet = self._replica.me, RingExchangeRequest(ring=self._replica.ring)
         answers = await self._network.ask(
             {NodeId(node): greet for node in nodes if node != me}, lambda _answers: False
         )
-        greeted = {node: one for node, one in answers.items() if isinstance(one, Greeted)}
+        greeted = {
+            node: one for node, one in answers.items() if isinstance(one, RingExchangeResponse)
+        }
         for node, answer in greeted.items():
             self._replica.meet(node, answer.ring)
         return greeted
@@ -125,47 +127,49 @@ class Agreement:
     # The next ring
 
     async def _lead(
-        self, live: tuple[NodeId, ...], greeted: dict[NodeId, Greeted], now: float
+        self, live: tuple[NodeId, ...], greeted: dict[NodeId, RingExchangeResponse], now: float
     ) -> None:
         """Proposes the next ring to the members of the present one."""
         replica = self._replica
         ring = replica.ring
-        foreign: dict[FormerRing, None] = {}
+        foreign: dict[PreviousRing, None] = {}
         for answer in greeted.values():
             if answer.ring.lineage != ring.lineage and answer.ring.number:
                 leader = next((node for node in answer.ring.members if node in live), None)
-                if answer.ring.name > ring.name and leader not in (None, replica.me):
+                if answer.ring.ring_id > ring.ring_id and leader not in (None, replica.me):
                     return  # The leader of that ring takes in this one.
-                foreign |= dict.fromkeys((answer.ring.former, *answer.ring.earlier))
+                foreign |= dict.fromkeys((answer.ring.as_previous, *answer.ring.earlier))
         # A live scheduler may be silent for a moment. One that lost its disk has no ring.
         able = {replica.me, *(node for node, one in greeted.items() if one.ring.number)}
         able |= {NodeId(node) for node in ring.members if node not in greeted}
         members = tuple(node for node in live if node in able - replica.lost)
-        ready = {n for n, one in greeted.items() if one.is_ready and one.ring.name == ring.name}
+        ready = {
+            n for n, one in greeted.items() if one.is_ready and one.ring.ring_id == ring.ring_id
+        }
         if replica.state.is_ready:
             ready.add(replica.me)
         all_ready = ready.issuperset(ring.members)
         if members == ring.members and not foreign and (_is_closed(ring) or not all_ready):
             return
-        earlier = (ring.former, *foreign, *(() if all_ready else ring.earlier))
-        if len(earlier) > MAX_EARLIER:
+        earlier = (ring.as_previous, *foreign, *(() if all_ready else ring.earlier))
+        if len(earlier) > MAX_PREVIOUS_RINGS:
             return  # Records are copied first.
         number = max([ring.number, *(one.number for one in foreign)]) + 1
-        plan = NumberedRing(number, ring.lineage, members, tuple(dict.fromkeys(earlier)))
+        plan = VersionedRing(number, ring.lineage, members, tuple(dict.fromkeys(earlier)))
         decided = (await self._proposer.write_once({RING: NextRing(plan)})).get(RING)
         if isinstance(decided, Register):
-            replica.adopt(decode(decided.value, NumberedRing))
+            replica.adopt(decode(decided.value, VersionedRing))
             self._stuck = None
         elif ring == replica.ring and self._is_stuck(ring, now, ALONE_AFTER_S):
             lineage = self._rng.randbytes(8)
-            replica.adopt(NumberedRing(number, lineage, members, plan.earlier))
+            replica.adopt(VersionedRing(number, lineage, members, plan.earlier))
         await self._greet(replica.ring.members)
 
-    def _is_stuck(self, ring: NumberedRing, now: float, wait_s: float) -> bool:
+    def _is_stuck(self, ring: VersionedRing, now: float, wait_s: float) -> bool:
         """Whether the work for this ring has failed for so long that the live schedulers go on
         alone."""
-        if self._stuck is None or self._stuck[0] != ring.name:
-            self._stuck = ring.name, now
+        if self._stuck is None or self._stuck[0] != ring.ring_id:
+            self._stuck = ring.ring_id, now
         if len(ring.members) < 3:
             wait_s = PAIR_ALONE_AFTER_S
         return self._may_go_alone and now - self._stuck[1] >= wait_s
@@ -178,9 +182,9 @@ class Agreement:
         replica = self._replica
         ring = replica.ring
         sources = {NodeId(node): None for one in ring.earlier for node in one.members}
-        question = CopyRegisters(ring=ring, since=replica.state.since)
+        question = StateTransferRequest(ring=ring, since=replica.state.since)
         pages, done = await self._ask_for_copies(question, sources)
-        if replica.ring.name != ring.name:
+        if replica.ring.ring_id != ring.ring_id:
             return
         is_enough = all(_covers(done, one) for one in ring.earlier)
         is_alone = ring.earlier[0].lineage != ring.lineage or self._is_stuck(
@@ -201,26 +205,26 @@ class Agreement:
         )
         sources = [NodeId(node) for node in ring.members if node != replica.me]
         # Versions are times, and one clock can be ahead while the other is behind.
-        question = CopyRegisters(ring=ring, newer_than=max(0, newest - 2 * CLOCK_SKEW_MS))
+        question = StateTransferRequest(ring=ring, newer_than=max(0, newest - 2 * CLOCK_SKEW_MS))
         pages, done = await self._ask_for_copies(question, sources)
-        if replica.ring.name != ring.name or not done.keys() >= set(sources):
+        if replica.ring.ring_id != ring.ring_id or not done.keys() >= set(sources):
             return None
         rows = (row for page in pages for row in page.rows)
         return [TaskId(row.key) for row in rows if row.accepted > replica.find(row.key).accepted]
 
     async def _ask_for_copies(
-        self, first: CopyRegisters, sources: Iterable[NodeId]
-    ) -> tuple[list[RegistersCopied], dict[NodeId, int]]:
+        self, first: StateTransferRequest, sources: Iterable[NodeId]
+    ) -> tuple[list[StateTransferResponse], dict[NodeId, int]]:
         """Asks until each source has sent its last page, or is silent. Also returns the sources
         that did, each with the first ring that it knows."""
         questions = dict.fromkeys(sources, first)
-        pages: list[RegistersCopied] = []
+        pages: list[StateTransferResponse] = []
         done: dict[NodeId, int] = {}
         while questions:
             answers = await self._network.ask(questions, lambda _answers: False)
             questions = {}
             for node, answer in answers.items():
-                if not isinstance(answer, RegistersCopied):
+                if not isinstance(answer, StateTransferResponse):
                     continue
                 if answer.ring is not None:
                     self._replica.adopt(answer.ring)
@@ -233,12 +237,12 @@ class Agreement:
         return pages, done
 
 
-def _is_closed(ring: NumberedRing) -> bool:
+def _is_closed(ring: VersionedRing) -> bool:
     """Whether nobody copies from other schedulers than those of this ring."""
     return all(one.members == ring.members for one in ring.earlier)
 
 
-def _covers(done: dict[NodeId, int], ring: FormerRing) -> bool:
+def _covers(done: dict[NodeId, int], ring: PreviousRing) -> bool:
     """Whether a majority of the replicas of each record have answered. One of three may be missing.
     `done` has the sources with the first ring that they know."""
     silent = sum(done.get(NodeId(node), ring.number + 1) > ring.number for node in ring.members)

@@ -43,40 +43,40 @@ from gossipcache.dht.ring import REPLICAS, Ring
 from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, NotPermitted, NotReady
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import Links, Peer
-from gossipcache.protocol.codec import Message, encode, fitting
+from gossipcache.protocol.codec import Message, encode, take_page
 from gossipcache.protocol.manifest import SignedManifest, open_manifest
 from gossipcache.protocol.messages.diagnostics import (
-    MAX_CHANGED,
+    MAX_CHANGED_TASKS,
     ChangedTask,
-    ChangesListed,
-    ListChanges,
+    ListChangesRequest,
+    ListChangesResponse,
 )
 from gossipcache.protocol.messages.paxos import (
-    AcceptRegisters,
-    CopyRegisters,
-    Greet,
-    Greeted,
-    PrepareRegisters,
-    ReadRegisters,
+    PaxosAcceptRequest,
+    PaxosPrepareRequest,
+    PaxosReadRequest,
+    PaxosResponse,
     Register,
-    RegistersAnswer,
-    RegistersCopied,
+    RingExchangeRequest,
+    RingExchangeResponse,
+    StateTransferRequest,
+    StateTransferResponse,
 )
 from gossipcache.protocol.messages.records import (
-    MAX_TASKS,
-    AwaitVersion,
-    ListTasks,
-    ReadRecords,
-    RecordsRead,
-    RecordsWritten,
-    TaskChange,
+    MAX_TASKS_PER_MESSAGE,
+    ListTasksRequest,
+    ListTasksResponse,
+    ReadRecordsRequest,
+    ReadRecordsResponse,
+    RecordChange,
     TaskName,
-    TasksListed,
-    VersionKnown,
-    WriteRecords,
+    WatchRecordRequest,
+    WatchRecordResponse,
+    WriteRecordsRequest,
+    WriteRecordsResponse,
     WriteResult,
 )
-from gossipcache.system.concurrency import keep_running
+from gossipcache.system.concurrency import supervise
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 
@@ -106,11 +106,11 @@ MAX_SCANNED = 10_000
 """So many records are looked at before other work goes on. This takes about 3 ms."""
 
 _ANSWERS: dict[type[Message], type[Message]] = {
-    ReadRegisters: RegistersAnswer,
-    PrepareRegisters: RegistersAnswer,
-    AcceptRegisters: RegistersAnswer,
-    CopyRegisters: RegistersCopied,
-    Greet: Greeted,
+    PaxosReadRequest: PaxosResponse,
+    PaxosPrepareRequest: PaxosResponse,
+    PaxosAcceptRequest: PaxosResponse,
+    StateTransferRequest: StateTransferResponse,
+    RingExchangeRequest: RingExchangeResponse,
 }
 
 
@@ -185,11 +185,11 @@ class RecordServer:
         self._reset()
         for kind in _ANSWERS:
             links.handle(kind, self._on_scheduler)
-        links.handle(ReadRecords, self._read)
-        links.handle(WriteRecords, self._write)
-        links.handle(AwaitVersion, self._await_version)
-        links.handle(ListTasks, self._list_tasks)
-        links.handle(ListChanges, self._list_changes)
+        links.handle(ReadRecordsRequest, self._read)
+        links.handle(WriteRecordsRequest, self._write)
+        links.handle(WatchRecordRequest, self._await_version)
+        links.handle(ListTasksRequest, self._list_tasks)
+        links.handle(ListChangesRequest, self._list_changes)
 
     def _reset(self) -> None:
         self.replica = Replica(self._me)
@@ -199,7 +199,7 @@ class RecordServer:
         self._agreement = Agreement(self._proposer, self._around.schedulers)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keeps records until cancelled. Raises `VersionUnsupported` for a journal of a newer
+        """Keeps records until cancelled. Raises `UnsupportedVersion` for a journal of a newer
         version, and `OSError`, also if the journal has gone bad. The next run then copies the
         records from other schedulers."""
         self._reset()
@@ -211,7 +211,7 @@ class RecordServer:
                     ("the repair of records", self._repair),
                     ("the agreement on the ring", self._agree),
                 ):
-                    self._nursery.start_soon(keep_running, self._metrics, what, loop)
+                    self._nursery.start_soon(supervise, self._metrics, what, loop)
                 await self._log.damaged.wait()
                 raise OSError("the journal of the records has gone bad")
         finally:
@@ -236,13 +236,13 @@ class RecordServer:
             try:
                 kind = _ANSWERS[type(message)]
                 answers[node] = answer = await self._links.request(node, message, kind, ASK_S)
-                if isinstance(answer, RegistersAnswer):
+                if isinstance(answer, PaxosResponse):
                     wall_s = estimate_remote_time(self._env, answer.wall_s, sent_at)
                     self._clocks[node] = trio.current_time(), wall_s
             except (GossipcacheError, OSError):
                 self._metrics.count("scheduler_requests_failed")
             finally:
-                if isinstance(message, AcceptRegisters):
+                if isinstance(message, PaxosAcceptRequest):
                     self._note_incomplete(_not_stored(message, answers.get(node)))
                 left -= 1
                 news.set()
@@ -265,7 +265,7 @@ class RecordServer:
             raise NotPermitted("only schedulers may send this message")
         if self._nursery is None:
             raise NotReady("this scheduler is starting or stopping")
-        proposals = message.proposals if isinstance(message, AcceptRegisters) else ()
+        proposals = message.proposals if isinstance(message, PaxosAcceptRequest) else ()
         before = {
             TaskId(one.key): self.replica.find(one.key) for one in proposals if one.key != RING
         }
@@ -279,7 +279,7 @@ class RecordServer:
                 self._around.on_over(key)
         if known != (self.replica.ring, self.replica.lost):
             self.wake()
-        if isinstance(answer, RegistersAnswer):
+        if isinstance(answer, PaxosResponse):
             return replace(answer, wall_s=int(self._env.wall_time()))
         return answer
 
@@ -330,7 +330,7 @@ class RecordServer:
             await trio.sleep(REPAIR_INTERVAL_S)
             if not self._agreement.is_settled:
                 self.wake()  # The answer to a request can show another ring.
-            keys = tuple(islice(self._incomplete, MAX_TASKS))
+            keys = tuple(islice(self._incomplete, MAX_TASKS_PER_MESSAGE))
             complete = await self._proposer.complete(keys)
             for key in keys:
                 self._incomplete.pop(key, None)
@@ -347,23 +347,23 @@ class RecordServer:
                 self._made.clear()
                 self._made_by_invite.clear()
             keys = due(self.replica, self._env.wall_time() - TOMBSTONE_S)
-            for at in range(0, len(keys), MAX_TASKS):
+            for at in range(0, len(keys), MAX_TASKS_PER_MESSAGE):
                 # By its own clock alone, a scheduler could forget tasks that others still need.
                 await self._proposer.forget(
-                    keys[at : at + MAX_TASKS],
+                    keys[at : at + MAX_TASKS_PER_MESSAGE],
                     lambda register: was_over(register, self._wall_s() - TOMBSTONE_S),
                 )
 
     # All nodes
 
-    async def _await_version(self, _peer: Peer, message: AwaitVersion) -> VersionKnown:
+    async def _await_version(self, _peer: Peer, message: WatchRecordRequest) -> WatchRecordResponse:
         key = TaskId(message.task_id)
         with trio.move_on_after(AWAIT_S):
             while self.replica.find(key).version <= message.version:
                 await self._awaited.setdefault(key, trio.Event()).wait()
-        return VersionKnown()
+        return WatchRecordResponse()
 
-    async def _list_tasks(self, _peer: Peer, message: ListTasks) -> TasksListed:
+    async def _list_tasks(self, _peer: Peer, message: ListTasksRequest) -> ListTasksResponse:
         """Raises `NotReady` while records are read from the disk, or copied to this scheduler."""
         if self._nursery is None or not self.replica.state.is_ready:
             raise NotReady("this scheduler does not have all its records yet")
@@ -371,22 +371,22 @@ class RecordServer:
             await trio.lowlevel.checkpoint()
         return self._names.page(message, self._wall_s(), self._around.copies)
 
-    async def _list_changes(self, _peer: Peer, _message: ListChanges) -> ChangesListed:
+    async def _list_changes(self, _peer: Peer, _message: ListChangesRequest) -> ListChangesResponse:
         """Looks at all records, but at most once in `CHANGES_FOR_S`."""
         async with self._looking:
             if trio.current_time() >= self._changes_until:
                 self._changes = await self._latest()
                 self._changes_until = trio.current_time() + CHANGES_FOR_S
-            return ChangesListed(tasks=self._changes)
+            return ListChangesResponse(tasks=self._changes)
 
     async def _latest(self) -> tuple[ChangedTask, ...]:
         registers, latest = self.replica.registers, list[tuple[int, TaskId]]()
         keys = iter(list(registers))
         while some := list(islice(keys, MAX_SCANNED)):
             latest += [(registers[key].version, key) for key in some if key in registers]
-            latest = nlargest(MAX_CHANGED, latest)
+            latest = nlargest(MAX_CHANGED_TASKS, latest)
             await trio.lowlevel.checkpoint()
-        return fitting(self._changed(key for _, key in latest), lambda one: len(encode(one)))
+        return take_page(self._changed(key for _, key in latest), lambda one: len(encode(one)))
 
     def _changed(self, keys: Iterable[TaskId]) -> Iterator[ChangedTask]:
         for key in keys:
@@ -400,26 +400,26 @@ class RecordServer:
         """The tags under which this scheduler knows `cid`. After a start, it first knows those of
         the latest tasks only, so that nobody waits."""
         self._names.learn()
-        message = ListTasks(prefix=cid, after=None)
+        message = ListTasksRequest(prefix=cid, after=None)
         page = self._names.page(message, self._wall_s(), self._around.copies)
         return tuple(task.name.tag for task in page.tasks if task.name.cid == cid)
 
-    async def _read(self, _peer: Peer, message: ReadRecords) -> RecordsRead:
+    async def _read(self, _peer: Peer, message: ReadRecordsRequest) -> ReadRecordsResponse:
         found = await self._proposer.read(map(TaskId, message.task_ids))
         registers = (found.get(TaskId(task_id)) for task_id in message.task_ids)
         values = [one.value if isinstance(one, Register) else None for one in registers]
         if all(value is None for value in values):
             raise NotReady("this scheduler reaches too few replicas")  # another one may reach them
-        some = fitting(values, lambda value: len(value or b"") + ROW_BYTES)
+        some = take_page(values, lambda value: len(value or b"") + ROW_BYTES)
         earliest_s, latest_s = self._median_times()
-        return RecordsRead(
+        return ReadRecordsResponse(
             values=some,
             wall_s=int(earliest_s),
             latest_wall_s=int(latest_s),
             is_time_confirmed=len(self._recent_times()) > 1 or self._around.is_sole_scheduler(),
         )
 
-    async def _write(self, peer: Peer, message: WriteRecords) -> RecordsWritten:
+    async def _write(self, peer: Peer, message: WriteRecordsRequest) -> WriteRecordsResponse:
         """This is the only way to change a record."""
         sender = peer.node_id
         changes = {TaskId(change.task_id): change for change in message.changes}
@@ -453,7 +453,9 @@ class RecordServer:
             key for key, one in writes.items() if one.change.is_restore and one.is_present
         )
         results = [_result(found[key], writes.get(key)) for key in changes]
-        return RecordsWritten(results=fitting(results, lambda one: len(one.value) + ROW_BYTES))
+        return WriteRecordsResponse(
+            results=take_page(results, lambda one: len(one.value) + ROW_BYTES)
+        )
 
     def _blame(self, sender: NodeId, results: Results) -> None:
         """Charges `sender` for invalid signatures."""
@@ -486,7 +488,7 @@ class RecordServer:
         return is_member and made <= MAX_RECORDS // len(self._made)
 
     def _opened(
-        self, changes: Mapping[TaskId, TaskChange]
+        self, changes: Mapping[TaskId, RecordChange]
     ) -> tuple[dict[TaskId, SignedManifest], Results]:
         """The manifests in the changes, and the errors of those that do not count."""
         manifests: dict[TaskId, SignedManifest] = {}
@@ -559,9 +561,9 @@ def clock_ahead_s(wall_s: int, asked_s: float, answered_s: float) -> float:
     return max(wall_s - answered_s, min(0.0, wall_s + 1 - asked_s))
 
 
-def _not_stored(message: AcceptRegisters, answer: Message | None) -> list[TaskId]:
+def _not_stored(message: PaxosAcceptRequest, answer: Message | None) -> list[TaskId]:
     """The records that a scheduler did not store, by its answer. None: it was silent."""
-    rows = answer.answers if isinstance(answer, RegistersAnswer) else ()
+    rows = answer.answers if isinstance(answer, PaxosResponse) else ()
     stored = {one.key for one, row in zip(message.proposals, rows, strict=False) if row.is_ok}
     return [TaskId(one.key) for one in message.proposals if one.key not in {*stored, RING}]
 

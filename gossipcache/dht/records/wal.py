@@ -9,7 +9,7 @@ import trio
 
 from gossipcache.dht.records.acceptor import Replica, Stored
 from gossipcache.errors import GossipcacheError, IntegrityError, NotReady
-from gossipcache.system.concurrency import contained
+from gossipcache.system.concurrency import log_errors
 from gossipcache.system.env import Env
 from gossipcache.system.journal import Journal
 from gossipcache.system.metrics import Metrics
@@ -91,5 +91,5 @@ class RecordLog:
             async with self._lock:
                 journal, self._journal = self._journal, None
                 if journal is not None:
-                    with contained(self._metrics, "closing the records"):
+                    with log_errors(self._metrics, "closing the records"):
                         await self._env.workers.run(journal.close)

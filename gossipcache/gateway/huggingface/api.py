@@ -32,11 +32,11 @@ import msgspec
 import trio
 
 from gossipcache.errors import (
-    ConditionFailed,
     Conflict,
     GossipcacheError,
     IntegrityError,
     NotPermitted,
+    PreconditionFailed,
     TaskNotFound,
     UsageError,
 )
@@ -381,7 +381,7 @@ class Hub(Dialect):
         link = {"url": f"{_endpoint(exchange.request)}/{repository.path}"}
         if await self.names.find(repository.cid, MAIN) is None:
             first = await self._save(repository, Commit({}, "initial commit", self._date()))
-            with suppress(ConditionFailed):  # Another client was faster.
+            with suppress(PreconditionFailed):  # Another client was faster.
                 await self._point(repository, MAIN, first, instead_of="none")
                 await _reply(exchange, link)
                 return
@@ -471,7 +471,7 @@ class Hub(Dialect):
 
     async def _add_commit(self, repository: Repository, branch: str, changes: _Changes) -> str:
         """Makes a commit, and returns its id. If another commit comes first, this one follows it,
-        unless the client wants a certain parent. Then it raises `ConditionFailed`."""
+        unless the client wants a certain parent. Then it raises `PreconditionFailed`."""
         while True:
             standing = await self._find(repository, branch)
             if standing.version is None:
@@ -481,7 +481,7 @@ class Hub(Dialect):
                 )
             parent = await self._read_commit(standing.value)
             if changes.parent not in ("", parent.id):
-                raise ConditionFailed(f"{branch} has a newer commit", "download it first")
+                raise PreconditionFailed(f"{branch} has a newer commit", "download it first")
             is_long = len(parent.files) + len(changes.files) > MANY_FILES
             files = await self._aside(partial(changes.applied, parent.files), is_long=is_long)
             if files == parent.files:
@@ -490,7 +490,7 @@ class Hub(Dialect):
             saved = await self._save(repository, commit)
             try:
                 await self._point(repository, branch, saved, instead_of=standing.version)
-            except ConditionFailed:
+            except PreconditionFailed:
                 continue
             return saved.id
 
@@ -513,7 +513,7 @@ class Hub(Dialect):
         saved = _Saved(value.metadata["commit"], value.contents[0])
         try:
             await self._point(repository, name, saved, kind, instead_of="none")
-        except ConditionFailed as error:
+        except PreconditionFailed as error:
             raise Conflict(f"there is a revision {name!r} already", "use another name") from error
         await exchange.respond(200, b"", [])
 

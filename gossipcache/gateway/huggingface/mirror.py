@@ -20,12 +20,12 @@ import msgspec
 import trio
 
 from gossipcache.errors import (
-    ConditionFailed,
     GossipcacheError,
     IntegrityError,
     NodeUnreachable,
     NoSpace,
     NotPermitted,
+    PreconditionFailed,
 )
 from gossipcache.gateway.frontend import Shared
 from gossipcache.gateway.huggingface.commits import (
@@ -43,7 +43,7 @@ from gossipcache.httpd.server import Exchange, Headers, send_ranged
 from gossipcache.model.ids import task_id_of
 from gossipcache.node.commands.read import Reader
 from gossipcache.requests import TaskQuery
-from gossipcache.system.concurrency import attempt, beside
+from gossipcache.system.concurrency import run_and_log_errors, run_with_background
 
 SHA256 = "sha256"
 ORIGIN = "origin"
@@ -158,7 +158,7 @@ class Mirror:
     async def _record(self, repository: Repository, revision: str, found: Revision) -> Revision:
         """Store a response of the origin, for all gateways if possible, and return it as stored.
 
-        Raise `ConditionFailed` if the repository's name no longer has `found.version`.
+        Raise `PreconditionFailed` if the repository's name no longer has `found.version`.
         """
         put = partial(self._names.put, value=found.value, tag=revision)
         if found.version is not None and self._is_scheduler:
@@ -192,7 +192,11 @@ class Mirror:
             refresh = self._refreshes[key] = _Refresh(known)
             assert self._nursery is not None, "the gateway does not run"
             self._nursery.start_soon(
-                attempt, self._node.metrics, "refreshing a mirrored branch", update, refresh
+                run_and_log_errors,
+                self._node.metrics,
+                "refreshing a mirrored branch",
+                update,
+                refresh,
             )
         with trio.move_on_after(RESPONSE_TIMEOUT_S):
             await refresh.done.wait()
@@ -218,7 +222,7 @@ class Mirror:
         if await self._find_trusted(repository, commit.id) is None:
             try:
                 await self._record(repository, commit.id, Revision(value, "none"))
-            except ConditionFailed:
+            except PreconditionFailed:
                 await self._record(repository, commit.id, Revision(value))
         return msgspec.structs.replace(value, metadata=value.metadata | {ORIGIN: origin.address})
 
@@ -368,4 +372,4 @@ async def _keep_alive(exchange: Exchange, work: Callable[[], Awaitable[T]]) -> T
                 await trio.sleep(RESPONSE_TIMEOUT_S)
                 await exchange.ask_for_patience()
 
-    return await beside(send_interim_responses, work)
+    return await run_with_background(send_interim_responses, work)

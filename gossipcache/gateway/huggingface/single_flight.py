@@ -17,18 +17,18 @@ import trio
 from gossipcache.dht.membership.member import COUNTER_BITS
 from gossipcache.errors import (
     Busy,
-    ConditionFailed,
     GossipcacheError,
     NodeUnreachable,
     NotPermitted,
     NotReady,
+    PreconditionFailed,
     TimedOut,
 )
 from gossipcache.gateway.objects.refs import Names, Value
 from gossipcache.model.results import MemberView
 from gossipcache.node.node import Node
 from gossipcache.requests import TaskQuery
-from gossipcache.system.concurrency import contained
+from gossipcache.system.concurrency import log_errors
 
 CLAIM = "application/vnd.gossipcache.claim"
 """The media type of a claim."""
@@ -93,7 +93,7 @@ class Claims:
 
     async def _run_job(self, job: _Job, cid: str, tag: str, result: Work) -> None:
         try:
-            with contained(self._node.metrics, f"the work for {cid}"):
+            with log_errors(self._node.metrics, f"the work for {cid}"):
                 try:
                     job.outcome = await result()
                 except GossipcacheError as error:
@@ -133,7 +133,7 @@ class Claims:
                 before = "none" if standing is None else standing.version
                 try:
                     version = await self._names.put(cid, claim, tag, instead_of=before)
-                except ConditionFailed:
+                except PreconditionFailed:
                     continue  # Another node was faster.
                 except NotPermitted:
                     break
@@ -145,7 +145,7 @@ class Claims:
         """Puts the result in place of the version `claim`. Other nodes wait until that has gone."""
         try:
             value = await work()
-            with suppress(ConditionFailed):  # Another node has taken over.
+            with suppress(PreconditionFailed):  # Another node has taken over.
                 await _insist(partial(self._names.put, cid, value, tag, instead_of=claim))
             return value
         except Exception:

@@ -17,7 +17,7 @@ from gossipcache.model.ids import checked_name
 from gossipcache.model.results import ImportResult, Outcome
 from gossipcache.node.node import Node
 from gossipcache.requests import MAX_TOGETHER, FetchRequest, ImportRequest, TaskQuery
-from gossipcache.system.concurrency import attempt
+from gossipcache.system.concurrency import run_and_log_errors
 from gossipcache.system.metrics import Metrics
 
 ROUNDS_AT_ONCE = 4
@@ -113,7 +113,7 @@ class _Rounds(Generic[Q, R]):
                 except trio.WouldBlock:
                     break
             try:
-                await attempt(metrics, what, self._work_on, batch)
+                await run_and_log_errors(metrics, what, self._work_on, batch)
             finally:
                 for one in batch:
                     one.done.set()

@@ -15,11 +15,11 @@ import trio
 
 from gossipcache.errors import (
     Busy,
-    ConditionFailed,
     GossipcacheError,
     IntegrityError,
     Interrupted,
     NodeUnreachable,
+    PreconditionFailed,
     TaskNotFound,
 )
 from gossipcache.gateway.objects.batcher import Small
@@ -29,9 +29,9 @@ from gossipcache.httpd.server import Exchange, Headers, send_ranged
 from gossipcache.model.ids import TaskId
 from gossipcache.model.results import ImportResult
 from gossipcache.node.node import Node
-from gossipcache.protocol.messages.transfer import MAX_CONTENT_BYTES
+from gossipcache.protocol.messages.transfer import MAX_INLINE_CONTENT_BYTES
 from gossipcache.requests import MAX_SMALL_BYTES, ImportRequest, TaskQuery
-from gossipcache.system.concurrency import attempt
+from gossipcache.system.concurrency import run_and_log_errors
 from gossipcache.system.filesystem import Buffer, BytesFile
 
 SANDBOX = ("content-security-policy", "sandbox")
@@ -184,7 +184,7 @@ class Contents:
         upload = Upload(self._node.services.env.entropy(16).hex(), needed_by)
         self._uploads[upload.id] = upload
         assert self._nursery is not None, "the gateway does not run"
-        run = partial(attempt, self._node.metrics, "an upload", self._run_upload)
+        run = partial(run_and_log_errors, self._node.metrics, "an upload", self._run_upload)
         self._nursery.start_soon(run, upload)
         return upload
 
@@ -273,7 +273,7 @@ class Contents:
         """
         for content in contents:
             is_wanted = max(0, start) < min(stop, content.size)
-            is_small = is_wanted and content.size <= MAX_CONTENT_BYTES
+            is_small = is_wanted and content.size <= MAX_INLINE_CONTENT_BYTES
             if is_small and (found := await self._small.read(TaskQuery(content.digest))):
                 yield found[0][max(0, start) : stop]
             elif is_wanted:
@@ -312,10 +312,10 @@ class Upload:
 
     async def write(self, parts: AsyncIterator[Buffer], start: str = "") -> None:
         """Adds content. If it breaks off, what has come so far stays. `start`: where the content
-        begins, if the client says so. Raises `ConditionFailed` if something else has come there."""
+        begins, if the client says so. Raises `PreconditionFailed` if something else has come there."""
         async with self._writing:  # An earlier request may still go on, though its client has gone.
             if start not in ("", str(self.size)):
-                raise ConditionFailed(f"the upload goes on at {self.size}", "send what follows")
+                raise PreconditionFailed(f"the upload goes on at {self.size}", "send what follows")
             async for part in parts:
                 self.used_at = trio.current_time()
                 self.scope.deadline = self.used_at + UPLOAD_IDLE_S

@@ -26,7 +26,7 @@ from gossipcache.node.content.eviction import make_room
 from gossipcache.node.node import Node
 from gossipcache.protocol.manifest import MAX_NEEDERS, renew
 from gossipcache.requests import DeleteRequest, FetchRequest, TaskQuery
-from gossipcache.system.concurrency import each, settled
+from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 
 UNNAMED_S = 3600.0
 """New content is safe for this long, since its name may be about to be written."""
@@ -64,11 +64,11 @@ class Room:
         failures: list[GossipcacheError] = []
 
         async def note(digest: str) -> None:
-            noted = await settled(partial(self._note_one, digest, needer))
+            noted = await result_or_error(partial(self._note_one, digest, needer))
             if isinstance(noted, GossipcacheError):
                 failures.append(noted)
 
-        await each(dict.fromkeys(digests), note, at_once=NOTED_AT_ONCE)
+        await for_each_concurrent(dict.fromkeys(digests), note, limit=NOTED_AT_ONCE)
         if failures:
             raise failures[0]
 

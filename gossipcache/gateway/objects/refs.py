@@ -18,11 +18,11 @@ import trio
 
 from gossipcache.errors import (
     Busy,
-    ConditionFailed,
     Conflict,
     GossipcacheError,
     IntegrityError,
     NodeUnreachable,
+    PreconditionFailed,
     TaskNotFound,
     TimedOut,
 )
@@ -35,7 +35,7 @@ from gossipcache.node.commands.read import FIND_TIMEOUT_S
 from gossipcache.node.content.fetch import find_local, read_record
 from gossipcache.node.node import Node
 from gossipcache.requests import DeleteRequest, FetchRequest, ImportRequest, TaskQuery
-from gossipcache.system.concurrency import beside
+from gossipcache.system.concurrency import run_with_background
 
 R = TypeVar("R")
 
@@ -187,7 +187,7 @@ class Names:
     ) -> str:
         """Puts `value` in place of what stands there, and returns its version. `instead_of`: only
         in place of that version (`Standing.version`), or if it is "none", only if nothing stands
-        there. Raises `ConditionFailed` otherwise, and `TaskNotFound` if the content has gone."""
+        there. Raises `PreconditionFailed` otherwise, and `TaskNotFound` if the content has gone."""
         digests = [content.digest for content in value.contents if content.size]
         await self._room.note_need(digests, task_id_of(cid, tag))
         request = ImportRequest(
@@ -199,7 +199,7 @@ class Names:
         except Conflict as error:
             if instead_of is None:
                 raise
-            raise ConditionFailed(error.message, "read it again") from error
+            raise PreconditionFailed(error.message, "read it again") from error
 
     async def delete(self, cid: str, tag: str = "", *, version: str | None = None) -> bool:
         """Deletes the name, and not its content, which other names can have too. False: nothing
@@ -295,6 +295,6 @@ async def unless_gone(node: Node, task: TaskQuery, work: Callable[[], Awaitable[
                 scope.cancel()
 
     with trio.CancelScope() as scope:
-        return await beside(look, work)
+        return await run_with_background(look, work)
     assert gone is not None
     raise gone

@@ -21,11 +21,11 @@ from xml.sax.saxutils import escape
 import msgspec
 
 from gossipcache.errors import (
-    ConditionFailed,
     Conflict,
     GossipcacheError,
     IntegrityError,
     NotPermitted,
+    PreconditionFailed,
     TaskNotFound,
     UsageError,
 )
@@ -59,7 +59,7 @@ from gossipcache.httpd.server import (
 from gossipcache.model.ids import TaskId, task_id_of
 from gossipcache.model.units import format_utc
 from gossipcache.requests import MAX_SMALL_BYTES
-from gossipcache.system.concurrency import each
+from gossipcache.system.concurrency import for_each_concurrent
 from gossipcache.system.filesystem import Buffer
 
 XML = ("content-type", "application/xml")
@@ -283,7 +283,7 @@ class S3(Dialect):
                     rows.append(_element("Deleted", key))
 
         unique = {tuple(entry.items()): entry for entry in objects}
-        await each(unique.values(), delete, at_once=AT_ONCE)
+        await for_each_concurrent(unique.values(), delete, limit=AT_ONCE)
         await exchange.respond(200, _document("DeleteResult", *rows), [XML])
 
     # Objects
@@ -329,7 +329,7 @@ class S3(Dialect):
             with suppress(Conflict):
                 if await self.names.delete(cid, version=version):
                     return
-            raise ConditionFailed("the object has changed")
+            raise PreconditionFailed("the object has changed")
 
     async def _value(self, bucket: str, key: str) -> Value:
         found = await self.names.find(_cid(bucket, key))
@@ -358,7 +358,7 @@ class S3(Dialect):
         bucket, _, key = name.lstrip("/").partition("/")
         value = await self._value(bucket, key)
         if not _evaluate_read_conditions(headers, value, "x-amz-copy-source-"):
-            raise ConditionFailed("the source has not changed")
+            raise PreconditionFailed("the source has not changed")
         return value
 
     # Multipart uploads
@@ -521,7 +521,7 @@ def _describe_error(error: GossipcacheError) -> tuple[int, str]:
             status, name = error.status, error.name
         case NotPermitted():
             status, name = 403, "AccessDenied"
-        case ConditionFailed():
+        case PreconditionFailed():
             name = "PreconditionFailed"
         case TaskNotFound():
             name = "NoSuchKey"
@@ -542,14 +542,14 @@ def _headers(exchange: Exchange) -> dict[str, str]:
 def _evaluate_read_conditions(headers: Mapping[str, str], value: Value, prefix: str = "") -> bool:
     """Return False if the client already has `value` (RFC 9110, 13.2.2).
 
-    Raises `ConditionFailed` if it requires another value. `prefix` precedes each header's name.
+    Raises `PreconditionFailed` if it requires another value. `prefix` precedes each header's name.
     """
     if (wanted := headers.get(f"{prefix}if-match")) is not None:
         has_changed = not names_etag(wanted, value.etag)
     else:
         has_changed = bool(is_modified_since(headers.get(f"{prefix}if-unmodified-since"), value))
     if has_changed:
-        raise ConditionFailed("the object has changed")
+        raise PreconditionFailed("the object has changed")
     if (known := headers.get(f"{prefix}if-none-match")) is not None:
         return not names_etag(known, value.etag)
     return is_modified_since(headers.get(f"{prefix}if-modified-since"), value) is not False

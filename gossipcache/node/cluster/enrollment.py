@@ -23,21 +23,21 @@ from gossipcache.node.cluster.policy_sync import Decisions
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
     JOIN_DOMAIN,
-    LENGTH_BYTES,
-    MAX_JOIN_BYTES,
-    AdmissionGiven,
-    AdmissionRequest,
-    AskAdmission,
-    AskRoot,
-    RootHeld,
+    LENGTH_PREFIX_BYTES,
+    MAX_ENROLLMENT_MESSAGE_BYTES,
+    EnrollmentClaim,
+    EnrollmentRequest,
+    EnrollmentResponse,
+    RootCertificateRequest,
+    RootCertificateResponse,
 )
-from gossipcache.protocol.messages.rpc import Refusal
+from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.signing import Signed, verify
 from gossipcache.system.env import ByteStream, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import TokenBucket
 
-_QUESTIONS: Any = AskRoot | AskAdmission
+_QUESTIONS: Any = RootCertificateRequest | EnrollmentRequest
 _MAX_QUESTIONS = 4
 JOINS_PER_S, JOINS_BURST = 20.0, 200.0
 """Limits for each invite, so that nobody can fill the member list by one code at once."""
@@ -78,23 +78,23 @@ class Newcomers:
             except GossipcacheError as error:
                 self._metrics.count("newcomers_refused")
                 is_busy = isinstance(error, Busy | NotReady)
-                answer = Refusal(
+                answer = HandshakeRefusal(
                     code="busy" if is_busy else "not_permitted", message=error.message[:256]
                 )
             data = encode(answer)
-            await stream.send_all(len(data).to_bytes(LENGTH_BYTES) + data)
+            await stream.send_all(len(data).to_bytes(LENGTH_PREFIX_BYTES) + data)
 
-    async def _answer(self, question: AskRoot | AskAdmission) -> Message:
+    async def _answer(self, question: RootCertificateRequest | EnrollmentRequest) -> Message:
         credentials = self._decisions.credentials
         if credentials is None:
             raise NotPermitted("the node belongs to no cluster")
-        if isinstance(question, AskRoot):
-            return RootHeld(certificate=credentials.root)
+        if isinstance(question, RootCertificateRequest):
+            return RootCertificateResponse(certificate=credentials.root)
         return await self._admit(question.request, root_hash(credentials.root))
 
-    async def _admit(self, signed: Signed, own_root_hash: bytes) -> AdmissionGiven:
+    async def _admit(self, signed: Signed, own_root_hash: bytes) -> EnrollmentResponse:
         authority, trust = self._decisions.authority, self._decisions.trust
-        request = decode(verify(signed, JOIN_DOMAIN), AdmissionRequest)
+        request = decode(verify(signed, JOIN_DOMAIN), EnrollmentClaim)
         if request.root_hash != own_root_hash:
             raise IntegrityError("a request to another cluster")
         policy = trust.policy
@@ -118,7 +118,7 @@ class Newcomers:
         self._metrics.count("newcomers_admitted")
         assert trust.signed_keys is not None
         assert trust.signed_policy is not None
-        return AdmissionGiven(
+        return EnrollmentResponse(
             chain=chain,
             admission=admission,
             roles=roles,
@@ -140,15 +140,17 @@ class Newcomers:
         return (*roles, "scheduler") if is_scheduler else ("peer",)
 
 
-async def _receive(stream: ByteStream) -> AskRoot | AskAdmission | None:
+async def _receive(stream: ByteStream) -> RootCertificateRequest | EnrollmentRequest | None:
     """The next question; None at the end of the connection."""
-    data, wanted = b"", LENGTH_BYTES
+    data, wanted = b"", LENGTH_PREFIX_BYTES
     while len(data) < wanted:
         more = await stream.receive_some(wanted - len(data))
         if not more:
             return None
         data += more
-        if len(data) == LENGTH_BYTES:
-            wanted += min(int.from_bytes(data), MAX_JOIN_BYTES)
-    question: AskRoot | AskAdmission = decode(data[LENGTH_BYTES:], _QUESTIONS)
+        if len(data) == LENGTH_PREFIX_BYTES:
+            wanted += min(int.from_bytes(data), MAX_ENROLLMENT_MESSAGE_BYTES)
+    question: RootCertificateRequest | EnrollmentRequest = decode(
+        data[LENGTH_PREFIX_BYTES:], _QUESTIONS
+    )
     return question

@@ -14,11 +14,11 @@ from gossipcache.net.pool import is_blocked
 from gossipcache.node.context import Services
 from gossipcache.protocol.messages.diagnostics import (
     NONCE_BYTES,
-    AskCallBack,
-    AskClock,
-    CallBack,
-    CalledBack,
-    ClockReading,
+    ClockRequest,
+    ClockResponse,
+    DialBackDatagram,
+    DialBackRequest,
+    DialBackResponse,
 )
 
 ASK_TIMEOUT_S = 3.0
@@ -29,9 +29,11 @@ SLACK_S = 1.0
 MAX_FAILURE = 500
 
 
-async def handle_ask_clock(services: Services, _peer: Peer, _message: AskClock) -> ClockReading:
-    """Answers `AskClock`."""
-    return ClockReading(wall_time_ms=int(services.env.wall_time() * 1000))
+async def handle_ask_clock(
+    services: Services, _peer: Peer, _message: ClockRequest
+) -> ClockResponse:
+    """Answers `ClockRequest`."""
+    return ClockResponse(wall_time_ms=int(services.env.wall_time() * 1000))
 
 
 async def read_clocks(services: Services) -> tuple[ClockView, ...]:
@@ -56,9 +58,11 @@ async def read_clock(services: Services, node: NodeId, *, dials: bool = False) -
     links, address = services.links, services.membership.resolve(node) if dials else None
     before_s = services.env.wall_time()
     if address is None:
-        reply = await links.request(node, AskClock(), ClockReading, ASK_TIMEOUT_S)
+        reply = await links.request(node, ClockRequest(), ClockResponse, ASK_TIMEOUT_S)
     else:
-        _, reply = await links.request_address(address, AskClock(), ClockReading, ASK_TIMEOUT_S)
+        _, reply = await links.request_address(
+            address, ClockRequest(), ClockResponse, ASK_TIMEOUT_S
+        )
     after_s = services.env.wall_time()
     return ClockView(
         node=node.hex(),
@@ -68,8 +72,10 @@ async def read_clock(services: Services, node: NodeId, *, dials: bool = False) -
     )
 
 
-async def handle_ask_call_back(services: Services, peer: Peer, message: AskCallBack) -> CalledBack:
-    """Answers `AskCallBack`: calls the asker at the address that it gave as a member.
+async def handle_ask_call_back(
+    services: Services, peer: Peer, message: DialBackRequest
+) -> DialBackResponse:
+    """Answers `DialBackRequest`: calls the asker at the address that it gave as a member.
 
     A member can give any address, and would learn who listens there. Raises `Busy` for more calls
     than users of `doctor` and `import` need.
@@ -80,22 +86,22 @@ async def handle_ask_call_back(services: Services, peer: Peer, message: AskCallB
     pace.take(1, now)
     address = services.membership.resolve(peer.node_id)
     if address is None:
-        return CalledBack(failure="its address is not known yet")
-    services.membership.send_datagram(peer.node_id, CallBack(nonce=message.nonce))
+        return DialBackResponse(failure="its address is not known yet")
+    services.membership.send_datagram(peer.node_id, DialBackDatagram(nonce=message.nonce))
     try:
         found, _ = await services.links.request_address(
-            address, AskClock(), ClockReading, message.timeout_ms / 1000
+            address, ClockRequest(), ClockResponse, message.timeout_ms / 1000
         )
     except GossipcacheError as error:
         is_lost = isinstance(error, TimedOut) or is_blocked(error)
         on_request = services.cluster.is_closed and is_lost
-        return CalledBack(failure=error.message[:MAX_FAILURE], on_request=on_request)
+        return DialBackResponse(failure=error.message[:MAX_FAILURE], on_request=on_request)
     if found.node_id != peer.node_id:
-        return CalledBack(failure=f"another node answers at {address}")
-    return CalledBack()
+        return DialBackResponse(failure=f"another node answers at {address}")
+    return DialBackResponse()
 
 
-def handle_call_back(services: Services, message: CallBack) -> None:
+def handle_call_back(services: Services, message: DialBackDatagram) -> None:
     """A datagram came that this node had asked for."""
     if message.nonce in services.calls:
         services.calls[message.nonce].set()
@@ -113,9 +119,11 @@ async def read_reach(
     async def be_called(node: NodeId) -> None:
         nonce = services.env.entropy(NONCE_BYTES)
         came = services.calls[nonce] = trio.Event()
-        question = AskCallBack(nonce=nonce, timeout_ms=int(1000 * timeout_s))
+        question = DialBackRequest(nonce=nonce, timeout_ms=int(1000 * timeout_s))
         try:
-            reply = await services.links.request(node, question, CalledBack, timeout_s + SLACK_S)
+            reply = await services.links.request(
+                node, question, DialBackResponse, timeout_s + SLACK_S
+            )
             if one_is_enough and (reply.on_request or not reply.failure):
                 nursery.cancel_scope.cancel()
             else:

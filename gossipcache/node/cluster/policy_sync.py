@@ -28,19 +28,19 @@ from gossipcache.model.ids import NodeId, node_id_of
 from gossipcache.net.interface import Links, Peer
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
-    AdmissionGiven,
-    AskCertificate,
-    AskDecisions,
-    AskSigningKey,
-    DecisionNews,
-    DecisionsHeld,
-    SigningKeyHeld,
+    CertificateRenewalRequest,
+    EnrollmentResponse,
+    PolicyRequest,
+    PolicyResponse,
+    PolicyUpdate,
+    SigningKeyRequest,
+    SigningKeyResponse,
 )
 from gossipcache.protocol.policy import Policy, amended, merged, restarted, sign_policy
 from gossipcache.protocol.signing import Identity, PublicKey, Signed
-from gossipcache.system.concurrency import keep_running
+from gossipcache.system.concurrency import supervise
 from gossipcache.system.env import Env
-from gossipcache.system.filesystem import write_file
+from gossipcache.system.filesystem import write_file_atomically
 from gossipcache.system.metrics import Metrics
 
 FANOUT = 4
@@ -95,10 +95,10 @@ class Decisions:
         self._is_replacing = False
         self._reaching = trio.Lock()
         self._writing = trio.Lock()
-        links.handle(AskDecisions, self._answer)
-        links.handle(DecisionNews, self._hear)
-        links.handle(AskSigningKey, self._give_signing_key)
-        links.handle(AskCertificate, self._renew)
+        links.handle(PolicyRequest, self._answer)
+        links.handle(PolicyUpdate, self._hear)
+        links.handle(SigningKeyRequest, self._give_signing_key)
+        links.handle(CertificateRenewalRequest, self._renew)
 
     async def run(self) -> None:
         """Passes decisions on until cancelled. A scheduler also gets the signing key."""
@@ -108,7 +108,7 @@ class Decisions:
                 ("keeping the certificate and the signing key", self._keep_keys),
                 ("storing the credentials", self._store_again),
             ):
-                nursery.start_soon(keep_running, self._metrics, what, work)
+                nursery.start_soon(supervise, self._metrics, what, work)
 
     # Deciding
 
@@ -203,14 +203,16 @@ class Decisions:
 
     async def _ask(self, node: NodeId) -> None:
         if self.trust.cluster.is_closed:
-            held = await self._links.request(node, AskDecisions(), DecisionsHeld, REQUEST_TIMEOUT_S)
+            held = await self._links.request(
+                node, PolicyRequest(), PolicyResponse, REQUEST_TIMEOUT_S
+            )
             await self.enact(held.signing_keys, held.policy)
 
-    def _all(self) -> DecisionNews:
+    def _all(self) -> PolicyUpdate:
         keys, policy = self.trust.signed_keys, self.trust.signed_policy
         assert keys is not None
         assert policy is not None
-        return DecisionNews(signing_keys=keys, policy=policy)
+        return PolicyUpdate(signing_keys=keys, policy=policy)
 
     async def _spread(self) -> None:
         news = self._all()
@@ -227,10 +229,10 @@ class Decisions:
         others = sorted(self._others())
         return self._env.rng.sample(others, min(count, len(others)))
 
-    async def _answer(self, _peer: Peer, _message: AskDecisions) -> DecisionsHeld:
-        return DecisionsHeld(signing_keys=self.trust.signed_keys, policy=self.trust.signed_policy)
+    async def _answer(self, _peer: Peer, _message: PolicyRequest) -> PolicyResponse:
+        return PolicyResponse(signing_keys=self.trust.signed_keys, policy=self.trust.signed_policy)
 
-    async def _hear(self, _peer: Peer, message: DecisionNews) -> None:
+    async def _hear(self, _peer: Peer, message: PolicyUpdate) -> None:
         try:
             await self.enact(message.signing_keys, message.policy)
         except (IntegrityError, ProtocolError):
@@ -245,9 +247,13 @@ class Decisions:
         while (credentials := self.credentials) is not None:
             decided = self._decided
             if not self._is_current(credentials.admission):
-                await self._ask_schedulers(AskCertificate(), AdmissionGiven, self._take_renewal)
+                await self._ask_schedulers(
+                    CertificateRenewalRequest(), EnrollmentResponse, self._take_renewal
+                )
             elif self._lacks_signing_key(credentials):
-                await self._ask_schedulers(AskSigningKey(), SigningKeyHeld, self._take_signing_key)
+                await self._ask_schedulers(
+                    SigningKeyRequest(), SigningKeyResponse, self._take_signing_key
+                )
             else:
                 await decided.wait()
                 continue
@@ -284,7 +290,7 @@ class Decisions:
             for node in self._env.rng.sample(found, min(SCHEDULERS_ASKED, len(found))):
                 nursery.start_soon(ask, node)
 
-    async def _take_signing_key(self, held: SigningKeyHeld) -> bool:
+    async def _take_signing_key(self, held: SigningKeyResponse) -> bool:
         if Identity(held.seed).public_key != self.trust.signing_keys[0]:
             return False
         assert self.credentials is not None
@@ -294,7 +300,9 @@ class Decisions:
         await self._store()
         return True
 
-    async def _give_signing_key(self, peer: Peer, _message: AskSigningKey) -> SigningKeyHeld:
+    async def _give_signing_key(
+        self, peer: Peer, _message: SigningKeyRequest
+    ) -> SigningKeyResponse:
         # Not `peer.roles`: during a recovery those may come from a certificate by the stolen key.
         admitted = self.trust.newest(peer.node_id)
         if admitted is not None and "scheduler" not in admitted.roles:
@@ -302,7 +310,7 @@ class Decisions:
         if not self.trust.has_renewed(peer.node_id):
             raise NotReady("this scheduler needs a new certificate first")
         authority = self.authority
-        return SigningKeyHeld(
+        return SigningKeyResponse(
             seed=authority.signing_key.seed, certificate=authority.signing_certificate
         )
 
@@ -376,7 +384,7 @@ class Decisions:
                 "wait a minute, and run the command again if a node is still to go",
             )
 
-    async def _renew(self, peer: Peer, _message: AskCertificate) -> AdmissionGiven:
+    async def _renew(self, peer: Peer, _message: CertificateRenewalRequest) -> EnrollmentResponse:
         roles = self._to_renew.get(peer.node_id)
         if roles is None:
             raise NotPermitted("this scheduler gives no new certificate to the node")
@@ -384,7 +392,7 @@ class Decisions:
 
     async def _certify(
         self, authority: Authority, key: PublicKey, roles: frozenset[str]
-    ) -> AdmissionGiven:
+    ) -> EnrollmentResponse:
         sorted_roles = cast("tuple[Role, ...]", tuple(sorted(roles)))
         known = self.trust.newest(node_id_of(key))
         invite = FOUNDER if known is None else known.invite
@@ -392,12 +400,12 @@ class Decisions:
             lambda: authority.admit(key, sorted_roles, invite)
         )
         news = self._all()
-        return AdmissionGiven(
+        return EnrollmentResponse(
             chain=chain, admission=admission, roles=sorted_roles,
             signing_keys=news.signing_keys, policy=news.policy, members=(),
         )  # fmt: skip
 
-    async def _take_renewal(self, given: AdmissionGiven) -> bool:
+    async def _take_renewal(self, given: EnrollmentResponse) -> bool:
         assert self.credentials is not None
         if not self._is_current(given.admission):
             return False
@@ -438,7 +446,7 @@ class Decisions:
 
     async def _write(self, credentials: Credentials) -> None:
         data = encode_credentials(credentials)
-        await self._env.workers.run(lambda: write_file(self._env.disk, self._path, data))
+        await self._env.workers.run(lambda: write_file_atomically(self._env.disk, self._path, data))
 
 
 def trust_in(credentials: Credentials | None, trust: Trust) -> Trust:

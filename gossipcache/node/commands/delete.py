@@ -34,7 +34,7 @@ from gossipcache.protocol.manifest import (
     open_tombstone,
     sign_tombstone,
 )
-from gossipcache.protocol.messages.replication import DropTask, TaskDropped
+from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
 from gossipcache.protocol.signing import Signed
 from gossipcache.requests import DeleteRequest
 
@@ -131,14 +131,14 @@ async def _drop_everywhere(
     services: Services, tombstone: SignedTombstone, holders: list[NodeId], deadline: float
 ) -> dict[NodeId, str]:
     """Asks all holders to drop their copy. Returns why some did not confirm this in time."""
-    message = DropTask(tombstone=tombstone.signed, manifest=tombstone.manifest.signed)
+    message = DeleteCopyRequest(tombstone=tombstone.signed, manifest=tombstone.manifest.signed)
     failures = dict.fromkeys(holders, "does not answer")
 
     async def ask(holder: NodeId) -> None:
         while services.membership.is_alive(holder):
             timeout_s = max(0.1, deadline - trio.current_time())
             try:
-                await services.links.request(holder, message, TaskDropped, timeout_s)
+                await services.links.request(holder, message, DeleteCopyResponse, timeout_s)
             except GossipcacheError as error:
                 if not isinstance(error, TimedOut):
                     failures[holder] = _why(error)
@@ -158,10 +158,12 @@ def _why(error: GossipcacheError) -> str:
     return "cannot be reached" if isinstance(error, NodeUnreachable) else error.message
 
 
-async def handle_drop(services: Services, _peer: Peer, message: DropTask) -> TaskDropped:
-    """Answers `DropTask`. The signatures count, not the node that sends them."""
+async def handle_drop(
+    services: Services, _peer: Peer, message: DeleteCopyRequest
+) -> DeleteCopyResponse:
+    """Answers `DeleteCopyRequest`. The signatures count, not the node that sends them."""
     await accept_tombstone(services, message.tombstone, message.manifest)
-    return TaskDropped()
+    return DeleteCopyResponse()
 
 
 async def accept_tombstone(services: Services, tombstone: Signed, manifest: Signed) -> None:

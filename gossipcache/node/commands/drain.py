@@ -19,7 +19,7 @@ from gossipcache.node.content.replication import (
 )
 from gossipcache.node.context import MAX_NAMED, Meter, Services, task_name
 from gossipcache.protocol.messages.replication import SuccessorRequest, SuccessorResponse
-from gossipcache.system.concurrency import each
+from gossipcache.system.concurrency import for_each_concurrent
 from gossipcache.transfer.store.index import StoredTask
 
 TASKS_AT_ONCE = 64
@@ -124,7 +124,7 @@ class _Drain:
             and self.released.get(one.task_id) != one.manifest_name
         ]:
             self._meter.total_bytes += sum(stored.size for stored in tasks)
-            await each(tasks, self._release, at_once=TASKS_AT_ONCE)
+            await for_each_concurrent(tasks, self._release, limit=TASKS_AT_ONCE)
             if self._stuck:
                 raise _no_place(self._stuck)
             await self._services.announcer.flush_all(self.released, FLUSH_TIMEOUT_S)
@@ -212,6 +212,6 @@ async def only_here(services: Services) -> OnlyHere:
             found.append(SoleCopy(manifest.cid, manifest.tag, manifest.size))
 
     with trio.move_on_after(LOOK_S):
-        await each(tasks, look, at_once=LOOKS_AT_ONCE)
+        await for_each_concurrent(tasks, look, limit=LOOKS_AT_ONCE)
     found.sort(key=lambda task: (task.cid, task.tag))
     return OnlyHere(tuple(found), len(tasks) - looked)

@@ -40,7 +40,7 @@ from gossipcache.node.content.fetch import (
 from gossipcache.node.context import USE_OTHERS, Meter, Services, not_found
 from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.requests import MAX_SMALL_BYTES, FetchRequest
-from gossipcache.system.concurrency import settled
+from gossipcache.system.concurrency import result_or_error
 from gossipcache.system.filesystem import BytesFile, DiskFile
 from gossipcache.transfer.download.progress import DownloadOutcome
 from gossipcache.transfer.files.materialize import OpenContent
@@ -231,9 +231,9 @@ async def _open(
                 # The caller gets a copy, because we cannot tell when it closes a descriptor.
                 with closing(file):
                     return _Opened(BytesFile(_verify_small(manifest, file.read_at(0, file.size()))))
-            mtime_ns, may_link = file.stamp().mtime_ns, False
+            mtime_ns, may_link = file.stat().mtime_ns, False
             if meter is not None:
-                lanes = services.env.workers.lane
+                lanes = services.env.workers.serial_worker
                 check_pieces(file, manifest, store.tree(signed), lanes, progress)
             if request.link and manifest.kind == "file":
                 with suppress(NoSpace, TaskNotFound, OSError):  # Otherwise the caller makes a copy.
@@ -279,7 +279,7 @@ async def provide_small(
             elsewhere[task_id] = number
     found: dict[int, ProvidedSmall] = {}
     if elsewhere:
-        came = await settled(lambda: _fetch_small(services, list(elsewhere)))
+        came = await result_or_error(lambda: _fetch_small(services, list(elsewhere)))
         for task_id, small in {} if isinstance(came, GossipcacheError) else came.items():
             is_kept = services.store.find(task_id) is not None
             outcome = DownloadOutcome({small.source: len(small.data)}, 0, is_kept=is_kept)

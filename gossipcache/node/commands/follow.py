@@ -19,7 +19,7 @@ from functools import partial
 
 import trio
 
-from gossipcache.errors import Busy, GossipcacheError, NotPermitted, as_typed
+from gossipcache.errors import Busy, GossipcacheError, NotPermitted, normalize_error
 from gossipcache.model.ids import TaskId, task_id_of
 from gossipcache.model.results import FollowedTask
 from gossipcache.node.commands.stat import next_version
@@ -27,8 +27,8 @@ from gossipcache.node.content.eviction import drop_earlier
 from gossipcache.node.content.fetch import fetch
 from gossipcache.node.context import Services, not_found
 from gossipcache.requests import TaskQuery
-from gossipcache.system.concurrency import keep_running
-from gossipcache.system.filesystem import write_file
+from gossipcache.system.concurrency import supervise
+from gossipcache.system.filesystem import write_file_atomically
 
 FILE_NAME = "followed.json"
 MAX_FOLLOWED = 1000
@@ -137,7 +137,7 @@ class Following:
 
     def _read(self) -> list[_Followed]:
         disk = self._services.env.disk
-        if disk.stamp(self._path) is None:
+        if disk.stat(self._path) is None:
             return []
         with closing(disk.open(self._path, "read")) as file:
             fields = json.loads(file.read_at(0, _MAX_FILE_BYTES))
@@ -147,14 +147,16 @@ class Following:
         names = [{"cid": one.cid, "tag": one.tag} for one in tasks]
         data = json.dumps({"tasks": names}, indent=1).encode() + b"\n"
         services = self._services
-        await services.env.workers.run(partial(write_file, services.env.disk, self._path, data))
+        await services.env.workers.run(
+            partial(write_file_atomically, services.env.disk, self._path, data)
+        )
 
     # The content
 
     async def _follow(self, one: _Followed) -> None:
         with one.scope:
             keep = partial(self._keep_newest, one)
-            await keep_running(self._services.metrics, "following a task", keep)
+            await supervise(self._services.metrics, "following a task", keep)
 
     async def _keep_newest(self, one: _Followed) -> None:
         task, pause_s = TaskQuery(one.cid, one.tag), FIRST_PAUSE_S
@@ -163,7 +165,7 @@ class Following:
                 await self._get_newest(one)
                 pause_s, wait_s = FIRST_PAUSE_S, REVIEW_INTERVAL_S
             except (GossipcacheError, OSError) as error:
-                one.state, one.cause = "missing", as_typed(error).message
+                one.state, one.cause = "missing", normalize_error(error).message
                 pause_s, wait_s = min(2 * pause_s, MAX_PAUSE_S), pause_s
             await next_version(self._services, task, one.version, wait_s)
 

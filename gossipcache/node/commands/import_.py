@@ -52,7 +52,7 @@ from gossipcache.protocol.manifest import (
     sign_manifest,
 )
 from gossipcache.requests import MAX_SMALL_BYTES, ImportRequest
-from gossipcache.system.concurrency import contained
+from gossipcache.system.concurrency import log_errors
 from gossipcache.system.filesystem import Buffer, DiskFile
 from gossipcache.transfer.files.ingest import (
     Ingested,
@@ -255,7 +255,7 @@ async def _ingest(
             # Other users of this node could write to the linked file later.
             link=request.link and request.user is None,
             want_sha256=sha256,
-            lanes=services.env.workers.lane,
+            lanes=services.env.workers.serial_worker,
             progress=progress,
         )
 
@@ -447,7 +447,7 @@ async def _replace_false(
 
 
 def _condition(request: ImportRequest) -> str:
-    """What may stand under the name; see `TaskChange.condition`."""
+    """What may stand under the name; see `RecordChange.condition`."""
     if request.if_digest is not None:
         return request.if_digest
     return "any" if request.replace else ""
@@ -661,7 +661,7 @@ def _sign_for_cluster(services: Services, foreign: list[StoredTask]) -> list[Sig
     taken = []
     for stored in foreign:
         manifest = stored.signed.manifest
-        with contained(services.metrics, "taking a task along into the cluster"):
+        with log_errors(services.metrics, "taking a task along into the cluster"):
             is_own = stored.signed.publisher == services.identity.node_id
             if stored.complete and (is_own or manifest.cluster_id == LOOPBACK.cluster_id):
                 ours = msgspec.structs.replace(
@@ -685,7 +685,7 @@ async def publish_taken(services: Services, taken: list[SignedManifest]) -> None
     for task_id, record in (await services.records.read_many(list(left))).items():
         mine, standing = left[task_id], None if record is None else record.manifest
         if standing is not None and standing.manifest.digest != mine.digest:
-            with contained(services.metrics, "renaming a task that came along"):
+            with log_errors(services.metrics, "renaming a task that came along"):
                 signed = sign_manifest(_renamed(mine), services.identity)
                 rename = partial(services.store.rename, task_id, signed)
                 await services.env.workers.run(rename)
@@ -732,7 +732,7 @@ async def settle_unpublished(services: Services) -> None:
 async def settle_all(services: Services) -> None:
     """Tries once to finish each interrupted import."""
     for task_id in list(services.interrupted):
-        with contained(services.metrics, "ending an interrupted import"):
+        with log_errors(services.metrics, "ending an interrupted import"):
             async with services.publishing(_place_of(services, task_id)):
                 await _settle(services, task_id)
 

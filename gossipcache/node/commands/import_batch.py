@@ -16,7 +16,7 @@ from functools import partial
 import trio
 
 from gossipcache.dht.records.client import Published
-from gossipcache.errors import Conflict, GossipcacheError, NoSpace, NotReady, as_typed
+from gossipcache.errors import Conflict, GossipcacheError, NoSpace, NotReady, normalize_error
 from gossipcache.model.ids import TaskId
 from gossipcache.model.results import ImportResult, Outcome
 from gossipcache.node.audit import note_task
@@ -37,7 +37,7 @@ from gossipcache.node.context import Meter, Services
 from gossipcache.protocol.manifest import SignedManifest, sign_manifests
 from gossipcache.requests import MAX_SMALL_BYTES, ImportRequest
 from gossipcache.schedule.client import not_announced
-from gossipcache.system.concurrency import each, settled
+from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.files.ingest import ingest_small
 from gossipcache.transfer.store.blobs import Packing
@@ -63,7 +63,7 @@ async def import_files(
         tell(number, outcome)
 
     batch = _Batch(services, told, services.store.pack())
-    failure = await settled(lambda: batch.run(list(zip(requests, contents, strict=True))))
+    failure = await result_or_error(lambda: batch.run(list(zip(requests, contents, strict=True))))
     if isinstance(failure, GossipcacheError):
         for number in untold:
             tell(number, failure)
@@ -103,15 +103,15 @@ class _Batch:
                 for task_id in sorted(self.staged):  # in one order, so that no two batches block
                     await locks.enter_async_context(self.services.publishing(task_id))
                 adopt = partial(self.services.store.adopt_all, self.packing)
-                adopted = await settled(lambda: run(adopt))
+                adopted = await result_or_error(lambda: run(adopt))
             finally:
                 with trio.CancelScope(shield=True):
                     await run(self.packing.discard)
             for number, error in self.failed:
                 self.tell(number, error)
             await self._publish(self._taken(adopted), started)
-        await each(self.to_copy, self._copy, at_once=COPIED_AT_ONCE)
-        await each(self.others, self._import_alone, at_once=SINGLES_AT_ONCE)
+        await for_each_concurrent(self.to_copy, self._copy, limit=COPIED_AT_ONCE)
+        await for_each_concurrent(self.others, self._import_alone, limit=SINGLES_AT_ONCE)
 
     def _stage(
         self, entries: Iterable[tuple[ImportRequest, bytes]], progress: Callable[[int], None]
@@ -142,7 +142,7 @@ class _Batch:
         try:
             yield
         except (GossipcacheError, OSError) as error:
-            self.failed.append((number, as_typed(error)))
+            self.failed.append((number, normalize_error(error)))
 
     def _hashed(self, request: ImportRequest, data: bytes) -> Content | None:
         """None if the file has to be imported alone."""
@@ -183,7 +183,7 @@ class _Batch:
         standing: list[tuple[_File, Published]] = []
 
         async def publish(file: _File) -> None:
-            published = await settled(lambda: self._published(file))
+            published = await result_or_error(lambda: self._published(file))
             if isinstance(published, Published):
                 standing.append((file, published))
             elif published is None:
@@ -199,7 +199,7 @@ class _Batch:
                     singly.append(file)
                 else:
                     standing.append((file, published))
-            await each(singly, publish, at_once=PUBLISHED_AT_ONCE)
+            await for_each_concurrent(singly, publish, limit=PUBLISHED_AT_ONCE)
             ids = [file.mine.task_id for file, _ in standing]
             if ids:
                 await services.env.workers.run(lambda: services.store.mark_published(*ids))
@@ -240,4 +240,4 @@ class _Batch:
     async def _import_alone(self, entry: tuple[int, ImportRequest, bytes]) -> None:
         number, request, data = entry
         work = partial(import_file, self.services, request, BytesFile(data), Meter())
-        self.tell(number, await settled(work))
+        self.tell(number, await result_or_error(work))

@@ -25,7 +25,7 @@ from gossipcache.node.content.fetch import find_current, find_one, joined, keep
 from gossipcache.node.context import USE_OTHERS, Meter, Services, fits, not_found, remembered
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
 from gossipcache.requests import TaskQuery
-from gossipcache.system.filesystem import DiskFile, path_text
+from gossipcache.system.filesystem import DiskFile, decode_path
 from gossipcache.transfer.download.manager import LINGER_S, Joined
 from gossipcache.transfer.files.listing import FileEntry, checked_listing
 from gossipcache.transfer.files.tar import Archive, ContentRange
@@ -283,7 +283,7 @@ class Reader:
 def _files(archive: Archive) -> tuple[FolderFile, ...]:
     found: list[FolderFile] = []
     for entry in archive.entries:
-        path = path_text(entry.path)
+        path = decode_path(entry.path)
         file = entry if isinstance(entry, FileEntry) else archive.find(path)
         if file is not None:
             found.append(FolderFile(path, file.size))

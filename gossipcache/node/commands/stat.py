@@ -55,15 +55,15 @@ from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.diagnostics import (
     ChangedTask,
-    ChangesListed,
-    ListChanges,
-    ListTransfers,
-    TransfersListed,
+    ListChangesRequest,
+    ListChangesResponse,
+    ListTransfersRequest,
+    ListTransfersResponse,
 )
-from gossipcache.protocol.messages.records import ListedTask, Revision, TaskName
+from gossipcache.protocol.messages.records import ListedTask, RecordRevision, TaskName
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import HolderInfo, Holders
-from gossipcache.system.concurrency import beside
+from gossipcache.system.concurrency import run_with_background
 from gossipcache.transfer.download.progress import Cause, ParentFault
 from gossipcache.transfer.store.index import StoredTask
 
@@ -162,7 +162,7 @@ async def _found_and_held(
         return manifest
 
     with trio.CancelScope() as scope:
-        standing = await beside(look, find)
+        standing = await run_with_background(look, find)
         if holders is None:
             # The replicas that were asked may have died, and have successors by now.
             holders = await services.announcer.holders(task_id, timeout_s)
@@ -330,7 +330,7 @@ def _is_news(record: TaskRecord, after: int) -> bool:
     return any(one.digest != seen for one in record.history if one.version > after)
 
 
-def _version(services: Services, one: Revision) -> Version:
+def _version(services: Services, one: RecordRevision) -> Version:
     return Version(
         version=one.version,
         at=one.at_s,
@@ -374,7 +374,7 @@ def _named(services: Services, node: bytes) -> NamedNode:
 
 async def transfers(services: Services) -> ClusterTransfers:
     """The downloads that run now. Raises `TimedOut` if no scheduler answers."""
-    answers, silent = await _asked(services, ListTransfers(), TransfersListed)
+    answers, silent = await _asked(services, ListTransfersRequest(), ListTransfersResponse)
     found = {(one.name, one.node): one for answer in answers for one in answer.transfers}
     rows = [
         Transfer(
@@ -394,7 +394,7 @@ async def transfers(services: Services) -> ClusterTransfers:
 async def changes(services: Services) -> ClusterChanges:
     """The last imports, replacements and deletions in the cluster, the latest first. Raises
     `TimedOut` if no scheduler answers."""
-    answers, silent = await _asked(services, ListChanges(), ChangesListed)
+    answers, silent = await _asked(services, ListChangesRequest(), ListChangesResponse)
     latest: dict[object, ChangedTask] = {}
     for task in (task for answer in answers for task in answer.tasks if task.history):
         known = latest.setdefault(task.name, task)

@@ -24,10 +24,10 @@ from gossipcache.node.cluster.health_checks import read_clock
 from gossipcache.node.context import Services, not_found, task_name
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.messages.diagnostics import (
-    MAX_OFFLINE,
+    MAX_OFFLINE_COPIES,
     MAX_TAGS,
-    AskCause,
-    KnownCause,
+    AvailabilityRequest,
+    AvailabilityResponse,
     OfflineCopy,
 )
 from gossipcache.requests import TaskQuery
@@ -55,34 +55,34 @@ async def handle_ask_cause(
     services: Services,
     lost_holders: Callable[[TaskId], tuple[NodeId, ...]],
     _peer: Peer,
-    message: AskCause,
-) -> KnownCause:
-    """Answers `AskCause`. `lost_holders`: see `SchedulerService`."""
+    message: AvailabilityRequest,
+) -> AvailabilityResponse:
+    """Answers `AvailabilityRequest`. `lost_holders`: see `SchedulerService`."""
     task_id, now = TaskId(message.task_id), services.env.wall_time()
     record = services.records.local(task_id)
     manifest = None if record is None or record.manifest is None else record.manifest.manifest
     ends_at = 0 if manifest is None or manifest.expires_at is None else manifest.expires_at
     offline = []
-    for node in lost_holders(task_id)[:MAX_OFFLINE]:
+    for node in lost_holders(task_id)[:MAX_OFFLINE_COPIES]:
         member, since = services.membership.member(node), services.membership.down_since(node)
         if member is not None and since is not None:
             offline_ms = max(0, int(1000 * (now - since)))
             offline.append(OfflineCopy(node, member.name, str(member.address), offline_ms))
-    return KnownCause(
+    return AvailabilityResponse(
         tags=services.records.known_tags(message.cid)[:MAX_TAGS],
         expired_at=ends_at if ends_at <= now else 0,
         offline=tuple(offline),
     )
 
 
-async def ask_replicas(services: Services, cid: str, tag: str) -> KnownCause:
+async def ask_replicas(services: Services, cid: str, tag: str) -> AvailabilityResponse:
     """What all replicas of the task know, merged."""
     task_id = task_id_of(cid, tag)
-    question = AskCause(task_id=task_id, cid=cid)
+    question = AvailabilityRequest(task_id=task_id, cid=cid)
     alive = filter(services.membership.is_alive, services.replicas(task_id))
-    answers = (await services.ask_all(alive, question, KnownCause, ASK_CAUSE_S)).values()
+    answers = (await services.ask_all(alive, question, AvailabilityResponse, ASK_CAUSE_S)).values()
     offline = {copy.node_id: copy for answer in answers for copy in answer.offline}
-    return KnownCause(
+    return AvailabilityResponse(
         tags=tuple(sorted({tag for answer in answers for tag in answer.tags})),
         expired_at=max((answer.expired_at for answer in answers), default=0),
         offline=tuple(offline.values()),

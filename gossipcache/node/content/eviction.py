@@ -38,8 +38,12 @@ from gossipcache.model.results import GcResult
 from gossipcache.net.interface import Peer
 from gossipcache.node.context import Services
 from gossipcache.protocol.manifest import SignedTombstone, sign_manifest
-from gossipcache.protocol.messages.replication import NONCE_BYTES, CopyShown, ShowCopy
-from gossipcache.system.concurrency import contained
+from gossipcache.protocol.messages.replication import (
+    NONCE_BYTES,
+    StorageProofRequest,
+    StorageProofResponse,
+)
+from gossipcache.system.concurrency import log_errors
 from gossipcache.transfer.store.index import EARLIER, StoredTask
 from gossipcache.transfer.store.store import Eviction, RemovalReason, Store
 
@@ -95,9 +99,9 @@ async def with_room(services: Services, work: Callable[[], Awaitable[R]]) -> R:
     try:
         return await work()
     except NoSpace as full:
-        if not full.wanted_bytes:
+        if not full.required_bytes:
             raise
-        wanted_bytes = full.wanted_bytes
+        wanted_bytes = full.required_bytes
     await make_room(services, wanted_bytes, is_wanted=True)
     return await work()
 
@@ -388,7 +392,7 @@ async def drop_needless(services: Services, need_bytes: int = 0) -> None:
         is_useless = newest is not None and newest.complete
         is_over = is_full or stored.is_expired(services.records.clock.confirmed())
         if is_useless or (is_over and task_id not in services.followed):
-            with contained(services.metrics, "removing replaced content"):
+            with log_errors(services.metrics, "removing replaced content"):
                 await drop_earlier(services, task_id)
 
 
@@ -438,7 +442,7 @@ async def shown_copies(services: Services, task_id: TaskId, count: int) -> list[
     if len(holders) < count:
         return []
     stored = services.store.require(task_id)
-    question = ShowCopy(
+    question = StorageProofRequest(
         task_id=task_id,
         manifest_name=stored.manifest_name,
         nonce=services.env.entropy(NONCE_BYTES),
@@ -448,7 +452,9 @@ async def shown_copies(services: Services, task_id: TaskId, count: int) -> list[
 
     async def ask(node: NodeId) -> None:
         try:
-            answer = await services.links.request(node, question, CopyShown, ASK_TIMEOUT_S)
+            answer = await services.links.request(
+                node, question, StorageProofResponse, ASK_TIMEOUT_S
+            )
         except GossipcacheError:
             return
         if answer.digest != _digest(question, node, parts):
@@ -467,13 +473,15 @@ async def shown_copies(services: Services, task_id: TaskId, count: int) -> list[
     return shown
 
 
-async def handle_show_copy(services: Services, _peer: Peer, question: ShowCopy) -> CopyShown:
-    """Answers `ShowCopy`. Raises `TaskNotFound` if this node has not all of the content."""
+async def handle_show_copy(
+    services: Services, _peer: Peer, question: StorageProofRequest
+) -> StorageProofResponse:
+    """Answers `StorageProofRequest`. Raises `TaskNotFound` if this node has not all of the content."""
     parts = await services.env.workers.run(lambda: _parts(services.store, question))
-    return CopyShown(digest=_digest(question, services.me, parts))
+    return StorageProofResponse(digest=_digest(question, services.me, parts))
 
 
-def _parts(store: Store, question: ShowCopy) -> bytes:
+def _parts(store: Store, question: StorageProofRequest) -> bytes:
     task_id = TaskId(question.task_id)
     stored = store.find(task_id)
     if stored is None or not stored.complete or stored.manifest_name != question.manifest_name:
@@ -489,5 +497,5 @@ def _parts(store: Store, question: ShowCopy) -> bytes:
     return bytes(found)
 
 
-def _digest(question: ShowCopy, node: NodeId, parts: bytes) -> bytes:
+def _digest(question: StorageProofRequest, node: NodeId, parts: bytes) -> bytes:
     return hashlib.blake2b(question.nonce + node + parts, digest_size=32).digest()

@@ -26,11 +26,16 @@ from gossipcache.node.content.availability import deleted, why_absent
 from gossipcache.node.content.eviction import drop_if_over, make_room, set_aside
 from gossipcache.node.context import Meter, Services, fits
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
-from gossipcache.protocol.messages.records import MAX_TASKS
-from gossipcache.protocol.messages.transfer import MAX_CONTENT_BYTES, Content, Contents, GetContents
-from gossipcache.protocol.swarm import Swarm
+from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE
+from gossipcache.protocol.messages.transfer import (
+    MAX_INLINE_CONTENT_BYTES,
+    InlineContentEntry,
+    InlineContentRequest,
+    InlineContentResponse,
+)
+from gossipcache.protocol.swarm import ParentSource
 from gossipcache.requests import TaskQuery
-from gossipcache.system.concurrency import beside
+from gossipcache.system.concurrency import run_with_background
 from gossipcache.transfer.download.manager import Joined
 from gossipcache.transfer.download.progress import DownloadOutcome, DownloadProgress
 from gossipcache.transfer.merkle import DigestTree
@@ -193,7 +198,7 @@ async def find_one(
                 await question.over.wait()
         return signed
 
-    signed = await beside(question.ask, find)
+    signed = await run_with_background(question.ask, find)
     return signed, question.proven(signed) if may_be_small(signed) else None
 
 
@@ -248,7 +253,7 @@ async def fetch(
     meter: Meter | None = None,
     check: bool = False,
     durable: bool = True,
-    swarm: Swarm | None = None,
+    swarm: ParentSource | None = None,
 ) -> DownloadOutcome:
     """Downloads the whole task into the store, and waits until it is written, or `durable`. For
     `swarm` see `Downloads.join`. Raises the error that ended the download."""
@@ -265,7 +270,7 @@ async def joined(
     check: bool = False,
     whole: bool = True,
     linger_s: float = 0.0,
-    swarm: Swarm | None = None,
+    swarm: ParentSource | None = None,
 ) -> AsyncIterator[Joined]:
     """Takes part in the download of a task, and announces the result. With `check` the digest of
     the whole content is verified even if the cid is not this digest. For the last three see
@@ -351,7 +356,7 @@ def announce(services: Services, task_id: TaskId) -> None:
 
 def may_be_small(signed: SignedManifest) -> bool:
     """Whether the content is small enough for a reply."""
-    return signed.manifest.kind == "file" and signed.manifest.size <= MAX_CONTENT_BYTES
+    return signed.manifest.kind == "file" and signed.manifest.size <= MAX_INLINE_CONTENT_BYTES
 
 
 async def find_many(services: Services, task_ids: list[TaskId]) -> dict[TaskId, Small]:
@@ -382,7 +387,7 @@ class Question:
         self._services = services
         self._wanted = dict.fromkeys(task_ids)
         """Tasks whose content has not come yet."""
-        self._offers: dict[TaskId, tuple[NodeId, Content]] = {}
+        self._offers: dict[TaskId, tuple[NodeId, InlineContentEntry]] = {}
         self._asked: dict[TaskId, list[NodeId]] = {task_id: [] for task_id in self._wanted}
         self._named: dict[TaskId, tuple[NodeId, ...]] = {}
         self._awaited: dict[TaskId, NodeId] = {}
@@ -457,10 +462,10 @@ class Question:
 
     async def _ask_some(self, node: NodeId, left: deque[TaskId]) -> bool:
         """Removes the tasks in an answer from `left`. Returns whether there were any."""
-        message = GetContents(task_ids=tuple(islice(left, MAX_TASKS)))
+        message = InlineContentRequest(task_ids=tuple(islice(left, MAX_TASKS_PER_MESSAGE)))
         links = self._services.links
         try:
-            answer = await links.request(node, message, Contents, CONTENT_TIMEOUT_S)
+            answer = await links.request(node, message, InlineContentResponse, CONTENT_TIMEOUT_S)
         except GossipcacheError:
             return False
         for content in answer.contents[: len(message.task_ids)]:
@@ -508,9 +513,9 @@ class Question:
 
 
 async def handle_get_contents(
-    services: Services, name_holders: NameHolders, peer: Peer, message: GetContents
-) -> Contents:
-    """Answers `GetContents` with what is stored here, within the limits of uploads."""
+    services: Services, name_holders: NameHolders, peer: Peer, message: InlineContentRequest
+) -> InlineContentResponse:
+    """Answers `InlineContentRequest` with what is stored here, within the limits of uploads."""
     limits, metrics = services.limits, services.metrics
     wanted = _fitting(services, [TaskId(task_id) for task_id in message.task_ids])
     stored = [one for one in wanted.values() if one is not None]
@@ -525,18 +530,20 @@ async def handle_get_contents(
         metrics.count("contents_sent", len(found))
         metrics.count("content_sent_bytes", sum(map(len, found.values())))
 
-    def content(task_id: TaskId, one: StoredTask | None) -> Content:
+    def content(task_id: TaskId, one: StoredTask | None) -> InlineContentEntry:
         if one is not None and task_id in found:
-            return Content(one.manifest_name, found[task_id], ())
-        return Content(None, None, name_holders(task_id, peer.node_id))
+            return InlineContentEntry(one.manifest_name, found[task_id], ())
+        return InlineContentEntry(None, None, name_holders(task_id, peer.node_id))
 
-    return Contents(contents=tuple(content(task_id, one) for task_id, one in wanted.items()))
+    return InlineContentResponse(
+        contents=tuple(content(task_id, one) for task_id, one in wanted.items())
+    )
 
 
 def _fitting(services: Services, task_ids: list[TaskId]) -> dict[TaskId, StoredTask | None]:
     """As many of the first tasks as fit into one answer, with what is stored here."""
     wanted: dict[TaskId, StoredTask | None] = {}
-    left_bytes = MAX_CONTENT_BYTES
+    left_bytes = MAX_INLINE_CONTENT_BYTES
     for task_id in task_ids:
         stored = services.store.find(task_id)
         if stored is not None and not _is_to_give(services, stored):
@@ -564,6 +571,6 @@ def _is_to_give(services: Services, stored: StoredTask) -> bool:
         stored.complete
         and stored.published
         and not stored.suspect
-        and stored.size <= MAX_CONTENT_BYTES
+        and stored.size <= MAX_INLINE_CONTENT_BYTES
         and not stored.is_expired(services.records.clock.confirmed())
     )

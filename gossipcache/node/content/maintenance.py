@@ -16,7 +16,7 @@ from gossipcache.errors import (
     IntegrityError,
     NodeUnreachable,
     TaskNotFound,
-    as_typed,
+    normalize_error,
 )
 from gossipcache.model.ids import TaskId, task_id_of
 from gossipcache.model.results import (
@@ -31,7 +31,7 @@ from gossipcache.node.content.eviction import gc
 from gossipcache.node.content.fetch import announce, fetch, find_local
 from gossipcache.node.context import SEE_LIST, Services, check_user, not_found
 from gossipcache.requests import TaskQuery
-from gossipcache.system.concurrency import contained, each, settled
+from gossipcache.system.concurrency import for_each_concurrent, log_errors, result_or_error
 from gossipcache.transfer.store.index import StoredTask
 
 _log = logging.getLogger(__name__)
@@ -109,7 +109,7 @@ async def verify(services: Services, query: TaskQuery | None) -> VerifyResult:
     chosen = services.unexpired() if query is None else [_required(services, query)]
     bad_ones: list[tuple[StoredTask, tuple[int, ...]]] = []
     for stored in chosen:
-        bad = await settled(partial(_verify_one, services, stored.task_id))
+        bad = await result_or_error(partial(_verify_one, services, stored.task_id))
         if isinstance(bad, GossipcacheError):
             unchecked.append(UncheckedTask(*_names(stored), bad.code, bad.message))
         elif bad:
@@ -122,7 +122,7 @@ async def verify(services: Services, query: TaskQuery | None) -> VerifyResult:
         cause = "" if error is None else error.message
         rotten.append(RottenTask(*_names(stored), bad, error is None, is_lost, cause))
 
-    await each(bad_ones, mend, at_once=REPAIRS_AT_ONCE)
+    await for_each_concurrent(bad_ones, mend, limit=REPAIRS_AT_ONCE)
     in_order = attrgetter("cid", "tag")
     rotten.sort(key=in_order)
     unchecked.sort(key=in_order)
@@ -168,7 +168,7 @@ def _required(services: Services, query: TaskQuery) -> StoredTask:
 
 async def repair(services: Services, stored: StoredTask) -> GossipcacheError | None:
     """Fetches the missing pieces of a task. Returns the error if the task is not complete then."""
-    error = await settled(partial(fetch, services, stored.signed))
+    error = await result_or_error(partial(fetch, services, stored.signed))
     if not isinstance(error, GossipcacheError):
         return None
     fields = {"task": stored.task_id, "cause": error.message}
@@ -185,7 +185,7 @@ async def keep_in_order(services: Services) -> None:
     while True:
         # If holders ask for permission to drop their copies at the same moment, none may get it.
         await trio.sleep(services.config.store.gc_interval_s * services.env.rng.uniform(0.8, 1.2))
-        with contained(services.metrics, "making room in the store"):
+        with log_errors(services.metrics, "making room in the store"):
             await gc(services, dry_run=False)
         await services.env.workers.run(services.store.tidy)
         if trio.current_time() >= compacted_at + COMPACTION_INTERVAL_S:
@@ -210,7 +210,7 @@ async def scrub(services: Services) -> None:
             try:
                 await _scrub(services, stored)
             except (GossipcacheError, OSError) as error:
-                fields = {"task": stored.task_id, "cause": as_typed(error).message}
+                fields = {"task": stored.task_id, "cause": normalize_error(error).message}
                 _log.warning("a task cannot be read back", extra={"fields": fields})
                 failed.add(stored.task_id)
             if stored.suspect:

@@ -28,8 +28,8 @@ from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.node.content.replication_queue import ANSWER_WITHIN_S
 from gossipcache.node.context import Services
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.protocol.messages.replication import CopyState, KeepCopy
-from gossipcache.system.concurrency import each
+from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
+from gossipcache.system.concurrency import for_each_concurrent
 from gossipcache.transfer.store.index import StoredTask
 
 REVIEW_INTERVAL_S = 60.0
@@ -72,9 +72,9 @@ async def bring(
     durable copy, or cannot have one, or the time is over. Returns the reasons of the latter two.
 
     Tells `note` how many bytes each node has. Without `wait`, returns when the nodes have answered,
-    and they fetch the content on their own. For `is_wanted` see `KeepCopy`.
+    and they fetch the content on their own. For `is_wanted` see `ReplicateRequest`.
     """
-    request = KeepCopy(manifest=signed.signed, wait=wait, is_wanted=is_wanted)
+    request = ReplicateRequest(manifest=signed.signed, wait=wait, is_wanted=is_wanted)
     failures: dict[NodeId, GossipcacheError] = {}
 
     async def one(node: NodeId) -> None:
@@ -95,13 +95,13 @@ async def bring(
     return failures
 
 
-async def _ask(services: Services, request: KeepCopy, node: NodeId) -> CopyState:
+async def _ask(services: Services, request: ReplicateRequest, node: NodeId) -> ReplicateResponse:
     timeout_s = ASK_TIMEOUT_S + (ANSWER_WITHIN_S if request.wait else 0.0)
-    return await services.links.request(node, request, CopyState, timeout_s)
+    return await services.links.request(node, request, ReplicateResponse, timeout_s)
 
 
 async def _await_copy(
-    services: Services, request: KeepCopy, node: NodeId, note: Note | None
+    services: Services, request: ReplicateRequest, node: NodeId, note: Note | None
 ) -> None:
     """Asks until the copy on `node` is complete. Raises the reason if that does not come."""
     answered_at = grown_at = trio.current_time()
@@ -229,7 +229,9 @@ async def keep_copies(services: Services) -> None:
         seen = services.membership.version
         complete = [one for one in services.store.replicated() if one.complete]
         short = set[TaskId]()
-        await each(complete, partial(_review, services, short), at_once=REVIEWS_AT_ONCE)
+        await for_each_concurrent(
+            complete, partial(_review, services, short), limit=REVIEWS_AT_ONCE
+        )
         services.metrics.set("tasks_short_of_copies", len(short))
         with trio.move_on_after(REVIEW_INTERVAL_S):
             await services.membership.wait_change(seen)

@@ -23,7 +23,7 @@ from gossipcache.errors import (
     Interrupted,
     NoSpace,
     NotPermitted,
-    as_typed,
+    normalize_error,
 )
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import Peer
@@ -32,9 +32,9 @@ from gossipcache.node.content.eviction import make_room, take_renewal
 from gossipcache.node.content.fetch import Small, fetch, find_many, keep, may_be_small
 from gossipcache.node.context import Meter, Services
 from gossipcache.protocol.manifest import Manifest, SignedManifest, is_digest_cid, open_manifest
-from gossipcache.protocol.messages.replication import CopyState, KeepCopy
-from gossipcache.protocol.swarm import NO_BORDER, Border, PieceReport
-from gossipcache.system.concurrency import each, keep_running
+from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
+from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, PieceReport
+from gossipcache.system.concurrency import for_each_concurrent, supervise
 from gossipcache.transfer.files.ingest import digest_tree_of
 from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store, same_pieces
@@ -68,7 +68,7 @@ class _Delivery:
     source: NodeId | None = None
     """The only node that has the content. Set if the record has a manifest that may be false."""
     is_wanted: bool = False
-    """Whether any request for it was more than a push; see `KeepCopy`."""
+    """Whether any request for it was more than a push; see `ReplicateRequest`."""
     turn_s: float = TURN_S
     ended: trio.Event = field(default_factory=trio.Event)
     failure: GossipcacheError | None = field(
@@ -87,7 +87,7 @@ class _Refused:
 
 
 class Deliveries:
-    """Answers `KeepCopy`, and fetches the copies. The nodes that ask take turns."""
+    """Answers `ReplicateRequest`, and fetches the copies. The nodes that ask take turns."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -99,28 +99,30 @@ class Deliveries:
         """The number of copies that wait."""
         self._refused: _Refused | None = None
         self._making_room = trio.Lock()
-        services.links.handle(KeepCopy, self._on_keep_copy)
+        services.links.handle(ReplicateRequest, self._on_keep_copy)
 
     async def run(self) -> None:
         """Fetches copies until cancelled."""
         async with trio.open_nursery() as nursery:
             for _ in range(FETCHES_AT_ONCE):
                 metrics = self._services.metrics
-                nursery.start_soon(keep_running, metrics, "fetching copies", self._fetch_copies)
+                nursery.start_soon(supervise, metrics, "fetching copies", self._fetch_copies)
 
-    async def _on_keep_copy(self, peer: Peer, message: KeepCopy) -> CopyState:
+    async def _on_keep_copy(self, peer: Peer, message: ReplicateRequest) -> ReplicateResponse:
         services = self._services
         asked = open_manifest(message.manifest, services.cluster.cluster_id)
         delivery = self._all.get(asked.name) or await self._begin(asked, peer.node_id)
         if delivery is None:
-            return CopyState(done_bytes=asked.manifest.size, is_complete=True)
+            return ReplicateResponse(done_bytes=asked.manifest.size, is_complete=True)
         delivery.is_wanted |= message.is_wanted
         if message.wait:
             with trio.move_on_after(ANSWER_WITHIN_S):
                 await delivery.ended.wait()
         if delivery.ended.is_set() and delivery.failure is not None:
             raise delivery.failure
-        return CopyState(done_bytes=delivery.meter.done_bytes, is_complete=delivery.ended.is_set())
+        return ReplicateResponse(
+            done_bytes=delivery.meter.done_bytes, is_complete=delivery.ended.is_set()
+        )
 
     async def _begin(self, asked: SignedManifest, asker: NodeId) -> _Delivery | None:
         """Begins to fetch the task. None: a complete copy is here."""
@@ -247,11 +249,11 @@ class Deliveries:
                         return
                 delivery.failure = None
             except (GossipcacheError, OSError) as error:
-                delivery.failure = as_typed(error)
+                delivery.failure = normalize_error(error)
                 services.metrics.count("copies_not_kept")
             self._end(delivery)
 
-        await each(tuple(deliveries), complete, at_once=DOWNLOADS_AT_ONCE)
+        await for_each_concurrent(tuple(deliveries), complete, limit=DOWNLOADS_AT_ONCE)
         shares: dict[bytes, list[TaskId]] = {}
         for delivery in deliveries:
             invite = self._invite_of(delivery.signed.publisher)
@@ -305,22 +307,22 @@ class Deliveries:
 class OneParent:
     """The `Swarm` of content that one node has, and that no record names yet."""
 
-    border: Border = NO_BORDER
+    cross_zone_plan: CrossZonePlan = NO_CROSS_ZONE_PLAN
 
     def __init__(self, parent: NodeId) -> None:
         self._parents: tuple[NodeId, ...] = (parent,)
 
-    async def parents(self) -> tuple[NodeId, ...]:
+    async def next_parents(self) -> tuple[NodeId, ...]:
         """The node, once."""
         if not self._parents:
             await trio.sleep_forever()
         parents, self._parents = self._parents, ()
         return parents
 
-    def report(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
+    def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
         """Nobody needs the report."""
 
-    def failed(self, parent: NodeId, reason: str) -> None:
+    def report_failure(self, parent: NodeId, reason: str) -> None:
         """There is no other parent."""
 
 

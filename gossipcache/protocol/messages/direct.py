@@ -9,9 +9,9 @@ It refuses every TLS key but that of its first caller.
 Each message has its length before it (4 bytes). A length of 0 is a heartbeat, which both sides send
 every 5 seconds. A side that waits for 30 seconds without receiving anything disconnects.
 
-The sender starts with `Offer`, and the receiver responds with `Held`. The sender then sends the
-parts that are missing or differ, in ascending order, followed by `AllSent`. Once the output is
-complete, the receiver sends `Taken`. If the connection fails before that, the receiver reconnects
+The sender starts with `TransferOffer`, and the receiver responds with `Held`. The sender then sends the
+parts that are missing or differ, in ascending order, followed by `EndOfTransfer`. Once the output is
+complete, the receiver sends `TransferAck`. If the connection fails before that, the receiver reconnects
 and resumes. Parts are counted from the end of the listing.
 """
 
@@ -23,39 +23,39 @@ from msgspec import Meta
 
 from gossipcache.protocol.codec import Message
 
-VERSION = b"\x01"
+DIRECT_PROTOCOL_VERSION = b"\x01"
 ACCEPTED, REFUSED = b"\x01", b"\x00"
 PART_BYTES = 4 * 2**20
 DIGEST_BYTES = 32
-LENGTH_BYTES = 4
-HEARTBEAT = bytes(LENGTH_BYTES)
+LENGTH_PREFIX_BYTES = 4
+HEARTBEAT = bytes(LENGTH_PREFIX_BYTES)
 
-Size = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+ByteCount = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
-class Offer(Message, frozen=True, kw_only=True, tag="offer"):
+class TransferOffer(Message, frozen=True, kw_only=True, tag="offer"):
     """From the sender: what the receiver will get. The listing of a directory follows."""
 
     name: Annotated[bytes, Meta(min_length=1, max_length=255)]
     """The name of the file or folder."""
-    size: Size
+    size: ByteCount
     """Length of the content. That of a folder is a listing, as in the store, and then its files."""
-    disk_bytes: Size
+    disk_bytes: ByteCount
     """Room that the content takes on the sender's disk: less than `size` if files are sparse."""
-    listing_size: Size
+    listing_size: ByteCount
     """0 for a file."""
     executable: bool
     times: Annotated[bytes, Meta(max_length=2048)]
     """The modification times of the files, packed (`transfer.files.times`). Empty if not known."""
 
 
-class Held(Message, frozen=True, kw_only=True, tag="held"):
+class ResumeOffset(Message, frozen=True, kw_only=True, tag="held"):
     """From the receiver: the number of 4 MiB parts that it holds from an earlier attempt.
 
     The last one may be shorter. A `PartDigest` follows for each.
     """
 
-    parts: Size
+    parts: ByteCount
 
 
 class PartDigest(Message, frozen=True, kw_only=True, tag="part-digest"):
@@ -64,21 +64,21 @@ class PartDigest(Message, frozen=True, kw_only=True, tag="part-digest"):
     digest: Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 
 
-class Part(Message, frozen=True, kw_only=True, tag="part"):
+class PartHeader(Message, frozen=True, kw_only=True, tag="part"):
     """From the sender: `size` bytes of the content follow, which stand at `offset`."""
 
-    offset: Size
+    offset: ByteCount
     size: Annotated[int, Meta(ge=1, le=PART_BYTES)]
     is_hole: bool
     """The bytes are all zeros, and do not follow."""
 
 
-class AllSent(Message, frozen=True, kw_only=True, tag="all-sent"):
+class EndOfTransfer(Message, frozen=True, kw_only=True, tag="all-sent"):
     """From the sender: no more parts follow."""
 
     problem: Annotated[str, Meta(max_length=8192)]
     """Why the content is of no use, as when a file changed while it was read. Usually empty."""
 
 
-class Taken(Message, frozen=True, kw_only=True, tag="taken"):
+class TransferAck(Message, frozen=True, kw_only=True, tag="taken"):
     """From the receiver: the output is whole and in its place. The code ends with that."""

@@ -1,6 +1,6 @@
 """How a node is admitted, and how the decisions of the schedulers reach all nodes.
 
-A newcomer has no certificate yet. On such a connection a node answers `AskRoot` and `AskAdmission`
+A newcomer has no certificate yet. On such a connection a node answers `RootCertificateRequest` and `EnrollmentRequest`
 only. Each message has its length before it (4 bytes). All other messages here travel between
 members.
 """
@@ -17,24 +17,24 @@ from gossipcache.protocol.policy import SealedAdmission
 from gossipcache.protocol.signing import Signed
 
 JOIN_DOMAIN = b"gossipcache/join/1"
-MAX_JOIN_BYTES = 16 * 1024
-LENGTH_BYTES = 4
+MAX_ENROLLMENT_MESSAGE_BYTES = 16 * 1024
+LENGTH_PREFIX_BYTES = 4
 
 Pem = Annotated[str, Meta(max_length=4096)]
-Seed = Annotated[bytes, Meta(min_length=32, max_length=32)]
+KeySeed = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
-class AskRoot(Message, frozen=True, kw_only=True, tag="ask-root"):
-    """A newcomer, to any member: which cluster is this? Answered by `RootHeld`."""
+class RootCertificateRequest(Message, frozen=True, kw_only=True, tag="ask-root"):
+    """A newcomer, to any member: which cluster is this? Answered by `RootCertificateResponse`."""
 
 
-class RootHeld(Message, frozen=True, kw_only=True, tag="root-held"):
+class RootCertificateResponse(Message, frozen=True, kw_only=True, tag="root-held"):
     """The root certificate. It is no secret. The newcomer compares its hash with the code."""
 
     certificate: Pem
 
 
-class AdmissionRequest(CompactRecord, frozen=True):
+class EnrollmentClaim(CompactRecord, frozen=True):
     """What a newcomer signs, to prove its key: the token of its code, and the cluster's root
     hash."""
 
@@ -42,14 +42,14 @@ class AdmissionRequest(CompactRecord, frozen=True):
     root_hash: Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
-class AskAdmission(Message, frozen=True, kw_only=True, tag="ask-admission"):
-    """A newcomer, to a scheduler: please admit me. `request` is a signed `AdmissionRequest`.
-    Answered by `AdmissionGiven`, or by a `Refusal`."""
+class EnrollmentRequest(Message, frozen=True, kw_only=True, tag="ask-admission"):
+    """A newcomer, to a scheduler: please admit me. `request` is a signed `EnrollmentClaim`.
+    Answered by `EnrollmentResponse`, or by a `HandshakeRefusal`."""
 
     request: Signed
 
 
-class AdmissionGiven(Message, frozen=True, kw_only=True, tag="admission-given"):
+class EnrollmentResponse(Message, frozen=True, kw_only=True, tag="admission-given"):
     """The certificates of a newcomer, and what it has to know of the cluster."""
 
     chain: Pem
@@ -61,36 +61,36 @@ class AdmissionGiven(Message, frozen=True, kw_only=True, tag="admission-given"):
     """Addresses of some members (`HOST:PORT`)."""
 
 
-class AskCertificate(Message, frozen=True, kw_only=True, tag="ask-certificate"):
+class CertificateRenewalRequest(Message, frozen=True, kw_only=True, tag="ask-certificate"):
     """A member, to a scheduler, after the signing key was replaced: a new certificate, please.
-    Answered by `AdmissionGiven`."""
+    Answered by `EnrollmentResponse`."""
 
 
-class AskSigningKey(Message, frozen=True, kw_only=True, tag="ask-signing-key"):
+class SigningKeyRequest(Message, frozen=True, kw_only=True, tag="ask-signing-key"):
     """A scheduler, to another one: send me the cluster's signing key. Answered by
-    `SigningKeyHeld`."""
+    `SigningKeyResponse`."""
 
 
-class SigningKeyHeld(Message, frozen=True, kw_only=True, tag="signing-key-held"):
+class SigningKeyResponse(Message, frozen=True, kw_only=True, tag="signing-key-held"):
     """The secret half of the signing key, and its certificate. Sent to schedulers only."""
 
-    seed: Seed
+    seed: KeySeed
     certificate: Pem
 
 
-class AskDecisions(Message, frozen=True, kw_only=True, tag="ask-decisions"):
+class PolicyRequest(Message, frozen=True, kw_only=True, tag="ask-decisions"):
     """Any node, to any member: send me the decisions of the schedulers. Answered by
-    `DecisionsHeld`."""
+    `PolicyResponse`."""
 
 
-class DecisionsHeld(Message, frozen=True, kw_only=True, tag="decisions-held"):
+class PolicyResponse(Message, frozen=True, kw_only=True, tag="decisions-held"):
     """The newest signing keys and the newest policy that the sender knows."""
 
     signing_keys: Signed | None
     policy: Signed | None
 
 
-class DecisionNews(Message, frozen=True, kw_only=True, tag="decision-news"):
+class PolicyUpdate(Message, frozen=True, kw_only=True, tag="decision-news"):
     """A new decision. Sent to a few random members, and to a node with older ones after a
     push/pull. Not answered."""
 

@@ -22,12 +22,12 @@ MAX_PAGE_ENTRIES = 512
 MAX_PAGE_BYTES = 48 * 1024
 """Most bytes of records and accusations in one page. Less than the 64 KiB of a control message."""
 
-Phase = Literal["joining", "active", "left"]
+MemberPhase = Literal["joining", "active", "left"]
 Verdict = Literal["suspect", "dead"]
-State = Literal["alive", "suspect", "dead", "left"]
+MemberState = Literal["alive", "suspect", "dead", "left"]
 """`HOST:PORT`"""
-Sequence = Annotated[int, Meta(ge=0, le=2**32 - 1)]
-Cursor = Annotated[bytes, Meta(max_length=16)]
+SequenceNumber = Annotated[int, Meta(ge=0, le=2**32 - 1)]
+NodeIdCursor = Annotated[bytes, Meta(max_length=16)]
 """A place in the order of node ids. Empty: the start, or the end if it stands for an end."""
 
 
@@ -41,7 +41,7 @@ class MemberRecord(CompactRecord, frozen=True):
 
     cluster_id: ClusterIdBytes
     incarnation: Count
-    phase: Phase
+    phase: MemberPhase
     name: Annotated[str, Meta(max_length=64)]
     host: Annotated[str, Meta(max_length=45)]
     port: Annotated[int, Meta(ge=0, le=65535)]
@@ -64,7 +64,7 @@ class Accusation(CompactRecord, frozen=True):
     signature: Signature
 
 
-Records = Annotated[tuple[Signed, ...], Meta(max_length=MAX_PAGE_ENTRIES)]
+MemberRecords = Annotated[tuple[Signed, ...], Meta(max_length=MAX_PAGE_ENTRIES)]
 Accusations = Annotated[tuple[Accusation, ...], Meta(max_length=MAX_PAGE_ENTRIES)]
 
 
@@ -74,7 +74,7 @@ class Gossip(Message, frozen=True, kw_only=True, tag="g"):
 
     cluster_id: ClusterIdBytes = field(name="c")
     sender: NodeIdBytes = field(name="s")
-    records: Records = field(name="r", default=())
+    records: MemberRecords = field(name="r", default=())
     accusations: Accusations = field(name="a", default=())
 
 
@@ -83,17 +83,17 @@ class Ping(Gossip, frozen=True, kw_only=True, tag="p"):
     `target` answers. `incarnation` is the sender's own. `view` is the last 8 bytes of the digest of
     its member list."""
 
-    sequence: Sequence = field(name="q")
+    sequence: SequenceNumber = field(name="q")
     target: NodeIdBytes = field(name="n")
     incarnation: Count = field(name="i")
     view: Annotated[bytes, Meta(min_length=8, max_length=8)] = field(name="v")
 
 
-class PingRequest(Gossip, frozen=True, kw_only=True, tag="h"):
+class IndirectPing(Gossip, frozen=True, kw_only=True, tag="h"):
     """From the prober to a helper, if the target did not answer in time: ping it for me. The helper
     uses the address in its own record of `target`."""
 
-    sequence: Sequence = field(name="q")
+    sequence: SequenceNumber = field(name="q")
     target: NodeIdBytes = field(name="n")
 
 
@@ -102,7 +102,7 @@ class Ack(Gossip, frozen=True, kw_only=True, tag="k"):
     have the asker's latest record. `differs`: its member list is different, and gossip is not
     enough, so a push/pull is needed."""
 
-    sequence: Sequence = field(name="q")
+    sequence: SequenceNumber = field(name="q")
     outdated: bool = field(name="o", default=False)
     differs: bool = field(name="d", default=False)
 
@@ -110,44 +110,44 @@ class Ack(Gossip, frozen=True, kw_only=True, tag="k"):
 class Nack(Gossip, frozen=True, kw_only=True, tag="x"):
     """From a helper to the prober: the target did not answer me either (Lifeguard)."""
 
-    sequence: Sequence = field(name="q")
+    sequence: SequenceNumber = field(name="q")
 
 
-Datagram = Gossip | Ping | PingRequest | Ack | Nack
+Datagram = Gossip | Ping | IndirectPing | Ack | Nack
 
 
-class LinkPing(Message, frozen=True, kw_only=True, tag="link-ping"):
+class TcpPingRequest(Message, frozen=True, kw_only=True, tag="link-ping"):
     """From a prober over a connection, since datagrams may be lost or blocked. Answered by
-    `LinkPong`."""
+    `TcpPingResponse`."""
 
 
-class LinkPong(Message, frozen=True, kw_only=True, tag="link-pong"):
-    """Any node, in answer to `LinkPing`."""
+class TcpPingResponse(Message, frozen=True, kw_only=True, tag="link-pong"):
+    """Any node, in answer to `TcpPingRequest`."""
 
 
-class LeaseRenewal(Message, frozen=True, kw_only=True, tag="lease-renewal"):
+class LeaseRenewalRequest(Message, frozen=True, kw_only=True, tag="lease-renewal"):
     """A peer, to one of its three schedulers after the other: I am alive. `incarnation` is the
-    peer's own, `digest` covers the member list of the peer. Answered by `LeaseRenewed`."""
+    peer's own, `digest` covers the member list of the peer. Answered by `LeaseRenewalResponse`."""
 
     incarnation: Count
     digest: Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 
-class LeaseRenewed(Message, frozen=True, kw_only=True, tag="lease-renewed"):
+class LeaseRenewalResponse(Message, frozen=True, kw_only=True, tag="lease-renewed"):
     """The scheduler's digest, and if it differs, what has changed lately (at most 48 KiB). Also the
     accusations of the peer. `is_known`: whether the scheduler has the peer's record. If not, the
     peer opens a push/pull."""
 
     digest: Annotated[bytes, Meta(min_length=16, max_length=16)]
     is_known: bool
-    records: Records
+    records: MemberRecords
     accusations: Accusations
 
 
-class SyncOpen(Message, frozen=True, kw_only=True, tag="sync-open"):
+class SyncOpenRequest(Message, frozen=True, kw_only=True, tag="sync-open"):
     """Opens a push/pull, and is how a node joins: the digest of the sender's view of live
     members, its own record, and the number of the last decision that it knows. Answered by
-    `SyncOpened`. `copy` is the record of a node that asked to join with the key of the receiver."""
+    `SyncOpenResponse`. `copy` is the record of a node that asked to join with the key of the receiver."""
 
     cluster_id: ClusterIdBytes
     digest: Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -156,7 +156,7 @@ class SyncOpen(Message, frozen=True, kw_only=True, tag="sync-open"):
     copy: Signed | None = None
 
 
-class SyncOpened(Message, frozen=True, kw_only=True, tag="sync-opened"):
+class SyncOpenResponse(Message, frozen=True, kw_only=True, tag="sync-opened"):
     """Whether the member lists are equal; then nothing else follows. Also the sender's own record,
     and the number of the last decision that it knows."""
 
@@ -170,30 +170,30 @@ class SyncEntry(CompactRecord, frozen=True):
 
     node_id: NodeIdBytes
     incarnation: Count
-    state: State
+    state: MemberState
 
 
-class SyncRange(Message, frozen=True, kw_only=True, tag="sync-range"):
+class SyncRangeRequest(Message, frozen=True, kw_only=True, tag="sync-range"):
     """All members that the sender knows from the id `start` to before `end`, at most 512. Answered
-    by `SyncDiff`."""
+    by `SyncRangeResponse`."""
 
-    start: Cursor
-    end: Cursor
+    start: NodeIdCursor
+    end: NodeIdCursor
     entries: Annotated[tuple[SyncEntry, ...], Meta(max_length=MAX_PAGE_ENTRIES)]
 
 
-class SyncDiff(Message, frozen=True, kw_only=True, tag="sync-diff"):
+class SyncRangeResponse(Message, frozen=True, kw_only=True, tag="sync-diff"):
     """Records that the asker lacks (at most 48 KiB), and ids that the sender lacks. Covers the ids
     before `until`, where the asker goes on. Empty: there are no more."""
 
-    until: Cursor
-    records: Records
+    until: NodeIdCursor
+    records: MemberRecords
     accusations: Accusations
     wanted: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_PAGE_ENTRIES)]
 
 
 class SyncPush(Message, frozen=True, kw_only=True, tag="sync-push"):
-    """The records that a `SyncDiff` asked for (at most 48 KiB). Not answered."""
+    """The records that a `SyncRangeResponse` asked for (at most 48 KiB). Not answered."""
 
-    records: Records
+    records: MemberRecords
     accusations: Accusations

@@ -15,16 +15,16 @@ from msgspec import Meta
 from gossipcache.model.ids import TASK_ID_BYTES
 from gossipcache.protocol.codec import CompactRecord, Message
 from gossipcache.protocol.manifest import Count, NodeIdBytes, TaskIdBytes
-from gossipcache.protocol.messages.records import MAX_TASKS, Value
+from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, EncodedRecord
 
-MAX_EARLIER = 16
+MAX_PREVIOUS_RINGS = 16
 MAX_SCHEDULERS = 1000
 
 Lineage = Annotated[bytes, Meta(max_length=8)]
-Key = Annotated[bytes, Meta(max_length=TASK_ID_BYTES)]
+RegisterKey = Annotated[bytes, Meta(max_length=TASK_ID_BYTES)]
 """The id of a task. Empty: the next ring, which is agreed on like a record."""
-Keys = Annotated[tuple[Key, ...], Meta(max_length=MAX_TASKS)]
-Members = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_SCHEDULERS)]
+RegisterKeys = Annotated[tuple[RegisterKey, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+RingMembers = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_SCHEDULERS)]
 
 
 class Ballot(CompactRecord, frozen=True, order=True):
@@ -40,15 +40,15 @@ class Ballot(CompactRecord, frozen=True, order=True):
 NO_BALLOT = Ballot()
 
 
-class FormerRing(CompactRecord, frozen=True):
+class PreviousRing(CompactRecord, frozen=True):
     """A ring from which new replicas must still copy."""
 
     number: Count
     lineage: Lineage
-    members: Members
+    members: RingMembers
 
 
-class NumberedRing(CompactRecord, frozen=True):
+class VersionedRing(CompactRecord, frozen=True):
     """The schedulers on which the cluster agreed.
 
     A majority of one ring decides on the next one, which has the same `lineage`. A ring that was
@@ -58,21 +58,21 @@ class NumberedRing(CompactRecord, frozen=True):
 
     number: Count = 0
     lineage: Lineage = b""
-    members: Members = ()
-    earlier: Annotated[tuple[FormerRing, ...], Meta(max_length=MAX_EARLIER)] = ()
+    members: RingMembers = ()
+    earlier: Annotated[tuple[PreviousRing, ...], Meta(max_length=MAX_PREVIOUS_RINGS)] = ()
 
     @property
-    def name(self) -> tuple[int, bytes]:
+    def ring_id(self) -> tuple[int, bytes]:
         """Tells this ring from all others. Also the order of foreign rings."""
         return self.number, self.lineage
 
     @property
-    def former(self) -> FormerRing:
+    def as_previous(self) -> PreviousRing:
         """This ring, as its successors name it."""
-        return FormerRing(self.number, self.lineage, self.members)
+        return PreviousRing(self.number, self.lineage, self.members)
 
 
-NO_RING = NumberedRing()
+NO_RING = VersionedRing()
 
 
 class Register(CompactRecord, frozen=True):
@@ -82,41 +82,41 @@ class Register(CompactRecord, frozen=True):
     promised: Ballot = NO_BALLOT
     accepted: Ballot = NO_BALLOT
     version: Count = 0
-    value: Value = b""
+    value: EncodedRecord = b""
 
 
-class ReadRegisters(Message, frozen=True, kw_only=True, tag="read_registers"):
-    """What do you store of these records? Answered by `RegistersAnswer`, as the next two."""
+class PaxosReadRequest(Message, frozen=True, kw_only=True, tag="read_registers"):
+    """What do you store of these records? Answered by `PaxosResponse`, as the next two."""
 
-    ring: NumberedRing
-    keys: Keys
+    ring: VersionedRing
+    keys: RegisterKeys
 
 
-class PrepareRegisters(Message, frozen=True, kw_only=True, tag="prepare_registers"):
+class PaxosPrepareRequest(Message, frozen=True, kw_only=True, tag="prepare_registers"):
     """Promise to accept nothing below `ballot`, and say what you store."""
 
-    ring: NumberedRing
-    keys: Keys
+    ring: VersionedRing
+    keys: RegisterKeys
     ballot: Ballot
 
 
 class Proposal(CompactRecord, frozen=True):
     """A value to accept. An empty one removes an old tombstone."""
 
-    key: Key
+    key: RegisterKey
     version: Count
-    value: Value
+    value: EncodedRecord
 
 
-class AcceptRegisters(Message, frozen=True, kw_only=True, tag="accept_registers"):
+class PaxosAcceptRequest(Message, frozen=True, kw_only=True, tag="accept_registers"):
     """Store these values, unless you have promised a higher ballot."""
 
-    ring: NumberedRing
+    ring: VersionedRing
     ballot: Ballot
-    proposals: Annotated[tuple[Proposal, ...], Meta(max_length=MAX_TASKS)]
+    proposals: Annotated[tuple[Proposal, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
 
 
-class RegisterAnswer(CompactRecord, frozen=True):
+class RegisterResult(CompactRecord, frozen=True):
     """The answer for one record. Not `is_ok`: this scheduler has not copied the record yet, or has
     promised the ballot in `register`."""
 
@@ -124,55 +124,55 @@ class RegisterAnswer(CompactRecord, frozen=True):
     register: Register
 
 
-class RegistersAnswer(Message, frozen=True, kw_only=True, tag="registers_answer"):
+class PaxosResponse(Message, frozen=True, kw_only=True, tag="registers_answer"):
     """Answers for the first records of the request, as many as fit. Or only `ring`, if the sender
     has another one. `wall_s`: its clock, in seconds since 1970."""
 
-    ring: NumberedRing | None = None
-    answers: Annotated[tuple[RegisterAnswer, ...], Meta(max_length=MAX_TASKS)] = ()
+    ring: VersionedRing | None = None
+    answers: Annotated[tuple[RegisterResult, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)] = ()
     wall_s: Count = 0
 
 
-class CopyRegisters(Message, frozen=True, kw_only=True, tag="copy_registers"):
-    """A new replica asks for its records, those after `after` by id. Answered by `RegistersCopied`.
+class StateTransferRequest(Message, frozen=True, kw_only=True, tag="copy_registers"):
+    """A new replica asks for its records, those after `after` by id. Answered by `StateTransferResponse`.
     The receiver has left its old ring before it answers. Records that the asker kept on all rings
     `since` are not asked for, nor those of versions below `newer_than`."""
 
-    ring: NumberedRing
-    since: Annotated[tuple[Members, ...], Meta(max_length=MAX_EARLIER)] | None = None
+    ring: VersionedRing
+    since: Annotated[tuple[RingMembers, ...], Meta(max_length=MAX_PREVIOUS_RINGS)] | None = None
     newer_than: Count = 0
     after: Annotated[bytes, Meta(max_length=TASK_ID_BYTES)] = b""
 
 
-class CopiedRegister(CompactRecord, frozen=True):
+class TransferredRegister(CompactRecord, frozen=True):
     """One record as its scheduler stores it."""
 
     key: TaskIdBytes
     accepted: Ballot
     version: Count
-    value: Value
+    value: EncodedRecord
 
 
-class RegistersCopied(Message, frozen=True, kw_only=True, tag="registers_copied"):
+class StateTransferResponse(Message, frozen=True, kw_only=True, tag="registers_copied"):
     """Records by id. `until`: ask again from here on; empty if these were the last ones.
     The last three fields are those of `State` in `dht/records/acceptor.py`."""
 
-    ring: NumberedRing | None = None
-    rows: tuple[CopiedRegister, ...] = ()
+    ring: VersionedRing | None = None
+    rows: tuple[TransferredRegister, ...] = ()
     until: Annotated[bytes, Meta(max_length=TASK_ID_BYTES)] = b""
     floor: Ballot = NO_BALLOT
     forgotten: Count = 0
     born: Count = 0
 
 
-class Greet(Message, frozen=True, kw_only=True, tag="greet"):
-    """My ring is this. Answered by `Greeted`."""
+class RingExchangeRequest(Message, frozen=True, kw_only=True, tag="greet"):
+    """My ring is this. Answered by `RingExchangeResponse`."""
 
-    ring: NumberedRing
+    ring: VersionedRing
 
 
-class Greeted(Message, frozen=True, kw_only=True, tag="greeted"):
+class RingExchangeResponse(Message, frozen=True, kw_only=True, tag="greeted"):
     """The ring of the receiver. `is_ready`: it has copied all its records."""
 
-    ring: NumberedRing
+    ring: VersionedRing
     is_ready: bool

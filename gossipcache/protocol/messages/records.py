@@ -27,26 +27,26 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from gossipcache.model.ids import MAX_CID_BYTES, MAX_TAG_BYTES
-from gossipcache.protocol.codec import CompactRecord, Message, Record
+from gossipcache.protocol.codec import CompactRecord, MapRecord, Message
 from gossipcache.protocol.manifest import Count, Digest, NodeIdBytes, TaskIdBytes
 from gossipcache.protocol.signing import Signed
 
-MAX_TASKS = 128
+MAX_TASKS_PER_MESSAGE = 128
 """Most tasks in one message."""
-MAX_VALUE_BYTES = 48 * 1024
+MAX_RECORD_BYTES = 48 * 1024
 """The longest record. Most have about 700 bytes."""
-MAX_HISTORY = 8
+MAX_HISTORY_ENTRIES = 8
 WRITE_ID_BYTES = 8
 
-Tasks = Annotated[tuple[TaskIdBytes, ...], Meta(max_length=MAX_TASKS)]
-Value = Annotated[bytes, Meta(max_length=MAX_VALUE_BYTES)]
+TaskIdBatch = Annotated[tuple[TaskIdBytes, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+EncodedRecord = Annotated[bytes, Meta(max_length=MAX_RECORD_BYTES)]
 """An encoded `RecordValue`. Empty: there is no record."""
 WriteId = Annotated[bytes, Meta(min_length=WRITE_ID_BYTES, max_length=WRITE_ID_BYTES)]
-Code = Annotated[str, Meta(max_length=40)]
+ErrorCode = Annotated[str, Meta(max_length=40)]
 """The code of an error; empty if there is none."""
 
 
-class Revision(CompactRecord, frozen=True):
+class RecordRevision(CompactRecord, frozen=True):
     """One version of a record. `digest` is that of the content; empty for a deletion."""
 
     version: Count
@@ -68,11 +68,11 @@ class RecordValue(Struct, frozen=True, kw_only=True, omit_defaults=True):
     manifest: Signed | None = None
     renewal: Signed | None = None
     tombstone: Signed | None = None
-    history: Annotated[tuple[Revision, ...], Meta(max_length=MAX_HISTORY)] = ()
+    history: Annotated[tuple[RecordRevision, ...], Meta(max_length=MAX_HISTORY_ENTRIES)] = ()
     """The last versions, this one last."""
 
 
-class TaskChange(Record, frozen=True, kw_only=True):
+class RecordChange(MapRecord, frozen=True, kw_only=True):
     """A write to the record of one task: a manifest, the renewal of the present one, or a
     tombstone."""
 
@@ -96,13 +96,13 @@ class TaskChange(Record, frozen=True, kw_only=True):
     """The version that the sender knew before its first try."""
 
 
-class ReadRecords(Message, frozen=True, kw_only=True, tag="read_records"):
-    """What are the records of these tasks? Answered by `RecordsRead`."""
+class ReadRecordsRequest(Message, frozen=True, kw_only=True, tag="read_records"):
+    """What are the records of these tasks? Answered by `ReadRecordsResponse`."""
 
-    task_ids: Tasks
+    task_ids: TaskIdBatch
 
 
-class RecordsRead(Message, frozen=True, kw_only=True, tag="records_read"):
+class ReadRecordsResponse(Message, frozen=True, kw_only=True, tag="records_read"):
     """The records of the first tasks requested, as many as fit; None without a quorum.
 
     `wall_s` is the low median of the schedulers' clocks, in seconds since 1970, and determines
@@ -110,28 +110,28 @@ class RecordsRead(Message, frozen=True, kw_only=True, tag="records_read"):
     least two clocks were read, or the cluster has only one scheduler.
     """
 
-    values: Annotated[tuple[Value | None, ...], Meta(max_length=MAX_TASKS)]
+    values: Annotated[tuple[EncodedRecord | None, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
     wall_s: Count
     latest_wall_s: Count
     is_time_confirmed: bool
 
 
-class AwaitVersion(Message, frozen=True, kw_only=True, tag="await_version"):
-    """Answer by `VersionKnown` as soon as you store a later version than this of the record, or
+class WatchRecordRequest(Message, frozen=True, kw_only=True, tag="await_version"):
+    """Answer by `WatchRecordResponse` as soon as you store a later version than this of the record, or
     after 30 s."""
 
     task_id: TaskIdBytes
     version: Count
 
 
-class VersionKnown(Message, frozen=True, kw_only=True, tag="version_known"):
+class WatchRecordResponse(Message, frozen=True, kw_only=True, tag="version_known"):
     """Read the record next: there can be a later version."""
 
 
-class WriteRecords(Message, frozen=True, kw_only=True, tag="write_records"):
-    """Change these records. Answered by `RecordsWritten`."""
+class WriteRecordsRequest(Message, frozen=True, kw_only=True, tag="write_records"):
+    """Change these records. Answered by `WriteRecordsResponse`."""
 
-    changes: Annotated[tuple[TaskChange, ...], Meta(max_length=MAX_TASKS)]
+    changes: Annotated[tuple[RecordChange, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
 
 
 class WriteResult(CompactRecord, frozen=True):
@@ -139,20 +139,20 @@ class WriteResult(CompactRecord, frozen=True):
     what the sender wrote. `version`: the last version of the record."""
 
     version: Count
-    value: Value
-    code: Code
+    value: EncodedRecord
+    code: ErrorCode
     message: Annotated[str, Meta(max_length=1000)]
 
 
-class RecordsWritten(Message, frozen=True, kw_only=True, tag="records_written"):
+class WriteRecordsResponse(Message, frozen=True, kw_only=True, tag="records_written"):
     """Results for the first changes of the request, as many as fit."""
 
-    results: Annotated[tuple[WriteResult, ...], Meta(max_length=MAX_TASKS)]
+    results: Annotated[tuple[WriteResult, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
 
 
-MAX_LISTED = 1000
+MAX_TASKS_PER_PAGE = 1000
 """Most tasks on one page."""
-MAX_NAMED_COPIES = 8
+MAX_LISTED_HOLDERS = 8
 """So many holders of a task are named. The others are only counted."""
 
 Cid = Annotated[str, Meta(max_length=MAX_CID_BYTES)]
@@ -166,9 +166,9 @@ class TaskName(CompactRecord, frozen=True, order=True):
     tag: Tag
 
 
-class ListTasks(Message, frozen=True, kw_only=True, tag="list_tasks"):
+class ListTasksRequest(Message, frozen=True, kw_only=True, tag="list_tasks"):
     """Which tasks do you know whose cid begins with `prefix`, and whose name comes after `after`?
-    Answered by `TasksListed`."""
+    Answered by `ListTasksResponse`."""
 
     prefix: Cid
     after: TaskName | None
@@ -186,13 +186,13 @@ class ListedTask(CompactRecord, frozen=True):
     publisher: NodeIdBytes
     copies: Count
     """How many alive nodes have all of it."""
-    holders: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_NAMED_COPIES)]
+    holders: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_LISTED_HOLDERS)]
     """Some of these nodes."""
 
 
-class TasksListed(Message, frozen=True, kw_only=True, tag="tasks_listed"):
+class ListTasksResponse(Message, frozen=True, kw_only=True, tag="tasks_listed"):
     """One page, by name."""
 
-    tasks: Annotated[tuple[ListedTask, ...], Meta(max_length=MAX_LISTED)]
+    tasks: Annotated[tuple[ListedTask, ...], Meta(max_length=MAX_TASKS_PER_PAGE)]
     until: TaskName | None
     """The page has all tasks up to this name. None: there are no more."""

@@ -16,10 +16,10 @@ from gossipcache.protocol.signing import Signed
 NONCE_BYTES = 16
 
 
-class DropTask(Message, frozen=True, kw_only=True, tag="drop_task"):
+class DeleteCopyRequest(Message, frozen=True, kw_only=True, tag="drop_task"):
     """From the deleting node to each holder: drop this task.
 
-    The holder checks both statements and the delete policy itself. Answered by `TaskDropped` when
+    The holder checks both statements and the delete policy itself. Answered by `DeleteCopyResponse` when
     the copy is gone.
     """
 
@@ -27,16 +27,16 @@ class DropTask(Message, frozen=True, kw_only=True, tag="drop_task"):
     manifest: Signed
 
 
-class TaskDropped(Message, frozen=True, kw_only=True, tag="task_dropped"):
+class DeleteCopyResponse(Message, frozen=True, kw_only=True, tag="task_dropped"):
     """The holder has no copy of the task."""
 
 
-class KeepCopy(Message, frozen=True, kw_only=True, tag="keep_copy"):
+class ReplicateRequest(Message, frozen=True, kw_only=True, tag="keep_copy"):
     """From any node to one that should have a copy of a task: please keep one.
 
     The receiver checks the manifest, and asks the replicas whether it is valid. With `wait` it
     answers when its copy is complete, or after a second. The sender then asks again. Answered
-    by `CopyState`.
+    by `ReplicateResponse`.
     """
 
     manifest: Signed
@@ -45,7 +45,7 @@ class KeepCopy(Message, frozen=True, kw_only=True, tag="keep_copy"):
     """False for a push. Such a copy is only cache, so no last copy is evicted for it."""
 
 
-class CopyState(Message, frozen=True, kw_only=True, tag="copy_state"):
+class ReplicateResponse(Message, frozen=True, kw_only=True, tag="copy_state"):
     """The node has so much of the content, and fetches the rest. `is_complete`: all of it is
     durable."""
 
@@ -53,9 +53,9 @@ class CopyState(Message, frozen=True, kw_only=True, tag="copy_state"):
     is_complete: bool
 
 
-class ShowCopy(Message, frozen=True, kw_only=True, tag="show_copy"):
+class StorageProofRequest(Message, frozen=True, kw_only=True, tag="show_copy"):
     """From a holder that wants to drop its copy, to another one: show that you have all of this
-    content. Answered by `CopyShown`."""
+    content. Answered by `StorageProofResponse`."""
 
     task_id: TaskIdBytes
     manifest_name: Digest
@@ -64,7 +64,7 @@ class ShowCopy(Message, frozen=True, kw_only=True, tag="show_copy"):
     modulo the size of the content."""
 
 
-class CopyShown(Message, frozen=True, kw_only=True, tag="copy_shown"):
+class StorageProofResponse(Message, frozen=True, kw_only=True, tag="copy_shown"):
     """The BLAKE2b-256 of the nonce, the id of the sender, and the chosen parts of the content."""
 
     digest: Digest

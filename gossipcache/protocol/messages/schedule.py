@@ -39,7 +39,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from gossipcache.protocol.codec import CompactRecord, Message, Record
+from gossipcache.protocol.codec import CompactRecord, MapRecord, Message
 from gossipcache.protocol.manifest import (
     MAX_PIECES,
     ClusterIdBytes,
@@ -50,7 +50,7 @@ from gossipcache.protocol.manifest import (
 )
 from gossipcache.protocol.messages.transfer import PieceIndex
 from gossipcache.protocol.signing import Signed
-from gossipcache.protocol.swarm import SHARES
+from gossipcache.protocol.swarm import STRIPE_COUNT
 
 ANNOUNCEMENT_DOMAIN = b"gossipcache/announcement/1"
 MAX_BATCH_ENTRIES = 800
@@ -63,10 +63,10 @@ SET_DIGEST_BYTES = 16
 
 PieceCount = Annotated[int, Meta(ge=0, le=MAX_PIECES)]
 TaskIds = Annotated[tuple[TaskIdBytes, ...], Meta(max_length=MAX_BATCH_ENTRIES)]
-Replicas = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_REPLICAS)]
+ReplicaIds = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_REPLICAS)]
 
 
-class DeletedTask(Record, frozen=True, kw_only=True):
+class DeletionProof(MapRecord, frozen=True, kw_only=True):
     """The proof that a task was deleted. The receiver checks both statements itself."""
 
     task_id: TaskIdBytes
@@ -74,10 +74,10 @@ class DeletedTask(Record, frozen=True, kw_only=True):
     manifest: Signed
 
 
-DeletedTasks = Annotated[tuple[DeletedTask, ...], Meta(max_length=MAX_TOMBSTONES)]
+DeletionProofs = Annotated[tuple[DeletionProof, ...], Meta(max_length=MAX_TOMBSTONES)]
 
 
-class Held(CompactRecord, frozen=True):
+class AnnouncedTask(CompactRecord, frozen=True):
     """ "I hold this many pieces of this manifest of this task"."""
 
     task_id: TaskIdBytes
@@ -96,7 +96,7 @@ class AnnounceBatch(CompactRecord, frozen=True, kw_only=True):
 
     fresh: bool = False
     """Forget all that this node announced to this replica before."""
-    held: Annotated[tuple[Held, ...], Meta(max_length=MAX_BATCH_ENTRIES)] = ()
+    held: Annotated[tuple[AnnouncedTask, ...], Meta(max_length=MAX_BATCH_ENTRIES)] = ()
     withdrawn: TaskIds = ()
 
 
@@ -108,7 +108,7 @@ class Announcement(CompactRecord, frozen=True):
     batch: AnnounceBatch
 
 
-class Announce(Message, frozen=True, kw_only=True, tag="announce"):
+class AnnounceRequest(Message, frozen=True, kw_only=True, tag="announce"):
     """Holder, to each replica of these tasks, after its holdings or the ring have changed.
 
     The replica accepts it only on the signer's own connection, and neither stores nor forwards the
@@ -119,7 +119,7 @@ class Announce(Message, frozen=True, kw_only=True, tag="announce"):
     """An `Announcement`."""
 
 
-class AnnounceReply(Message, frozen=True, kw_only=True, tag="announce_reply"):
+class AnnounceResponse(Message, frozen=True, kw_only=True, tag="announce_reply"):
     """Replica: the result. Tasks in none of the lists were accepted."""
 
     refused: TaskIds = ()
@@ -128,10 +128,10 @@ class AnnounceReply(Message, frozen=True, kw_only=True, tag="announce_reply"):
     """Accepted, but the record is missing here. The holder restores it."""
     mismatched: TaskIds = ()
     """Not accepted: the record here has another manifest, or another number of pieces."""
-    deleted: DeletedTasks = ()
+    deleted: DeletionProofs = ()
 
 
-class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
+class HeartbeatRequest(Message, frozen=True, kw_only=True, tag="heartbeat"):
     """Holder, in each lease interval, to each replica with its announcements: all of them are still
     true."""
 
@@ -140,14 +140,14 @@ class Heartbeat(Message, frozen=True, kw_only=True, tag="heartbeat"):
     """The hash of all that the holder has announced to this replica."""
 
 
-class HeartbeatReply(Message, frozen=True, kw_only=True, tag="heartbeat_reply"):
+class HeartbeatResponse(Message, frozen=True, kw_only=True, tag="heartbeat_reply"):
     """Replica: the lease is renewed. With `resync`, everything must be announced again."""
 
     resync: bool = False
-    deleted: DeletedTasks = ()
+    deleted: DeletionProofs = ()
 
 
-class AskHolders(Message, frozen=True, kw_only=True, tag="ask_holders"):
+class HoldersRequest(Message, frozen=True, kw_only=True, tag="ask_holders"):
     """Any node, to a replica: who has pieces of this task?"""
 
     task_id: TaskIdBytes
@@ -161,25 +161,25 @@ class HolderEntry(CompactRecord, frozen=True):
     complete: bool
 
 
-class HoldersReply(Message, frozen=True, kw_only=True, tag="holders_reply"):
+class HoldersResponse(Message, frozen=True, kw_only=True, tag="holders_reply"):
     """Replica: the alive holders it knows, complete ones first (at most `MAX_HOLDERS`)."""
 
     holders: Annotated[tuple[HolderEntry, ...], Meta(max_length=MAX_HOLDERS)]
     covered: bool = False
     """Whether the alive holders together have every piece."""
-    replicas: Replicas = ()
+    replicas: ReplicaIds = ()
     """If this node is not a replica of the task: the replicas on its ring."""
 
 
-class AskRelease(Message, frozen=True, kw_only=True, tag="ask_release"):
+class EvictRequest(Message, frozen=True, kw_only=True, tag="ask_release"):
     """Complete holder, to each replica, before it drops its copy."""
 
     task_id: TaskIdBytes
     others: Annotated[tuple[NodeIdBytes, ...], Meta(min_length=1, max_length=MAX_HOLDERS)]
-    """The nodes whose copies remain. They have shown these to the sender (`ShowCopy`)."""
+    """The nodes whose copies remain. They have shown these to the sender (`StorageProofRequest`)."""
 
 
-class ReleaseReply(Message, frozen=True, kw_only=True, tag="release_reply"):
+class EvictResponse(Message, frozen=True, kw_only=True, tag="release_reply"):
     """Replica: `granted` if all these others are complete and alive holders without a grant.
 
     A grant is valid for 30 s. The holder needs grants of more than half of the task's replicas, so
@@ -189,10 +189,10 @@ class ReleaseReply(Message, frozen=True, kw_only=True, tag="release_reply"):
     granted: bool
 
 
-MAX_RUNS = 4096
+MAX_PIECE_RUNS = 4096
 """Most runs of pieces in one message. A child sends more in the next report."""
 MAX_PARENTS = 32
-MAX_REPORTS = 64
+MAX_PARENT_REPORTS = 64
 
 SessionNumber = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 
@@ -220,13 +220,13 @@ class ParentFailure(CompactRecord, frozen=True):
     reason: Annotated[str, Meta(max_length=200)]
 
 
-PieceRuns = Annotated[tuple[PieceRun, ...], Meta(max_length=MAX_RUNS)]
-Parents = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_PARENTS)]
-Shares = Annotated[int, Meta(ge=0, le=2**SHARES - 1)]
+PieceRuns = Annotated[tuple[PieceRun, ...], Meta(max_length=MAX_PIECE_RUNS)]
+ParentIds = Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_PARENTS)]
+StripeMask = Annotated[int, Meta(ge=0, le=2**STRIPE_COUNT - 1)]
 SessionStatus = Literal["assigned", "unregistered", "not_replica", "deleted"]
 
 
-class RegisterPeer(Message, frozen=True, kw_only=True, tag="register_peer"):
+class RegisterPeerRequest(Message, frozen=True, kw_only=True, tag="register_peer"):
     """Child: opens a session, or moves one here from another replica."""
 
     task_id: TaskIdBytes
@@ -235,11 +235,11 @@ class RegisterPeer(Message, frozen=True, kw_only=True, tag="register_peer"):
     """A number chosen by the child. A new number replaces its earlier session for the task."""
     piece_count: PieceCount
     have: PieceRuns
-    parents: Parents
+    parents: ParentIds
     """The child's current parents. The replica leaves them if it knows no better ones."""
 
 
-class ReportPieces(Message, frozen=True, kw_only=True, tag="report_pieces"):
+class ReportPiecesRequest(Message, frozen=True, kw_only=True, tag="report_pieces"):
     """Child: sent in each report interval while pieces come in, otherwise in each lease
     interval."""
 
@@ -247,25 +247,25 @@ class ReportPieces(Message, frozen=True, kw_only=True, tag="report_pieces"):
     session: SessionNumber
     have: PieceRuns
     """New pieces since the last report."""
-    reports: Annotated[tuple[ParentReport, ...], Meta(max_length=MAX_REPORTS)]
+    reports: Annotated[tuple[ParentReport, ...], Meta(max_length=MAX_PARENT_REPORTS)]
     failed: Annotated[tuple[ParentFailure, ...], Meta(max_length=MAX_PARENTS)]
 
 
-class SessionReply(Message, frozen=True, kw_only=True, tag="session_reply"):
+class SessionResponse(Message, frozen=True, kw_only=True, tag="session_reply"):
     """Replica: the state of the session, and the current parents, best first."""
 
     status: SessionStatus
     version: Count = 0
     """Grows with each assignment of a session. Older ones are void."""
-    parents: Parents = ()
-    far: Parents = ()
+    parents: ParentIds = ()
+    far: ParentIds = ()
     """The parents in other zones. They are asked for `shares`, and for pieces that they offer,
     unless a parent in the child's own zone has these."""
-    shares: Shares = 0
+    shares: StripeMask = 0
     """Bit `i` stands for the pieces whose index is `i` modulo 8."""
-    replicas: Replicas = ()
+    replicas: ReplicaIds = ()
     """With `not_replica`: the replicas of the task on this node's ring."""
-    deleted: DeletedTask | None = None
+    deleted: DeletionProof | None = None
     """With `deleted`: the proof of the deletion."""
 
 
@@ -276,10 +276,10 @@ class AssignParents(Message, frozen=True, kw_only=True, tag="assign_parents"):
     task_id: TaskIdBytes
     session: SessionNumber
     version: Count
-    parents: Parents
-    far: Parents = ()
-    shares: Shares = 0
-    deleted: DeletedTask | None = None
+    parents: ParentIds
+    far: ParentIds = ()
+    shares: StripeMask = 0
+    deleted: DeletionProof | None = None
 
 
 class LeaveTask(Message, frozen=True, kw_only=True, tag="leave_task"):

@@ -13,16 +13,16 @@ from gossipcache.protocol.bitmap import all_pieces, have_messages, pieces_of
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.transfer import (
-    MAX_PAGES_AT_ONCE,
-    Cancel,
-    GetPages,
+    MAX_PAGES_PER_REQUEST,
+    DigestPageRequest,
+    DigestPageResponse,
     Have,
-    OpenTask,
-    Page,
+    OpenTaskRequest,
+    OpenTaskResponse,
+    PieceCancel,
     PieceQueued,
     PieceRefused,
-    RequestPiece,
-    TaskOpened,
+    PieceRequest,
     TaskRefused,
 )
 from gossipcache.transfer.download.events import (
@@ -72,16 +72,16 @@ class TreePages:
         wanted = self._assembly.wanted()
         if self._tree is not None or not wanted:
             return None
-        start = turn * MAX_PAGES_AT_ONCE % len(wanted)
+        start = turn * MAX_PAGES_PER_REQUEST % len(wanted)
         level, first = wanted[start]
         count = 1
-        for other in wanted[start + 1 : start + MAX_PAGES_AT_ONCE]:
+        for other in wanted[start + 1 : start + MAX_PAGES_PER_REQUEST]:
             if other != (level, first + count):
                 break
             count += 1
         return level, first, count
 
-    def add(self, page: Page) -> None:
+    def add(self, page: DigestPageResponse) -> None:
         """Adds a page. Raises `IntegrityError` if it does not belong to the tree."""
         self._assembly.add(page.level, page.index, page.data)
         if self._assembly.tree is not None:
@@ -177,13 +177,13 @@ class ParentConnection:
         opened = self._slots[slot]
         received = PieceReceived(request_id)
         opened.channel.expect(request_id, buffer, lambda: self._emit(received))
-        opened.post(RequestPiece(request_id=request_id, index=index))
+        opened.post(PieceRequest(request_id=request_id, index=index))
 
     def cancel(self, slot: int, request_id: int) -> None:
         """Cancels a request. The buffer can still be written to for a moment."""
         opened = self._slots[slot]
         opened.channel.forget(request_id)
-        opened.post(Cancel(request_id=request_id))
+        opened.post(PieceCancel(request_id=request_id))
 
     def send_have(self, pieces: int) -> None:
         """Tells the parent not to offer these pieces (bitmap)."""
@@ -227,18 +227,18 @@ class ParentConnection:
 
     async def _open(
         self, channel: PieceChannel, turn: int, *, follow: bool
-    ) -> tuple[TaskOpened, float]:
+    ) -> tuple[OpenTaskResponse, float]:
         """Opens the task, and gets the pages of the digest tree that are still missing. The first
         pages are asked for at once, since each answer of a distant parent takes long. Returns the
         time of a round trip too (seconds)."""
         asked_at = trio.current_time()
         name = self._signed.name
         await channel.send(
-            OpenTask(task_id=self._signed.task_id, manifest_name=name, follow=follow)
+            OpenTaskRequest(task_id=self._signed.task_id, manifest_name=name, follow=follow)
         )
         asked = await self._ask_pages(channel, turn)
         match await channel.receive():
-            case TaskOpened() as opened:
+            case OpenTaskResponse() as opened:
                 rtt_s = trio.current_time() - asked_at
             case TaskRefused() as refusal:
                 raise _RefusedError(refusal)
@@ -253,20 +253,20 @@ class ParentConnection:
             asked = await self._ask_pages(channel, turn)
         return opened, rtt_s
 
-    async def _ask_pages(self, channel: PieceChannel, turn: int) -> GetPages | None:
+    async def _ask_pages(self, channel: PieceChannel, turn: int) -> DigestPageRequest | None:
         """Asks for the next pages of the digest tree. None: no more are needed."""
         wanted = self._pages.wanted(turn)
         if wanted is None:
             return None
         level, first, count = wanted
-        asked = GetPages(level=level, first=first, count=count)
+        asked = DigestPageRequest(level=level, first=first, count=count)
         await channel.send(asked)
         return asked
 
-    async def _receive_page(self, channel: PieceChannel) -> Page:
+    async def _receive_page(self, channel: PieceChannel) -> DigestPageResponse:
         while True:
             message = await channel.receive()
-            if isinstance(message, Page):
+            if isinstance(message, DigestPageResponse):
                 return message
             self._take(message)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from gossipcache.model.ids import NodeId
-from gossipcache.protocol.swarm import NO_BORDER, Border
+from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan
 from gossipcache.transfer.download.progress import Cause
 
 
@@ -25,7 +25,7 @@ class ParentsAssigned(Struct, frozen=True):
     """The schedulers have assigned these parents, best first. Replaces the assignment before."""
 
     parents: tuple[NodeId, ...]
-    border: Border = NO_BORDER
+    border: CrossZonePlan = NO_CROSS_ZONE_PLAN
     """The parents in other zones, and the pieces to fetch from them."""
 
 

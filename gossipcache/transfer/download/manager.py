@@ -13,8 +13,8 @@ from gossipcache.errors import Conflict, Interrupted, TaskNotFound
 from gossipcache.model.ids import TaskId
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.protocol.swarm import Swarm
-from gossipcache.system.concurrency import attempt, only_error
+from gossipcache.protocol.swarm import ParentSource
+from gossipcache.system.concurrency import only_error, run_and_log_errors
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.download.progress import DownloadOutcome, DownloadProgress, OnProgress
 from gossipcache.transfer.download.runner import Arrivals, Downloader, Wishes
@@ -22,7 +22,7 @@ from gossipcache.transfer.download.runner import Arrivals, Downloader, Wishes
 LINGER_S = 5.0
 """A download goes on for this long after its last reader, since readers often come back."""
 
-OpenSession = Callable[[SignedManifest, Collection[int]], AbstractAsyncContextManager[Swarm]]
+OpenSession = Callable[[SignedManifest, Collection[int]], AbstractAsyncContextManager[ParentSource]]
 
 _log = logging.getLogger(__name__)
 
@@ -130,7 +130,7 @@ class _Shared:
         arrivals: Arrivals,
         *,
         check_digest: bool,
-        swarm: Swarm | None = None,
+        swarm: ParentSource | None = None,
     ) -> None:
         self.signed = signed
         self._arrivals = arrivals
@@ -251,7 +251,7 @@ class Downloads:
         check_digest: bool = False,
         whole: bool = True,
         linger_s: float = 0.0,
-        swarm: Swarm | None = None,
+        swarm: ParentSource | None = None,
     ) -> AsyncIterator[Joined]:
         """Takes part in the download of a task, which begins if none runs.
 
@@ -317,7 +317,7 @@ class Downloads:
             mine.over.set()
 
     async def _shared(
-        self, signed: SignedManifest, check_digest: bool, swarm: Swarm | None
+        self, signed: SignedManifest, check_digest: bool, swarm: ParentSource | None
     ) -> _Shared:
         while (shared := self._running.get(signed.task_id)) is not None:
             self.check(signed)
@@ -332,7 +332,7 @@ class Downloads:
         shared = _Shared(signed, self._downloader.arrivals, check_digest=check_digest, swarm=swarm)
         self._running[signed.task_id] = shared
         metrics = self._downloader.metrics
-        self._nursery.start_soon(attempt, metrics, "a download", self._host, shared)
+        self._nursery.start_soon(run_and_log_errors, metrics, "a download", self._host, shared)
         return shared
 
     def _was_deleted(self, shared: _Shared) -> bool:

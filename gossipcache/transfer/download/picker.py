@@ -13,7 +13,7 @@ from collections.abc import Collection
 
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.bitmap import pieces_of_shares
-from gossipcache.protocol.swarm import Border
+from gossipcache.protocol.swarm import CrossZonePlan
 
 MAX_NEWS = 32
 """The order of news is kept for this many reports of new pieces."""
@@ -57,10 +57,10 @@ class Picker:
         """Parents in other zones, including former ones that may still be connected."""
         self._shared = 0
 
-    def divide(self, border: Border) -> None:
+    def divide(self, border: CrossZonePlan) -> None:
         """Notes the parents in other zones, and the pieces to fetch from them."""
         self._far.update(border.parents)
-        self._shared = pieces_of_shares(border.shares, self._total)
+        self._shared = pieces_of_shares(border.stripes, self._total)
 
     def add(self, parent: NodeId, pieces: int) -> None:
         """`parent` also has these `pieces` (bitmap)."""

@@ -16,7 +16,7 @@ from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import Links
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.manifest import Manifest, SignedManifest
-from gossipcache.protocol.swarm import PieceReport, Swarm
+from gossipcache.protocol.swarm import ParentSource, PieceReport
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
@@ -276,7 +276,7 @@ class Downloader:
     async def download(
         self,
         signed: SignedManifest,
-        swarm: Swarm,
+        swarm: ParentSource,
         wishes: Wishes | None = None,
         into: DiskFile | None = None,
     ) -> DownloadOutcome:
@@ -302,7 +302,7 @@ class _Run:
         self,
         downloader: Downloader,
         signed: SignedManifest,
-        swarm: Swarm,
+        swarm: ParentSource,
         wishes: Wishes,
         into: DiskFile | None,
     ) -> None:
@@ -392,8 +392,8 @@ class _Run:
 
     async def _follow_assignments(self) -> None:
         while True:
-            parents = await self._swarm.parents()
-            self._tell(ParentsAssigned(parents, self._swarm.border))
+            parents = await self._swarm.next_parents()
+            self._tell(ParentsAssigned(parents, self._swarm.cross_zone_plan))
 
     async def _follow_limits(self) -> None:
         while True:
@@ -465,7 +465,7 @@ class _Run:
             if is_copied and not self._has(index):
                 self._ledger.copied(index)
                 self._arrivals.add(self._signed.task_id, index)
-                self._swarm.report((index,) if self._is_kept else (), ())
+                self._swarm.report_pieces((index,) if self._is_kept else (), ())
                 self._tell_progress()
                 self._tell(StoreReady(1 << index))
         self._is_copying = False
@@ -561,7 +561,7 @@ class _Run:
             case ParentLost():
                 fault = "the connection broke"
         self._ledger.failed(event.parent)
-        self._swarm.failed(event.parent, fault)
+        self._swarm.report_failure(event.parent, fault)
 
     def _close_parent(self, node: NodeId, fault: str | None) -> None:
         self._connections.pop(node).close()
@@ -569,7 +569,7 @@ class _Run:
         if fault is not None:
             self._metrics.count("parents_dropped")
             self._ledger.failed(node)
-            self._swarm.failed(node, fault)
+            self._swarm.report_failure(node, fault)
 
     def _abandon_buffers(self, node: NodeId) -> None:
         for request_id in [key for key, value in self._receiving.items() if value[0] == node]:
@@ -635,7 +635,7 @@ class _Run:
     def _report(self) -> None:
         if reports := self._ledger.take_reports():
             have = [index for report in reports for index in report.pieces]
-            self._swarm.report(have if self._is_kept else (), reports)
+            self._swarm.report_pieces(have if self._is_kept else (), reports)
 
     async def _accept(self) -> None:
         await self._writer.accept()

@@ -16,7 +16,7 @@ from blake3 import blake3
 from gossipcache.errors import GossipcacheError, IntegrityError, TaskNotFound
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.manifest import Manifest, SignedManifest
-from gossipcache.system.env import Workers
+from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.download.events import CheckPiece
 from gossipcache.transfer.files.chunks import write_sparse
@@ -51,7 +51,7 @@ class PieceWriter:
 
     def __init__(
         self,
-        workers: Workers,
+        workers: WorkerPool,
         store: Store,
         signed: SignedManifest,
         into: DiskFile | None,
@@ -127,7 +127,7 @@ class PieceWriter:
         holes = [index for index in self._tree.pieces_of_zeros(size) if index not in present]
         zeros = memoryview(bytes(size if holes else 0))
         for index in holes:
-            write_sparse(self.file.write_at, index * size, zeros, self.file.punch)
+            write_sparse(self.file.write_at, index * size, zeros, self.file.punch_hole)
         self._unmarked += holes
         return present.with_pieces(holes)
 
@@ -148,7 +148,7 @@ class PieceWriter:
         while True:
             if not self._queue:
                 await self._more.park()
-            await self._workers.run_each(self._queue, self._done)
+            await self._workers.drain_queue(self._queue, self._done)
 
     def clear(self) -> None:
         """Removes the pieces that no worker has begun."""
@@ -164,7 +164,7 @@ class PieceWriter:
         if not self._tree.matches(index, data):
             return False
         offset = index * self._signed.manifest.piece_size
-        write_sparse(self.file.write_at, offset, data, self.file.punch)
+        write_sparse(self.file.write_at, offset, data, self.file.punch_hole)
         if self._whole is not None:
             self._whole.feed(index, data)
         self._unmarked.append(index)

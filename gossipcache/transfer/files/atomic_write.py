@@ -27,7 +27,7 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.requests import ExportRequest
-from gossipcache.system.filesystem import Disk, DiskFile, DiskFolder, FileStamp, Identity
+from gossipcache.system.filesystem import DirHandle, Disk, DiskFile, FileId, FileStat
 from gossipcache.transfer.files.chunks import CHUNK_BYTES, chunks
 
 _PREFIX = ".gossipcache-"
@@ -88,7 +88,7 @@ def is_hidden(name: str) -> bool:
     return name.startswith(_PREFIX) and name.endswith(_SUFFIX)
 
 
-def _remove_stale(folder: DiskFolder, now_ns: int, token: str) -> None:
+def _remove_stale(folder: DirHandle, now_ns: int, token: str) -> None:
     """Removes the hidden folders of processes that were killed a day ago or earlier.
 
     A large folder takes long to list. So only some exports look through it, which their random
@@ -97,7 +97,7 @@ def _remove_stale(folder: DiskFolder, now_ns: int, token: str) -> None:
     Another user could give such a name to a folder, a file or a link. So a folder stays if it has
     another owner or other content, and what cannot be opened or removed holds up nothing.
     """
-    stamp = folder.stamp()
+    stamp = folder.stat()
     if stamp is not None and crc32(token.encode()) % (stamp.size // _LISTED_BYTES + 1):
         return
     names: list[str] = []
@@ -105,10 +105,12 @@ def _remove_stale(folder: DiskFolder, now_ns: int, token: str) -> None:
         names = folder.list_names()
     for name in filter(is_hidden, names):
         with suppress(OSError, GossipcacheError):
-            with closing(folder.open_folder(name)) as hidden:
+            with closing(folder.open_dir(name)) as hidden:
                 inside = hidden.list_names()
-                stamps = [hidden.stamp(), *map(hidden.stamp, inside)]
-                if not hidden.is_own() or not all(inner.startswith(_STAGED) for inner in inside):
+                stamps = [hidden.stat(), *map(hidden.stat, inside)]
+                if not hidden.is_owned_by_user() or not all(
+                    inner.startswith(_STAGED) for inner in inside
+                ):
                     continue
                 if any(stamp and now_ns - stamp.mtime_ns < _STALE_NS for stamp in stamps):
                     continue
@@ -185,7 +187,7 @@ class Output:
                 continue
             if path in self._claims or path in new or path in existing or path in unfit:
                 return
-            found = self._folders.open(path[:-1]).stamp(path[-1] or ".")
+            found = self._folders.open(path[:-1]).stat(path[-1] or ".")
             is_folder = length < len(parts) or kind == "directory"
             if found is None:
                 new[path] = None
@@ -206,7 +208,7 @@ class Output:
         for parts in hidden:
             self._hidden[parts] = None
             try:
-                stamp = self._folders.make(parts).stamp()
+                stamp = self._folders.make(parts).stat()
                 if len(parts) == 1 and stamp is not None:
                     _remove_stale(self._folders.open(()), stamp.mtime_ns, self._hidden_name)
             except OSError as error:
@@ -273,11 +275,11 @@ class Output:
         """Makes a folder of the output, unless it exists."""
         if parts not in self._standing and parts not in self._made:
             folder, name = self._place(parts)
-            folder.make_folder(name).close()
+            folder.make_dir(name).close()
             self._made[parts] = "directory"
             self._unsealed[parts] = 0o777
 
-    def _place(self, parts: Parts) -> tuple[DiskFolder, str]:
+    def _place(self, parts: Parts) -> tuple[DirHandle, str]:
         """The folder in which this part of the output is written, and its name there."""
         above, missing = parts[:-1], []
         while above not in self._standing and above not in self._made:
@@ -313,7 +315,7 @@ class Output:
             folder = self._folders.open(staged[:-1])
             if parts in self._times:
                 folder.set_mtime(staged[-1], self._times.pop(parts))
-            mode = folder.mode_of_new(self._unsealed.pop(parts), self._options.umask)
+            mode = folder.creation_mode(self._unsealed.pop(parts), self._options.umask)
             folder.set_mode(staged[-1], mode)
 
     def _flush(self, entries: Collection[Parts]) -> None:
@@ -384,7 +386,7 @@ class _Moves:
     def put(self, staged: Parts, target: Parts) -> None:
         """Moves what is `staged` to its place. Raises `Conflict`."""
         source, folder = self._folders.open(staged[:-1]), self._folders.open(target[:-1])
-        ours = source.stamp(staged[-1])
+        ours = source.stat(staged[-1])
         if ours is None:
             raise Conflict(f"something removed {self._path.joinpath(*staged)}", "run it again")
         self._ours[target] = ours.inode
@@ -392,7 +394,7 @@ class _Moves:
             source.rename(staged[-1], folder, target[-1], "new")
             self._new[target] = None
             return
-        theirs = folder.stamp(target[-1])
+        theirs = folder.stat(target[-1])
         if theirs is None:  # It went just now.
             self.put(staged, target)
         elif ours.kind == theirs.kind == "directory":
@@ -419,7 +421,7 @@ class _Moves:
                 raise
             return
         self._exchanged.append((staged, target))
-        replaced = source.stamp(staged[-1])
+        replaced = source.stat(staged[-1])
         if replaced is not None and replaced.kind in ("directory", "other"):
             raise in_the_way(self._path.joinpath(*target))
 
@@ -448,9 +450,9 @@ class _Moves:
                     if self._is_ours(folder, parts):
                         folder.remove(parts[-1])
 
-    def _is_ours(self, folder: DiskFolder, target: Parts) -> bool:
+    def _is_ours(self, folder: DirHandle, target: Parts) -> bool:
         """Whether the file at `target` is still the one that this export has written."""
-        stamp = folder.stamp(target[-1])
+        stamp = folder.stat(target[-1])
         return stamp is not None and self._ours.get(target, stamp.inode) == stamp.inode
 
 
@@ -476,7 +478,7 @@ def check_is_no_folder(disk: Disk, target: PurePath) -> None:
 def is_folder(disk: Disk, path: PurePath) -> bool:
     """Whether `path` leads to a folder; links are followed."""
     try:
-        disk.open_folder(path).close()
+        disk.open_dir(path).close()
     except OSError:
         return False
     return True
@@ -488,15 +490,15 @@ class _OpenFolders:
     Raises `Conflict` where another folder stands than before, `OSError`.
     """
 
-    def __init__(self, root: DiskFolder, path: PurePath) -> None:
+    def __init__(self, root: DirHandle, path: PurePath) -> None:
         self._root = root
         self._path = path
-        self._open: dict[Parts, DiskFolder] = {}
+        self._open: dict[Parts, DirHandle] = {}
         """The last used ones, in order of use."""
-        self._seen: dict[Parts, tuple[Identity, int]] = {}
+        self._seen: dict[Parts, tuple[FileId, int]] = {}
         """Which folder was there, and its owner: a new folder can reuse a removed one's number."""
 
-    def open(self, parts: Parts) -> DiskFolder:
+    def open(self, parts: Parts) -> DirHandle:
         """An open folder. It is closed when 32 others were opened."""
         length = len(parts)
         while length and parts[:length] not in self._open:
@@ -505,27 +507,27 @@ class _OpenFolders:
         if length:
             folder = self._open[parts[:length]] = self._open.pop(parts[:length])
         for end in range(length + 1, len(parts) + 1):
-            inner = folder.open_folder(parts[end - 1])
+            inner = folder.open_dir(parts[end - 1])
             if end > length + 1:
                 folder.close()
             folder = self._checked(parts[:end], inner)
         return self._keep(parts, folder) if length < len(parts) else folder
 
-    def make(self, parts: Parts) -> DiskFolder:
+    def make(self, parts: Parts) -> DirHandle:
         """Makes and opens a folder."""
-        folder = self.open(parts[:-1]).make_folder(parts[-1])
+        folder = self.open(parts[:-1]).make_dir(parts[-1])
         return self._keep(parts, self._checked(parts, folder))
 
-    def _checked(self, parts: Parts, folder: DiskFolder) -> DiskFolder:
-        stamp = folder.stamp()
-        found = ((0, 0), 0) if stamp is None else (stamp.identity, stamp.owner)
+    def _checked(self, parts: Parts, folder: DirHandle) -> DirHandle:
+        stamp = folder.stat()
+        found = ((0, 0), 0) if stamp is None else (stamp.file_id, stamp.owner)
         if self._seen.setdefault(parts, found) != found:
             folder.close()
             path = self._path.joinpath(*parts)
             raise Conflict(f"another folder was put at {path} during the export", "run it again")
         return folder
 
-    def _keep(self, parts: Parts, folder: DiskFolder) -> DiskFolder:
+    def _keep(self, parts: Parts, folder: DirHandle) -> DirHandle:
         if len(self._open) == _MAX_OPEN_FOLDERS:
             self._open.pop(next(iter(self._open))).close()
         self._open[parts] = folder
@@ -557,16 +559,16 @@ def in_the_way(target: PurePath) -> Conflict:
     )
 
 
-def _open_folder(disk: Disk, path: PurePath) -> DiskFolder:
+def _open_folder(disk: Disk, path: PurePath) -> DirHandle:
     try:
-        return disk.open_folder(path)
+        return disk.open_dir(path)
     except FileNotFoundError as error:
         raise UsageError(f"the folder {path} does not exist", "make it first") from error
     except NotADirectoryError as error:
         raise UsageError(f"{path} is not a folder", "name another output") from error
 
 
-def _is_replaceable(ours: FileStamp, theirs: FileStamp) -> bool:
+def _is_replaceable(ours: FileStat, theirs: FileStat) -> bool:
     kinds = ("file", "link")
     return ours.kind in kinds and theirs.kind in kinds
 

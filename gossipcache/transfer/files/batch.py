@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import PurePath
 
-from gossipcache.errors import GossipcacheError, as_typed
+from gossipcache.errors import GossipcacheError, normalize_error
 from gossipcache.system.filesystem import Disk
 from gossipcache.transfer.files.atomic_write import (
     Attributes,
@@ -62,7 +62,7 @@ def _place_few(
         try:
             work(number, targets[number])
         except (GossipcacheError, OSError) as error:
-            failed[number] = as_typed(error)
+            failed[number] = normalize_error(error)
 
     def write(number: int, target: Target) -> None:
         check_is_no_folder(disk, target.path)
@@ -91,7 +91,7 @@ def _place_few(
         try:
             disk.sync_all(dict.fromkeys(paths.values()))
         except (GossipcacheError, OSError) as error:
-            failed.update(dict.fromkeys(paths, as_typed(error)))
+            failed.update(dict.fromkeys(paths, normalize_error(error)))
 
     def staged(number: int) -> PurePath:
         return outputs[shared[number]].staged_path((targets[number].path.name,))

@@ -10,7 +10,9 @@ from gossipcache.errors import IntegrityError
 from gossipcache.system.filesystem import DiskFile
 
 if TYPE_CHECKING:
-    from gossipcache.system.env import Lane  # loads trio, which `gossipcache export` does not need
+    from gossipcache.system.env import (
+        SerialWorker,  # loads trio, which `gossipcache export` does not need
+    )
 
 CHUNK_BYTES = 2**20
 LARGE_CHUNK_BYTES = 4 * 2**20
@@ -46,7 +48,7 @@ def write_sparse(
     chunk: memoryview,
     punch: Callable[[int, int], bool] = lambda _offset, _count: True,
 ) -> None:
-    """Writes `chunk` without each MiB that has only zeros. Without `punch` (`DiskFile.punch`), this
+    """Writes `chunk` without each MiB that has only zeros. Without `punch` (`DiskFile.punch_hole`), this
     part of the file must hold zeros before."""
     start = 0
     for at in range(0, len(chunk), _HOLE_BYTES):
@@ -62,17 +64,17 @@ def write_sparse(
 
 
 class InlineLane:
-    """A `Lane` that does each step at once."""
+    """A `SerialWorker` that does each step at once."""
 
-    def do(self, work: Callable[[], object]) -> None:
+    def submit(self, work: Callable[[], object]) -> None:
         """Does `work`."""
         work()
 
-    def finish(self) -> None:
+    def wait(self) -> None:
         """Nothing is left to do."""
 
 
 @contextmanager
-def inline_lane() -> Iterator[Lane]:
+def inline_lane() -> Iterator[SerialWorker]:
     """Where there is no other processor, or little to do."""
     yield InlineLane()

@@ -17,8 +17,8 @@ from pathlib import PurePath
 from blake3 import blake3
 
 from gossipcache.errors import NotPermitted, SourceChanged, UsageError
-from gossipcache.system.env import Lanes
-from gossipcache.system.filesystem import Buffer, Disk, DiskFile, FileStamp
+from gossipcache.system.env import SerialWorkerFactory
+from gossipcache.system.filesystem import Buffer, Disk, DiskFile, FileStat
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
     LARGE_CHUNK_BYTES,
@@ -162,7 +162,7 @@ def ingest_file(
     piece_size: int,
     link: bool = False,
     want_sha256: bool = False,
-    lanes: Lanes = inline_lane,
+    lanes: SerialWorkerFactory = inline_lane,
     progress: OnProgress = ignore_progress,
 ) -> Ingested:
     """Stores an open file. With `link` the store gets a hard link if that is possible, else a
@@ -170,13 +170,13 @@ def ingest_file(
 
     Raises `SourceChanged` and `NoSpace`. Errors of `progress` end the work.
     """
-    before = source.stamp()
+    before = source.stat()
     hashing = _Hashing(want_sha256, piece_size)
     method: Method = "copy"
     if link and _is_linked(disk, source, staging.data):
         method = "link"
     else:
-        staging.reserve(min(before.size, before.blocks_bytes))
+        staging.reserve(min(before.size, before.allocated_bytes))
         if disk.clone(source, staging.data):
             method = "reflink"
     if method != "copy":
@@ -186,7 +186,7 @@ def ingest_file(
         with closing(disk.open(staging.data, "create")) as copy:
             copy.truncate(before.size)
             _read(source, copy, before.size, hashing, lanes, progress)
-    after = source.stamp()
+    after = source.stat()
     if hashing.size != before.size or LinkStamp.of(before) != LinkStamp.of(after):
         raise changed(path)
     return hashing.result(method, LinkStamp.of(before) if method == "link" else None)
@@ -218,7 +218,7 @@ def _read(
     copy: DiskFile | None,
     size: int,
     hashing: _Hashing,
-    lanes: Lanes,
+    lanes: SerialWorkerFactory,
     progress: OnProgress,
 ) -> None:
     if size < SEVERAL_LANES_BYTES:
@@ -234,13 +234,13 @@ def _read(
             chunk = wanted[: file.read_into(offset, wanted)]
             if not chunk:
                 break
-            whole.do(partial(hashing.update_whole, chunk))
+            whole.submit(partial(hashing.update_whole, chunk))
             if write is not None:
-                writing.do(partial(write_sparse, write, offset, chunk))
+                writing.submit(partial(write_sparse, write, offset, chunk))
             hashing.update_pieces(chunk)
             progress(hashing.size)
-        whole.finish()
-        writing.finish()
+        whole.wait()
+        writing.wait()
 
 
 def digest_tree_of(file: DiskFile, piece_size: int) -> DigestTree:
@@ -258,17 +258,17 @@ def followed(disk: Disk, path: PurePath) -> PurePath:
     return found_at(disk, path)[0]
 
 
-def found_at(disk: Disk, path: PurePath) -> tuple[PurePath, FileStamp | None]:
+def found_at(disk: Disk, path: PurePath) -> tuple[PurePath, FileStat | None]:
     """The same, with the stamp of the file or folder."""
     for _ in range(_MAX_LINKS):
-        stamp = disk.stamp(path)
+        stamp = disk.stat(path)
         if stamp is None or stamp.kind != "link":
             return path, stamp
         path = path.parent / disk.read_symlink(path)
     raise UsageError(f"{path} is a symbolic link that leads nowhere")
 
 
-def open_source(disk: Disk, path: PurePath, stamp: FileStamp | None = None) -> DiskFile:
+def open_source(disk: Disk, path: PurePath, stamp: FileStat | None = None) -> DiskFile:
     """Opens the file for reading. Raises `NotPermitted`, and `SourceChanged` if it is not the file
     of `stamp`: who may write to a folder above the file can put a link there."""
     try:
@@ -279,7 +279,7 @@ def open_source(disk: Disk, path: PurePath, stamp: FileStamp | None = None) -> D
         ) from error
     except FileNotFoundError as error:
         raise changed(path) from error
-    if stamp is not None and file.stamp().identity != stamp.identity:
+    if stamp is not None and file.stat().file_id != stamp.file_id:
         file.close()
         raise changed(path)
     return file

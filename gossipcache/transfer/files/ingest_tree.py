@@ -16,7 +16,7 @@ from blake3 import blake3
 
 from gossipcache.errors import NoSpace, ProtocolError, UsageError
 from gossipcache.protocol.manifest import MAX_LISTING_BYTES
-from gossipcache.system.filesystem import Buffer, Disk, FileStamp, path_bytes
+from gossipcache.system.filesystem import Buffer, Disk, FileStat, encode_path
 from gossipcache.transfer.files.atomic_write import is_hidden
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
@@ -61,7 +61,7 @@ class FoundEntry:
 
     entry: TreeEntry
     path: PurePath
-    stamp: FileStamp
+    stamp: FileStat
 
 
 @dataclass(frozen=True)
@@ -237,10 +237,10 @@ def find_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> FoundTree:
     """Lists the folder at `path`. Raises `UsageError`, `SourceChanged`."""
     found = FoundTree()
     root = followed(disk, path)
-    pending = [(root, b"", frozenset((_identity(disk.stamp(root)),)))]
+    pending = [(root, b"", frozenset((_identity(disk.stat(root)),)))]
     while pending:
         folder, prefix, above = pending.pop()
-        names, is_empty = disk.list_folder(folder), True
+        names, is_empty = disk.list_dir(folder), True
         if _HOME_FILES.issubset(names):
             if not prefix:
                 raise UsageError(
@@ -250,8 +250,8 @@ def find_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> FoundTree:
             found.skipped.append(str(folder))
             continue
         for name in names:
-            here, relative = folder / name, prefix + path_bytes(name)
-            stamp = disk.stamp(here)
+            here, relative = folder / name, prefix + encode_path(name)
+            stamp = disk.stat(here)
             if stamp is not None and stamp.kind == "link" and follow_links:
                 here, stamp = found_at(disk, here)
                 if stamp is None:
@@ -274,21 +274,21 @@ def find_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> FoundTree:
                     _entry(disk, here, relative, stamp), here, stamp
                 )
         if is_empty and prefix:
-            stamp = disk.stamp(folder)
+            stamp = disk.stat(folder)
             if stamp is None:
                 raise changed(folder)
             found.entries[prefix[:-1]] = FoundEntry(FolderEntry(prefix[:-1]), folder, stamp)
     return found
 
 
-def _identity(stamp: FileStamp | None) -> tuple[int, int]:
-    return (0, 0) if stamp is None else stamp.identity
+def _identity(stamp: FileStat | None) -> tuple[int, int]:
+    return (0, 0) if stamp is None else stamp.file_id
 
 
-def _entry(disk: Disk, path: PurePath, relative: bytes, stamp: FileStamp) -> TreeEntry:
+def _entry(disk: Disk, path: PurePath, relative: bytes, stamp: FileStat) -> TreeEntry:
     if stamp.kind == "file":
         return FileEntry(relative, stamp.size, bool(stamp.mode & 0o100), _UNKNOWN)
-    link = LinkEntry(relative, path_bytes(disk.read_symlink(path)))
+    link = LinkEntry(relative, encode_path(disk.read_symlink(path)))
     try:
         check_link(link)
     except ProtocolError as error:
@@ -314,7 +314,7 @@ def read_tree(
                     raise changed(one.path)
                 done += len(wanted)
                 yield wanted
-        if disk.stamp(one.path) != one.stamp:
+        if disk.stat(one.path) != one.stamp:
             raise changed(one.path)
     again = find_tree(disk, path, follow_links=follow_links).entries
     for relative in sorted(found.entries.keys() | again.keys()):

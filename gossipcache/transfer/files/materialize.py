@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Literal
 
 from gossipcache.errors import IntegrityError, NoSpace
 from gossipcache.model.units import format_size
-from gossipcache.system.filesystem import Disk, DiskFile, path_text
+from gossipcache.system.filesystem import Disk, DiskFile, decode_path
 from gossipcache.transfer.files.atomic_write import (
     Attributes,
     Kind,
@@ -70,7 +70,7 @@ class OpenContent:
 
 def check_unmodified(file: DiskFile, verified_mtime_ns: int | None) -> None:
     """Raise `IntegrityError` if `file` was written to since the node verified it."""
-    if verified_mtime_ns is not None and file.stamp().mtime_ns != verified_mtime_ns:
+    if verified_mtime_ns is not None and file.stat().mtime_ns != verified_mtime_ns:
         raise IntegrityError(
             "cannot export the content: the cached file was modified during the export",
             "do not write to files that were imported or exported with --link, and try again",
@@ -161,7 +161,7 @@ def copy(
         count = min(STEP_BYTES, size - at)
         file.copy_from(source, start + at, count, at)
         if move:
-            source.punch(start + at, count)
+            source.punch_hole(start + at, count)
         progress(start + at + count)
 
 
@@ -185,7 +185,7 @@ def _place_tree(
     output, root = claimed_tree(disk, listing, target, options, token=token)
 
     def parts_of(path: bytes) -> Parts:
-        return (*root, *path_text(path).split("/"))
+        return (*root, *decode_path(path).split("/"))
 
     with closing(output):
         output.make_folder(root)
@@ -203,7 +203,7 @@ def _place_tree(
         # Links come last, so that nothing is written through one.
         for entry in entries:
             if isinstance(entry, LinkEntry):
-                output.symlink(path_text(entry.target), parts_of(entry.path))
+                output.symlink(decode_path(entry.target), parts_of(entry.path))
         check_unmodified(content.file, content.verified_mtime_ns)
         output.seal()
         output.put()
@@ -221,7 +221,7 @@ def claimed_tree(
     output = Output(disk, folder, options, token=token)
     try:
         claims = (
-            ((*root, *path_text(entry.path).split("/")), kinds[type(entry)])
+            ((*root, *decode_path(entry.path).split("/")), kinds[type(entry)])
             for entry in listing.entries
         )
         output.claim([(root, "directory"), *claims])

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from posixpath import normpath
 
-from gossipcache.system.filesystem import path_bytes, path_text
+from gossipcache.system.filesystem import decode_path, encode_path
 from gossipcache.transfer.files.listing import FileEntry, FolderEntry, LinkEntry, Listing, TreeEntry
 
 MAX_PLAIN_SIZE_BYTES = 8**11
@@ -69,7 +69,7 @@ class Archive:
 
     def find(self, path: str) -> ContentRange | None:
         """The file at `path` in the tree, links followed. None if there is none."""
-        parts = normpath(path_bytes(path)).split(b"/")
+        parts = normpath(encode_path(path)).split(b"/")
         for _ in range(MAX_LINKS):
             # No entry lies below another one. So only the last one up to this path can be on the
             # way to it.
@@ -132,7 +132,7 @@ def _header_size(entry: TreeEntry) -> int:
 
 
 def _header(entry: TreeEntry) -> bytes:
-    info = tarfile.TarInfo(path_text(entry.path))
+    info = tarfile.TarInfo(decode_path(entry.path))
     info.mode = 0o644
     if isinstance(entry, FileEntry):
         info.size = entry.size
@@ -141,5 +141,5 @@ def _header(entry: TreeEntry) -> bytes:
         info.type, info.mode = tarfile.DIRTYPE, 0o755
     else:
         info.type, info.mode = tarfile.SYMTYPE, 0o777
-        info.linkname = path_text(entry.target)
+        info.linkname = decode_path(entry.target)
     return info.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape")

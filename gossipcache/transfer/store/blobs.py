@@ -36,10 +36,10 @@ from gossipcache.protocol.signing import Signed
 from gossipcache.system.filesystem import (
     Disk,
     DiskFile,
-    FileStamp,
+    FileStat,
     OpenMode,
     ReadOnlyFile,
-    write_file,
+    write_file_atomically,
 )
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.index import Place, StoredTask, new_task
@@ -95,7 +95,7 @@ class ContentFiles:
         named: dict[int, list[StoredTask]] = {}
         for task in tasks:
             named.setdefault(task.place.file, []).append(task)
-        names = self._disk.list_folder(self.folder)
+        names = self._disk.list_dir(self.folder)
         self._last = max([0, *named, *map(_number, names)])
         there = {number: named[number] for number in self.numbers() if number in named}
         kept = {name for number in there for name in (str(number), f"{number}{_MANIFESTS}")}
@@ -115,7 +115,7 @@ class ContentFiles:
             if end < task.start:
                 holes.append((end, task.start - end))
             end = task.start + padded(task.size)
-        stamp = self._disk.stamp(self.path(number))
+        stamp = self._disk.stat(self.path(number))
         if stamp is not None and end < stamp.size:
             holes.append((end, stamp.size - end))
         self._punch(number, holes)
@@ -126,7 +126,7 @@ class ContentFiles:
             if holes:
                 with closing(self._disk.open(self.path(number), "write")) as file:
                     for start, size_bytes in holes:
-                        file.punch(start, size_bytes)
+                        file.punch_hole(start, size_bytes)
 
     def path(self, number: int) -> PurePath:
         """The file with this number."""
@@ -134,7 +134,7 @@ class ContentFiles:
 
     def numbers(self) -> list[int]:
         """The numbers of all files that are there, with or without a task."""
-        names = self._disk.list_folder(self.folder)
+        names = self._disk.list_dir(self.folder)
         return [_number(name) for name in names if name == str(_number(name))]
 
     def new(self) -> int:
@@ -146,14 +146,14 @@ class ContentFiles:
     def can_punch(self, file: DiskFile) -> bool:
         """Whether the file system can make holes, tried with the empty `file`."""
         if self._can_punch is None:
-            self._can_punch = file.punch(0, 1)
+            self._can_punch = file.punch_hole(0, 1)
         return self._can_punch
 
     # Reading
 
-    def stamp(self, task: StoredTask) -> FileStamp | None:
+    def stamp(self, task: StoredTask) -> FileStat | None:
         """The stamp of the content. In a pack, the content is shorter than the file."""
-        stamp = self._disk.stamp(self.path(task.place.file))
+        stamp = self._disk.stat(self.path(task.place.file))
         if stamp is None or not task.packed:
             return stamp
         return dataclasses.replace(stamp, size=max(0, min(stamp.size - task.start, task.size)))
@@ -202,7 +202,7 @@ class ContentFiles:
         if sealed not in before:
             others = (one for one in before if one.start != place.start)
             raw = msgspec.msgpack.encode((*others, sealed))
-            write_file(self._disk, _manifests(self.path(place.file)), raw)
+            write_file_atomically(self._disk, _manifests(self.path(place.file)), raw)
 
     def sync(self, numbers: Iterable[int], *others: PurePath) -> None:
         """Makes these files durable, with their manifests and names, and the files `others`. Waits
@@ -214,7 +214,7 @@ class ContentFiles:
         """Makes the manifests and the name of a file durable, without its content."""
         with closing(self._disk.open(_manifests(self.path(number)), "read")) as file:
             file.sync()
-        self._disk.sync_folder(self.folder)
+        self._disk.sync_dir(self.folder)
 
     # Removing
 
@@ -338,9 +338,9 @@ class PackedContent(ReadOnlyFile):
         """As of any file."""
         return max(0, min(self.file.size() - self.start, self._size))
 
-    def stamp(self) -> FileStamp:
+    def stat(self) -> FileStat:
         """As of any file."""
-        return dataclasses.replace(self.file.stamp(), size=self.size())
+        return dataclasses.replace(self.file.stat(), size=self.size())
 
     def sync(self) -> None:
         """As of any file."""
@@ -383,7 +383,7 @@ class Budget:
                 f" more than its quota of {format_size(self.quota_bytes)}",
                 f"{delete}run `gossipcache node restart --quota SIZE`",
             )
-            full.wanted_bytes = size_bytes
+            full.required_bytes = size_bytes
             raise full
         free_bytes = self.free_bytes()
         if size_bytes > free_bytes:
@@ -391,7 +391,7 @@ class Budget:
                 f"{format_size(size_bytes)} do not fit on the disk of {self._root},"
                 f" which has {format_size(free_bytes)} free"
             )
-            full.wanted_bytes = size_bytes
+            full.required_bytes = size_bytes
             raise full
 
     def free_bytes(self) -> int:

@@ -38,7 +38,7 @@ from gossipcache.protocol.manifest import (
     with_renewal,
 )
 from gossipcache.protocol.signing import Signed
-from gossipcache.system.filesystem import Disk, FileStamp
+from gossipcache.system.filesystem import Disk, FileStat
 from gossipcache.system.journal import Journal
 
 _TASK = b"t"
@@ -59,7 +59,7 @@ class LinkStamp(msgspec.Struct, frozen=True, array_like=True, gc=False):
     mtime_ns: int
 
     @classmethod
-    def of(cls, stamp: FileStamp) -> LinkStamp:
+    def of(cls, stamp: FileStat) -> LinkStamp:
         """The fields of `stamp` that change with the content. A new link or mode changes none."""
         return cls(stamp.inode, stamp.size, stamp.mtime_ns)
 

@@ -18,13 +18,13 @@ from pathlib import PurePath
 import msgspec
 from msgspec.structs import replace
 
-from gossipcache.errors import GossipcacheError, IntegrityError, VersionUnsupported
+from gossipcache.errors import GossipcacheError, IntegrityError, UnsupportedVersion
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import TaskId
 from gossipcache.protocol.codec import decode
 from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.protocol.signing import Signed
-from gossipcache.system.filesystem import Disk, write_file
+from gossipcache.system.filesystem import Disk, write_file_atomically
 from gossipcache.system.journal import READ_ATTEMPTS
 from gossipcache.transfer.store.blobs import SealedManifest, padded
 from gossipcache.transfer.store.index import (
@@ -61,10 +61,10 @@ def open_store(
     """Opens the store in `root`, or makes one. Cleans up after an interrupted run, and keeps all
     written pieces.
 
-    Raises `VersionUnsupported` for a store of another format, which stays untouched.
+    Raises `UnsupportedVersion` for a store of another format, which stays untouched.
     """
     found = _format(disk, root)
-    disk.make_folder(root / "content")
+    disk.make_dirs(root / "content")
 
     def opened() -> Store:
         return Store(disk, root, wall_time, config)
@@ -88,11 +88,11 @@ def open_store(
 
 def _format(disk: Disk, root: PurePath) -> StoreFormat:
     path = root / "format.json"
-    if disk.stamp(path) is None:
-        disk.make_folder(root)
+    if disk.stat(path) is None:
+        disk.make_dirs(root)
         made = StoreFormat(FORMAT_VERSION, _spare_bytes(disk, root))
-        write_file(disk, path, msgspec.json.encode(made))
-        disk.sync_folder(root.parent)
+        write_file_atomically(disk, path, msgspec.json.encode(made))
+        disk.sync_dir(root.parent)
         return made
     try:
         with closing(disk.open(path, "read")) as file:
@@ -107,7 +107,7 @@ def _format(disk: Disk, root: PurePath) -> StoreFormat:
             raise
         return StoreFormat(FORMAT_VERSION)  # a failing disk; the journal has a version too
     if found.format != FORMAT_VERSION:
-        raise VersionUnsupported(
+        raise UnsupportedVersion(
             f"the store {root} has format {found.format}, "
             f"this program knows format {FORMAT_VERSION}"
         )
@@ -136,7 +136,7 @@ def _found_tasks(disk: Disk, store: Store, now: float) -> dict[TaskId, StoredTas
                     if stamp is not None and not task.packed:
                         # Only the user makes links that can be written to (`import --link`).
                         is_users = stamp.links > 1 and stamp.mode & 0o200
-                        disk_bytes = 0 if is_users else stamp.blocks_bytes
+                        disk_bytes = 0 if is_users else stamp.allocated_bytes
                     found.setdefault(task.task_id, replace(task, disk_bytes=disk_bytes))
     return found
 

@@ -11,7 +11,7 @@ from blake3 import blake3
 
 from gossipcache.errors import IntegrityError
 from gossipcache.protocol.manifest import Manifest, SignedManifest
-from gossipcache.system.env import Lanes
+from gossipcache.system.env import SerialWorkerFactory
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
@@ -59,7 +59,11 @@ def tree_of(file: DiskFile, manifest: Manifest) -> DigestTree:
 
 
 def check_pieces(
-    file: DiskFile, manifest: Manifest, tree: DigestTree, lanes: Lanes, progress: OnProgress
+    file: DiskFile,
+    manifest: Manifest,
+    tree: DigestTree,
+    lanes: SerialWorkerFactory,
+    progress: OnProgress,
 ) -> None:
     """Verifies all pieces, with two threads if the content is large. Raises `IntegrityError` for a
     bad piece; `bad_pieces` then finds them all."""
@@ -73,9 +77,9 @@ def check_pieces(
             progress(min(next(done) * manifest.piece_size, manifest.size))
 
     with (lanes if manifest.size >= SEVERAL_LANES_BYTES else inline_lane)() as beside:
-        beside.do(work)
+        beside.submit(work)
         work()
-        beside.finish()
+        beside.wait()
 
 
 def _digest(file: DiskFile, manifest: Manifest, index: int, buffer: memoryview) -> bytes:

@@ -33,7 +33,7 @@ from gossipcache.model.ids import TaskId
 from gossipcache.model.units import counted, parse_size_or_percentage
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
-from gossipcache.system.filesystem import Disk, DiskFile, FileStamp
+from gossipcache.system.filesystem import Disk, DiskFile, FileStat
 from gossipcache.transfer.files.chunks import OnProgress, ignore_progress
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.blobs import (
@@ -250,7 +250,7 @@ class Store(Catalogue):
         if staging.is_adopted:
             self._adopt_again(signed, tree, published=published)
             return
-        stamp = self._disk.stamp(staging.data)
+        stamp = self._disk.stat(staging.data)
         if stamp is None or stamp.size != signed.manifest.size or tree.root != signed.manifest.root:
             raise IntegrityError("the manifest does not fit the content that was staged")
         task = replace(
@@ -259,7 +259,7 @@ class Store(Catalogue):
             digest_checked=True,
             pinned=pinned,
             published=published,
-            disk_bytes=0 if linked else stamp.blocks_bytes,
+            disk_bytes=0 if linked else stamp.allocated_bytes,
             linked=linked,
             user=user,
             coming_for=coming_for,
@@ -508,7 +508,9 @@ class Store(Catalogue):
     def _promised_bytes(self) -> int:
         """The disk space for the missing pieces of partial tasks."""
         stamps = [(task, self.files.stamp(task)) for task in self.partial()]
-        return sum(max(0, task.disk_bytes - stamp.blocks_bytes) for task, stamp in stamps if stamp)
+        return sum(
+            max(0, task.disk_bytes - stamp.allocated_bytes) for task, stamp in stamps if stamp
+        )
 
     def _is_writable(self, task: StoredTask) -> bool:
         """Whether pieces can be written into the file. Nothing is ever written into a file of the
@@ -726,7 +728,7 @@ class Store(Catalogue):
         self,
         task: StoredTask,
         pieces: Collection[int],
-        stamp: FileStamp | None,
+        stamp: FileStat | None,
         progress: OnProgress,
     ) -> tuple[int, ...]:
         if stamp is None or stamp.kind != "file":
@@ -753,7 +755,7 @@ class Store(Catalogue):
         return tree
 
     def _verified(
-        self, now: StoredTask, seen: StoredTask, bad: Collection[int], stamp: FileStamp | None
+        self, now: StoredTask, seen: StoredTask, bad: Collection[int], stamp: FileStat | None
     ) -> StoredTask:
         manifest = seen.signed.manifest
         if (now.manifest_name, now.place, now.suspect) != (
@@ -792,11 +794,11 @@ class Store(Catalogue):
         in a pack, EPERM if the file is open to more users than `umask` allows.
         """
         with self._changing:
-            task, stamp = self._require_content(signed), file.stamp()
+            task, stamp = self._require_content(signed), file.stat()
             if task.packed:
                 raise OSError(errno.EXDEV, "the file also has other tasks")
             current = self.files.stamp(task)
-            if current is None or current.identity != stamp.identity:
+            if current is None or current.file_id != stamp.file_id:
                 raise TaskNotFound(f"cannot link {signed.manifest.cid!r}: its file was replaced")
             mode = (0o555 if signed.manifest.executable else 0o444) & ~umask | 0o400
             if task.linked is None:
@@ -1004,7 +1006,7 @@ def _same_whole(one: SignedManifest, other: SignedManifest) -> bool:
     )
 
 
-def may_be_linked(stamp: FileStamp) -> bool:
+def may_be_linked(stamp: FileStat) -> bool:
     """Whether a content file can be one of the user's too. `share` makes a file read-only before
     there is a link."""
     return stamp.links > 1 or not stamp.mode & 0o200
@@ -1014,7 +1016,7 @@ def _is_named(task: StoredTask, manifest_name: bytes | None) -> bool:
     return manifest_name is None or task.manifest_name == manifest_name
 
 
-def _is_as_left(task: StoredTask, stamp: FileStamp | None) -> bool:
+def _is_as_left(task: StoredTask, stamp: FileStat | None) -> bool:
     if stamp is None or stamp.kind != "file" or stamp.size != task.size:
         return False
     return task.linked is None or task.linked == LinkStamp.of(stamp)
@@ -1024,6 +1026,6 @@ def _distrusted(task: StoredTask) -> StoredTask:
     return replace(task, suspect=True, finished=False, written=False, marked=b"")
 
 
-def _same_bytes(one: FileStamp, other: FileStamp) -> bool:
+def _same_bytes(one: FileStat, other: FileStat) -> bool:
     """Whether only the number of links can have changed."""
     return (one.inode, one.size, one.mtime_ns) == (other.inode, other.size, other.mtime_ns)

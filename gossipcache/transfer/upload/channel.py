@@ -17,19 +17,19 @@ from gossipcache.protocol.bitmap import have_messages, pieces_of
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.protocol.messages.transfer import (
-    MAX_PAGES_AT_ONCE,
-    MAX_REQUESTS_AT_ONCE,
-    Cancel,
-    GetPages,
+    MAX_OUTSTANDING_REQUESTS,
+    MAX_PAGES_PER_REQUEST,
+    DigestPageRequest,
+    DigestPageResponse,
     Have,
-    Page,
+    OpenTaskResponse,
+    PieceCancel,
     PieceQueued,
     PieceRefused,
-    RequestPiece,
-    TaskOpened,
+    PieceRequest,
     TaskRefused,
 )
-from gossipcache.system.env import Workers
+from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.runner import Arrivals
@@ -125,7 +125,7 @@ class Upload:
         channel: PieceChannel,
         task: OpenedTask,
         offers: Offers | None,
-        workers: Workers,
+        workers: WorkerPool,
         config: TransferConfig,
         limits: TransferLimits,
         metrics: Metrics,
@@ -153,7 +153,7 @@ class Upload:
         """Serves until the channel or the task ends."""
         whole = self._task.opened.have.complete
         offers = whole and self._offers is not None and not self._offers.core.is_open
-        await self._channel.send(TaskOpened(complete=whole, super_seeding=offers))
+        await self._channel.send(OpenTaskResponse(complete=whole, super_seeding=offers))
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._send_all, nursery.cancel_scope)
@@ -174,16 +174,16 @@ class Upload:
 
     def _take(self, message: Message) -> None:
         match message:
-            case RequestPiece(request_id=request_id, index=index):
+            case PieceRequest(request_id=request_id, index=index):
                 self._take_request(request_id, index)
-            case Cancel(request_id=request_id):
+            case PieceCancel(request_id=request_id):
                 if self._wanted.pop(request_id, None) is not None:
                     self._settled()
             case Have() as have:
                 pieces = pieces_of(have, self._task.manifest.piece_count)
                 if self._offers is not None:
                     self._offers.gets_elsewhere(self._child, pieces)
-            case GetPages(level=level, first=first, count=count):
+            case DigestPageRequest(level=level, first=first, count=count):
                 self._take_pages(level, range(first, first + count))
             case _:
                 raise ProtocolError(f"{type(message).__name__} has no place on a piece channel")
@@ -192,8 +192,8 @@ class Upload:
     def _take_request(self, request_id: int, index: int) -> None:
         if index >= self._task.manifest.piece_count or request_id in self._wanted:
             raise ProtocolError("a request for a piece that is not in the task, or a second time")
-        if len(self._wanted) >= MAX_REQUESTS_AT_ONCE:
-            raise ProtocolError(f"more than {MAX_REQUESTS_AT_ONCE} requests at once")
+        if len(self._wanted) >= MAX_OUTSTANDING_REQUESTS:
+            raise ProtocolError(f"more than {MAX_OUTSTANDING_REQUESTS} requests at once")
         self._wanted[request_id] = index
         if self._idle.is_set():
             self._idle = trio.Event()
@@ -209,8 +209,8 @@ class Upload:
         tree = self._task.tree
         if level >= tree.levels or pages.stop > page_count(tree.piece_count, level):
             raise ProtocolError("a request for pages that are not in the digest tree")
-        if len(self._pages) + len(pages) > MAX_PAGES_AT_ONCE:
-            raise ProtocolError(f"more than {MAX_PAGES_AT_ONCE} pages at once")
+        if len(self._pages) + len(pages) > MAX_PAGES_PER_REQUEST:
+            raise ProtocolError(f"more than {MAX_PAGES_PER_REQUEST} pages at once")
         self._pages.extend((level, index) for index in pages)
 
     async def _send_all(self, done: trio.CancelScope) -> None:
@@ -225,7 +225,7 @@ class Upload:
                 if self._pages:
                     level, index = self._pages.popleft()
                     data = self._task.tree.page(level, index)
-                    await self._answer(Page(level=level, index=index, data=data))
+                    await self._answer(DigestPageResponse(level=level, index=index, data=data))
                 else:
                     await self._send_next()
             self._idle.set()

@@ -11,7 +11,7 @@ from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError, T
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import PieceChannel
-from gossipcache.protocol.messages.transfer import OpenTask, RefusalCode, TaskRefused
+from gossipcache.protocol.messages.transfer import OpenTaskRequest, TaskRefusalCode, TaskRefused
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.runner import Arrivals
@@ -140,7 +140,7 @@ class PieceServer:
 
     @contextmanager
     def _offered(
-        self, task: OpenedTask, child: NodeId, request: OpenTask
+        self, task: OpenedTask, child: NodeId, request: OpenTaskRequest
     ) -> Iterator[Offers | None]:
         """How to offer a complete task to this child. None: the child does not follow."""
         stored, name = task.stored(), request.manifest_name
@@ -164,13 +164,15 @@ class PieceServer:
             if offers.core.is_idle:
                 self._offers.pop(name, None)
 
-    def _find(self, request: OpenTask) -> StoredTask | None:
+    def _find(self, request: OpenTaskRequest) -> StoredTask | None:
         """The task with the manifest that the child names, also if it was replaced. None if it has
         expired."""
         stored = self._store.named(TaskId(request.task_id), request.manifest_name)
         return None if stored is None or stored.is_expired(self._scheduler_time()) else stored
 
-    async def _open(self, request: OpenTask, stack: ExitStack) -> OpenedTask | RefusalCode:
+    async def _open(
+        self, request: OpenTaskRequest, stack: ExitStack
+    ) -> OpenedTask | TaskRefusalCode:
         """Returns the task, or the reason why it cannot be served."""
         task_id = TaskId(request.task_id)
         if trio.current_time() < self._unreadable.get(task_id, 0.0):
@@ -205,10 +207,10 @@ class PieceServer:
         return OpenedTask(self._store, self._arrivals, manifest, name, tree, file, stored)
 
 
-async def _open_request(channel: PieceChannel) -> OpenTask:
+async def _open_request(channel: PieceChannel) -> OpenTaskRequest:
     with trio.move_on_after(OPEN_TIMEOUT_S):
         message = await channel.receive()
-        if not isinstance(message, OpenTask):
+        if not isinstance(message, OpenTaskRequest):
             raise ProtocolError("a piece channel that does not begin with OpenTask")
         return message
     raise trio.EndOfChannel

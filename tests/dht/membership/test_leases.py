@@ -11,7 +11,7 @@ from gossipcache.dht.membership.leases import LEASE_INTERVALS, Leases
 from gossipcache.dht.membership.member import accuse
 from gossipcache.dht.membership.table import MemberTable
 from gossipcache.model.config import Role
-from gossipcache.protocol.messages.membership import Ack, LeaseRenewed, PingRequest
+from gossipcache.protocol.messages.membership import Ack, IndirectPing, LeaseRenewalResponse
 from tests.dht.membership.harness import CLUSTER_ID, VirtualCluster, profile
 from tests.fakes.identities import identity, node_id
 
@@ -154,7 +154,9 @@ def test_a_contact_answers_for_a_peer_that_others_cannot_reach(cluster: VirtualC
     cluster.run(5)
     contact = contacts(cluster, 9)[0]
     asker = next(number for number in SCHEDULERS if number != contact)
-    asked = PingRequest(cluster_id=CLUSTER_ID, sender=node_id(asker), sequence=7, target=node_id(9))
+    asked = IndirectPing(
+        cluster_id=CLUSTER_ID, sender=node_id(asker), sequence=7, target=node_id(9)
+    )
     effects = cluster.cores[contact].receive(asked, profile(asker).address, cluster.now)
     (answer,) = [effect for effect in effects if isinstance(effect, SendDatagram)]
     assert answer.address == profile(asker).address
@@ -168,7 +170,7 @@ def test_a_peer_compares_whole_lists_after_three_renewals_that_left_a_difference
     core, contact = cluster.cores[9], node_id(contacts(cluster, 9)[0])
 
     def compares(digest: bytes) -> bool:
-        answer = LeaseRenewed(digest=digest, is_known=True, records=(), accusations=())
+        answer = LeaseRenewalResponse(digest=digest, is_known=True, records=(), accusations=())
         return RequestSync(contact) in core.lease_renewed(contact, answer, cluster.now)
 
     same, other = core.table.digest(), bytes(16)

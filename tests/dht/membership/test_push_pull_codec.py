@@ -9,7 +9,11 @@ from gossipcache.dht.membership.effects import RequestSync
 from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, encode
-from gossipcache.protocol.messages.membership import MAX_PAGE_ENTRIES, SyncDiff, SyncRange
+from gossipcache.protocol.messages.membership import (
+    MAX_PAGE_ENTRIES,
+    SyncRangeRequest,
+    SyncRangeResponse,
+)
 from gossipcache.protocol.signing import Signed
 from tests.dht.membership.harness import CLUSTER_ID, VirtualCluster, profile
 from tests.fakes.identities import identity, node_id
@@ -24,7 +28,7 @@ def records(numbers: range) -> list[Signed]:
     ]
 
 
-def exchange(cluster: VirtualCluster, asker: int, answerer: int) -> list[SyncDiff]:
+def exchange(cluster: VirtualCluster, asker: int, answerer: int) -> list[SyncRangeResponse]:
     """All pages of one push/pull, applied on both sides."""
     one, other = cluster.cores[asker], cluster.cores[answerer]
     other.absorb([one.me.record], [], cluster.now)
@@ -88,7 +92,7 @@ def test_the_dead_come_with_their_proofs_and_pending_never_hear_of_them() -> Non
     cluster.crash(4)
     cluster.run_until(lambda: cluster.agree(range(4)), limit_s=20)
     cluster.run(1)
-    whole = SyncRange(start=b"", end=b"", entries=())
+    whole = SyncRangeRequest(start=b"", end=b"", entries=())
     assert len(push_pull_codec.diff(cluster.cores[0].view, whole).records) == 4
     stale = VirtualCluster()
     stale.grow(5)

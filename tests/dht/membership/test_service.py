@@ -21,11 +21,11 @@ from gossipcache.dht.membership.member import LastMember
 from gossipcache.dht.membership.push_pull import MAX_COPIES, MAX_SYNC_S, MAX_SYNCS, PATIENCE_S
 from gossipcache.dht.membership.service import CUT_OFF, MembershipService, keep_contacts
 from gossipcache.errors import (
+    ClusterMismatch,
     NodeUnreachable,
     NotPermitted,
-    OtherCluster,
-    OwnAddress,
     ProtocolError,
+    SelfConnection,
     TimedOut,
 )
 from gossipcache.model.config import ALL_ROLES, NodeConfig, Role
@@ -36,12 +36,12 @@ from gossipcache.node.cluster.policy_sync import trust_in
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.messages.membership import (
     Gossip,
-    LeaseRenewal,
-    LinkPing,
-    SyncDiff,
-    SyncOpen,
-    SyncOpened,
-    SyncRange,
+    LeaseRenewalRequest,
+    SyncOpenRequest,
+    SyncOpenResponse,
+    SyncRangeRequest,
+    SyncRangeResponse,
+    TcpPingRequest,
 )
 from gossipcache.protocol.policy import amended, sign_policy
 from gossipcache.protocol.signing import Identity, Signed
@@ -324,13 +324,13 @@ async def test_a_peer_waits_until_a_scheduler_has_heard_its_goodbye(
         peer.service.set_active()
         await until(lambda: scheduler.live() == 2)
         peer.datagrams.is_down = True
-        answer = scheduler.links.handlers[SyncOpen]
+        answer = scheduler.links.handlers[SyncOpenRequest]
 
-        async def answer_late(caller: Peer, message: SyncOpen) -> Any:
+        async def answer_late(caller: Peer, message: SyncOpenRequest) -> Any:
             await trio.sleep(0.5)
             return await answer(caller, message)
 
-        scheduler.links.handlers[SyncOpen] = answer_late
+        scheduler.links.handlers[SyncOpenRequest] = answer_late
         await peer.service.leave()
         peer.scope.cancel()
         await trio.sleep(30)
@@ -393,7 +393,7 @@ async def test_a_node_that_the_cluster_admits_no_more_says_so(
         node = Node(network, 1, join=(0,), roles=roles)
         await nursery.start(node.run)
         await until(lambda: node.live() == 2)
-        for kind in (SyncOpen, LeaseRenewal, LinkPing):
+        for kind in (SyncOpenRequest, LeaseRenewalRequest, TcpPingRequest):
             scheduler.links.handlers[kind] = refuse
         scheduler.datagrams.is_down = True
         await trio.sleep(60)
@@ -441,7 +441,9 @@ async def test_a_node_keeps_connections_to_its_contacts(
         me, sent = node.identity.node_id, network.board.sent
 
         def pinged() -> list[NodeId]:
-            return [to for by, to, message in sent if by == me and isinstance(message, LinkPing)]
+            return [
+                to for by, to, message in sent if by == me and isinstance(message, TcpPingRequest)
+            ]
 
         sent.clear()
         nursery.start_soon(keep_contacts, node.links, node.service, me)
@@ -538,7 +540,7 @@ async def test_a_node_hears_at_once_what_no_waiting_mends(
     node = Node(network, 1, join=(0, 9))
 
     async def refuse(address: Address, *_: object) -> None:
-        raise OtherCluster("it belongs to another cluster")
+        raise ClusterMismatch("it belongs to another cluster")
 
     node.links.request_address = refuse  # type: ignore[method-assign,assignment]
     await nursery.start(node.run)
@@ -610,7 +612,7 @@ async def test_a_node_is_no_seed_of_its_own_under_another_name_either(
 
         async def call(called: Address, *_: object, calls: list[Address] = calls) -> None:
             calls.append(called)
-            raise OwnAddress("itself") if called == address(8) else NodeUnreachable("nobody")
+            raise SelfConnection("itself") if called == address(8) else NodeUnreachable("nobody")
 
         node.links.request_address = call  # type: ignore[method-assign,assignment]
         await nursery.start(node.run)
@@ -672,7 +674,7 @@ async def test_a_member_that_shows_many_copies_of_its_key_does_not_fill_the_list
             elsewhere = dataclasses.replace(profile, address=address(100 + number))
             record = elsewhere.sign(liar.identity, me.incarnation + 1, "active").record
             opening = syncing._opening(syncing._running, record)
-            await liar.links.request(node.identity.node_id, opening, SyncOpened, 5.0)
+            await liar.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
         assert len(node.service.problems()) == MAX_COPIES
 
 
@@ -682,12 +684,12 @@ async def test_a_node_compares_its_list_with_a_few_others_at_a_time(
     async with cluster_of(MAX_SYNCS + 2) as (_, (node, *others), nursery):
         asked: list[Peer] = []
 
-        async def hang(peer: Peer, _message: SyncOpen) -> None:
+        async def hang(peer: Peer, _message: SyncOpenRequest) -> None:
             asked.append(peer)
             await trio.sleep_forever()
 
         for other in others:
-            other.links.handlers[SyncOpen] = hang
+            other.links.handlers[SyncOpenRequest] = hang
             nursery.start_soon(node.service._syncing.sync, other.identity.node_id)
         await trio.sleep(1.0)
         assert [peer.node_id for peer in asked].count(node.identity.node_id) == MAX_SYNCS
@@ -699,11 +701,11 @@ async def test_a_node_compares_its_list_with_a_slow_member_once_at_a_time(
     async with cluster_of(2) as (_, (node, slow), nursery):
         asked: list[Peer] = []
 
-        async def hang(peer: Peer, _message: SyncOpen) -> None:
+        async def hang(peer: Peer, _message: SyncOpenRequest) -> None:
             asked.append(peer)
             await trio.sleep_forever()
 
-        slow.links.handlers[SyncOpen] = hang
+        slow.links.handlers[SyncOpenRequest] = hang
         for _ in range(3):
             nursery.start_soon(node.service._syncing.sync, slow.identity.node_id)
         await trio.sleep(1.0)
@@ -730,7 +732,7 @@ async def test_a_node_that_restarts_at_another_address_is_no_copy(
         for record in (old, forged):
             opening = liar.service._syncing._opening(liar.service._syncing._running, record)
             for node in (nodes[0], moved):
-                await liar.links.request(node.identity.node_id, opening, SyncOpened, 5.0)
+                await liar.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
         assert not any(node.service.problems() for node in everybody)
 
 
@@ -739,18 +741,20 @@ async def test_a_member_that_never_ends_a_comparison_is_given_up(
 ) -> None:
     async with cluster_of(2) as (_, (node, liar), _nursery):
 
-        async def differ(peer: Peer, message: SyncOpen) -> SyncOpened:
+        async def differ(peer: Peer, message: SyncOpenRequest) -> SyncOpenResponse:
             opened = await answer(peer, message)
-            assert isinstance(opened, SyncOpened)
+            assert isinstance(opened, SyncOpenResponse)
             return replace(opened, equal=False)
 
-        async def go_on_for_ever(_peer: Peer, message: SyncRange) -> SyncDiff:
+        async def go_on_for_ever(_peer: Peer, message: SyncRangeRequest) -> SyncRangeResponse:
             await trio.sleep(1)
             after = int.from_bytes(message.start or bytes(16), "big") + 1
-            return SyncDiff(until=after.to_bytes(16, "big"), records=(), accusations=(), wanted=())
+            return SyncRangeResponse(
+                until=after.to_bytes(16, "big"), records=(), accusations=(), wanted=()
+            )
 
-        answer = liar.links.handlers[SyncOpen]
-        liar.links.handlers |= {SyncOpen: differ, SyncRange: go_on_for_ever}
+        answer = liar.links.handlers[SyncOpenRequest]
+        liar.links.handlers |= {SyncOpenRequest: differ, SyncRangeRequest: go_on_for_ever}
         for number in (1, 2):
             with trio.fail_after(MAX_SYNC_S + 5):
                 await node.service._syncing.sync(liar.identity.node_id)
@@ -762,16 +766,16 @@ async def test_a_comparison_that_does_not_advance_ends_at_once(
 ) -> None:
     async with cluster_of(2) as (_, (node, liar), _nursery):
 
-        async def differ(peer: Peer, message: SyncOpen) -> SyncOpened:
+        async def differ(peer: Peer, message: SyncOpenRequest) -> SyncOpenResponse:
             opened = await answer(peer, message)
-            assert isinstance(opened, SyncOpened)
+            assert isinstance(opened, SyncOpenResponse)
             return replace(opened, equal=False)
 
-        async def stand_still(_peer: Peer, _message: SyncRange) -> SyncDiff:
-            return SyncDiff(until=b"\x01", records=(), accusations=(), wanted=())
+        async def stand_still(_peer: Peer, _message: SyncRangeRequest) -> SyncRangeResponse:
+            return SyncRangeResponse(until=b"\x01", records=(), accusations=(), wanted=())
 
-        answer = liar.links.handlers[SyncOpen]
-        liar.links.handlers |= {SyncOpen: differ, SyncRange: stand_still}
+        answer = liar.links.handlers[SyncOpenRequest]
+        liar.links.handlers |= {SyncOpenRequest: differ, SyncRangeRequest: stand_still}
         with trio.fail_after(1.0):
             await node.service._syncing.sync(liar.identity.node_id)
         assert node.metrics.value("syncs_failed") == 1
@@ -783,10 +787,10 @@ async def test_a_member_opens_no_comparison_in_the_name_of_another(
     async with cluster_of(3) as (_, (node, liar, other), _nursery):
         opening = liar.service._syncing._opening(other.service._syncing._running)
         with pytest.raises(ProtocolError, match="not of the node that sent it"):
-            await liar.links.request(node.identity.node_id, opening, SyncOpened, 5.0)
+            await liar.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
         opening = replace(opening, record=liar.service.me.record, cluster_id=b"another!")
         with pytest.raises(NotPermitted, match="different clusters"):
-            await liar.links.request(node.identity.node_id, opening, SyncOpened, 5.0)
+            await liar.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
 
 
 async def test_datagrams_reach_a_new_node_at_the_address_of_one_that_nobody_misses_yet(

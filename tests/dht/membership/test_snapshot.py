@@ -14,7 +14,7 @@ import trio.testing
 from gossipcache.dht.membership.member import LastMember, Member, worth_remembering
 from gossipcache.dht.membership.snapshot import RETRY_S, LastMembers
 from gossipcache.model.ids import NodeId
-from gossipcache.system.filesystem import write_file
+from gossipcache.system.filesystem import write_file_atomically
 from sim.storage.disk import SimDisk
 from tests.dht.membership.harness import profile
 from tests.dht.membership.test_service import FakeNetwork, Node, address, until
@@ -97,7 +97,7 @@ async def test_the_file_survives_a_crash_and_names_its_cluster(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     disk = SimDisk()
-    disk.make_folder(PATH.parent)
+    disk.make_dirs(PATH.parent)
     async with kept(disk) as watched:
         watched.become(last(1), last(2, was_alive=False))
         await trio.sleep(1)
@@ -109,7 +109,7 @@ async def test_the_file_of_another_cluster_is_written_anew(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     disk = SimDisk()
-    disk.make_folder(PATH.parent)
+    disk.make_dirs(PATH.parent)
     async with kept(disk) as watched:
         watched.become(last(1))
         await trio.sleep(1)
@@ -133,8 +133,8 @@ async def test_a_damaged_file_does_not_stop_the_start(
     damage: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     disk = SimDisk()
-    disk.make_folder(PATH.parent)
-    write_file(disk, PATH, damage)
+    disk.make_dirs(PATH.parent)
+    write_file_atomically(disk, PATH, damage)
     assert await file_on(disk).load() == ()
     assert f"cannot read the members of last time in {PATH}" in caplog.text
 
@@ -143,7 +143,7 @@ async def test_a_full_disk_keeps_the_old_file_until_there_is_room(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     disk = SimDisk()
-    disk.make_folder(PATH.parent)
+    disk.make_dirs(PATH.parent)
     async with kept(disk) as watched:
         watched.become(last(1))
         await trio.sleep(5)

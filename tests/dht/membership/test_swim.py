@@ -26,10 +26,10 @@ from gossipcache.protocol.messages.membership import (
     Accusation,
     Ack,
     Gossip,
+    IndirectPing,
+    MemberPhase,
     Nack,
-    Phase,
     Ping,
-    PingRequest,
     Verdict,
 )
 from gossipcache.protocol.policy import Admission, sign_admission
@@ -45,9 +45,9 @@ def gossip(sender: int, *, records: tuple[Signed, ...] = (), **fields: object) -
     return Gossip(cluster_id=CLUSTER_ID, sender=node_id(sender), records=records, **fields)  # type: ignore[arg-type]
 
 
-def for_help(sequence: int) -> PingRequest:
+def for_help(sequence: int) -> IndirectPing:
     """Node 1 asks for a ping of node 2."""
-    return PingRequest(
+    return IndirectPing(
         cluster_id=CLUSTER_ID, sender=node_id(1), sequence=sequence, target=node_id(2)
     )
 
@@ -536,7 +536,7 @@ def test_a_helper_that_repeats_itself_does_not_make_a_node_hurry() -> None:
     core = cluster.cores[0]
     effects = core.address_refused(profile(4).address, cluster.now)
     sent = [effect.message for effect in effects if isinstance(effect, SendDatagram)]
-    (sequence,) = {message.sequence for message in sent if isinstance(message, PingRequest)}
+    (sequence,) = {message.sequence for message in sent if isinstance(message, IndirectPing)}
     for helper in (1, 2, 3) * 5:
         nack = Nack(cluster_id=CLUSTER_ID, sender=node_id(helper), sequence=sequence)
         cluster.act(0, core.receive(nack, profile(helper).address, cluster.now))
@@ -724,7 +724,7 @@ def test_a_forgotten_member_leaves_its_place_to_others_of_its_invite() -> None:
     cluster = VirtualCluster(config=config(max_members=8, retain_dead_s=10.0))
     core = cluster.start(0)
 
-    def say(number: int, incarnation: int, phase: Phase) -> None:
+    def say(number: int, incarnation: int, phase: MemberPhase) -> None:
         admission = Admission(CLUSTER_ID, node_id(number), ("peer",), b"12345")
         own = replace(profile(number), admission=sign_admission(admission, identity(0)))
         record = own.sign(identity(number), incarnation, phase).record

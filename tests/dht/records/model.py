@@ -30,7 +30,12 @@ from gossipcache.errors import TimedOut
 from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId, task_id_of
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import Register
-from gossipcache.protocol.messages.records import MAX_HISTORY, RecordValue, Revision, TaskChange
+from gossipcache.protocol.messages.records import (
+    MAX_HISTORY_ENTRIES,
+    RecordChange,
+    RecordRevision,
+    RecordValue,
+)
 from gossipcache.protocol.signing import Signed
 from sim.histories import Seen, check
 from tests.fakes.env import START_S
@@ -246,13 +251,13 @@ class Deletion:
         history = () if value is None else value.history
         if value is None or any(one.write_id == self.write_id for one in history):
             return None
-        if len(history) == MAX_HISTORY and self.seen < history[0].version:
+        if len(history) == MAX_HISTORY_ENTRIES and self.seen < history[0].version:
             raise TimedOut("not known")
         version = max(value.version + 1, int(self.now_s * 1000))
-        line = Revision(version, int(self.now_s), bytes(16), "", self.write_id)
+        line = RecordRevision(version, int(self.now_s), bytes(16), "", self.write_id)
         stone = Signed(b"", bytes(32), bytes(64))
         deleted = RecordValue(
-            version=version, tombstone=stone, history=(*history, line)[-MAX_HISTORY:]
+            version=version, tombstone=stone, history=(*history, line)[-MAX_HISTORY_ENTRIES:]
         )
         return Register(version=version, value=encoded(deleted))
 
@@ -282,7 +287,7 @@ class Client:
             if register is None:
                 continue
             world.answered += 1
-            lines = ((Revision(0, 0, b"", "", b""),) if value is None else value.history)[-2:]
+            lines = ((RecordRevision(0, 0, b"", "", b""),) if value is None else value.history)[-2:]
             if self.writes:
                 assert value is not None
                 lines = _lines_of(value, self._id)
@@ -309,7 +314,7 @@ class Client:
         is_deletion = self.deletes and self.world.random.random() < 0.3
         if is_deletion:
             self.world.deletions.add(self._id)
-        change = TaskChange(task_id=key, write_id=self._id, seen=seen.version)
+        change = RecordChange(task_id=key, write_id=self._id, seen=seen.version)
         for _ in range(4):
             now_s = START_S + self.world.now
 
@@ -356,7 +361,7 @@ class Client:
         return await Call(begin)
 
 
-def _lines_of(value: RecordValue, write_id: bytes) -> tuple[Revision, ...]:
+def _lines_of(value: RecordValue, write_id: bytes) -> tuple[RecordRevision, ...]:
     """The history up to this write."""
     for at, one in enumerate(value.history):
         if one.write_id == write_id:

@@ -9,18 +9,18 @@ from gossipcache.dht.records.acceptor import Replica, newest
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import (
-    AcceptRegisters,
     Ballot,
-    CopyRegisters,
-    Greet,
-    NumberedRing,
-    PrepareRegisters,
+    PaxosAcceptRequest,
+    PaxosPrepareRequest,
+    PaxosReadRequest,
+    PaxosResponse,
     Proposal,
-    ReadRegisters,
     Register,
-    RegisterAnswer,
-    RegistersAnswer,
-    RegistersCopied,
+    RegisterResult,
+    RingExchangeRequest,
+    StateTransferRequest,
+    StateTransferResponse,
+    VersionedRing,
 )
 
 ME, OTHER = NodeId(b"a" * 16), NodeId(b"b" * 16)
@@ -34,10 +34,10 @@ def alone() -> Replica:
     return replica
 
 
-def ask(replica: Replica, message: Message) -> RegisterAnswer:
+def ask(replica: Replica, message: Message) -> RegisterResult:
     """The answer for the record."""
     answer = replica.receive(message, ME)
-    assert isinstance(answer, RegistersAnswer)
+    assert isinstance(answer, PaxosResponse)
     return answer.answers[0]
 
 
@@ -45,13 +45,13 @@ def ballot(counter: int) -> Ballot:
     return Ballot(1, counter, b"", b"lineage")
 
 
-def prepare(replica: Replica, counter: int) -> RegisterAnswer:
-    return ask(replica, PrepareRegisters(ring=replica.ring, keys=(KEY,), ballot=ballot(counter)))
+def prepare(replica: Replica, counter: int) -> RegisterResult:
+    return ask(replica, PaxosPrepareRequest(ring=replica.ring, keys=(KEY,), ballot=ballot(counter)))
 
 
-def accept(replica: Replica, counter: int, value: bytes) -> RegisterAnswer:
+def accept(replica: Replica, counter: int, value: bytes) -> RegisterResult:
     proposal = Proposal(KEY, counter, value)
-    message = AcceptRegisters(ring=replica.ring, ballot=ballot(counter), proposals=(proposal,))
+    message = PaxosAcceptRequest(ring=replica.ring, ballot=ballot(counter), proposals=(proposal,))
     return ask(replica, message)
 
 
@@ -75,7 +75,7 @@ def test_promises_and_values_outlive_a_restart() -> None:
         again.load(key, value)
     assert again.ring == replica.ring
     assert not accept(again, 4, b"old").is_ok
-    assert ask(again, ReadRegisters(ring=again.ring, keys=(KEY,))).register.value == b"value"
+    assert ask(again, PaxosReadRequest(ring=again.ring, keys=(KEY,))).register.value == b"value"
 
 
 def test_a_forgotten_record_does_not_come_back_by_a_late_message() -> None:
@@ -90,17 +90,17 @@ def test_a_forgotten_record_does_not_come_back_by_a_late_message() -> None:
 def test_a_newer_ring_makes_the_old_one_void() -> None:
     replica = alone()
     old = replica.ring
-    later = NumberedRing(2, b"lineage", (ME, OTHER), (old.former,))
-    replica.receive(Greet(ring=later), OTHER)
+    later = VersionedRing(2, b"lineage", (ME, OTHER), (old.as_previous,))
+    replica.receive(RingExchangeRequest(ring=later), OTHER)
     assert replica.ring == later
-    answer = replica.receive(ReadRegisters(ring=old, keys=(KEY,)), OTHER)
-    assert answer == RegistersAnswer(ring=later)
+    answer = replica.receive(PaxosReadRequest(ring=old, keys=(KEY,)), OTHER)
+    assert answer == PaxosResponse(ring=later)
 
 
 def test_a_scheduler_that_lost_its_disk_takes_no_ring_that_names_it() -> None:
     replica = Replica(ME)
-    assert not replica.adopt(NumberedRing(4, b"lineage", (ME, OTHER)))
-    assert replica.adopt(NumberedRing(5, b"lineage", (OTHER,)))
+    assert not replica.adopt(VersionedRing(4, b"lineage", (ME, OTHER)))
+    assert replica.adopt(VersionedRing(5, b"lineage", (OTHER,)))
     assert replica.state.born == 5
 
 
@@ -120,14 +120,14 @@ def test_a_new_replica_gets_all_records_in_several_answers(
     for number in range(records):
         key = TaskId(number.to_bytes(32, "little"))
         proposal = Proposal(key, 1, bytes(1000))
-        message = AcceptRegisters(ring=old.ring, ballot=ballot(1), proposals=(proposal,))
+        message = PaxosAcceptRequest(ring=old.ring, ballot=ballot(1), proposals=(proposal,))
         old.receive(message, ME)
     first = old.ring
-    ring = NumberedRing(2, b"lineage", (ME, OTHER), (first.former,))
+    ring = VersionedRing(2, b"lineage", (ME, OTHER), (first.as_previous,))
     pages, after = [], b""
     while True:
-        answer = old.receive(CopyRegisters(ring=ring, after=after), OTHER)
-        assert isinstance(answer, RegistersCopied)
+        answer = old.receive(StateTransferRequest(ring=ring, after=after), OTHER)
+        assert isinstance(answer, StateTransferResponse)
         pages.append(answer)
         if not (after := answer.until):
             break

@@ -20,14 +20,18 @@ from gossipcache.dht.records.server import clock_ahead_s
 from gossipcache.errors import Conflict, NotPermitted, TimedOut
 from gossipcache.model.ids import task_id_of
 from gossipcache.protocol.messages.paxos import (
-    AcceptRegisters,
     Ballot,
-    CopyRegisters,
-    Greet,
-    PrepareRegisters,
-    RegistersAnswer,
+    PaxosAcceptRequest,
+    PaxosPrepareRequest,
+    PaxosResponse,
+    RingExchangeRequest,
+    StateTransferRequest,
 )
-from gossipcache.protocol.messages.records import MAX_TASKS, AwaitVersion, WriteRecords
+from gossipcache.protocol.messages.records import (
+    MAX_TASKS_PER_MESSAGE,
+    WatchRecordRequest,
+    WriteRecordsRequest,
+)
 from sim.storage.disk import SimDisk
 from tests.dht.records.harness import Node, cluster_of
 from tests.dht.records.test_wal import Scheduler
@@ -81,7 +85,9 @@ async def test_each_further_try_of_a_write_says_that_it_is_one(autojump_clock: M
         with pytest.raises(TimedOut):
             await peer.publish("model")
         sent = [
-            message for _, _, message in cluster.board.sent if isinstance(message, WriteRecords)
+            message
+            for _, _, message in cluster.board.sent
+            if isinstance(message, WriteRecordsRequest)
         ]
         assert len(sent) > 3
         assert [one.changes[0].seen for one in sent] == [None] + [0] * (len(sent) - 1)
@@ -195,7 +201,7 @@ async def test_a_node_that_awaits_many_tasks_leaves_its_scheduler_free_for_other
                     task_id = task_id_of(f"task {number}", "")
                     nursery.start_soon(peer.service.await_version, task_id, 0)
             sent = [type(message) for _, _, message in cluster.board.sent[before:]]
-            assert sent.count(AwaitVersion) == MAX_AWAITED
+            assert sent.count(WatchRecordRequest) == MAX_AWAITED
             assert trio.current_time() - started_at < 31.0
 
 
@@ -237,8 +243,8 @@ async def test_a_write_that_one_scheduler_had_to_refuse_reaches_it_soon(
         task_id, ring = task_id_of("model", ""), one.service.ring
         # Another write begins at one replica and ends there.
         ballot = Ballot(ring.number, 1000, bytes(8), ring.lineage)
-        promise = PrepareRegisters(ring=ring, keys=(task_id,), ballot=ballot)
-        await two.links.request(three.node_id, promise, RegistersAnswer, 1.0)
+        promise = PaxosPrepareRequest(ring=ring, keys=(task_id,), ballot=ballot)
+        await two.links.request(three.node_id, promise, PaxosResponse, 1.0)
         await one.publish("model")
         assert three.service.local(task_id) is None
         await trio.sleep(2.0)
@@ -255,9 +261,9 @@ async def test_a_batch_is_written_whole_though_one_of_its_records_is_refused_at_
         one, *others = cluster.nodes
         refused, taken, ring = manifest_named("a"), manifest_named("b"), one.service.ring
         ballot = Ballot(ring.number, 1000, bytes(8), ring.lineage)
-        promise = PrepareRegisters(ring=ring, keys=(refused.task_id,), ballot=ballot)
+        promise = PaxosPrepareRequest(ring=ring, keys=(refused.task_id,), ballot=ballot)
         for other in others:
-            await one.links.request(other.node_id, promise, RegistersAnswer, 1.0)
+            await one.links.request(other.node_id, promise, PaxosResponse, 1.0)
         assert len(await one.service.publish_many([refused, taken])) == 2
 
 
@@ -273,7 +279,10 @@ async def test_records_that_one_scheduler_cannot_take_do_not_hold_up_the_repair_
         others = [one for one in tasks if one not in of_stuck]
         missed = [one for one in others if away.node_id in replicas_of(ring, one.task_id)][:2]
         cluster.board.silence(stuck.node_id)
-        assert len(await writer.service.publish_many(of_stuck[: MAX_TASKS + 1])) > MAX_TASKS
+        assert (
+            len(await writer.service.publish_many(of_stuck[: MAX_TASKS_PER_MESSAGE + 1]))
+            > MAX_TASKS_PER_MESSAGE
+        )
         cluster.board.silence(away.node_id)
         await writer.service.publish_many(missed)
         await trio.sleep(2.0)
@@ -294,8 +303,8 @@ async def test_many_tasks_take_as_many_messages_as_one(
         assert len(published) == 40
         assert not any(one.adopted for one in published.values())
         sent = [message for _, _, message in cluster.board.sent[before:]]
-        assert sum(isinstance(one, WriteRecords) for one in sent) == 1
-        assert sum(isinstance(one, PrepareRegisters | AcceptRegisters) for one in sent) == 4
+        assert sum(isinstance(one, WriteRecordsRequest) for one in sent) == 1
+        assert sum(isinstance(one, PaxosPrepareRequest | PaxosAcceptRequest) for one in sent) == 4
         found = await peer.service.read_many([one.task_id for one in manifests])
         assert all(one is not None and one.manifest is not None for one in found.values())
         assert len(found) == 40
@@ -307,9 +316,9 @@ async def test_records_that_do_not_fit_into_one_answer_are_asked_for_again(
     async with cluster_of(1) as cluster:
         service = cluster.nodes[0].service
         long_name = "x" * 1000
-        tasks = [manifest_named(f"{long_name}{number}") for number in range(MAX_TASKS)]
-        assert len(await service.publish_many(tasks)) == MAX_TASKS
-        assert len(await service.read_many([one.task_id for one in tasks])) == MAX_TASKS
+        tasks = [manifest_named(f"{long_name}{number}") for number in range(MAX_TASKS_PER_MESSAGE)]
+        assert len(await service.publish_many(tasks)) == MAX_TASKS_PER_MESSAGE
+        assert len(await service.read_many([one.task_id for one in tasks])) == MAX_TASKS_PER_MESSAGE
 
 
 async def test_writers_of_the_same_tasks_do_not_wait_for_each_other_for_ever(
@@ -343,7 +352,7 @@ async def test_schedulers_that_refuse_are_not_waited_for(autojump_clock: MockClo
             cluster.board.refuse(other.node_id)
         assert one.service._server is not None
         with trio.fail_after(0.1):
-            greet = Greet(ring=one.service.ring)
+            greet = RingExchangeRequest(ring=one.service.ring)
             questions = {other.node_id: greet for other in others}
             assert await one.service._server.ask(questions, lambda _answers: False) == {}
 
@@ -381,7 +390,9 @@ async def test_a_new_scheduler_copies_many_records_by_few_messages(
         await cluster.settle()
         assert newcomer.service.record_count > 150
         copied = [
-            one for _, _, one in cluster.board.sent[before:] if isinstance(one, CopyRegisters)
+            one
+            for _, _, one in cluster.board.sent[before:]
+            if isinstance(one, StateTransferRequest)
         ]
         assert len(copied) < 50
 
@@ -546,7 +557,7 @@ async def test_a_scheduler_without_its_disk_that_began_a_ring_of_its_own_comes_b
         cluster.set_live(live)
         cluster.board.revive(last.node_id)
         with trio.fail_after(30.0):
-            while last.service.ring.name != other.service.ring.name:  # noqa: ASYNC110
+            while last.service.ring.ring_id != other.service.ring.ring_id:  # noqa: ASYNC110
                 await trio.sleep(0.1)
             await cluster.settle()
         assert await last.read("model") == written.manifest.manifest.digest
@@ -571,7 +582,7 @@ async def test_a_scheduler_on_an_old_disk_comes_back_though_nobody_noticed_its_r
         await restart_on(SimDisk(medium=image), last)
         written = await one.publish("model")
         await trio.sleep(10.0)
-        assert last.service.ring.name == one.service.ring.name
+        assert last.service.ring.ring_id == one.service.ring.ring_id
         assert last.service.local(written.manifest.task_id) is not None
 
 
@@ -693,8 +704,8 @@ async def test_promise_survives_power_loss_when_answered(autojump_clock: MockClo
         await trio.sleep(5)
         ring, key = acceptor.service.ring, task_id_of("model", "")
         ballot = Ballot(ring.number, 7, bytes(8), ring.lineage)
-        prepare = PrepareRegisters(ring=ring, keys=(key,), ballot=ballot)
-        await proposer.links.request(acceptor.node_id, prepare, RegistersAnswer, 1.0)
+        prepare = PaxosPrepareRequest(ring=ring, keys=(key,), ballot=ballot)
+        await proposer.links.request(acceptor.node_id, prepare, PaxosResponse, 1.0)
         restarted = Scheduler(deepcopy(acceptor.disk).crash())
         await restarted.log.open()
         assert restarted.replica.find(key).promised == ballot

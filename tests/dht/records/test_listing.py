@@ -11,8 +11,13 @@ from gossipcache.dht.records import name_index as names_module
 from gossipcache.errors import NotPermitted, TimedOut
 from gossipcache.model.ids import task_id_of
 from gossipcache.net.interface import Peer
-from gossipcache.protocol.codec import ANSWER_BYTES, encode
-from gossipcache.protocol.messages.records import ListTasks, ReadRecords, TaskName, TasksListed
+from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES, encode
+from gossipcache.protocol.messages.records import (
+    ListTasksRequest,
+    ListTasksResponse,
+    ReadRecordsRequest,
+    TaskName,
+)
 from tests.dht.records.harness import Cluster, Node, cluster_of
 from tests.fakes.env import START_S
 from tests.fakes.identities import node_id
@@ -53,14 +58,16 @@ async def test_any_node_lists_the_tasks_of_all_schedulers_in_order(
             assert await names(node) == cids
             assert await names(node, "a/59") == ["a/59", *(f"a/59{digit}" for digit in range(10))]
             assert await names(node, "c") == []
-        assert not any(isinstance(message, ReadRecords) for _, _, message in cluster.board.sent), (
-            "two schedulers know each task, so no record is read"
-        )
+        assert not any(
+            isinstance(message, ReadRecordsRequest) for _, _, message in cluster.board.sent
+        ), "two schedulers know each task, so no record is read"
         assert cluster.nodes[1].service._server is not None
         listed = cluster.nodes[1].service._server._names.page(
-            ListTasks(prefix="", after=None), START_S, lambda *_: [node_id(n) for n in range(20)]
+            ListTasksRequest(prefix="", after=None),
+            START_S,
+            lambda *_: [node_id(n) for n in range(20)],
         )
-        assert len(encode(listed)) <= ANSWER_BYTES, "the names of holders take room too"
+        assert len(encode(listed)) <= MAX_RESPONSE_ROWS_BYTES, "the names of holders take room too"
 
 
 async def test_no_task_is_lost_between_two_pages(
@@ -186,11 +193,11 @@ async def test_a_revoked_node_hears_why_it_gets_no_list(autojump_clock: MockCloc
     async with cluster_of(3) as cluster:
         peer = cluster.add(is_scheduler=False)
 
-        async def refuse(_peer: Peer, _message: ListTasks) -> TasksListed:
+        async def refuse(_peer: Peer, _message: ListTasksRequest) -> ListTasksResponse:
             raise NotPermitted("the node was revoked")
 
         for scheduler in cluster.nodes[:3]:
-            scheduler.links.handlers[ListTasks] = refuse
+            scheduler.links.handlers[ListTasksRequest] = refuse
         with pytest.raises(NotPermitted, match="was revoked"):
             await peer.service.list_tasks("", None)
 
@@ -240,10 +247,10 @@ async def test_a_page_that_does_not_go_on_does_not_count(autojump_clock: MockClo
         await publish(cluster, *cids)
         liar = cluster.nodes[3]
 
-        async def stand_still(_peer: Peer, message: ListTasks) -> TasksListed:
-            return TasksListed(tasks=(), until=message.after or TaskName("", ""))
+        async def stand_still(_peer: Peer, message: ListTasksRequest) -> ListTasksResponse:
+            return ListTasksResponse(tasks=(), until=message.after or TaskName("", ""))
 
-        liar.links.handlers[ListTasks] = stand_still
+        liar.links.handlers[ListTasksRequest] = stand_still
         assert await names(cluster.nodes[0]) == cids
 
 

@@ -13,7 +13,7 @@ from trio.testing import MockClock
 from gossipcache.dht.records import server
 from gossipcache.dht.records.mutations import CLOCK_SKEW_MS
 from gossipcache.errors import (
-    ClocksDiffer,
+    ClockSkew,
     Conflict,
     IntegrityError,
     NoSpace,
@@ -23,11 +23,11 @@ from gossipcache.errors import (
 from gossipcache.model.ids import task_id_of
 from gossipcache.protocol.manifest import SignedManifest, renew, sign_tombstone
 from gossipcache.protocol.messages.records import (
-    MAX_HISTORY,
-    MAX_TASKS,
-    RecordsWritten,
-    TaskChange,
-    WriteRecords,
+    MAX_HISTORY_ENTRIES,
+    MAX_TASKS_PER_MESSAGE,
+    RecordChange,
+    WriteRecordsRequest,
+    WriteRecordsResponse,
 )
 from tests.dht.records.harness import Node, cluster_of
 from tests.fakes.env import START_S
@@ -39,9 +39,9 @@ async def test_a_change_without_content_changes_no_record(autojump_clock: MockCl
         cluster.anyone = False
         publisher, liar = cluster.nodes[0], cluster.add(is_scheduler=False)
         await publisher.publish("model")
-        wanted = TaskChange(task_id=task_id_of("model", ""), write_id=bytes(8), condition="any")
-        request = WriteRecords(changes=(wanted,))
-        answer = await liar.links.request(publisher.node_id, request, RecordsWritten, 5.0)
+        wanted = RecordChange(task_id=task_id_of("model", ""), write_id=bytes(8), condition="any")
+        request = WriteRecordsRequest(changes=(wanted,))
+        answer = await liar.links.request(publisher.node_id, request, WriteRecordsResponse, 5.0)
         assert answer.results[0].code == "not_permitted"
         assert await liar.read("model") is not None
 
@@ -52,7 +52,7 @@ async def test_a_write_is_repeated_only_while_the_history_tells_whether_it_took_
     async with cluster_of(1) as cluster:
         (node,) = cluster.nodes
         task_id = task_id_of("model", "")
-        for number in range(MAX_HISTORY + 1):
+        for number in range(MAX_HISTORY_ENTRIES + 1):
             await node.publish("model", f"content {number}", condition="any")
         record = await node.service.read(task_id, timeout_s=5.0)
         assert record is not None
@@ -62,11 +62,11 @@ async def test_a_write_is_repeated_only_while_the_history_tells_whether_it_took_
             mine = manifest_for(
                 b"last", cid="model", generation=record.version + 1, publisher=node.identity
             )
-            again = TaskChange(
+            again = RecordChange(
                 task_id=task_id, write_id=bytes(8), manifest=mine.signed, condition="any", seen=seen
             )
-            request = WriteRecords(changes=(again,))
-            answer = await node.links.request(node.node_id, request, RecordsWritten, 5.0)
+            request = WriteRecordsRequest(changes=(again,))
+            answer = await node.links.request(node.node_id, request, WriteRecordsResponse, 5.0)
             assert answer.results[0].code == code
 
 
@@ -77,9 +77,9 @@ async def test_many_writes_at_once_hold_up_no_other_writer(autojump_clock: MockC
         written: list[Node] = []
 
         async def write(node: Node, number: int) -> None:
-            change = TaskChange(task_id=task_id_of("model", ""), write_id=number.to_bytes(8))
-            request = WriteRecords(changes=(change,))
-            await node.links.request(scheduler, request, RecordsWritten, 5.0)
+            change = RecordChange(task_id=task_id_of("model", ""), write_id=number.to_bytes(8))
+            request = WriteRecordsRequest(changes=(change,))
+            await node.links.request(scheduler, request, WriteRecordsResponse, 5.0)
             written.append(node)
 
         async with trio.open_nursery() as nursery:
@@ -100,7 +100,7 @@ async def test_the_highest_version_occupies_no_name(autojump_clock: MockClock) -
             mine = manifest_for(b"junk", cid="nightly", generation=version, publisher=liar.identity)
             await liar.service.publish(mine, lambda _last: mine, timeout_s=5.0)
 
-        with pytest.raises(ClocksDiffer):
+        with pytest.raises(ClockSkew):
             await occupy(2**62)
         await occupy(int(START_S * 1000) + CLOCK_SKEW_MS)
         await liar.delete("nightly")
@@ -272,7 +272,7 @@ async def test_the_record_of_an_expired_task_is_forgotten_after_the_same_time(
         version, ends_at = one.service.next_version(), int(START_S) + 100
         short = [
             manifest_named(f"short {number}", generation=version, expires_at=ends_at)
-            for number in range(MAX_TASKS + 1)
+            for number in range(MAX_TASKS_PER_MESSAGE + 1)
         ]
         await one.service.publish_many([*short, manifest_named("kept", generation=version)])
         await trio.sleep(650.0)

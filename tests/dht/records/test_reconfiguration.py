@@ -13,15 +13,15 @@ from gossipcache.dht.records.proposer import Answers, Proposer
 from gossipcache.dht.records.reconfiguration import COPY_ALONE_AFTER_S, Agreement
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.codec import Message
-from gossipcache.protocol.messages.paxos import NumberedRing, RegistersCopied
+from gossipcache.protocol.messages.paxos import StateTransferResponse, VersionedRing
 
 ONE, TWO, THREE, NEW = (NodeId(name * 16) for name in (b"1", b"2", b"3", b"9"))
-EMPTY = NumberedRing(1, b"lineage", ())
-EARLIER = NumberedRing(2, b"lineage", (ONE, TWO, THREE))
-RING = NumberedRing(3, b"lineage", (*EARLIER.members, NEW), (EARLIER.former,))
+EMPTY = VersionedRing(1, b"lineage", ())
+EARLIER = VersionedRing(2, b"lineage", (ONE, TWO, THREE))
+RING = VersionedRing(3, b"lineage", (*EARLIER.members, NEW), (EARLIER.as_previous,))
 
 
-def replica_on(node: NodeId, *rings: NumberedRing) -> Replica:
+def replica_on(node: NodeId, *rings: VersionedRing) -> Replica:
     replica = Replica(node)
     for ring in rings:
         assert replica.adopt(ring)
@@ -70,8 +70,8 @@ async def test_a_new_replica_is_ready_at_once_if_most_of_the_earlier_ones_answer
 async def test_new_replica_is_not_ready_when_live_sources_are_silent(
     sources: tuple[NodeId, ...],
 ) -> None:
-    earlier = NumberedRing(2, b"lineage", sources)
-    ring = NumberedRing(3, b"lineage", (*sources, NEW), (earlier.former,))
+    earlier = VersionedRing(2, b"lineage", sources)
+    ring = VersionedRing(3, b"lineage", (*sources, NEW), (earlier.as_previous,))
     others, new = Others(), replica_on(NEW, earlier, ring)
     others.live = {}
     agreement = Agreement(Proposer(new, others, random.Random(1)), lambda: (*sources, NEW))
@@ -90,7 +90,7 @@ async def test_new_replica_is_not_ready_when_sources_fall_silent_between_pages()
         ) -> Answers:
             answers = await super().ask(messages, enough)
             for node, answer in answers.items():
-                if isinstance(answer, RegistersCopied):
+                if isinstance(answer, StateTransferResponse):
                     answers[node] = replace(answer, until=bytes(32))
                     del self.live[node]
             return answers

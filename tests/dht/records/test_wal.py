@@ -14,7 +14,7 @@ from trio.testing import MockClock
 from gossipcache.dht.records.acceptor import Replica
 from gossipcache.dht.records.wal import RecordLog
 from gossipcache.model.ids import TaskId
-from gossipcache.protocol.messages.paxos import Ballot, PrepareRegisters
+from gossipcache.protocol.messages.paxos import Ballot, PaxosPrepareRequest
 from gossipcache.system.metrics import Metrics
 from sim.storage.disk import SimDisk
 from tests.fakes.env import InlineWorkers, fake_env
@@ -48,7 +48,7 @@ class Scheduler:
         """Changes a record in memory."""
         ring, key = self.replica.ring, TaskId(bytes([number]) * 32)
         ballot = Ballot(ring.number, counter, bytes(8), ring.lineage)
-        message = PrepareRegisters(ring=ring, keys=(key,), ballot=ballot)
+        message = PaxosPrepareRequest(ring=ring, keys=(key,), ballot=ballot)
         self.replica.receive(message, self.replica.me)
 
 

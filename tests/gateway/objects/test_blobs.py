@@ -13,7 +13,7 @@ import trio
 import trio.testing
 
 from gossipcache.dht.records.mutations import TaskRecord
-from gossipcache.errors import ConditionFailed, TaskNotFound, TimedOut
+from gossipcache.errors import PreconditionFailed, TaskNotFound, TimedOut
 from gossipcache.gateway.objects.batcher import Small
 from gossipcache.gateway.objects.blobs import HELD_BYTES, Upload
 from gossipcache.gateway.objects.gc import Room
@@ -63,7 +63,7 @@ async def test_an_upload_refuses_what_an_earlier_request_has_brought_meanwhile()
         yield b"23"
 
     async def go_on() -> None:
-        with pytest.raises(ConditionFailed):
+        with pytest.raises(PreconditionFailed):
             await upload.write(Body(b"23"), "2")
 
     async with trio.open_nursery() as nursery:

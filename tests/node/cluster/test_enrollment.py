@@ -18,13 +18,13 @@ from gossipcache.node.cluster.policy_sync import trust_in
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
     JOIN_DOMAIN,
-    AdmissionGiven,
-    AdmissionRequest,
-    AskAdmission,
-    AskRoot,
-    RootHeld,
+    EnrollmentClaim,
+    EnrollmentRequest,
+    EnrollmentResponse,
+    RootCertificateRequest,
+    RootCertificateResponse,
 )
-from gossipcache.protocol.messages.rpc import Refusal
+from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.real_env import real_env
@@ -36,7 +36,7 @@ KEY = CLUSTER.authority.signing_key
 ROOT_HASH = root_hash(CLUSTER.authority.root)
 NEWCOMER = Identity(b"newcomer".ljust(32, b"."))
 NOW = 1_800_000_000.0
-ANSWERS: Any = RootHeld | AdmissionGiven | Refusal
+ANSWERS: Any = RootCertificateResponse | EnrollmentResponse | HandshakeRefusal
 
 
 def scheduler(schedulers: int = 1, **settings: Any) -> Newcomers:
@@ -71,15 +71,15 @@ def request(
     key: Identity = KEY,
     cluster: bytes = ROOT_HASH,
     newcomer: Identity = NEWCOMER,
-) -> AskAdmission:
+) -> EnrollmentRequest:
     token = make_token(key, invite, roles, ends_at)
-    return AskAdmission(
-        request=newcomer.sign(JOIN_DOMAIN, encode(AdmissionRequest(token, cluster)))
+    return EnrollmentRequest(
+        request=newcomer.sign(JOIN_DOMAIN, encode(EnrollmentClaim(token, cluster)))
     )
 
 
 async def test_anybody_may_see_the_root_certificate() -> None:
-    answer = await ask(scheduler(), AskRoot())
+    answer = await ask(scheduler(), RootCertificateRequest())
     assert root_hash(answer.certificate) == ROOT_HASH
 
 
@@ -131,7 +131,7 @@ async def test_schedulers_that_are_gone_are_replaced(autojump_clock: MockClock) 
     ],
 )
 async def test_a_refused_newcomer_hears_why(
-    asked: AskAdmission, settings: dict[str, Any], reason: str
+    asked: EnrollmentRequest, settings: dict[str, Any], reason: str
 ) -> None:
     answer = await ask(scheduler(**settings), asked)
     assert answer.code == "not_permitted"
@@ -144,10 +144,10 @@ async def test_one_code_does_not_admit_thousands_at_once(
     monkeypatch.setattr("gossipcache.node.cluster.enrollment.JOINS_BURST", 2.0)
     newcomers = scheduler()
     answers = [await ask(newcomers, request()) for _ in range(20)]
-    refused = [answer for answer in answers if isinstance(answer, Refusal)]
+    refused = [answer for answer in answers if isinstance(answer, HandshakeRefusal)]
     assert refused
     assert {answer.code for answer in refused} == {"busy"}
-    assert isinstance(await ask(newcomers, request(invite=b"other")), AdmissionGiven)
+    assert isinstance(await ask(newcomers, request(invite=b"other")), EnrollmentResponse)
 
 
 async def test_many_that_try_again_do_not_keep_each_other_out(
@@ -157,6 +157,6 @@ async def test_many_that_try_again_do_not_keep_each_other_out(
     newcomers, admitted = scheduler(), 0
     for _ in range(10):
         answers = [await ask(newcomers, request()) for _ in range(50)]
-        admitted += sum(isinstance(answer, AdmissionGiven) for answer in answers)
+        admitted += sum(isinstance(answer, EnrollmentResponse) for answer in answers)
         await trio.sleep(1.0)
     assert admitted == 30  # After the burst, 3 in each second.

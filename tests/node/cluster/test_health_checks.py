@@ -9,7 +9,7 @@ import trio
 
 from gossipcache.errors import Busy
 from gossipcache.model.ids import Address
-from gossipcache.protocol.messages.diagnostics import NONCE_BYTES, AskCallBack, CalledBack
+from gossipcache.protocol.messages.diagnostics import NONCE_BYTES, DialBackRequest, DialBackResponse
 from sim.faults.network import DatagramsBlocked
 from sim.injection.injector import Injector
 from sim.whole.caller import CalledNode
@@ -65,12 +65,12 @@ def test_a_member_cannot_have_others_try_many_addresses() -> None:
     async def test(world: World) -> None:
         links = world.node("n0").services.links
         other = world.node("n1").services.me
-        question = AskCallBack(nonce=bytes(NONCE_BYTES), timeout_ms=1000)
+        question = DialBackRequest(nonce=bytes(NONCE_BYTES), timeout_ms=1000)
 
         async def count_answers() -> int:
             for count in range(100):
                 try:
-                    await links.request(other, question, CalledBack, 2.0)
+                    await links.request(other, question, DialBackResponse, 2.0)
                 except Busy:
                     return count
             return 100

@@ -20,10 +20,10 @@ from gossipcache.model.ids import NodeId
 from gossipcache.net.interface import Peer
 from gossipcache.node.cluster.policy_sync import Decisions, trust_in
 from gossipcache.protocol.messages.enrollment import (
-    AdmissionGiven,
-    AskCertificate,
-    AskSigningKey,
-    SigningKeyHeld,
+    CertificateRenewalRequest,
+    EnrollmentResponse,
+    SigningKeyRequest,
+    SigningKeyResponse,
 )
 from gossipcache.protocol.policy import MAX_POLICY_NUMBER, sign_policy
 from gossipcache.system.metrics import Metrics
@@ -142,7 +142,9 @@ async def test_after_a_new_signing_key_only_known_members_take_part(
         with pytest.raises(NotPermitted):
             nodes[0].trust.judge(goes)
         with pytest.raises(NotPermitted):
-            await nodes[1]._links.request(node_id(0), AskCertificate(), AdmissionGiven, 1.0)
+            await nodes[1]._links.request(
+                node_id(0), CertificateRenewalRequest(), EnrollmentResponse, 1.0
+            )
         other = replace_signing_key(b"other root".ljust(32, b"."), bytes(32), keys)
         with pytest.raises(NotPermitted, match="another cluster"):
             await nodes[0].recover(other, without=())
@@ -153,7 +155,7 @@ async def test_signing_key_is_refused_when_only_connection_claims_scheduler_role
         _, admission = CLUSTER.authority.admit(identity(1).public_key, ["peer"], FOUNDER)
         nodes[0].trust.admitted(node_id(1), admission)
         with pytest.raises(NotPermitted):
-            await nodes[1]._links.request(node_id(0), AskSigningKey(), SigningKeyHeld, 1.0)
+            await nodes[1]._links.request(node_id(0), SigningKeyRequest(), SigningKeyResponse, 1.0)
 
 
 def new_key(node: Decisions, name: bytes = b"new key") -> NewSigningKey:
@@ -253,11 +255,11 @@ async def test_a_thief_keeps_no_member_from_its_new_certificate(
         thief = nodes[1]
         void = await thief._certify(thief.authority, identity(2).public_key, frozenset(("peer",)))
 
-        async def answer(_peer: Peer, _message: AskCertificate) -> AdmissionGiven:
+        async def answer(_peer: Peer, _message: CertificateRenewalRequest) -> EnrollmentResponse:
             await trio.sleep(60.0 * is_silent)
             return void
 
-        cast(Any, thief._links).handlers[AskCertificate] = answer
+        cast(Any, thief._links).handlers[CertificateRenewalRequest] = answer
         await trio.sleep(5.0)
         await nodes[0].recover(new_key(nodes[0]), without=())
         assert nodes[0].trust.has_renewed(node_id(2))

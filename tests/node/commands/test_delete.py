@@ -12,7 +12,7 @@ from gossipcache.errors import NodeUnreachable, NotPermitted, TaskNotFound
 from gossipcache.model.config import WritePolicy
 from gossipcache.model.ids import task_id_of
 from gossipcache.protocol.manifest import sign_manifest, sign_tombstone
-from gossipcache.protocol.messages.replication import DropTask, TaskDropped
+from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
 from sim.faults.nodes import OldSnapshot, Pause
 from sim.injection.injector import Injector
 from sim.whole.machine import DATA
@@ -228,7 +228,7 @@ def test_a_copy_goes_also_after_its_linked_output_was_changed() -> None:
     async def test(world: World) -> None:
         await world.import_content("n0", "report", SIZE)
         disk = world.machines["n1"].disk
-        disk.make_folder(DATA)
+        disk.make_dirs(DATA)
         await world.on("n1", lambda node: node.export(exporting("report", "output", link=True)))
         with closing(disk.open(DATA / "output", "write")) as output:
             output.write_at(0, b"changed")
@@ -266,12 +266,12 @@ def test_a_deletion_that_the_record_does_not_know_drops_nothing(policy: WritePol
             msgspec.structs.replace(genuine.manifest, generation=2**50), liar.identity
         )
         stone = sign_tombstone(made_up, liar.identity, policy_number=0, deleted_at=0)
-        message = DropTask(tombstone=stone.signed, manifest=stone.manifest.signed)
+        message = DeleteCopyRequest(tombstone=stone.signed, manifest=stone.manifest.signed)
         with pytest.raises(NotPermitted, match="knows nothing"):
-            await liar.links.request(world.node("n0").node_id, message, TaskDropped, 5.0)
+            await liar.links.request(world.node("n0").node_id, message, DeleteCopyResponse, 5.0)
         assert world.node("n0").list_tasks() == (before,)
         # Nor does a node that holds nothing of the task remember it.
-        await liar.links.request(world.node("n2").node_id, message, TaskDropped, 5.0)
+        await liar.links.request(world.node("n2").node_id, message, DeleteCopyResponse, 5.0)
         assert world.node("n2").services.store.dead_generation(genuine.task_id) == 0
         await world.export("n2", "report")
 

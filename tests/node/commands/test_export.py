@@ -81,7 +81,7 @@ def test_what_nobody_has_is_not_found_and_leaves_nothing() -> None:
         with pytest.raises(TaskNotFound, match="not complete on this node") as caught:
             await world.on("n1", lambda node: node.export(exporting("report", "out", local=True)))
         assert "leave out --local" in caught.value.hint
-        assert world.machines["n1"].disk.list_folder(DATA) == ["other"]
+        assert world.machines["n1"].disk.list_dir(DATA) == ["other"]
 
     in_cluster(test)
 
@@ -184,7 +184,7 @@ def test_an_output_is_a_copy_if_the_store_has_no_room_to_note_the_link() -> None
     async def test(world: World) -> None:
         await world.import_content("n0", "report", SIZE)
         disk = world.machines["n0"].disk
-        disk.make_folder(DATA)
+        disk.make_dirs(DATA)
         await trio.sleep(1.0)  # The import has written all.
         disk.fail("write", errno.ENOSPC, count=2)  # The journal has a reserve.
         open_files = disk.open_files
@@ -256,7 +256,7 @@ def test_a_tree_comes_back_as_a_tree_and_reads_as_a_tar() -> None:
     async def test(world: World) -> None:
         disk = world.machines["n0"].disk
         folder = world.machines["n0"].put_file("other", b"").with_name("tree")
-        disk.make_folder(folder / "empty")
+        disk.make_dirs(folder / "empty")
         for name, content in (("a", b"first"), ("b", bytes(PIECE_BYTES + 1))):
             file = disk.open(folder / name, "create")
             file.write_at(0, content)
@@ -265,7 +265,7 @@ def test_a_tree_comes_back_as_a_tree_and_reads_as_a_tar() -> None:
         assert imported.cid.startswith("tree:")
         world.machines["n1"].put_file("other", b"")
         await world.on("n1", lambda node: node.export(exporting(imported.cid, "tree")))
-        assert world.machines["n1"].disk.list_folder(DATA / "tree") == ["a", "b", "empty"]
+        assert world.machines["n1"].disk.list_dir(DATA / "tree") == ["a", "b", "empty"]
         assert world.machines["n1"].get_file(DATA / "tree" / "a") == b"first"
         async with world.node("n2").reader(query(imported.cid)) as reader:
             packed = b"".join([chunk async for chunk in reader.chunks()])
@@ -332,7 +332,7 @@ def test_a_pinned_digest_is_checked_also_for_content_that_is_here(
         with pytest.raises(IntegrityError, match="which its manifest says it is"):
             async with world.node("n1").reader(pinned.task) as reader:
                 await reader.read(0, 1)
-        world.machines["n2"].disk.make_folder(DATA)
+        world.machines["n2"].disk.make_dirs(DATA)
         with pytest.raises(IntegrityError, match="which its manifest says it is"):
             await world.on("n2", lambda node: node.export(pinned))
         assert world.node("n2").list_tasks() == (), "such content takes no room"
@@ -375,7 +375,7 @@ def test_a_file_of_a_folder_cannot_be_put_together_from_ranges_unless_it_is_the_
     async def test(world: World) -> None:
         machine = world.machines["n0"]
         folder = machine.put_file("other", b"").with_name("tree")
-        machine.disk.make_folder(folder)
+        machine.disk.make_dirs(folder)
         machine.put_file("tree/a", b"x" * size)
         machine.put_file("tree/b", b"x" * 200 * PIECE_BYTES)
         monkeypatch.setattr(ingest_tree, "listing_of", lie)

@@ -13,7 +13,7 @@ from gossipcache.model.results import PushResult
 from gossipcache.net.interface import Peer
 from gossipcache.node.content.replication import SILENT_S, bring
 from gossipcache.node.content.replication_queue import FETCHES_AT_ONCE, MAX_WAITING
-from gossipcache.protocol.messages.replication import CopyState, KeepCopy
+from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.requests import PushRequest
 from sim.whole.caller import CalledNode
 from tests.node.commands.test_replace import content, move
@@ -115,16 +115,16 @@ def test_one_lost_answer_does_not_end_a_long_copy() -> None:
     async def test(world: World) -> None:
         links: Any = world.node("n1").services.links
         handlers = links._links._handlers._handlers
-        honest, lost = handlers[KeepCopy], list[float]()
+        honest, lost = handlers[ReplicateRequest], list[float]()
 
-        async def answer(peer: Peer, message: KeepCopy) -> CopyState:
+        async def answer(peer: Peer, message: ReplicateRequest) -> ReplicateResponse:
             if trio.current_time() > began_at + SILENT_S and not lost:
                 lost.append(trio.current_time())
                 await trio.sleep_forever()
-            state: CopyState = await honest(peer, message)
+            state: ReplicateResponse = await honest(peer, message)
             return state
 
-        handlers[KeepCopy] = answer
+        handlers[ReplicateRequest] = answer
         await world.import_content("n0", "report", 2 * LONG)
         began_at = trio.current_time()
         assert states(await push(world, "n0", "n1")) == {"n1": "complete"}

@@ -12,7 +12,7 @@ from gossipcache.errors import GossipcacheError, TimedOut
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import Change
 from gossipcache.net.interface import Peer
-from gossipcache.protocol.messages.records import ListTasks
+from gossipcache.protocol.messages.records import ListTasksRequest
 from gossipcache.requests import PushRequest
 from sim.whole.caller import CalledNode
 from tests.node.commands.test_push import LONG, SLOW
@@ -115,7 +115,9 @@ def test_list_cluster_names_schedulers_when_two_are_silent(monkeypatch: pytest.M
     list_tasks = RecordServer._list_tasks
     silent: list[NodeId] = []
 
-    async def list_unless_silent(server: RecordServer, peer: Peer, message: ListTasks) -> object:
+    async def list_unless_silent(
+        server: RecordServer, peer: Peer, message: ListTasksRequest
+    ) -> object:
         if server.replica.me in silent:
             await trio.sleep_forever()
         return await list_tasks(server, peer, message)

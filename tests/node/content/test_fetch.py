@@ -18,7 +18,12 @@ from gossipcache.model.ids import task_id_of
 from gossipcache.model.results import ExportResult, Outcome
 from gossipcache.net.interface import Peer
 from gossipcache.node.content.fetch import fetch
-from gossipcache.protocol.messages.transfer import MAX_CONTENT_BYTES, Content, Contents, GetContents
+from gossipcache.protocol.messages.transfer import (
+    MAX_INLINE_CONTENT_BYTES,
+    InlineContentEntry,
+    InlineContentRequest,
+    InlineContentResponse,
+)
 from gossipcache.requests import ExportRequest, TaskQuery
 from sim.network.fabric import LinkProfile
 from sim.whole.caller import CalledNode
@@ -35,7 +40,7 @@ from tests.node.harness import (
     read,
 )
 
-Answer = Callable[[Peer, GetContents], Awaitable[Contents]]
+Answer = Callable[[Peer, InlineContentRequest], Awaitable[InlineContentResponse]]
 PARTS = {f"part-{number}": random.Random(number).randbytes(20 * PIECE_BYTES) for number in range(8)}
 CHANGED = {"part-3": random.Random(99).randbytes(20 * PIECE_BYTES)}
 BORDERS = 3 * PIECE_BYTES
@@ -85,18 +90,18 @@ def value(world: World, machine: str, name: str) -> int:
 
 
 def answering(world: World, machine: str, answer: Callable[[Answer], Answer]) -> None:
-    """Has a node answer `GetContents` of others in its own way."""
+    """Has a node answer `InlineContentRequest` of others in its own way."""
     links: Any = world.node(machine).services.links
     handlers = links._links._handlers._handlers
-    handlers[GetContents] = answer(handlers[GetContents])
+    handlers[InlineContentRequest] = answer(handlers[InlineContentRequest])
 
 
 def altered(honest: Answer) -> Answer:
-    async def lie(peer: Peer, message: GetContents) -> Contents:
+    async def lie(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
         true = await honest(peer, message)
-        return Contents(
+        return InlineContentResponse(
             contents=tuple(
-                Content(one.manifest_name, one.data[:-1] + b"!", ()) if one.data else one
+                InlineContentEntry(one.manifest_name, one.data[:-1] + b"!", ()) if one.data else one
                 for one in true.contents
             )
         )
@@ -134,7 +139,7 @@ def test_the_first_read_of_a_small_task_takes_one_round_trip() -> None:
     in_cluster(test, nodes=2)
 
 
-@pytest.mark.parametrize("size", [0, 1, MAX_CONTENT_BYTES])
+@pytest.mark.parametrize("size", [0, 1, MAX_INLINE_CONTENT_BYTES])
 def test_it_comes_so_up_to_64_kib(size: int) -> None:
     async def test(world: World) -> None:
         await import_small(world, "n0", 2, size)
@@ -150,7 +155,7 @@ def test_it_comes_so_up_to_64_kib(size: int) -> None:
 
 def test_what_is_larger_is_downloaded() -> None:
     async def test(world: World) -> None:
-        await import_small(world, "n0", 1, MAX_CONTENT_BYTES + 1)
+        await import_small(world, "n0", 1, MAX_INLINE_CONTENT_BYTES + 1)
         await export_one(world, "n1", 0)
         assert value(world, "n0", "contents_sent") == 0
         assert value(world, "n0", "piece_channels") > 0
@@ -203,10 +208,12 @@ def test_content_of_another_generation_is_not_taken() -> None:
         await import_small(world, "n0", 1)
 
         def of_old(honest: Answer) -> Answer:
-            async def answer(peer: Peer, message: GetContents) -> Contents:
+            async def answer(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
                 true = await honest(peer, message)
-                return Contents(
-                    contents=tuple(Content(bytes(32), one.data, ()) for one in true.contents)
+                return InlineContentResponse(
+                    contents=tuple(
+                        InlineContentEntry(bytes(32), one.data, ()) for one in true.contents
+                    )
                 )
 
             return answer
@@ -224,7 +231,7 @@ def test_a_deletion_while_the_content_comes_wins() -> None:
         await import_small(world, "n0", 4)
 
         def after_the_deletion(honest: Answer) -> Answer:
-            async def answer(peer: Peer, message: GetContents) -> Contents:
+            async def answer(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
                 true = await honest(peer, message)
                 for one in range(4):
                     await world.on("n2", lambda node, one=one: node.delete(forget(f"task {one}")))  # type: ignore[misc]
@@ -248,7 +255,7 @@ def test_a_deletion_while_the_content_comes_wins() -> None:
 
 
 def never(_honest: Answer) -> Answer:
-    async def answer(_peer: Peer, _message: GetContents) -> Contents:
+    async def answer(_peer: Peer, _message: InlineContentRequest) -> InlineContentResponse:
         await trio.sleep_forever()
         raise AssertionError
 
@@ -282,8 +289,8 @@ def test_a_small_copy_that_has_rotted_is_given_to_nobody() -> None:
 
 def test_a_holder_that_answers_more_than_it_was_asked_does_no_harm() -> None:
     def doubled(honest: Answer) -> Answer:
-        async def answer(peer: Peer, message: GetContents) -> Contents:
-            return Contents(contents=2 * (await honest(peer, message)).contents)
+        async def answer(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
+            return InlineContentResponse(contents=2 * (await honest(peer, message)).contents)
 
         return answer
 
@@ -338,7 +345,7 @@ async def publish(world: World, cid: str, files: Mapping[str, bytes]) -> None:
 
 async def fetched_bytes(world: World, cid: str, files: Mapping[str, bytes]) -> int:
     """Exports a folder on n1. Returns how much came from other nodes."""
-    world.machines["n1"].disk.make_folder(DATA)
+    world.machines["n1"].disk.make_dirs(DATA)
     result = await world.on("n1", lambda node: node.export(exporting(cid, f"{cid}-copy")))
     for name, content in files.items():
         assert read(world, "n1", f"{cid}-copy/{name}") == content

@@ -90,7 +90,7 @@ def test_export_evicts_spare_copy_when_disk_is_full_after_fruitless_scan() -> No
         await trio.sleep(2.0)
         fill(world, "n1", SIZE // 2)
         request = exporting("new", "out", link=True)
-        world.machines["n1"].disk.make_folder(DATA)
+        world.machines["n1"].disk.make_dirs(DATA)
         await world.on("n1", lambda node: node.export(request))
         assert held(world, "n1") == ["new"]
 

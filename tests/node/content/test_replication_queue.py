@@ -12,8 +12,12 @@ import trio
 from gossipcache.errors import IntegrityError, NodeUnreachable
 from gossipcache.node.content.fetch import announce
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.protocol.messages.records import RecordsWritten, TaskChange, WriteRecords
-from gossipcache.protocol.messages.replication import CopyState, KeepCopy
+from gossipcache.protocol.messages.records import (
+    RecordChange,
+    WriteRecordsRequest,
+    WriteRecordsResponse,
+)
+from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.transfer.store.store import Store
 from sim.whole.caller import CalledNode
 from sim.whole.machine import Machine
@@ -53,8 +57,8 @@ def lie_of(liar: Machine, content: bytes = b"", **fields: object) -> SignedManif
 
 
 async def publish(cluster: Governed, liar: Machine, lie: SignedManifest, **fields: object) -> None:
-    change = TaskChange(task_id=lie.task_id, write_id=lie.name[:8], manifest=lie.signed, **fields)  # type: ignore[arg-type]
-    await cluster.ask(liar.name, "n0", WriteRecords(changes=(change,)), RecordsWritten)
+    change = RecordChange(task_id=lie.task_id, write_id=lie.name[:8], manifest=lie.signed, **fields)  # type: ignore[arg-type]
+    await cluster.ask(liar.name, "n0", WriteRecordsRequest(changes=(change,)), WriteRecordsResponse)
 
 
 async def hold(cluster: Governed, liar: Machine, lie: SignedManifest, content: bytes) -> None:
@@ -149,8 +153,8 @@ def test_a_peer_replaces_no_true_manifest(content: bytes) -> None:
         lie = lie_of(liar, content, generation=LATER)
         await hold(cluster, liar, lie, content)
         for name in cluster.honest:
-            question = KeepCopy(manifest=lie.signed, wait=True)
-            await cluster.ask(liar.name, name, question, CopyState)
+            question = ReplicateRequest(manifest=lie.signed, wait=True)
+            await cluster.ask(liar.name, name, question, ReplicateResponse)
         standing = await cluster.world.on(
             "n0", lambda node: node.services.records.read(lie.task_id, timeout_s=5.0)
         )

@@ -100,7 +100,7 @@ def test_a_linked_file_that_has_grown_still_serves_other_nodes() -> None:
         await world.on("n0", lambda node: node.import_file(importing(log, "log", link=True)))
         with closing(world.machines["n0"].disk.open(log, "write")) as file:
             file.write_at(SIZE, b"more")
-        world.machines["n1"].disk.make_folder(DATA)
+        world.machines["n1"].disk.make_dirs(DATA)
         await world.on("n1", lambda node: node.export(exporting("log", "out")))
         assert read(world, "n1", "out") == content
 
@@ -114,7 +114,7 @@ def test_other_nodes_wait_while_a_large_linked_file_is_read_back() -> None:
         await world.on("n0", lambda node: node.import_file(importing(log, "log", link=True)))
         with closing(world.machines["n0"].disk.open(log, "write")) as file:
             file.write_at(0, content[:1])
-        world.machines["n1"].disk.make_folder(DATA)
+        world.machines["n1"].disk.make_dirs(DATA)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.on, "n1", lambda node: node.export(exporting("log", "out")))
             with patch.object(store, "verify", side_effect=OSError(errno.ENOMEM, "busy")):

@@ -72,7 +72,7 @@ def test_of_a_folder_that_is_replaced_only_the_changed_file_travels(
     when: Callable[[World], Awaitable[None]],
 ) -> None:
     async def test(world: World) -> None:
-        world.machines["n1"].disk.make_folder(DATA)
+        world.machines["n1"].disk.make_dirs(DATA)
         await put(world, "old", FOLDER)
         assert await received(world, "first") > 8 * FILE_BYTES
         await put(world, "new", FOLDER | {"3": content(9, FILE_BYTES)})
@@ -87,7 +87,7 @@ def test_of_a_folder_that_is_replaced_only_the_changed_file_travels(
 
 def test_of_a_large_file_only_the_changed_pieces_travel() -> None:
     async def test(world: World) -> None:
-        world.machines["n1"].disk.make_folder(DATA)
+        world.machines["n1"].disk.make_dirs(DATA)
         old = bytearray(b"".join(content(number, PIECE_BYTES) for number in range(20)))
         await move(world, "n0", bytes(old))
         await received(world, "first")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from gossipcache.system.env import Port
+from gossipcache.system.env import BoundPort
 from sim.network.impairment import Burst, Impairment
 from tests.sim.network.test_network import AT_B, Pair, play, received, send_and_end
 
@@ -18,7 +18,7 @@ async def _sent(pair: Pair, impairment: Impairment, size: int = 8) -> list[tuple
     pair.fabric.impair(impairment)
     seen: list[tuple[float, bytes]] = []
 
-    async def send(port: Port) -> None:
+    async def send(port: BoundPort) -> None:
         for number in range(COUNT):
             port.datagrams.send_to(number.to_bytes(size, "big"), AT_B)
             await trio.sleep(0.001)

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from gossipcache.model.ids import Address
-from gossipcache.system.env import ByteStream, DatagramRefused, Port
+from gossipcache.system.env import BoundPort, ByteStream, DatagramRefused
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import Streams
@@ -33,7 +33,7 @@ class Pair:
         dialled = await self.a.dial(AT_B)
         return dialled, await port.accept()
 
-    async def ports(self) -> tuple[Port, Port]:
+    async def ports(self) -> tuple[BoundPort, BoundPort]:
         return await self.a.bind(Address("10.0.0.1", 0)), await self.b.bind(AT_B)
 
 

@@ -26,7 +26,7 @@ def put(disk: SimDisk, path: PurePath, data: bytes) -> None:
     file.write_at(0, data)
     file.sync()
     file.close()
-    disk.sync_folder(path.parent)
+    disk.sync_dir(path.parent)
 
 
 def test_a_lost_write_is_acknowledged_and_the_disk_is_to_blame(disk: SimDisk) -> None:

@@ -17,8 +17,8 @@ HOME = PurePath("/home")
 @pytest.fixture
 def disk() -> SimDisk:
     disk = SimDisk(capacity_bytes=10_000)
-    disk.make_folder(HOME)
-    disk.sync_folder(PurePath("/"))
+    disk.make_dirs(HOME)
+    disk.sync_dir(PurePath("/"))
     return disk
 
 
@@ -27,7 +27,7 @@ def put(disk: SimDisk, name: str, data: bytes, *, sync: bool) -> None:
     file.write_at(0, data)
     if sync:
         file.sync()
-        disk.sync_folder(HOME)
+        disk.sync_dir(HOME)
     file.close()
 
 
@@ -41,7 +41,7 @@ def test_power_loss_takes_what_was_not_synced(disk: SimDisk) -> None:
     file = disk.open(HOME / "synced", "write")
     file.write_at(0, b"S")
     disk = disk.crash()
-    assert disk.list_folder(HOME) == ["synced"]
+    assert disk.list_dir(HOME) == ["synced"]
     assert content(disk, "synced") == b"safe"
 
 
@@ -67,13 +67,13 @@ def test_rename_without_a_folder_sync_may_be_lost_but_never_half(disk: SimDisk) 
     disk.rename(HOME / "new", HOME / "target")
     for seed in range(8):
         copy = SimDisk()
-        copy.make_folder(HOME)
+        copy.make_dirs(HOME)
         for name in ("target", "new"):
             put(copy, name, name.encode(), sync=True)
-        copy.sync_folder(PurePath("/"))
+        copy.sync_dir(PurePath("/"))
         copy.rename(HOME / "new", HOME / "target")
         copy = copy.crash(rng=random.Random(seed))
-        assert copy.list_folder(HOME) in (["target"], ["new", "target"])
+        assert copy.list_dir(HOME) in (["target"], ["new", "target"])
         assert content(copy, "target") in (b"target", b"new")
 
 
@@ -81,15 +81,15 @@ def test_a_folder_that_moved_stands_in_one_place_after_a_power_loss() -> None:
     for seed in range(40):
         disk = SimDisk()
         for name in ("from/it", "to"):
-            disk.make_folder(HOME / name)
+            disk.make_dirs(HOME / name)
         for folder in (PurePath("/"), HOME, HOME / "from"):
-            disk.sync_folder(folder)
+            disk.sync_dir(folder)
         disk.rename(HOME / "from/it", HOME / "to/it")
         synced = seed % 2 == 0
         if synced:
-            disk.sync_folder(HOME / "to")
+            disk.sync_dir(HOME / "to")
         disk = disk.crash(rng=random.Random(seed))
-        places = [name for name in ("from", "to") if disk.list_folder(HOME / name)]
+        places = [name for name in ("from", "to") if disk.list_dir(HOME / name)]
         assert places == ["to"] or (not synced and places == ["from"])
 
 
@@ -97,8 +97,8 @@ def test_pending_writes_survive_partly_and_torn() -> None:
     seen = set()
     for seed in range(40):
         disk = SimDisk()
-        disk.make_folder(HOME)
-        disk.sync_folder(PurePath("/"))
+        disk.make_dirs(HOME)
+        disk.sync_dir(PurePath("/"))
         put(disk, "a", b"-" * 2048, sync=True)
         file = disk.open(HOME / "a", "write")
         file.write_at(0, b"x" * 2048)

@@ -12,7 +12,12 @@ import trio
 from gossipcache.errors import NodeUnreachable, ProtocolError
 from gossipcache.model.ids import NodeId
 from gossipcache.net.interface import Links
-from gossipcache.protocol.messages.transfer import MAX_PAGES_AT_ONCE, Page, TaskOpened, TaskRefused
+from gossipcache.protocol.messages.transfer import (
+    MAX_PAGES_PER_REQUEST,
+    DigestPageResponse,
+    OpenTaskResponse,
+    TaskRefused,
+)
 from gossipcache.transfer.download.connection import ParentConnection, TreePages
 from gossipcache.transfer.download.events import (
     Event,
@@ -25,12 +30,12 @@ from gossipcache.transfer.files.ingest import Ingested
 from gossipcache.transfer.merkle import FANOUT, DigestTree
 from tests.fakes.manifests import PIECE, manifest_for, manifest_of
 
-PAGES = 2 * MAX_PAGES_AT_ONCE + 3
+PAGES = 2 * MAX_PAGES_PER_REQUEST + 3
 TREE = DigestTree(random.Random(1).randbytes(PAGES * FANOUT * 32))
 
 
-def page(level: int, index: int) -> Page:
-    return Page(level=level, index=index, data=TREE.page(level, index))
+def page(level: int, index: int) -> DigestPageResponse:
+    return DigestPageResponse(level=level, index=index, data=TREE.page(level, index))
 
 
 def test_parents_share_the_pages_of_a_large_tree() -> None:
@@ -79,10 +84,10 @@ class BreakingChannel:
         self._broken.set()
         raise NodeUnreachable("the connection broke")
 
-    async def receive(self) -> TaskOpened | TaskRefused:
+    async def receive(self) -> OpenTaskResponse | TaskRefused:
         if not self._is_open:
             self._is_open = True
-            return TaskOpened(complete=True)
+            return OpenTaskResponse(complete=True)
         with trio.CancelScope(shield=True):
             await self._broken.wait()
         if isinstance(self._last_word, Exception):

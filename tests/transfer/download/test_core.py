@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
-from gossipcache.protocol.swarm import Border
+from gossipcache.protocol.swarm import CrossZonePlan
 from gossipcache.system.rate_limit import Pace, TokenBucket
 from gossipcache.transfer.download.core import (
     IDLE_LIMIT_S,
@@ -70,7 +70,7 @@ def test_opens_parents_before_the_store_is_ready_and_asks_after() -> None:
 def test_a_gateway_fetches_only_its_share_from_another_zone() -> None:
     core = Swarm(16, {}).core
     core.handle(StoreReady(0), 0.0)
-    core.handle(ParentsAssigned((A,), Border(parents=(A,), shares=0b1)), 0.0)
+    core.handle(ParentsAssigned((A,), CrossZonePlan(parents=(A,), stripes=0b1)), 0.0)
     core.handle(SlotOpened(A, 0, 0.001), 0.0)
     effects = core.handle(ParentHas(A, (1 << 16) - 1), 0.0)
     assert [one.index for one in effects if isinstance(one, FetchPiece)] == [0, 8]

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from gossipcache.errors import Conflict, TaskNotFound
 from gossipcache.model.ids import TaskId
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.protocol.swarm import Swarm
+from gossipcache.protocol.swarm import ParentSource
 from gossipcache.transfer.download.manager import Downloads
 from sim.storage.disk import SimDisk
 from tests.fakes.channels import Wire
@@ -43,7 +43,7 @@ class Bench:
 
     def _session(
         self, signed: SignedManifest, have: Collection[int]
-    ) -> AbstractAsyncContextManager[Swarm]:
+    ) -> AbstractAsyncContextManager[ParentSource]:
         self.sessions += 1
         self.had = list(have)
         return self.swarm.session(signed, have)

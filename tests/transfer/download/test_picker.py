@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossipcache.model.ids import NodeId
-from gossipcache.protocol.swarm import NO_BORDER, Border
+from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan
 from gossipcache.transfer.download.picker import Picker
 
 A, B, C = (NodeId(bytes([byte]) * 16) for byte in b"abc")
@@ -117,7 +117,7 @@ def test_what_nobody_was_asked_for_comes_before_what_may_still_arrive() -> None:
 
 def test_of_a_parent_in_another_zone_only_the_own_shares_are_asked_that_are_not_near() -> None:
     picker = picker_of(18)
-    picker.divide(Border(parents=(A,), shares=0b11))
+    picker.divide(CrossZonePlan(parents=(A,), stripes=0b11))
     picker.add(A, picker.everything & ~1)
     picker.add(B, bitmap(9))
     assert {picker.claim(A) for _ in range(5)} == {1, 8, 16, 17, None}
@@ -126,7 +126,7 @@ def test_of_a_parent_in_another_zone_only_the_own_shares_are_asked_that_are_not_
 
 def test_a_parent_in_another_zone_gives_what_it_offers() -> None:
     picker = picker_of(18)
-    picker.divide(Border(parents=(A,), shares=0b1))
+    picker.divide(CrossZonePlan(parents=(A,), stripes=0b1))
     picker.super_seeds(A)
     picker.add(A, bitmap(5))
     assert picker.claim(A) == 5
@@ -150,9 +150,9 @@ def test_one_that_offers_hears_what_others_gave_of_it_once_little_is_left_to_ask
 
 def test_a_parent_stays_in_another_zone_when_it_is_not_assigned_any_more() -> None:
     picker = picker_of(18)
-    picker.divide(Border(parents=(A,), shares=0b1))
+    picker.divide(CrossZonePlan(parents=(A,), stripes=0b1))
     picker.add(A, bitmap(0, 1))
-    picker.divide(NO_BORDER)
+    picker.divide(NO_CROSS_ZONE_PLAN)
     assert picker.claim(A) is None
 
 
@@ -180,7 +180,7 @@ def test_a_piece_that_is_expected_again_is_not_asked_of_others() -> None:
 
 def test_a_parent_gives_the_pieces_it_has_and_in_another_zone_only_those_of_the_share() -> None:
     picker = picker_of(16)
-    picker.divide(Border(parents=(B,), shares=0b10))
+    picker.divide(CrossZonePlan(parents=(B,), stripes=0b10))
     for parent in (A, B):
         picker.add(parent, bitmap(1, 2, 9))
     for parent, pieces in ((A, {1, 2, 9}), (B, {1, 9})):
@@ -224,7 +224,7 @@ def test_every_piece_that_somebody_has_is_claimed_once(
 
 def test_readers_get_pieces_of_other_zones_only_if_no_parent_in_this_zone_has_them() -> None:
     picker = picker_of(16)
-    picker.divide(Border(parents=(A,), shares=0b0001))
+    picker.divide(CrossZonePlan(parents=(A,), stripes=0b0001))
     picker.add(A, picker.everything)
     picker.add(B, bitmap(2))
     picker.awaited = bitmap(2, 3)

@@ -18,14 +18,14 @@ from gossipcache.errors import IntegrityError, NodeUnreachable, TaskNotFound
 from gossipcache.net.interface import PieceChannel
 from gossipcache.protocol.bitmap import pieces_of
 from gossipcache.protocol.messages.transfer import (
-    Cancel,
-    GetPages,
+    DigestPageRequest,
+    DigestPageResponse,
     Have,
-    OpenTask,
-    Page,
+    OpenTaskRequest,
+    OpenTaskResponse,
+    PieceCancel,
     PieceRefused,
-    RequestPiece,
-    TaskOpened,
+    PieceRequest,
     TaskRefused,
 )
 from gossipcache.requests import LimitsChange
@@ -71,14 +71,16 @@ def is_whole(node: SwarmNode) -> bool:
 async def refuse_pieces(channel: PieceChannel, *, complete: bool) -> None:
     """Serves a child as a parent that says it has all pieces (`complete`) or none, and gives
     none."""
-    assert isinstance(await channel.receive(), OpenTask)
-    await channel.send(TaskOpened(complete=complete))
+    assert isinstance(await channel.receive(), OpenTaskRequest)
+    await channel.send(OpenTaskResponse(complete=complete))
     with suppress(trio.EndOfChannel):
         while True:
             match await channel.receive():
-                case GetPages():
-                    await channel.send(Page(level=0, index=0, data=tree_of(CONTENT).page(0, 0)))
-                case RequestPiece(request_id=request_id):
+                case DigestPageRequest():
+                    await channel.send(
+                        DigestPageResponse(level=0, index=0, data=tree_of(CONTENT).page(0, 0))
+                    )
+                case PieceRequest(request_id=request_id):
                     await channel.send(PieceRefused(request_id=request_id))
 
 
@@ -242,10 +244,10 @@ async def test_a_lie_about_the_digest_tree_is_found_out(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     async def lie(channel: PieceChannel) -> None:
-        assert isinstance(await channel.receive(), OpenTask)
-        await channel.send(TaskOpened(complete=True))
-        assert isinstance(await channel.receive(), GetPages)
-        await channel.send(Page(level=0, index=0, data=bytes(21 * 32)))
+        assert isinstance(await channel.receive(), OpenTaskRequest)
+        await channel.send(OpenTaskResponse(complete=True))
+        assert isinstance(await channel.receive(), DigestPageRequest)
+        await channel.send(DigestPageResponse(level=0, index=0, data=bytes(21 * 32)))
         await trio.sleep_forever()
 
     liar, honest = SwarmNode(board, "a"), holder(board, "b")
@@ -353,7 +355,7 @@ async def test_a_download_takes_over_the_memory_of_another_that_has_ended(
 ) -> None:
     def asked() -> int:
         sent = [message for near, _ in board.channels for message in near.sent]
-        return sum(isinstance(message, RequestPiece) for message in sent)
+        return sum(isinstance(message, PieceRequest) for message in sent)
 
     parent = holder(board, "a", Wire(piece_s=10.0))
     swarm = FakeSwarm(parent.node_id)
@@ -402,7 +404,7 @@ async def test_a_frozen_parent_loses_its_pieces_to_others(
             wire.frozen = True
     assert is_whole(child)
     sent = [message for near, _ in board.channels for message in near.sent]
-    assert any(isinstance(message, Cancel) for message in sent), "they are not sent twice"
+    assert any(isinstance(message, PieceCancel) for message in sent), "they are not sent twice"
 
 
 async def test_goes_on_where_it_was_interrupted(

@@ -14,7 +14,7 @@ import trio.testing
 from gossipcache.errors import TaskNotFound
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.system.env import Workers
+from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.real_env import ThreadWorkers
 from gossipcache.transfer.download import writer as writer_module
@@ -35,7 +35,7 @@ class Writer(PieceWriter):
 
     def __init__(
         self,
-        workers: Workers,
+        workers: WorkerPool,
         done: Callable[[Checked], None],
         write: Callable[[int], bool] = lambda _index: True,
     ) -> None:
@@ -57,7 +57,7 @@ def add(writer: PieceWriter, index: int, *, is_awaited: bool = False) -> None:
 @pytest.mark.parametrize("workers", [InlineWorkers, ThreadWorkers])
 @pytest.mark.parametrize("at_once", [1, WRITERS, 5])
 async def test_each_piece_is_checked_once_whenever_it_comes(
-    workers: Callable[[], Workers], at_once: int
+    workers: Callable[[], WorkerPool], at_once: int
 ) -> None:
     count, told = 60, dict[int, bool]()
     all_told = trio.Event()

@@ -61,7 +61,7 @@ def output(
 
 
 def names(shop: Shop) -> list[str]:
-    return [name for name in shop.disk.list_folder(shop.root) if name != "store"]
+    return [name for name in shop.disk.list_dir(shop.root) if name != "store"]
 
 
 def test_nothing_stands_at_the_target_before_the_commit(shop: Shop) -> None:
@@ -72,15 +72,15 @@ def test_nothing_stands_at_the_target_before_the_commit(shop: Shop) -> None:
     out.commit()
     assert names(shop) == ["out"]
     assert shop.read(shop.root / "out") == b"abcd"
-    stamp = shop.disk.stamp(shop.root / "out")
+    stamp = shop.disk.stat(shop.root / "out")
     assert stamp is not None
     assert stamp.mode == 0o640
 
 
 def test_an_output_with_sync_outlives_a_power_loss() -> None:
     disk = SimDisk()
-    disk.make_folder(PurePath("/home"))
-    disk.sync_folder(PurePath("/"))
+    disk.make_dirs(PurePath("/home"))
+    disk.sync_dir(PurePath("/"))
     out = output(Shop(disk, PurePath("/home")), sync=True)
     out.write(0, b"abcd")
     out.commit()
@@ -92,7 +92,7 @@ def test_an_output_whose_name_does_not_become_durable_is_taken_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk = SimDisk()
-    disk.make_folder(PurePath("/home"))
+    disk.make_dirs(PurePath("/home"))
     shop = Shop(disk, PurePath("/home"))
     out = output(shop, sync=True)
     sync = SimFolder.sync
@@ -156,7 +156,7 @@ def test_what_comes_there_meanwhile_is_not_replaced(shop: Shop) -> None:
 
 
 def test_a_race_for_the_target_has_one_winner(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    with closing(shop.disk.open_folder(shop.root)) as opened:
+    with closing(shop.disk.open_dir(shop.root)) as opened:
         kind = type(opened)
     rename = kind.rename
 

@@ -53,7 +53,7 @@ def test_a_large_file_is_read_by_several_threads(os_shop: Shop, want_sha256: boo
         path,
         piece_size=PIECE,
         want_sha256=want_sha256,
-        lanes=ThreadWorkers().lane,
+        lanes=ThreadWorkers().serial_worker,
     )
     assert os_shop.read(staging.data) == content
     assert ingested.tree.digests == tree_of(content).digests
@@ -98,7 +98,11 @@ def test_a_disk_that_is_full_at_the_end_of_a_large_file_ends_the_import(
     monkeypatch.setattr(OsDisk, "clone", lambda *_: False)  # as XFS and Btrfs can
     with pytest.raises(NoSpace):
         ingest(
-            os_shop.disk, os_shop.store.stage(), path, piece_size=PIECE, lanes=ThreadWorkers().lane
+            os_shop.disk,
+            os_shop.store.stage(),
+            path,
+            piece_size=PIECE,
+            lanes=ThreadWorkers().serial_worker,
         )
 
 

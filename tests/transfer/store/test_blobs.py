@@ -31,7 +31,7 @@ def disk() -> SimDisk:
 
 def files(shop: Shop) -> list[str]:
     """The names of its content files."""
-    names = shop.disk.list_folder(shop.root / "store" / "content")
+    names = shop.disk.list_dir(shop.root / "store" / "content")
     numbers = [name for name in names if name.isdecimal()]
     assert names == sorted([*numbers, *(f"{name}.manifests" for name in numbers)])
     return numbers
@@ -341,7 +341,7 @@ def test_a_full_disk_leaves_nothing_of_a_task_that_found_no_room(disk: SimDisk) 
     for task_id in added:
         assert shop.content(task_id) == content
         shop.store.remove(task_id, "deleted")
-    assert disk.list_folder(FILES) == []
+    assert disk.list_dir(FILES) == []
 
 
 def test_a_disk_that_fills_up_in_the_middle_of_a_task_harms_no_other(
@@ -390,7 +390,7 @@ def test_a_pack_whose_tasks_were_not_taken_goes(disk: SimDisk) -> None:
     disk.fail("sync")
     with pytest.raises(OSError, match="error"):
         shop.keep_packed(CONTENT, "one", "two")
-    assert disk.list_folder(FILES) == []
+    assert disk.list_dir(FILES) == []
     shop.keep_packed(CONTENT, "one", "two")
     assert shop.content(task_id_of("one", "")) == CONTENT
 

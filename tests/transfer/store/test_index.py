@@ -25,8 +25,8 @@ OTHER = task_id_of("other", "")
 @pytest.fixture
 def disk() -> SimDisk:
     disk = SimDisk()
-    disk.make_folder(HOME)
-    disk.sync_folder(HOME.parent)
+    disk.make_dirs(HOME)
+    disk.sync_dir(HOME.parent)
     return disk
 
 

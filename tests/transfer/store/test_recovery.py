@@ -184,8 +184,8 @@ MAY_LOSE_THE_OLD_TASK = {
 
 def prepared(work: Callable[[Shop], None]) -> Shop:
     disk = SimDisk()
-    disk.make_folder(HOME)
-    disk.sync_folder(PurePath("/"))
+    disk.make_dirs(HOME)
+    disk.sync_dir(PurePath("/"))
     shop = Shop(disk, HOME)
     if work in BEGIN_PACKED:
         shop.keep_packed(OLD, "a cid", "neighbour")
@@ -244,7 +244,7 @@ def check_every_claim(shop: Shop) -> None:
     tasks = shop.store.tasks(unpublished=True)
     numbers = {task.place.file for task in tasks}
     names = {name for number in numbers for name in (f"{number}", f"{number}.manifests")}
-    assert set(shop.disk.list_folder(HOME / "store" / "content")) == names
+    assert set(shop.disk.list_dir(HOME / "store" / "content")) == names
     assert isinstance(shop.disk, SimDisk)
     for number in numbers:
         size = sum(task.disk_bytes for task in tasks if task.place.file == number)
@@ -380,7 +380,7 @@ def test_a_link_to_a_new_task_is_known_after_a_power_loss() -> None:
     shop.store.accept(signed.task_id)
     link(shop, signed.task_id, "new")
     assert isinstance(shop.disk, SimDisk)
-    shop.disk.sync_folder(HOME)
+    shop.disk.sync_dir(HOME)
     shop.disk = shop.disk.crash(power_loss=True)
     shop.reopen()
     assert shop.store.require(signed.task_id).linked is not None
@@ -557,7 +557,7 @@ def test_an_index_that_is_rebuilt_takes_the_latest_copy_of_a_task() -> None:
     shop.reopen()
     assert shop.store.verify(TASK) == ()
     assert shop.content() == NEW
-    assert shop.disk.list_folder(files) == ["2", "2.manifests"]
+    assert shop.disk.list_dir(files) == ["2", "2.manifests"]
 
 
 def test_a_format_written_by_hand_is_enough() -> None:

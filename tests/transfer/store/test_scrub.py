@@ -21,7 +21,7 @@ def in_two_lanes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def check(shop: Shop, told: list[int]) -> None:
-    manifest, lanes = shop.store.require(TASK).signed.manifest, ThreadWorkers().lane
+    manifest, lanes = shop.store.require(TASK).signed.manifest, ThreadWorkers().serial_worker
     with closing(shop.store.open_data(shop.manifest())) as file:
         scrub.check_pieces(file, manifest, shop.store.tree(shop.manifest()), lanes, told.append)
 

@@ -8,7 +8,7 @@ from pathlib import Path, PurePath
 
 import pytest
 
-from gossipcache.errors import Conflict, IntegrityError, NoSpace, TaskNotFound, VersionUnsupported
+from gossipcache.errors import Conflict, IntegrityError, NoSpace, TaskNotFound, UnsupportedVersion
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import task_id_of
 from gossipcache.protocol.manifest import SignedManifest, renew
@@ -558,7 +558,7 @@ def test_a_removed_task_is_gone_but_open_files_stay_readable(shop: Shop) -> None
         with pytest.raises(TaskNotFound):
             shop.store.open_data(signed)
     shop.store.tidy()
-    assert shop.disk.list_folder(shop.root / "store" / "content") == []
+    assert shop.disk.list_dir(shop.root / "store" / "content") == []
     assert shop.store.used_bytes == 0
     assert shop.store.remove(TASK, "deleted") == 0
 
@@ -735,7 +735,7 @@ def test_a_newer_store_is_refused_and_left_alone(shop: Shop) -> None:
     shop.disk.remove(path)
     with closing(shop.disk.open(path, "create")) as file:
         file.write_at(0, b'{"format": 4, "more": true}')
-    with pytest.raises(VersionUnsupported, match="format 4"):
+    with pytest.raises(UnsupportedVersion, match="format 4"):
         shop.reopen()
 
 
@@ -747,7 +747,7 @@ def test_strange_files_are_removed_and_paths_are_numbers(shop: Shop) -> None:
     for name in strays:
         shop.write_source(f"store/content/{name}", b"x")
     shop.reopen()
-    assert shop.disk.list_folder(content) == ["1", "1.manifests"]
+    assert shop.disk.list_dir(content) == ["1", "1.manifests"]
     assert shop.content(task_id) == b"x"
 
 
@@ -788,7 +788,7 @@ def disk() -> SimDisk:
 
 
 def names(shop: Shop) -> list[str]:
-    return shop.disk.list_folder(shop.root / "store" / "content")
+    return shop.disk.list_dir(shop.root / "store" / "content")
 
 
 def test_an_import_that_cannot_be_synced_leaves_nothing_and_can_be_repeated(disk: SimDisk) -> None:
@@ -920,7 +920,7 @@ def test_a_linked_file_can_be_read_by_those_whom_the_umask_allows(
 ) -> None:
     shop.keep(content_of(PIECE))
     shop.share(TASK, umask).close()
-    stamp = shop.disk.stamp(shop.store.data_path(TASK))
+    stamp = shop.disk.stat(shop.store.data_path(TASK))
     assert stamp is not None
     assert stamp.mode & 0o777 == mode
     with pytest.raises(PermissionError) if mode != 0o400 else nullcontext():
@@ -931,7 +931,7 @@ def test_a_program_can_be_linked_again_and_stays_one(shop: Shop) -> None:
     shop.keep(content_of(PIECE), executable=True)
     for _ in range(2):
         shop.share(TASK, 0o022).close()
-    stamp = shop.disk.stamp(shop.store.data_path(TASK))
+    stamp = shop.disk.stat(shop.store.data_path(TASK))
     assert stamp is not None
     assert stamp.mode & 0o777 == 0o555
 
@@ -975,7 +975,7 @@ def test_a_link_that_failed_does_not_stand_in_the_way_of_a_repair(disk: SimDisk)
     disk.rot(shop.store.data_path(TASK), 0)
     assert shop.store.verify(TASK) == (0,)
     shop.store.begin(manifest_for(content), tree_of(content))
-    stamp = disk.stamp(shop.store.data_path(TASK))
+    stamp = disk.stat(shop.store.data_path(TASK))
     assert stamp is not None
     assert stamp.mode & 0o200
 

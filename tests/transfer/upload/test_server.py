@@ -16,18 +16,18 @@ from gossipcache.protocol.bitmap import PieceSet, have_messages, to_bitmap
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.transfer import (
-    MAX_PAGES_AT_ONCE,
-    MAX_REQUESTS_AT_ONCE,
-    Cancel,
-    GetPages,
+    MAX_OUTSTANDING_REQUESTS,
+    MAX_PAGES_PER_REQUEST,
+    DigestPageRequest,
+    DigestPageResponse,
     Have,
-    OpenTask,
-    Page,
+    OpenTaskRequest,
+    OpenTaskResponse,
+    PieceCancel,
     PieceQueued,
     PieceRefused,
-    RefusalCode,
-    RequestPiece,
-    TaskOpened,
+    PieceRequest,
+    TaskRefusalCode,
     TaskRefused,
 )
 from gossipcache.protocol.signing import Identity
@@ -77,12 +77,12 @@ async def serving(
         await child_end.aclose()
 
 
-def open_task(signed: SignedManifest = SIGNED, *, follow: bool = False) -> OpenTask:
-    return OpenTask(task_id=signed.task_id, manifest_name=signed.name, follow=follow)
+def open_task(signed: SignedManifest = SIGNED, *, follow: bool = False) -> OpenTaskRequest:
+    return OpenTaskRequest(task_id=signed.task_id, manifest_name=signed.name, follow=follow)
 
 
-def request(request_id: int, index: int) -> RequestPiece:
-    return RequestPiece(request_id=request_id, index=index)
+def request(request_id: int, index: int) -> PieceRequest:
+    return PieceRequest(request_id=request_id, index=index)
 
 
 async def opened(channel: FakeChannel, *, follow: bool = False) -> Any:
@@ -112,7 +112,7 @@ async def is_cut_off(channel: FakeChannel) -> bool:
 async def test_serves_the_pieces_asked_for_in_order(parent: SwarmNode) -> None:
     parent.shop.keep(CONTENT)
     async with serving(parent) as channel:
-        assert await opened(channel) == TaskOpened(complete=True)
+        assert await opened(channel) == OpenTaskResponse(complete=True)
         buffers = [bytearray(1), bytearray(PIECE)]
         channel.expect(1, memoryview(buffers[0]))
         channel.expect(2, memoryview(buffers[1]))
@@ -128,24 +128,26 @@ async def test_serves_the_pages_of_the_digest_tree(parent: SwarmNode) -> None:
     parent.shop.keep(CONTENT)
     async with serving(parent) as channel:
         await opened(channel)
-        await channel.send(GetPages(level=0, first=0, count=1))
+        await channel.send(DigestPageRequest(level=0, first=0, count=1))
         page = tree_of(CONTENT).page(0, 0)
-        assert await channel.receive() == Page(level=0, index=0, data=page)
+        assert await channel.receive() == DigestPageResponse(level=0, index=0, data=page)
 
 
 async def test_a_child_may_ask_for_sixteen_pages_at_once(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    tree = DigestTree(bytes(MAX_PAGES_AT_ONCE * MAX_PAGE_BYTES))
+    tree = DigestTree(bytes(MAX_PAGES_PER_REQUEST * MAX_PAGE_BYTES))
     ingested = Ingested(tree.piece_count * PIECE, PIECE, tree, blake3="0" * 64)
     signed = manifest_of(ingested)
     parent.store.begin(signed, tree)
-    request = GetPages(level=0, first=0, count=MAX_PAGES_AT_ONCE)
+    request = DigestPageRequest(level=0, first=0, count=MAX_PAGES_PER_REQUEST)
     async with serving(parent) as channel:
         await opened_as(channel, signed)
         await channel.send(request)
-        for index in range(MAX_PAGES_AT_ONCE):
-            assert await channel.receive() == Page(level=0, index=index, data=tree.page(0, index))
+        for index in range(MAX_PAGES_PER_REQUEST):
+            assert await channel.receive() == DigestPageResponse(
+                level=0, index=index, data=tree.page(0, index)
+            )
         await channel.send(request)
         await channel.send(request)
         assert await is_cut_off(channel)
@@ -174,7 +176,7 @@ async def test_a_partial_holder_tells_and_serves_what_it_gets_at_once(
     assert stored is not None
     parent.downloader.arrivals.begin(TASK, stored.have)
     async with serving(parent) as channel:
-        assert await opened(channel, follow=True) == TaskOpened(complete=False)
+        assert await opened(channel, follow=True) == OpenTaskResponse(complete=False)
         have = await channel.receive()
         assert have == Have(first=0, bits=b"\x80\x40")
         parent.downloader.arrivals.add(TASK, 4)
@@ -196,7 +198,7 @@ async def test_a_child_that_waits_for_nothing_hears_of_each_piece_at_once(
     arrivals = parent.downloader.arrivals
     arrivals.begin(TASK, stored.have)
     async with serving(parent) as channel:
-        assert await opened(channel, follow=True) == TaskOpened(complete=False)
+        assert await opened(channel, follow=True) == OpenTaskResponse(complete=False)
         started = trio.current_time()
         parent.shop.download(CONTENT, SIGNED, [3, 4, 5])
         for index in (3, 4, 5):
@@ -357,7 +359,7 @@ async def test_a_task_that_the_disk_cannot_read_is_refused_for_a_while(
     assert parent.metrics.value("piece_read_errors") == 1
     for pause_s, answer in (
         (UNREADABLE_S - 1, TaskRefused(code="unreadable")),
-        (1, TaskOpened(complete=True)),
+        (1, OpenTaskResponse(complete=True)),
     ):
         await trio.sleep(pause_s)
         async with serving(parent) as channel:
@@ -377,12 +379,12 @@ async def test_a_task_whose_file_cannot_be_opened_now_is_refused(
             assert await opened(channel) == TaskRefused(code="unreadable")
     assert parent.metrics.value("piece_read_errors") == 1
     async with serving(parent) as channel:
-        assert await opened(channel) == TaskOpened(complete=True)
+        assert await opened(channel) == OpenTaskResponse(complete=True)
 
 
 @pytest.mark.parametrize("cause", ["damaged", "unreadable"])
 async def test_a_child_hears_why_a_task_cannot_be_opened(
-    parent: SwarmNode, cause: RefusalCode
+    parent: SwarmNode, cause: TaskRefusalCode
 ) -> None:
     parent.shop.keep(CONTENT)
     disk, path = cast(SimDisk, parent.shop.disk), parent.store.data_path(TASK)
@@ -404,7 +406,7 @@ async def test_a_cancelled_request_is_not_served(
         for request_id, buffer in buffers.items():
             channel.expect(request_id, memoryview(buffer))
             await channel.send(request(request_id, request_id))
-        await channel.send(Cancel(request_id=2))
+        await channel.send(PieceCancel(request_id=2))
         assert await channel.receive() == PieceArrived(1, PIECE)
         assert await channel.receive() == PieceArrived(3, PIECE)
 
@@ -415,7 +417,7 @@ async def test_a_changed_linked_file_is_not_served(parent: SwarmNode) -> None:
     stored = parent.store.find(TASK)
     assert stored is not None
     async with serving(parent) as channel:
-        assert await opened_as(channel, stored.signed) == TaskOpened(complete=True)
+        assert await opened_as(channel, stored.signed) == OpenTaskResponse(complete=True)
         file = parent.shop.disk.open(path, "write")
         file.write_at(0, b"changed")
         file.close()
@@ -433,9 +435,9 @@ async def opened_as(channel: FakeChannel, signed: SignedManifest) -> Any:
     [
         request(1, 11),
         open_task(),
-        GetPages(level=1, first=0, count=1),
-        GetPages(level=0, first=0, count=2),
-        TaskOpened(complete=True),
+        DigestPageRequest(level=1, first=0, count=1),
+        DigestPageRequest(level=0, first=0, count=2),
+        OpenTaskResponse(complete=True),
         Have(first=8, bits=b"\xff"),
     ],
     ids=lambda message: type(message).__name__,
@@ -464,7 +466,7 @@ async def test_too_many_requests_at_once_are_outside_the_protocol(
         await opened(channel)
         await channel.send(request(1, 0))
         await wait_all_tasks_blocked()
-        for request_id in range(2, MAX_REQUESTS_AT_ONCE + 3):
+        for request_id in range(2, MAX_OUTSTANDING_REQUESTS + 3):
             await channel.send(request(request_id, 0))
         await wait_all_tasks_blocked()
         assert parent.metrics.value("piece_protocol_errors") == 1
@@ -558,7 +560,7 @@ async def test_a_child_that_reads_nothing_loses_its_channel(
         assert await is_cut_off(channel)
 
 
-@pytest.mark.parametrize("question", [GetPages(level=0, first=0, count=1), request(1, 4)])
+@pytest.mark.parametrize("question", [DigestPageRequest(level=0, first=0, count=1), request(1, 4)])
 async def test_a_child_that_does_not_read_the_answer_holds_no_slot_and_no_channel(
     parent: SwarmNode, question: Message, autojump_clock: MockClock
 ) -> None:
@@ -731,7 +733,7 @@ async def test_who_cancels_a_request_keeps_its_place_for_another(
         await child_end.send(request(1, 0))
         if changes:
             await trio.sleep(5.0)
-            await child_end.send(Cancel(request_id=1))
+            await child_end.send(PieceCancel(request_id=1))
             await child_end.send(request(2, 7))
         child_end.expect(2 if changes else 1, memoryview(bytearray(PIECE)))
         await piece_from(child_end)
@@ -760,7 +762,7 @@ async def test_children_beyond_the_limit_of_channels_are_refused_until_one_is_fr
         first.expect(1, memoryview(bytearray(PIECE)))
         assert await first.receive() == PieceArrived(1, PIECE)
     async with serving(parent) as third:
-        assert await opened(third) == TaskOpened(complete=True)
+        assert await opened(third) == OpenTaskResponse(complete=True)
 
 
 async def test_children_with_many_channels_make_room_for_others(
@@ -776,7 +778,7 @@ async def test_children_with_many_channels_make_room_for_others(
         for number in range(2):
             other = serving(parent, child=NodeId(bytes([number]) * 16))
             channel = await stack.enter_async_context(other)
-            assert await opened(channel) == TaskOpened(complete=True)
+            assert await opened(channel) == OpenTaskResponse(complete=True)
             assert await is_cut_off(greedy[number])
         third = await stack.enter_async_context(serving(parent, child=NodeId(b"3" * 16)))
         assert isinstance(await opened(third), TaskRefused), "nobody has many any more"
@@ -816,10 +818,10 @@ async def test_two_children_are_told_of_different_pieces_first(parent: SwarmNode
     other = NodeId(b"d" * 16)
     async with serving(parent) as first, serving(parent, child=other) as second:
         await first.send(open_task(follow=True))
-        assert await first.receive() == TaskOpened(complete=True, super_seeding=True)
+        assert await first.receive() == OpenTaskResponse(complete=True, super_seeding=True)
         told = _pieces(await first.receive())
         await second.send(open_task(follow=True))
-        assert await second.receive() == TaskOpened(complete=True, super_seeding=True)
+        assert await second.receive() == OpenTaskResponse(complete=True, super_seeding=True)
         heard = _pieces(await second.receive())
         assert heard.bit_count() == told.bit_count() == FIRST_OFFERS
         assert not heard & told
@@ -874,7 +876,9 @@ async def test_all_pieces_of_a_small_task_are_offered_to_each_child(
     async with serving(parent) as channel:
         await channel.send(open_task(manifest_for(content_of(pieces * PIECE)), follow=True))
         is_small = pieces == FIRST_OFFERS
-        assert await channel.receive() == TaskOpened(complete=True, super_seeding=not is_small)
+        assert await channel.receive() == OpenTaskResponse(
+            complete=True, super_seeding=not is_small
+        )
 
 
 async def test_a_child_with_other_givers_hears_of_what_these_have_not_given(
@@ -933,7 +937,7 @@ async def test_a_request_is_owed_only_until_it_ends(parent: SwarmNode, ending: s
         await channel.send(request(1, 4))
         await wait_all_tasks_blocked()
         if ending == "is taken back":
-            await channel.send(Cancel(request_id=1))
+            await channel.send(PieceCancel(request_id=1))
         if ending == "is lost":
             await channel.aclose()
         await wait_all_tasks_blocked()
