@@ -34,17 +34,17 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.httpd.server import (
-    NDJSON,
+    NDJSON_HEADER,
     Exchange,
-    OutcomeLines,
-    ProgressLines,
-    Request,
-    close_aside,
-    error_line,
-    json_line,
-    send_ranged,
-    status_of,
-    wanted_range,
+    HttpRequest,
+    OutcomeWriter,
+    ProgressWriter,
+    close_in_thread,
+    encode_error_line,
+    encode_line,
+    requested_range,
+    send_content,
+    status_for_error,
 )
 from gossipcache.model.config import Role
 from gossipcache.model.ids import parse_address
@@ -60,9 +60,9 @@ from gossipcache.model.results import (
     StoreLookup,
 )
 from gossipcache.model.units import checked_rate, parse_rate
-from gossipcache.node.audit import caller
+from gossipcache.node.audit import current_user
 from gossipcache.node.commands.export import Provided
-from gossipcache.node.commands.read import Reader
+from gossipcache.node.commands.read import TaskReader
 from gossipcache.node.node import Node
 from gossipcache.requests import (
     MAX_TOGETHER,
@@ -76,16 +76,16 @@ from gossipcache.system.disk import OsFile, memory_file
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.mtimes import MAX_TIMES_BYTES
 
-JSON = ("content-type", "application/json")
-OCTETS = "application/octet-stream"
-FRAMED = "application/vnd.gossipcache.framed"
+JSON_HEADER = ("content-type", "application/json")
+OCTET_STREAM_TYPE = "application/octet-stream"
+FRAMED_TYPE = "application/vnd.gossipcache.framed"
 _MEDIA_TYPES = {"file": "application/octet-stream", "tree": "application/x-tar"}
 MAX_TIMEOUT_S = 366 * 86400.0
-MAX_NUMBER = 2**63 - 1
+MAX_INT = 2**63 - 1
 MAX_COPIES = 1000
 """No record takes more."""
 MAX_BATCH_BYTES = 32 * 2**20
-WAITS_INTERVAL_S = 0.5
+STALL_REPORT_INTERVAL_S = 0.5
 
 _ADMINISTRATION: dict[tuple[str, ...], str] = {
     ("v1", "cluster"): "change the settings of the cluster",
@@ -123,9 +123,9 @@ class ControlApi:
         self._node = node
         self._low_limits = dict(low_limits)
         self._stop = stop
-        self.requests_running = 0
-        self.last_request = trio.current_time()
-        self.called = trio.Event()
+        self.active_requests = 0
+        self.last_request_at = trio.current_time()
+        self.request_received = trio.Event()
         """Set when the first request comes."""
         whatever_content = {"digest": None, "publisher": None}
         self._fixed: dict[tuple[str, ...], dict[str, Route]] = {
@@ -133,18 +133,21 @@ class ControlApi:
             ("metrics",): {"GET": _verb(self._metrics)},
             ("v1", "status"): {"GET": _verb(self._status)},
             ("v1", "members"): {"GET": _verb(self._members)},
-            ("v1", "clocks"): {"GET": _verb(node.clocks, under="clocks")},
-            ("v1", "reach"): {"GET": _verb(node.reach, under="reach")},
+            ("v1", "clocks"): {"GET": _verb(node.measure_clock_offsets, under="clocks")},
+            ("v1", "reach"): {"GET": _verb(node.check_reachability, under="reach")},
             ("v1", "ring"): {"GET": _verb(node.ring)},
-            ("v1", "cluster"): {"GET": _verb(node.cluster), "PUT": _verb(node.change_cluster)},
+            ("v1", "cluster"): {
+                "GET": _verb(node.cluster_policy),
+                "PUT": _verb(node.change_cluster_policy),
+            },
             ("v1", "invites"): {"POST": _verb(self._invite)},
             ("v1", "revocations"): {"POST": _verb(node.revoke)},
             ("v1", "recovery"): {"POST": _verb(self._recover)},
             ("v1", "tasks"): {"GET": _verb(self._list), "POST": self._import},
             ("v1", "lookup"): {"POST": _verb(self._look_up)},
-            ("v1", "transfers"): {"GET": _verb(node.transfers)},
-            ("v1", "changes"): {"GET": _verb(node.changes)},
-            ("v1", "followed"): {"GET": _verb(node.followed, under="tasks")},
+            ("v1", "transfers"): {"GET": _verb(node.list_transfers)},
+            ("v1", "changes"): {"GET": _verb(node.list_changes)},
+            ("v1", "followed"): {"GET": _verb(node.list_followed, under="tasks")},
             ("v1", "imports"): {"POST": self._import_many},
             ("v1", "contents"): {"POST": self._fetch_many},
             ("v1", "gc"): {"POST": _verb(node.gc)},
@@ -157,7 +160,7 @@ class ControlApi:
             (): {"GET": _verb(node.stat), "DELETE": _verb(node.delete)},
             ("history",): {"GET": _verb(node.history)},
             ("diagnosis",): {"GET": _verb(node.diagnose, whatever_content)},
-            ("next",): {"GET": _verb(node.next_version)},
+            ("next",): {"GET": _verb(node.wait_for_version)},
             ("push",): {"POST": _verb(node.push)},
             ("files",): {"GET": _verb(self._files, under="files")},
             ("follow",): {
@@ -181,31 +184,31 @@ class ControlApi:
 
     async def handle(self, exchange: Exchange) -> None:
         """Answers one request. Its `GossipcacheError` is then answered by `fail`."""
-        self.requests_running += 1
-        self.called.set()
+        self.active_requests += 1
+        self.request_received.set()
         if exchange.request.user is not None:
-            caller.set(str(exchange.request.user))
+            current_user.set(str(exchange.request.user))
         try:
             route = self._route(exchange.request)
             _check_right(exchange.request)
             await route(exchange)
         finally:
-            self.requests_running -= 1
-            self.last_request = trio.current_time()
+            self.active_requests -= 1
+            self.last_request_at = trio.current_time()
 
-    async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
+    async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Answers with `error`. An answer in lines that has begun ends with `error` as the last
         line. Any other answer that has begun is cut off."""
         if exchange.started:
             if not exchange.ends_in_line:
                 raise trio.BrokenResourceError("the answer had begun")
-            await exchange.write(error_line(error))
+            await exchange.write(encode_error_line(error))
             await exchange.finish()
             return
-        await exchange.respond(status_of(error), error_line(error), [JSON])
+        await exchange.respond(status_for_error(error), encode_error_line(error), [JSON_HEADER])
 
-    def _route(self, request: Request) -> Route:
-        if len(request.query) != len(request.pairs):
+    def _route(self, request: HttpRequest) -> Route:
+        if len(request.query) != len(request.query_items):
             raise UsageError("a name stands in the query more than once", "give each name once")
         methods = self._fixed.get(request.path)
         if methods is None and request.path[:2] == ("v1", "tasks"):
@@ -219,10 +222,10 @@ class ControlApi:
         return methods[request.method]
 
     async def _metrics(self, exchange: Exchange) -> None:
-        from gossipcache.daemon.prometheus import metrics_page
+        from gossipcache.daemon.prometheus import render_metrics
 
         accept = exchange.request.headers.get("accept", "")
-        page, content_type = metrics_page(await self._node.measure(), accept)
+        page, content_type = render_metrics(await self._node.collect_metrics(), accept)
         await exchange.respond(200, page, [("content-type", content_type)])
 
     def _status(self) -> NodeStatus:
@@ -234,7 +237,7 @@ class ControlApi:
         if expect is None:
             members = self._node.members()
         else:
-            members = await self._node.wait_members(expect, timeout_s)
+            members = await self._node.wait_for_members(expect, timeout_s)
         return {"members": members, "problems": self._node.problems()}
 
     async def _invite(
@@ -270,8 +273,8 @@ class ControlApi:
         return {"cid": task.cid, "tag": task.tag}
 
     async def _files(self, task: TaskQuery, timeout_s: float | None = 30) -> tuple[FolderFile, ...]:
-        async with self._node.reader(task, whole=False, timeout_s=timeout_s) as reader:
-            return await reader.files()
+        async with self._node.open_reader(task, prefetch=False, timeout_s=timeout_s) as reader:
+            return await reader.list_files()
 
     async def _pin(self, task: TaskQuery, pinned: bool, user: int | None) -> dict[str, object]:
         await self._node.pin(task, pinned, user)
@@ -280,43 +283,45 @@ class ControlApi:
     async def _import(self, exchange: Exchange) -> None:
         """The content is an open file that comes with the request, or the body."""
         request = exchange.request
-        if request.headers.get("content-type", "").partition(";")[0].strip() == OCTETS:
+        if request.headers.get("content-type", "").partition(";")[0].strip() == OCTET_STREAM_TYPE:
             wanted = _read(ImportRequest, request, request.query)
 
             async def upload(progress: ReportProgress) -> ImportResult:
-                async with aclosing(exchange.body()) as body:
+                async with aclosing(exchange.iter_body()) as body:
                     return await self._node.import_file(wanted, body, progress=progress)
 
-            await exchange.invite_body()
-            return await _finish(exchange, await _with_progress(exchange, upload))
+            await exchange.send_continue()
+            return await _send_result(exchange, await _stream_progress(exchange, upload))
         named = _read(ImportRequest, request, await _values(exchange))
-        async with _taken_file(exchange, named.path) as file:
+        async with _received_file(exchange, named.path) as file:
             if file is None:
-                raise UsageError("no content came", f"send it as {OCTETS}, or an open file with it")
-            result = await _with_progress(
+                raise UsageError(
+                    "no content came", f"send it as {OCTET_STREAM_TYPE}, or an open file with it"
+                )
+            result = await _stream_progress(
                 exchange, lambda progress: self._node.import_file(named, file, progress=progress)
             )
-        await _finish(exchange, result)
+        await _send_result(exchange, result)
 
     async def _fetch(self, exchange: Exchange, wanted: FetchRequest) -> None:
         """Answers with an open file: the caller's own file if the store had no room."""
-        if not exchange.request.is_local:
+        if not exchange.request.is_unix_socket:
             raise NotPermitted(
                 "open files go over the control socket only", "fetch the content itself"
             )
         with ExitStack() as stack:
-            async with _taken_file(exchange, None) as room:
+            async with _received_file(exchange, None) as room:
 
                 async def provide(progress: ReportProgress) -> Provided:
-                    provided = await self._node.provide(wanted, room, progress=progress)
+                    provided = await self._node.open_export(wanted, room, progress=progress)
                     if not provided.content.is_own:
                         stack.callback(provided.content.file.close)
                     return provided
 
-                provided = await _with_progress(exchange, provide)
+                provided = await _stream_progress(exchange, provide)
             content = provided.content
-            file = None if content.is_own else stack.enter_context(_descriptor(content.file))
-            line = json_line({"result": provided.result, "in_room": content.is_own})
+            file = None if content.is_own else stack.enter_context(_as_descriptor(content.file))
+            line = encode_line({"result": provided.result, "in_room": content.is_own})
             await exchange.write(line, file)
         await exchange.finish()
 
@@ -333,11 +338,11 @@ class ControlApi:
             requests.append(_read(ImportRequest, exchange.request, values))
             contents.append(body[end:at])
         verb = partial(self._node.import_files, requests, contents=contents)
-        await exchange.start(200, [NDJSON], in_lines=True)
-        lines = OutcomeLines(exchange.write)
-        await lines.around(verb)
+        await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
+        lines = OutcomeWriter(exchange.write)
+        await lines.run(verb)
         await exchange.write(
-            json_line({"result": {"entries": lines.count, "failed": lines.failed}})
+            encode_line({"result": {"entries": lines.count, "failed": lines.failed}})
         )
         await exchange.finish()
 
@@ -347,12 +352,12 @@ class ControlApi:
         if len(lines) > MAX_TOGETHER:
             raise UsageError(f"the request has {len(lines)} lines", f"send {MAX_TOGETHER} at most")
         wanted = [_read(FetchRequest, exchange.request, _json_object(line)) for line in lines]
-        found = await self._node.provide_small(list(enumerate(wanted)))
-        await exchange.start(200, [NDJSON], in_lines=True)
+        found = await self._node.export_inline(list(enumerate(wanted)))
+        await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
         for number, (data, told) in found.items():
-            line = json_line({"entry": number, "bytes": len(data), "result": told})
+            line = encode_line({"entry": number, "bytes": len(data), "result": told})
             await exchange.write(line + data)
-        await exchange.write(json_line({"result": {"entries": len(found)}}))
+        await exchange.write(encode_line({"result": {"entries": len(found)}}))
         await exchange.finish()
 
     async def _content(
@@ -369,8 +374,8 @@ class ControlApi:
         before. Without `sparse` the node also begins to fetch what is not sent. With `at_once`, a
         framed answer tells only the size if not all of the content is here."""
         with trio.move_on_after(math.inf if timeout_s is None else timeout_s) as limit:
-            async with self._node.reader(
-                task, path=path, whole=not sparse, local=local, timeout_s=timeout_s
+            async with self._node.open_reader(
+                task, path=path, prefetch=not sparse, local=local, timeout_s=timeout_s
             ) as reader:
                 headers, etag = exchange.request.headers, _etag(reader)
                 if headers.get("if-match") not in (None, etag):
@@ -378,13 +383,17 @@ class ControlApi:
                         f"other content stands at {task.cid!r} since its reading began",
                         "read it again",
                     )
-                if headers.get("accept") == FRAMED:
-                    await _send_framed(exchange, reader, only_size=at_once and not reader.is_here)
+                if headers.get("accept") == FRAMED_TYPE:
+                    await _send_framed(exchange, reader, only_size=at_once and not reader.is_cached)
                 else:
                     kind = ("content-type", _MEDIA_TYPES[reader.kind])
-                    told = [kind, _saved_as(task, reader.kind)]
-                    await send_ranged(
-                        exchange, reader.size, etag, told, lambda *at: aclosing(reader.chunks(*at))
+                    told = [kind, _content_disposition(task, reader.kind)]
+                    await send_content(
+                        exchange,
+                        reader.size,
+                        etag,
+                        told,
+                        lambda *at: aclosing(reader.iter_chunks(*at)),
                     )
         if limit.cancelled_caught:
             raise TimedOut(f"the content was not whole after {timeout_s:g} s")
@@ -399,36 +408,36 @@ class ControlApi:
             return result
 
         try:
-            await _finish(exchange, await _with_progress(exchange, drain))
+            await _send_result(exchange, await _stream_progress(exchange, drain))
         finally:
             if is_drained:  # Also if the caller has gone.
                 self._stop()
 
     async def _end(self, exchange: Exchange, if_idle: bool = False, look: bool = False) -> None:
-        stopping = not if_idle or self.requests_running == 1  # this request
+        stopping = not if_idle or self.active_requests == 1  # this request
         answer: dict[str, object] = {"stopping": stopping}
         if look and stopping:
-            answer["only_here"] = await self._node.only_here()
-        await exchange.respond(200, json_line(answer), [JSON])
+            answer["only_here"] = await self._node.find_unreplicated()
+        await exchange.respond(200, encode_line(answer), [JSON_HEADER])
         if stopping:
             self._stop()
 
 
-async def _with_progress(exchange: Exchange, verb: Callable[[ReportProgress], Awaitable[R]]) -> R:
+async def _stream_progress(exchange: Exchange, verb: Callable[[ReportProgress], Awaitable[R]]) -> R:
     """Runs `verb`, and writes lines with its progress."""
-    await exchange.start(200, [NDJSON], in_lines=True)
-    return await ProgressLines(exchange.write).around(verb)
+    await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
+    return await ProgressWriter(exchange.write).run(verb)
 
 
-async def _finish(exchange: Exchange, result: object) -> None:
+async def _send_result(exchange: Exchange, result: object) -> None:
     """Ends an answer in lines with `result`."""
-    await exchange.write(json_line({"result": result}))
+    await exchange.write(encode_line({"result": result}))
     await exchange.finish()
 
 
-def _check_right(request: Request) -> None:
+def _check_right(request: HttpRequest) -> None:
     """Raises `NotPermitted` if this user may not do what the request asks for."""
-    user = _limited_user(request)
+    user = _unprivileged_uid(request)
     if user is None or request.method == "GET":
         return
     what = _ADMINISTRATION.get(request.path)
@@ -442,14 +451,14 @@ def _check_right(request: Request) -> None:
 
 
 @asynccontextmanager
-async def _taken_file(exchange: Exchange, path: PurePath | None) -> AsyncIterator[OsFile | None]:
+async def _received_file(exchange: Exchange, path: PurePath | None) -> AsyncIterator[OsFile | None]:
     """The open file that came with a request. `path`: what the caller calls the file.
 
     The file has to be closed before the request is answered, so that the caller can then unmount
     the disk. The event loop does not touch the file, since a file system of the user can keep each
     call waiting.
     """
-    descriptor = exchange.take_file()
+    descriptor = exchange.take_fd()
     if descriptor is None:
         yield None
         return
@@ -462,11 +471,11 @@ async def _taken_file(exchange: Exchange, path: PurePath | None) -> AsyncIterato
             raise UsageError("the open file is no regular file", "send its content")
         yield file
     finally:
-        await close_aside(file.close)
+        await close_in_thread(file.close)
 
 
 @contextmanager
-def _descriptor(file: DiskFile) -> Iterator[int]:
+def _as_descriptor(file: DiskFile) -> Iterator[int]:
     """A descriptor of `file`, which may be in memory."""
     if (known := file.fileno()) is not None:
         yield known
@@ -477,32 +486,32 @@ def _descriptor(file: DiskFile) -> Iterator[int]:
         yield made.fileno()
 
 
-async def _send_framed(exchange: Exchange, reader: Reader, *, only_size: bool) -> None:
+async def _send_framed(exchange: Exchange, reader: TaskReader, *, only_size: bool) -> None:
     """Sends a line `{"bytes": N, …}` before each N bytes, and a last line with a `result` or an
     `error`. While no bytes come, a line with `waits_for` names the nodes that should give them."""
     start, stop = 0, 0
     if not only_size:
-        wanted = wanted_range(exchange.request, reader.size, _etag(reader))
+        wanted = requested_range(exchange.request, reader.size, _etag(reader))
         start, stop = wanted or (0, reader.size)
-    await exchange.start(200, [("content-type", FRAMED)], in_lines=True)
+    await exchange.start_response(200, [("content-type", FRAMED_TYPE)], is_ndjson=True)
     size, writing = 0, trio.Lock()
 
     async def tell_waits() -> None:
         told = ""
         while True:
-            await trio.sleep(WAITS_INTERVAL_S)
+            await trio.sleep(STALL_REPORT_INTERVAL_S)
             async with writing:
                 if reader.waits_for != told:
                     told = reader.waits_for
-                    await exchange.write(json_line({"waits_for": told}))
+                    await exchange.write(encode_line({"waits_for": told}))
 
     async def send() -> None:
         nonlocal size
-        async with aclosing(reader.chunks(start, stop)) as chunks:
+        async with aclosing(reader.iter_chunks(start, stop)) as chunks:
             async for chunk in chunks:
                 frame = {"bytes": len(chunk), "total": reader.size, "kind": reader.kind}
                 async with writing:
-                    await exchange.write(json_line(frame) + chunk)
+                    await exchange.write(encode_line(frame) + chunk)
                 size += len(chunk)
 
     await run_with_background(tell_waits, send)
@@ -517,17 +526,17 @@ async def _send_framed(exchange: Exchange, reader: Reader, *, only_size: bool) -
         "sources": sources,
         "resumed_bytes": max(0, size - sum(source.size_bytes for source in sources)),
     }
-    await exchange.write(json_line({"result": result}))
+    await exchange.write(encode_line({"result": result}))
     await exchange.finish()
 
 
-def _saved_as(task: TaskQuery, kind: str) -> tuple[str, str]:
+def _content_disposition(task: TaskQuery, kind: str) -> tuple[str, str]:
     """The header by which a browser saves the content, and never shows it (RFC 6266)."""
     name = quote(task.cid.rpartition("/")[2] + (".tar" if kind == "tree" else ""))
     return "content-disposition", f"attachment; filename*=UTF-8''{name}"
 
 
-def _etag(reader: Reader) -> str:
+def _etag(reader: TaskReader) -> str:
     return f'"{reader.digest}"'
 
 
@@ -548,19 +557,23 @@ def _verb(
     """
 
     async def route(exchange: Exchange) -> None:
-        of_node = {"exchange": exchange, "progress": None, "user": _limited_user(exchange.request)}
+        of_node = {
+            "exchange": exchange,
+            "progress": None,
+            "user": _unprivileged_uid(exchange.request),
+        }
         given = _arguments(function, await _values(exchange), {**of_node, **known})
         if "progress" in given:
-            result = await _with_progress(
+            result = await _stream_progress(
                 exchange, lambda progress: function(**given | {"progress": progress})
             )
-            return await _finish(exchange, result)
+            return await _send_result(exchange, result)
         result = function(**given)
         if isawaitable(result):
             result = await result
         if "exchange" not in given:
-            answer = json_line({under: result} if under else result)
-            await exchange.respond(200, answer, [JSON])
+            answer = encode_line({under: result} if under else result)
+            await exchange.respond(200, answer, [JSON_HEADER])
 
     return route
 
@@ -587,9 +600,9 @@ def _json_object(text: bytes) -> dict[str, object]:
     return values
 
 
-def _read(kind: type[R], request: Request, values: Mapping[str, object]) -> R:
+def _read(kind: type[R], request: HttpRequest, values: Mapping[str, object]) -> R:
     """The request of a verb that `values` name."""
-    return kind(**_arguments(kind, values, {"user": _limited_user(request), "needed_by": None}))
+    return kind(**_arguments(kind, values, {"user": _unprivileged_uid(request), "needed_by": None}))
 
 
 def _arguments(
@@ -668,7 +681,7 @@ def _value(parameter: _Parameter, value: object) -> Any:
         if name == "umask":
             return int(msgspec.convert(value, str) or "077", 8) & 0o777
         if kind is int:
-            most = MAX_COPIES if name == "copies" else MAX_NUMBER
+            most = MAX_COPIES if name == "copies" else MAX_INT
             return _whole(value, 0 if name in ("after", "bytes") else 1, most)
         if kind is PurePath:
             return PurePath(msgspec.convert(value, str))
@@ -680,14 +693,14 @@ def _value(parameter: _Parameter, value: object) -> Any:
         raise UsageError(f"{name!r} in the request cannot be used: {error}") from error
 
 
-def _whole(value: object, least: int, most: int = MAX_NUMBER) -> int:
+def _whole(value: object, least: int, most: int = MAX_INT) -> int:
     number = msgspec.convert(value, int, strict=False)
     if not least <= number <= most:
         raise ValueError(f"this is no whole number from {least} to {most}")
     return number
 
 
-def _limited_user(request: Request) -> int | None:
+def _unprivileged_uid(request: HttpRequest) -> int | None:
     """The user who asks; None for the node's own user and root, who have all rights. So does who
     has the token for TCP."""
     return None if request.user in (None, 0, os.geteuid()) else request.user

@@ -40,13 +40,13 @@ _log = logging.getLogger(__name__)
 
 _ADDRESS_ERRORS = frozenset((errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT))
 
-LAG_INTERVAL_S = 0.5
-PRUNE_OUTPUTS_INTERVAL_S = 60.0
-LEAVE_S = 2.0
+LAG_SAMPLE_INTERVAL_S = 0.5
+PRUNE_CHECKOUTS_INTERVAL_S = 60.0
+LEAVE_TIMEOUT_S = 2.0
 """How long an ending node tries to say goodbye to its members."""
 
 
-def check_home(home: Home, settings: Settings) -> Credentials | None:
+def prepare_home(home: Home, settings: Settings) -> Credentials | None:
     """Makes or checks the home, and checks the settings. Returns the cluster of the home."""
     home.prepare()
     home.warn_if_store_is_remote()
@@ -64,7 +64,7 @@ async def running_node(
     `networked=False`: without a network port. The caller must hold the lock of the home. The home
     keeps a port that the system picked for the next start.
     """
-    credentials, identity = check_home(home, settings), Identity(home.node_seed())
+    credentials, identity = prepare_home(home, settings), Identity(home.node_seed())
     if credentials is not None:
         admission = unchecked_admission(credentials.admission)
         if admission is None or admission.node_id != identity.node_id:
@@ -75,10 +75,10 @@ async def running_node(
     config = settings.node_config(home.path, host_name=platform.node(), networked=networked)
     if credentials is not None:
         if not config.roles & set(credentials.roles):
-            wanted, has = ",".join(config.roles), ",".join(credentials.roles)
+            requested, granted = ",".join(config.roles), ",".join(credentials.roles)
             raise NotPermitted(
-                f"the cluster has admitted this node as {has} only, not as {wanted}",
-                f"give --role {has}, or join again by a code of `cluster invite --role {wanted}`",
+                f"the cluster has admitted this node as {granted} only, not as {requested}",
+                f"give --role {granted}, or join again by a code of `cluster invite --role {requested}`",
             )
         config = replace(config, roles=config.roles & set(credentials.roles))
     if config.listen is not None:
@@ -93,53 +93,53 @@ async def running_node(
         try:
             await nursery.start(node.run)
         except OSError as error:
-            raise _cannot_start(config.listen, error) from error
+            raise _translate_start_error(config.listen, error) from error
         if node.port and not settings["listen"].port:
             try:
                 home.write_port(node.port)
             except OSError as error:
                 _log.warning("cannot record the port for the next start: %s", error)
-        nursery.start_soon(_measure_lag, node)
-        prune = partial(_prune_outputs, home, node)
+        nursery.start_soon(_measure_event_loop_lag, node)
+        prune = partial(_prune_checkouts, home, node)
         nursery.start_soon(supervise, node.metrics, "pruning the outputs of get", prune)
         try:
             yield node
         finally:
-            with trio.move_on_after(LEAVE_S, shield=True):
+            with trio.move_on_after(LEAVE_TIMEOUT_S, shield=True):
                 await node.leave()
             nursery.cancel_scope.cancel()
 
 
-async def _measure_lag(node: Node) -> None:
+async def _measure_event_loop_lag(node: Node) -> None:
     """Measures how late the event loop wakes up."""
     while True:
-        wanted_at = trio.current_time() + LAG_INTERVAL_S
-        await trio.sleep_until(wanted_at)
-        node.metrics.observe("event_loop_lag_seconds", trio.current_time() - wanted_at)
+        due_at = trio.current_time() + LAG_SAMPLE_INTERVAL_S
+        await trio.sleep_until(due_at)
+        node.metrics.observe("event_loop_lag_seconds", trio.current_time() - due_at)
 
 
-async def _prune_outputs(home: Home, node: Node) -> None:
+async def _prune_checkouts(home: Home, node: Node) -> None:
     """Prune the `Cache.get` outputs of the node's own user, who may never call again."""
     while True:
-        await trio.sleep(PRUNE_OUTPUTS_INTERVAL_S)
+        await trio.sleep(PRUNE_CHECKOUTS_INTERVAL_S)
         for path in (home.outputs_path, home.outputs_link_path):
-            outputs = KeptOutputs(path)
-            if found := await trio.to_thread.run_sync(outputs.scan, abandon_on_cancel=True):
+            checkouts = KeptOutputs(path)
+            if found := await trio.to_thread.run_sync(checkouts.scan, abandon_on_cancel=True):
                 store = await node.look_up(list_task_ids(found))
-                await trio.to_thread.run_sync(outputs.prune, found, store, abandon_on_cancel=True)
+                await trio.to_thread.run_sync(checkouts.prune, found, store, abandon_on_cancel=True)
 
 
 async def _reuse_port(home: Home, listen: Address) -> Address:
     """Replace port 0 in `listen` with the port that was picked last time, if that one is free."""
     if listen.port or not (port := home.read_port()):
         return listen
-    if await _is_taken(replace(listen, port=port)):
+    if await _is_address_in_use(replace(listen, port=port)):
         _log.warning("port %d is in use by another program, so picking a new one", port)
         return listen
     return replace(listen, port=port)
 
 
-async def _is_taken(address: Address) -> bool:
+async def _is_address_in_use(address: Address) -> bool:
     """Whether another program listens on `address`."""
     try:
         port = await TrioNetwork().bind(address)
@@ -149,7 +149,7 @@ async def _is_taken(address: Address) -> bool:
     return False
 
 
-def _cannot_start(listen: Address | None, error: OSError) -> GossipcacheError:
+def _translate_start_error(listen: Address | None, error: OSError) -> GossipcacheError:
     if isinstance(error, PermissionError) and not error.filename:
         return NotPermitted(f"may not listen on {listen}", "use a port from 1024")
     if error.errno == errno.EADDRNOTAVAIL:
@@ -190,25 +190,29 @@ async def open_node(
     """
     from gossipcache.client.async_cache import AsyncCache  # the node process needs no client
 
-    place = home_of(home)
+    node_home = home_of(home)
     flags = {"listen": listen, "join": join, "name": name, **(settings or {})}
-    resolved = read_settings(place, flags)
-    place.prepare()
+    resolved = read_settings(node_home, flags)
+    node_home.prepare()
     try:
-        with place.locked():
+        with node_home.locked():
             with suppress(OSError):  # on a full disk
-                place.write_running(RunningNode(os.getpid(), "embedded", "", resolved.to_json()))
+                node_home.write_running(
+                    RunningNode(os.getpid(), "embedded", "", resolved.to_json())
+                )
             networked = resolved.names_cluster
             async with (
-                running_node(place, resolved, networked=networked) as node,
+                running_node(node_home, resolved, networked=networked) as node,
                 trio.open_nursery() as nursery,
             ):
-                await nursery.start(ControlServer(place, node, _refuse_end).serve, None)
-                yield AsyncCache(place.path, start=False)
+                await nursery.start(
+                    ControlServer(node_home, node, _ignore_stop_request).serve, None
+                )
+                yield AsyncCache(node_home.path, start=False)
                 nursery.cancel_scope.cancel()
     except BaseExceptionGroup as group:
         raise only_error(group) from None
 
 
-def _refuse_end() -> None:
+def _ignore_stop_request() -> None:
     _log.warning("this node ends with the program that runs it")

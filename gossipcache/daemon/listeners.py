@@ -23,29 +23,29 @@ from gossipcache.errors import NotPermitted, TaskNotFound, UsageError
 from gossipcache.gateway.auth import Right, check_token_length, has_credentials, read_tokens
 from gossipcache.home.directory import Home, socket_name
 from gossipcache.httpd.cross_site import check_host, check_same_origin
-from gossipcache.httpd.server import Exchange, HttpServer, Request
+from gossipcache.httpd.server import Exchange, HttpRequest, HttpServer
 from gossipcache.model.config import GatewayConfig
 from gossipcache.model.ids import Address
-from gossipcache.node.audit import caller
+from gossipcache.node.audit import current_user
 from gossipcache.node.node import Node
 
-BACKLOG = 1024
-OWN_MODE = 0o600
-SHARED_MODE = 0o660
+LISTEN_BACKLOG = 1024
+PRIVATE_SOCKET_MODE = 0o600
+SHARED_SOCKET_MODE = 0o660
 MAX_LOCAL_CONNECTIONS = 1024
-SHARING_USERS = 4
+SHARED_SOCKET_LIMIT_DIVISOR = 4
 """Each user of the shared socket may have this part of `MAX_LOCAL_CONNECTIONS`."""
 PUBLIC_PATHS = {("metrics",), ("health",)}
 """What `--metrics` serves."""
-FIRST_REQUEST_S = 30.0
+FIRST_REQUEST_WAIT_S = 30.0
 """A lone node waits at least this long for its first request."""
 PROBE_TIMEOUT_S = 1.0
-LAST_CALLS_S = 0.5
+LATE_REQUEST_GRACE_S = 0.5
 """How long a command may take from its connection to its request."""
 
 
 @dataclass(frozen=True, slots=True)
-class HttpPort:
+class TcpEndpoint:
     """The TCP address of the control API, and its token."""
 
     address: Address
@@ -68,7 +68,7 @@ class ControlServer:
 
     async def serve(
         self,
-        http: HttpPort | None,
+        http: TcpEndpoint | None,
         shared: Path | None = None,
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
@@ -79,12 +79,12 @@ class ControlServer:
             async with trio.open_nursery() as nursery:
                 if http is not None:
                     await self._start_tcp(nursery, http)
-                most = _max_local_connections()
+                max_connections = _max_local_connections()
                 if shared is not None:
-                    each = max(1, most // SHARING_USERS)
-                    await self._start_unix(nursery, _listen_shared(shared), each)
-                own = _listen_unix(self._home.new_control_path(), OWN_MODE)
-                await self._start_unix(nursery, own, most)
+                    max_per_user = max(1, max_connections // SHARED_SOCKET_LIMIT_DIVISOR)
+                    await self._start_unix(nursery, _listen_shared(shared), max_per_user)
+                private = _listen_unix(self._home.new_control_path(), PRIVATE_SOCKET_MODE)
+                await self._start_unix(nursery, private, max_connections)
                 task_status.started()
         finally:
             # The shared socket stays, so that clients wait for the next start (`launch`).
@@ -95,39 +95,39 @@ class ControlServer:
         self, nursery: trio.Nursery, listener: trio.SocketListener, max_connections: int
     ) -> None:
         """Serves a socket. `max_connections`: for each user."""
-        server = HttpServer(self.api.handle, self.api.fail, max_connections)
-        await nursery.start(partial(server.serve, listener, is_local=True))
+        server = HttpServer(self.api.handle, self.api.send_error, max_connections)
+        await nursery.start(partial(server.serve, listener, is_unix_socket=True))
 
     async def wait_idle(self, idle_s: float) -> None:
         """Returns when no request has run for `idle_s` seconds."""
-        with trio.move_on_after(FIRST_REQUEST_S):
+        with trio.move_on_after(FIRST_REQUEST_WAIT_S):
             await self.api.called.wait()
         while True:
             if self.api.requests_running:
                 self.api.last_request = trio.current_time()
-            end = self.api.last_request + idle_s
-            if trio.current_time() >= end:
+            deadline = self.api.last_request + idle_s
+            if trio.current_time() >= deadline:
                 return
-            await trio.sleep_until(end)
+            await trio.sleep_until(deadline)
 
-    async def is_forgotten(self) -> bool:
+    async def try_retire_socket(self) -> bool:
         """Hides the socket, so that new commands start another node. Waits for commands that had
         found the socket before: if one of them calls, shows the socket again and returns False."""
-        shown, called = self._home.control_path, trio.Event()
-        hidden = shown.with_name(f"{shown.name}.old")
-        self.api.called = called
+        path, request_received = self._home.control_path, trio.Event()
+        hidden = path.with_name(f"{path.name}.old")
+        self.api.called = request_received
         with suppress(OSError):
-            shown.replace(hidden)
+            path.replace(hidden)
         try:
-            with trio.move_on_after(LAST_CALLS_S):
-                await called.wait()
+            with trio.move_on_after(LATE_REQUEST_GRACE_S):
+                await request_received.wait()
         finally:
             with suppress(OSError):
-                if called.is_set():
-                    hidden.replace(shown)
+                if request_received.is_set():
+                    hidden.replace(path)
                 else:
                     hidden.unlink()
-        return not called.is_set()
+        return not request_received.is_set()
 
     async def serve_metrics(
         self, address: Address, *, task_status: trio.TaskStatus[Address]
@@ -136,7 +136,7 @@ class ControlServer:
         Started with the address. Raises `UsageError` if `address` cannot be had."""
         listener, address = await _listen_tcp(address, "--metrics")
 
-        async def answer(exchange: Exchange) -> None:
+        async def handle(exchange: Exchange) -> None:
             if address.is_loopback:  # Elsewhere, Prometheus may use any name of this machine.
                 check_host(exchange.request, address)
             check_same_origin(exchange.request, allow_links=True)
@@ -145,29 +145,29 @@ class ControlServer:
             await self.api.handle(exchange)
 
         async with trio.open_nursery() as nursery:
-            server = HttpServer(answer, self.api.fail)
-            await nursery.start(partial(server.serve, listener, is_local=False))
+            server = HttpServer(handle, self.api.send_error)
+            await nursery.start(partial(server.serve, listener, is_unix_socket=False))
             task_status.started(address)
 
-    async def _start_tcp(self, nursery: trio.Nursery, http: HttpPort) -> None:
+    async def _start_tcp(self, nursery: trio.Nursery, http: TcpEndpoint) -> None:
         check_token_length(http.token, str(self._home.token_path))
         listener, address = await _listen_tcp(http.address, "--http")
         self.http_address = address
-        gate = TokenGate(http.token, address)
+        guard = TcpRequestGuard(http.token, address)
 
-        async def guarded(exchange: Exchange) -> None:
+        async def handle(exchange: Exchange) -> None:
             request = exchange.request
             if request.path == ("health",):  # It needs no token, so it must not take a slot.
-                gate.check(request)
+                guard.check(request)
             else:
                 await exchange.authenticate(
-                    partial(gate.check, request), has_credentials=has_credentials(request)
+                    partial(guard.check, request), has_credentials=has_credentials(request)
                 )
-            caller.set("http")
+            current_user.set("http")
             await self.api.handle(exchange)
 
-        remote = HttpServer(guarded, self.api.fail)
-        await nursery.start(partial(remote.serve, listener, is_local=False))
+        server = HttpServer(handle, self.api.send_error)
+        await nursery.start(partial(server.serve, listener, is_unix_socket=False))
 
 
 def _max_local_connections() -> int:
@@ -192,7 +192,7 @@ def _listen_shared(path: Path) -> trio.SocketListener:
                     "end that node first, or give another --shared-socket",
                 )
             path.unlink()
-        listener = _listen_unix(path, SHARED_MODE)
+        listener = _listen_unix(path, SHARED_SOCKET_MODE)
         with suppress(PermissionError):  # This user is not in the group.
             os.chown(path, -1, path.parent.stat().st_gid)
     except OSError as error:
@@ -204,23 +204,23 @@ def _listen_shared(path: Path) -> trio.SocketListener:
 
 
 def _listen_unix(path: Path, mode: int) -> trio.SocketListener:
-    listening = socket.socket(socket.AF_UNIX)
+    sock = socket.socket(socket.AF_UNIX)
     try:
         with socket_name(path) as name:
-            listening.bind(name)
+            sock.bind(name)
         os.chmod(path, mode)
-        listening.listen(BACKLOG)
+        sock.listen(LISTEN_BACKLOG)
     except BaseException:
-        listening.close()
+        sock.close()
         raise
-    return trio.SocketListener(trio.socket.from_stdlib_socket(listening))
+    return trio.SocketListener(trio.socket.from_stdlib_socket(sock))
 
 
 async def serve_gateway(
     node: Node,
     api: ControlApi,
     config: GatewayConfig,
-    is_shared: bool,
+    is_multi_user: bool,
     *,
     task_status: trio.TaskStatus[Address],
 ) -> None:
@@ -232,20 +232,20 @@ async def serve_gateway(
     from gossipcache.gateway.server import Gateway
 
     assert config.listen is not None
-    caller.set("gateway")
-    tokens = None if config.tokens is None else _read_tokens(config.tokens)
-    tls = read_certificate(config.cert, config.key)
+    current_user.set("gateway")
+    tokens = None if config.tokens is None else _load_tokens(config.tokens)
+    tls = load_tls_context(config.cert, config.key)
     listener, address = await _listen_tcp(config.listen, "--gateway")
-    console = {"ui": partial(Console, api, is_shared)}
+    console = {"ui": partial(Console, api, is_multi_user)}
     gateway = Gateway(node, address, tokens, config.copies, console)
     async with trio.open_nursery() as nursery:
         await nursery.start(gateway.run)
         server = HttpServer(gateway.answer, gateway.fail, tls=tls)
-        await nursery.start(partial(server.serve, listener, is_local=False))
+        await nursery.start(partial(server.serve, listener, is_unix_socket=False))
         task_status.started(address)
 
 
-def _read_tokens(path: str) -> tuple[tuple[Right, str], ...]:
+def _load_tokens(path: str) -> tuple[tuple[Right, str], ...]:
     try:
         with open(path) as file:
             mode, text = os.fstat(file.fileno()).st_mode, file.read()
@@ -265,7 +265,7 @@ def _read_tokens(path: str) -> tuple[tuple[Right, str], ...]:
     return read_tokens(text, path)
 
 
-def read_certificate(cert: str | None, key: str | None) -> ssl.SSLContext | None:
+def load_tls_context(cert: str | None, key: str | None) -> ssl.SSLContext | None:
     """What TLS needs to serve with the certificate in these files. None: there is none. Raises
     `UsageError`."""
     if cert is None:
@@ -304,7 +304,7 @@ async def _listen_tcp(address: Address, flag: str) -> tuple[trio.SocketListener,
     return listener, Address(address.host, int(listener.socket.getsockname()[1]))
 
 
-class TokenGate:
+class TcpRequestGuard:
     """Checks requests that came over TCP at `address`: their token, Host and Origin (against DNS
     rebinding)."""
 
@@ -312,13 +312,13 @@ class TokenGate:
         self._token = token.encode()
         self._address = address
 
-    def check(self, request: Request) -> None:
+    def check(self, request: HttpRequest) -> None:
         """Raises `NotPermitted` unless the request may be served."""
         check_host(request, self._address)
         check_same_origin(request)
-        scheme, _, given = request.headers.get("authorization", "").partition(" ")
-        right = hmac.compare_digest(given.strip().encode(), self._token)
-        if request.path != ("health",) and not (scheme.lower() == "bearer" and right):
+        scheme, _, token = request.headers.get("authorization", "").partition(" ")
+        token_matches = hmac.compare_digest(token.strip().encode(), self._token)
+        if request.path != ("health",) and not (scheme.lower() == "bearer" and token_matches):
             raise NotPermitted(
                 "the request carries no valid token",
                 "send `Authorization: Bearer TOKEN`; the token is in HOME/http.token",

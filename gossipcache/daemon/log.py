@@ -32,21 +32,21 @@ from gossipcache.home.directory import open_own
 LogFormat = Literal["human", "json"]
 
 STDOUT, STDERR = 1, 2
-MAX_WAITING_BYTES = 2**20
+MAX_QUEUED_BYTES = 2**20
 """If more bytes wait to be written, further lines are dropped."""
-MAX_ALIKE = 1000
+MAX_EVENTS_PER_CALL_SITE = 1000
 """Most events from one line of the program within an hour. Otherwise another node could fill the
 disk, for example by joining and leaving again and again."""
-HOUR_S = 3600.0
-REPEATED_S = 60.0
+RATE_LIMIT_WINDOW_S = 3600.0
+DEDUP_WINDOW_S = 60.0
 """An event that comes again within this time is only counted."""
 MAX_FILE_BYTES = 16 * 2**20
-KEPT_FILES = 4
+BACKUP_COUNT = 4
 """The old files `node.log.1` to `node.log.4` are kept."""
-AUDIT = "gossipcache.audit"
-_NO_ERROR = {"args": None, "exc_info": None, "exc_text": None}
-RETRY_S = 1.0
-LAST_WORDS_S = 1.0
+AUDIT_LOGGER = "gossipcache.audit"
+_WITHOUT_EXCEPTION = {"args": None, "exc_info": None, "exc_text": None}
+WRITE_RETRY_INTERVAL_S = 1.0
+FLUSH_TIMEOUT_S = 1.0
 """How long an ending process waits for its last lines."""
 
 
@@ -55,13 +55,15 @@ class HumanFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """One event; an exception's traceback follows on indented lines."""
-        fields = "".join(f" {name}={quoted(value)}" for name, value in _fields(record).items())
+        fields = "".join(
+            f" {name}={quote_logfmt(value)}" for name, value in _fields(record).items()
+        )
         line = (
             f"{_timestamp(record)} {record.levelname.lower():7} {_module(record)}:"
-            f" {_one_line(record.getMessage())}{fields}"
+            f" {_escape_unprintable(record.getMessage())}{fields}"
         )
         trace = self.formatException(record.exc_info).splitlines() if record.exc_info else ()
-        return "\n    ".join((line, *map(_one_line, trace)))
+        return "\n    ".join((line, *map(_escape_unprintable, trace)))
 
 
 class JsonFormatter(logging.Formatter):
@@ -77,7 +79,7 @@ class JsonFormatter(logging.Formatter):
         }
         if record.exc_info:
             fixed["exception"] = self.formatException(record.exc_info)
-        return json.dumps({**_fields(record), **fixed}, default=_shown)
+        return json.dumps({**_fields(record), **fixed}, default=_stringify)
 
 
 class LineWriter:
@@ -90,18 +92,18 @@ class LineWriter:
     def __init__(
         self,
         descriptor: int,
-        lost: Callable[[int], str] = "{} lines were lost".format,
+        format_dropped: Callable[[int], str] = "{} lines were lost".format,
         path: Path | None = None,
     ) -> None:
         """`lost` makes the line that reports dropped lines. `path`: the file behind `descriptor`,
         if the writer should begin a new one when it is long, or was renamed."""
         self._descriptor = descriptor
-        self._lost = lost
+        self._format_dropped = format_dropped
         self._path = path
         self._changed = threading.Condition()
-        self._waiting: deque[bytes] = deque()
-        self._waiting_bytes = 0
-        self._lost_count = 0
+        self._queue: deque[bytes] = deque()
+        self._queued_bytes = 0
+        self._dropped_count = 0
         self._is_idle = True
         self._is_failing = False
         threading.Thread(target=self._run, name="log", daemon=True).start()
@@ -110,19 +112,19 @@ class LineWriter:
         """Queues `line`. If too much waits already, drops and counts it."""
         data = line.encode(errors="backslashreplace") + b"\n"
         with self._changed:
-            is_full = self._waiting_bytes + len(data) > MAX_WAITING_BYTES
-            if self._lost_count or (self._waiting and is_full):
-                self._lost_count += 1
+            is_full = self._queued_bytes + len(data) > MAX_QUEUED_BYTES
+            if self._dropped_count or (self._queue and is_full):
+                self._dropped_count += 1
                 return
-            self._waiting.append(data)
-            self._waiting_bytes += len(data)
+            self._queue.append(data)
+            self._queued_bytes += len(data)
             self._changed.notify_all()
 
-    def flush(self, timeout_s: float = LAST_WORDS_S) -> None:
+    def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> None:
         """Returns when all lines are written, cannot be written now, or the time is over."""
         with self._changed:
             self._changed.wait_for(
-                lambda: self._is_failing or (self._is_idle and not self._waiting), timeout_s
+                lambda: self._is_failing or (self._is_idle and not self._queue), timeout_s
             )
 
     def _run(self) -> None:
@@ -130,14 +132,14 @@ class LineWriter:
             with self._changed:
                 self._is_idle = True
                 self._changed.notify_all()
-                self._changed.wait_for(lambda: bool(self._waiting))
+                self._changed.wait_for(lambda: bool(self._queue))
                 self._is_idle = False
-                data = b"".join(self._waiting)
-                self._waiting.clear()
-                self._waiting_bytes = 0
-                if self._lost_count:
-                    data += self._lost(self._lost_count).encode() + b"\n"
-                    self._lost_count = 0
+                data = b"".join(self._queue)
+                self._queue.clear()
+                self._queued_bytes = 0
+                if self._dropped_count:
+                    data += self._format_dropped(self._dropped_count).encode() + b"\n"
+                    self._dropped_count = 0
             if self._path is not None:
                 with suppress(OSError):  # Then the old file goes on.
                     self._rotate(self._path)
@@ -145,11 +147,11 @@ class LineWriter:
 
     def _rotate(self, path: Path) -> None:
         """Begins a new file if the present one is long, or is not at `path` any more."""
-        ours = os.fstat(self._descriptor)
-        if path.exists() and os.path.samestat(ours, path.stat()):
-            if ours.st_size < MAX_FILE_BYTES:
+        current = os.fstat(self._descriptor)
+        if path.exists() and os.path.samestat(current, path.stat()):
+            if current.st_size < MAX_FILE_BYTES:
                 return
-            for number in range(KEPT_FILES - 1, 0, -1):
+            for number in range(BACKUP_COUNT - 1, 0, -1):
                 with suppress(FileNotFoundError):
                     os.replace(f"{path}.{number}", f"{path}.{number + 1}")
             os.replace(path, f"{path}.1")
@@ -163,16 +165,16 @@ class LineWriter:
                 data = data[os.write(self._descriptor, data) :]
                 self._is_failing = False
             except BlockingIOError:  # somebody else made the descriptor non-blocking
-                select.select([], [self._descriptor], [], RETRY_S)
+                select.select([], [self._descriptor], [], WRITE_RETRY_INTERVAL_S)
             except OSError:
                 with self._changed:
                     self._is_failing = True
                     self._changed.notify_all()
-                time.sleep(RETRY_S)
+                time.sleep(WRITE_RETRY_INTERVAL_S)
 
 
 @dataclass(slots=True)
-class _Repeated:
+class _RepeatedEvent:
     """An event that was written at `since`, and how often it has come since then."""
 
     since: float
@@ -186,45 +188,47 @@ class _LogHandler(logging.Handler):
     def __init__(self, descriptor: int, formatter: logging.Formatter, path: Path | None) -> None:
         super().__init__()
         self.setFormatter(formatter)
-        self._writer = LineWriter(descriptor, self._lost, path)
+        self._writer = LineWriter(descriptor, self._format_dropped, path)
         self._counts: Counter[tuple[str, int]] = Counter()
         """The events of this hour, by the line of the program that they come from."""
-        self._hour_ends = 0.0
-        self._repeated: dict[tuple[str, int, str, str], _Repeated] = {}
+        self._window_end = 0.0
+        self._repeated: dict[tuple[str, int, str, str], _RepeatedEvent] = {}
         """The events of the last minute, the oldest first."""
 
     def emit(self, record: logging.LogRecord) -> None:
         """Never waits."""
-        if record.name == AUDIT:
+        if record.name == AUDIT_LOGGER:
             self._writer.put(self.format(record))
             return
-        self._sum_up(record.created)
+        self._emit_repeat_summaries(record.created)
         message, fields = record.getMessage(), _fields(record)
         error = record.exc_info[1] if record.exc_info else None
         event = record.pathname, record.lineno, message, repr((fields, error))
         if (repeated := self._repeated.get(event)) is not None:
             repeated.count += 1
-            told = {"msg": message, "fields": {**fields, "repeated": repeated.count}}
+            summary = {"msg": message, "fields": {**fields, "repeated": repeated.count}}
             # Without the exception, which would keep the local variables of all functions alive.
-            repeated.last = logging.makeLogRecord(vars(record) | _NO_ERROR | told)
+            repeated.last = logging.makeLogRecord(vars(record) | _WITHOUT_EXCEPTION | summary)
             return
-        if not self._hour_ends - HOUR_S <= record.created < self._hour_ends:
+        if not self._window_end - RATE_LIMIT_WINDOW_S <= record.created < self._window_end:
             self._counts.clear()
-            self._hour_ends = record.created + HOUR_S
-        place = record.pathname, record.lineno
-        self._counts[place] += 1
-        if self._counts[place] <= MAX_ALIKE:
-            self._repeated[event] = _Repeated(record.created)
+            self._window_end = record.created + RATE_LIMIT_WINDOW_S
+        call_site = record.pathname, record.lineno
+        self._counts[call_site] += 1
+        if self._counts[call_site] <= MAX_EVENTS_PER_CALL_SITE:
+            self._repeated[event] = _RepeatedEvent(record.created)
             self._writer.put(self.format(record))
-        if self._counts[place] == MAX_ALIKE:
-            self._writer.put(self._note("more events like the last one are left out for an hour"))
+        if self._counts[call_site] == MAX_EVENTS_PER_CALL_SITE:
+            self._writer.put(
+                self._format_warning("more events like the last one are left out for an hour")
+            )
 
-    def _sum_up(self, now: float) -> None:
+    def _emit_repeat_summaries(self, now: float) -> None:
         """Writes each event that was repeated once more, if its minute is over at `now`. Does not
         trust the clock to go forward."""
         while self._repeated:
             event, oldest = next(iter(self._repeated.items()))
-            if oldest.since <= now < oldest.since + REPEATED_S:
+            if oldest.since <= now < oldest.since + DEDUP_WINDOW_S:
                 return
             del self._repeated[event]
             if oldest.last is not None:
@@ -232,18 +236,20 @@ class _LogHandler(logging.Handler):
 
     def flush(self) -> None:
         """Waits a moment for the last lines; Python calls this when the process ends."""
-        self._sum_up(math.inf)
+        self._emit_repeat_summaries(math.inf)
         self._writer.flush()
 
-    def _lost(self, count: int) -> str:
-        return self._note(f"{count} events are missing here: the log could not be written")
+    def _format_dropped(self, count: int) -> str:
+        return self._format_warning(
+            f"{count} events are missing here: the log could not be written"
+        )
 
-    def _note(self, event: str) -> str:
+    def _format_warning(self, event: str) -> str:
         name, level = "gossipcache.log", logging.WARNING
         return self.format(logging.LogRecord(name, level, __file__, 0, event, None, None))
 
 
-def configure_log(
+def configure_logging(
     level: str, log_format: LogFormat, descriptor: int = STDERR, path: Path | None = None
 ) -> None:
     """Sends the log of this package, from `level` on, to `descriptor`. The same for errors that
@@ -254,7 +260,7 @@ def configure_log(
     logger.setLevel(level.upper())
     logger.propagate = False
     sys.unraisablehook = _log_unraisable
-    threading.excepthook = _log_of_thread
+    threading.excepthook = _log_thread_exception
 
 
 def flush_log() -> None:
@@ -269,7 +275,7 @@ def _log_unraisable(error: sys.UnraisableHookArgs) -> None:
     )
 
 
-def _log_of_thread(error: threading.ExceptHookArgs) -> None:
+def _log_thread_exception(error: threading.ExceptHookArgs) -> None:
     logging.getLogger("gossipcache.daemon").error("a thread failed", exc_info=error.exc_value)
 
 
@@ -279,28 +285,28 @@ def _fields(record: logging.LogRecord) -> dict[str, object]:
 
 
 def _timestamp(record: logging.LogRecord) -> str:
-    whole = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
-    return f"{whole}.{int(record.msecs):03d}Z"
+    seconds = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
+    return f"{seconds}.{int(record.msecs):03d}Z"
 
 
 def _module(record: logging.LogRecord) -> str:
     return record.name.removeprefix("gossipcache.")
 
 
-def _shown(value: object) -> str:
-    return value.hex() if isinstance(value, bytes) else _one_line(str(value))
+def _stringify(value: object) -> str:
+    return value.hex() if isinstance(value, bytes) else _escape_unprintable(str(value))
 
 
-def quoted(value: object) -> str:
+def quote_logfmt(value: object) -> str:
     """A value in logfmt. One with a space, a quote or `=` stands in quotes."""
-    text = _shown(value)
+    text = _stringify(value)
     if text and not set(text) & set(' "='):
         return text
     escaped = text.replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"'
 
 
-def _one_line(text: str) -> str:
+def _escape_unprintable(text: str) -> str:
     """Escapes line breaks, so that text from other nodes cannot forge log lines."""
     if text.isprintable():
         return text

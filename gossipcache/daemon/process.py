@@ -23,9 +23,9 @@ import trio
 
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import Report, read_settings
-from gossipcache.daemon.embedded import check_home, running_node
-from gossipcache.daemon.listeners import ControlServer, HttpPort, serve_gateway
-from gossipcache.daemon.log import STDOUT, LineWriter, configure_log, flush_log, quoted
+from gossipcache.daemon.embedded import prepare_home, running_node
+from gossipcache.daemon.listeners import ControlServer, TcpEndpoint, serve_gateway
+from gossipcache.daemon.log import STDOUT, LineWriter, configure_logging, flush_log, quote_logfmt
 from gossipcache.errors import GossipcacheError, HomeInUse
 from gossipcache.home.directory import Home, RunMode, RunningNode
 from gossipcache.home.settings import Settings
@@ -33,18 +33,18 @@ from gossipcache.node.node import Node
 from gossipcache.system.concurrency import only_error, run_and_log_errors, supervise
 from gossipcache.system.daemonize import allow_many_files, lasting_limits, leave_caller
 
-END_WITHIN_S = 4.5
+FORCE_EXIT_TIMEOUT_S = 4.5
 """After this long an end that was asked for is forced; what is on disk stands in any case."""
-TAKEOVER_S = 10.0
-FIRST_CALLS_S = 0.5
+TAKEOVER_TIMEOUT_S = 10.0
+JOIN_WARNING_DELAY_S = 0.5
 """If no node to join has answered by then, the log says so."""
-JOIN_WITHIN_S = 2.5
+JOIN_WAIT_S = 2.5
 """The ready line waits so long for a node that tries to join; the node serves meanwhile."""
 GC_THRESHOLDS = (20_000, 20, 20)
 """Garbage is looked for less often than usual, since most of what is made lives on or goes at once:
 with the usual ones that was a twentieth of the CPU of many small imports."""
 
-HEAPS = 2
+MALLOC_ARENAS = 2
 """All threads share so many heaps. By itself, the C library (glibc) makes up to eight for each
 processor. What is free in one heap is no room for the others, so nodes grew for hours."""
 _M_ARENA_MAX = -8  # mallopt(3)
@@ -58,20 +58,20 @@ OnReady = Callable[[str], None]
 
 def run_foreground(home: Home, flags: dict[str, object]) -> None:
     """Runs a node until it is told to stop; prints its ready line on stdout."""
-    settings = _prepared(home, flags)
+    settings = _load_settings_and_configure_logging(home, flags)
     stdout = LineWriter(STDOUT)
 
-    def tell(ready: str) -> None:
+    def report_ready(ready: str) -> None:
         stdout.put(ready)
-        _tell_service_manager()
+        _notify_systemd()
 
     try:
-        run_process(home, settings, "foreground", tell)
+        run_process(home, settings, "foreground", report_ready)
     finally:
         stdout.flush()
 
 
-def _tell_service_manager() -> None:
+def _notify_systemd() -> None:
     """Tells systemd that the service is ready: sd_notify(3), for a unit with `Type=notify`."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if address:
@@ -80,10 +80,12 @@ def _tell_service_manager() -> None:
             manager.send(b"READY=1")
 
 
-def _prepared(home: Home, flags: dict[str, object], log_path: Path | None = None) -> Settings:
+def _load_settings_and_configure_logging(
+    home: Home, flags: dict[str, object], log_path: Path | None = None
+) -> Settings:
     """The settings, once the log works by them. `log_path`: the file that standard error is."""
     settings = read_settings(home, flags)
-    configure_log(settings["log_level"], settings["log_format"], path=log_path)
+    configure_logging(settings["log_level"], settings["log_format"], path=log_path)
     if settings.warning:
         _log.warning(settings.warning)
     return settings
@@ -97,7 +99,7 @@ def run_process(home: Home, settings: Settings, mode: RunMode, on_ready: OnReady
     os.umask(0o077)
     gc.set_threshold(*GC_THRESHOLDS)
     with suppress(AttributeError):  # another C library
-        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, HEAPS)
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, MALLOC_ARENAS)
     allow_many_files()
     limits = lasting_limits()
     if mode == "foreground":
@@ -108,9 +110,9 @@ def run_process(home: Home, settings: Settings, mode: RunMode, on_ready: OnReady
             " can raise them: start the node from another shell",
             extra={"fields": limits},
         )
-    check_home(home, settings)
+    prepare_home(home, settings)
     if mode != "auto":
-        take_over(home)
+        stop_autostarted_node(home)
     with home.locked():
         try:
             trio.run(partial(_serve, home, settings, mode, on_ready, limits))
@@ -118,7 +120,7 @@ def run_process(home: Home, settings: Settings, mode: RunMode, on_ready: OnReady
             raise only_error(group) from None
 
 
-def take_over(home: Home) -> None:
+def stop_autostarted_node(home: Home) -> None:
     """Ends the auto-started node on `home`, if one runs."""
     home.check_host()
     running = home.running()
@@ -126,8 +128,8 @@ def take_over(home: Home) -> None:
         return
     _log.info("taking over from an auto-started node", extra={"fields": {"pid": running.pid}})
     with suppress(GossipcacheError):
-        ControlClient(Home(home.path)).call("POST", "/v1/stop", timeout_s=TAKEOVER_S)
-    if not home.wait_free(TAKEOVER_S):
+        ControlClient(Home(home.path)).call("POST", "/v1/stop", timeout_s=TAKEOVER_TIMEOUT_S)
+    if not home.wait_free(TAKEOVER_TIMEOUT_S):
         raise HomeInUse(f"the auto-started node {running.pid} on {home.path} does not end")
 
 
@@ -137,7 +139,7 @@ async def _serve(
     stopping, serving = trio.Event(), trio.Event()
     async with trio.open_nursery() as outer:
         await outer.start(_watch_signals, stopping)
-        outer.start_soon(_end_in_time, stopping, serving, outer.cancel_scope)
+        outer.start_soon(_enforce_shutdown_deadline, stopping, serving, outer.cancel_scope)
         async with (
             running_node(
                 home, settings, networked=mode != "auto" or settings.names_cluster
@@ -146,7 +148,9 @@ async def _serve(
         ):
             control = ControlServer(home, node, stopping.set, limits)
             shared = settings["shared_socket"]
-            await nursery.start(control.serve, _http_port(home, settings), shared and Path(shared))
+            await nursery.start(
+                control.serve, _tcp_endpoint(home, settings), shared and Path(shared)
+            )
             gateway = node.services.config.gateway
             gateway_address = None
             if gateway.listen is not None:
@@ -156,7 +160,7 @@ async def _serve(
             if settings["metrics"] is not None:
                 serve = partial(control.serve_metrics, settings["metrics"])
                 metrics_address = await nursery.start(serve)
-            ready = _ready_line(
+            ready = _format_ready_line(
                 node=node.node_id.hex(),
                 name=node.status().name,
                 listen=node.address or "none",
@@ -174,25 +178,25 @@ async def _serve(
             serving.set()
             fields = {"node": node.node_id, "listen": node.address}
             _log.info("ready", extra={"fields": fields})
-            tell = partial(_tell_ready, node, ready, on_ready)
+            report_ready = partial(_report_ready, node, ready, on_ready)
             nursery.start_soon(
-                run_and_log_errors, node.metrics, "telling that the node is ready", tell
+                run_and_log_errors, node.metrics, "telling that the node is ready", report_ready
             )
             if mode == "auto" and not settings.has_listeners:
-                nursery.start_soon(_end_when_idle, control, settings["idle_end_s"], stopping)
+                nursery.start_soon(_stop_when_idle, control, settings["idle_end_s"], stopping)
             await stopping.wait()
             _log.info("stopping")
             nursery.cancel_scope.cancel()
         outer.cancel_scope.cancel()
 
 
-async def _tell_ready(node: Node, ready: str, on_ready: OnReady) -> None:
+async def _report_ready(node: Node, ready: str, on_ready: OnReady) -> None:
     """Waits a moment for the cluster, so that whoever started the node hears how joining went."""
-    await node.wait_settled(FIRST_CALLS_S)
+    await node.wait_for_join(JOIN_WARNING_DELAY_S)
     if not node.services.membership.settled.is_set():
         for problem in node.problems():
             _log.info(problem.message)
-        await node.wait_settled(JOIN_WITHIN_S - FIRST_CALLS_S)
+        await node.wait_for_join(JOIN_WAIT_S - JOIN_WARNING_DELAY_S)
     on_ready(ready)
 
 
@@ -200,14 +204,14 @@ async def _write_running(home: Home, running: RunningNode) -> None:
     home.write_running(running)
 
 
-async def _end_in_time(
-    stopping: trio.Event, serving: trio.Event, all_of_it: trio.CancelScope
+async def _enforce_shutdown_deadline(
+    stopping: trio.Event, serving: trio.Event, cancel_scope: trio.CancelScope
 ) -> None:
     """Once the end is asked for: breaks off a start, and bounds how long the end may take."""
     await stopping.wait()
-    _force_after(END_WITHIN_S)
+    _force_exit_after(FORCE_EXIT_TIMEOUT_S)
     if not serving.is_set():
-        all_of_it.cancel()
+        cancel_scope.cancel()
 
 
 async def _watch_signals(
@@ -216,26 +220,26 @@ async def _watch_signals(
     """The first signal asks for an orderly end, the second forces it.
 
     The end of the terminal asks for an end too, unless `nohup` started the node."""
-    numbers = [signal.SIGINT, signal.SIGTERM]
+    signums = [signal.SIGINT, signal.SIGTERM]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-        numbers.append(signal.SIGHUP)
-    with trio.open_signal_receiver(*numbers) as received:
+        signums.append(signal.SIGHUP)
+    with trio.open_signal_receiver(*signums) as received:
         task_status.started()
-        async for number in received:
+        async for signum in received:
             if stopping.is_set():
-                _exit_now(128 + number)
+                _exit_now(128 + signum)
             stopping.set()
 
 
-async def _end_when_idle(control: ControlServer, idle_s: float, stopping: trio.Event) -> None:
+async def _stop_when_idle(control: ControlServer, idle_s: float, stopping: trio.Event) -> None:
     await control.wait_idle(idle_s)
-    while not await control.is_forgotten():
+    while not await control.try_retire_socket():
         await control.wait_idle(idle_s)
     _log.info("idle for long enough", extra={"fields": {"idle_s": idle_s}})
     stopping.set()
 
 
-def _force_after(seconds: float) -> None:
+def _force_exit_after(seconds: float) -> None:
     """Ends the process even if a thread that hashes or writes does not come back in time."""
     timer = threading.Timer(seconds, _exit_now, (1,))
     timer.daemon = True
@@ -248,33 +252,33 @@ def _exit_now(code: int) -> None:
     os._exit(code)
 
 
-def _http_port(home: Home, settings: Settings) -> HttpPort | None:
+def _tcp_endpoint(home: Home, settings: Settings) -> TcpEndpoint | None:
     if settings["http"] is None:
         return None
-    return HttpPort(settings["http"], home.http_token())
+    return TcpEndpoint(settings["http"], home.http_token())
 
 
-def _ready_line(**fields: object) -> str:
+def _format_ready_line(**fields: object) -> str:
     """`ready node=… listen=… control=…`, for scripts and `ready_fields`."""
-    told = [f"{name}={quoted(value)}" for name, value in fields.items() if value is not None]
-    return " ".join(("ready", *told))
+    pairs = [f"{name}={quote_logfmt(value)}" for name, value in fields.items() if value is not None]
+    return " ".join(("ready", *pairs))
 
 
 def main() -> int:
     """Runs the background node that the order on the command line asks for."""
-    order = json.loads(sys.argv[1])
-    report = Report(order["report_fd"])
+    launch_args = json.loads(sys.argv[1])
+    startup_pipe = Report(launch_args["report_fd"])
     leave_caller()
-    home = Home(Path(order["home"]))
+    home = Home(Path(launch_args["home"]))
     try:
-        settings = _prepared(home, order["flags"], home.log_path)
-        run_process(home, settings, order["mode"], report.ready)
+        settings = _load_settings_and_configure_logging(home, launch_args["flags"], home.log_path)
+        run_process(home, settings, launch_args["mode"], startup_pipe.ready)
     except GossipcacheError as error:
         _log.error(error.message)
-        report.error(error)
+        startup_pipe.error(error)
         return error.exit_code
     except BaseException as error:
         _log.critical("the node failed", exc_info=error)
-        report.error(GossipcacheError(f"the node failed ({type(error).__name__}: {error})"))
+        startup_pipe.error(GossipcacheError(f"the node failed ({type(error).__name__}: {error})"))
         return 1
     return 0

@@ -17,13 +17,13 @@ from prometheus_client.registry import Collector
 
 from gossipcache.system.metrics import BOUNDS_S, METRICS, Histogram, Key, Metric, Metrics
 
-_BOUNDS = (*(f"{bound:g}" for bound in BOUNDS_S), "+Inf")
+_BUCKET_LABELS = (*(f"{bound:g}" for bound in BOUNDS_S), "+Inf")
 
 Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
 V = TypeVar("V")
 
 
-def metrics_page(metrics: Metrics, accept: str) -> tuple[bytes, str]:
+def render_metrics(metrics: Metrics, accept: str) -> tuple[bytes, str]:
     """The page and its content type. `accept`: the header of the request."""
     registry = CollectorRegistry()
     registry.register(_NodeCollector(metrics))
@@ -41,28 +41,30 @@ class _NodeCollector(Collector):
     def collect(self) -> Iterator[Family]:
         """All metrics, in the order of their list."""
         for metric in METRICS:
-            about = metric.full_name, metric.help
+            name_and_help = metric.full_name, metric.help
             if metric.kind == "counter":
-                counter = CounterMetricFamily(*about, labels=metric.labels)
-                for labels, count in _series(metric, self._metrics.counters, 0):
+                counter = CounterMetricFamily(*name_and_help, labels=metric.labels)
+                for labels, count in _labeled_values(metric, self._metrics.counters, 0):
                     counter.add_metric(labels, count)
                 yield counter
             elif metric.kind == "gauge":
-                gauge = GaugeMetricFamily(*about, labels=metric.labels)
-                for labels, value in _series(metric, self._metrics.gauges, 0.0):
+                gauge = GaugeMetricFamily(*name_and_help, labels=metric.labels)
+                for labels, value in _labeled_values(metric, self._metrics.gauges, 0.0):
                     gauge.add_metric(labels, value)
                 yield gauge
             else:
-                family = HistogramMetricFamily(*about, labels=metric.labels)
-                for labels, histogram in _series(metric, self._metrics.histograms, Histogram()):
-                    buckets = zip(_BOUNDS, accumulate(histogram.counts), strict=True)
+                family = HistogramMetricFamily(*name_and_help, labels=metric.labels)
+                for labels, histogram in _labeled_values(
+                    metric, self._metrics.histograms, Histogram()
+                ):
+                    buckets = zip(_BUCKET_LABELS, accumulate(histogram.counts), strict=True)
                     family.add_metric(labels, list(buckets), histogram.sum_s)
                 yield family
 
 
-def _series(metric: Metric, values: Mapping[Key, V], first: V) -> list[tuple[Key, V]]:
+def _labeled_values(metric: Metric, values: Mapping[Key, V], default: V) -> list[tuple[Key, V]]:
     """The values of a metric, each with its labels. A metric without labels is there from the
     start, with the value `first`, so that Prometheus sees the first change."""
     if not metric.labels:
-        return [((), values.get((metric.name,), first))]
+        return [((), values.get((metric.name,), default))]
     return [(key[1:], value) for key, value in sorted(values.items()) if key[0] == metric.name]

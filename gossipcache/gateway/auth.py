@@ -19,7 +19,7 @@ from typing import Literal, get_args
 
 from gossipcache.errors import NotPermitted, Unauthenticated, UsageError
 from gossipcache.httpd.cross_site import check_host, check_same_origin
-from gossipcache.httpd.server import Request
+from gossipcache.httpd.server import HttpRequest
 from gossipcache.model.ids import Address
 
 Right = Literal["read", "write", "admin"]
@@ -65,14 +65,14 @@ class Access:
         """For signatures that are made with a token, as those of S3."""
         self._address = address
 
-    def check_site(self, request: Request, *, allow_links: bool = False) -> None:
+    def check_site(self, request: HttpRequest, *, allow_links: bool = False) -> None:
         """Raise `NotPermitted` if a page of another site may have sent the request."""
         # A rebound host name gets no credentials, so with tokens we accept any, such as a proxy's.
         if self.tokens is None:
             check_host(request, self._address)
         check_same_origin(request, allow_links=allow_links)
 
-    def right_of(self, request: Request) -> Right | None:
+    def right_of(self, request: HttpRequest) -> Right | None:
         """What the token in the request allows. None: it has no valid token."""
         if self.tokens is None:
             return "write"
@@ -94,7 +94,7 @@ class Access:
         return max(found, key=RIGHTS.index, default=None)
 
 
-def has_credentials(request: Request) -> bool:
+def has_credentials(request: HttpRequest) -> bool:
     """Return whether the request has an Authorization header or a signed URL, valid or not."""
     return "authorization" in request.headers or any(
         name.lower().endswith("signature") for name in request.query

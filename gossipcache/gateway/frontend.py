@@ -43,7 +43,7 @@ from gossipcache.gateway.auth import Access, Right, has_credentials, require_tok
 from gossipcache.gateway.objects.blobs import Contents
 from gossipcache.gateway.objects.gc import Room
 from gossipcache.gateway.objects.refs import OCTETS, Content, Names, Value
-from gossipcache.httpd.server import Exchange, Headers, Request, status_of
+from gossipcache.httpd.server import Exchange, Headers, HttpRequest, status_for_error
 from gossipcache.node.node import Node
 
 READING = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND"))
@@ -79,11 +79,11 @@ class Dialect:
         """Runs what outlasts a request, until cancelled. Replace this if there is something."""
         task_status.started()
 
-    def needed_right(self, request: Request) -> Right:
+    def needed_right(self, request: HttpRequest) -> Right:
         """What the request needs. Replace this if a POST only reads."""
         return "read" if request.method in READING else "write"
 
-    def given_right(self, request: Request) -> Right | None:
+    def given_right(self, request: HttpRequest) -> Right | None:
         """What the credentials of the request allow. Replace this if they are more than a token."""
         return self.access.right_of(request)
 
@@ -102,7 +102,7 @@ class Dialect:
     async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Answers with an error. Nothing of the answer has been sent yet."""
         headers = [("content-type", "text/plain; charset=utf-8"), *challenge(error)]
-        await exchange.respond(status_of(error), f"{error}\n".encode(), headers)
+        await exchange.respond(status_for_error(error), f"{error}\n".encode(), headers)
 
     async def store(
         self,

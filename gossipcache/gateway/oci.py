@@ -25,7 +25,13 @@ from gossipcache.errors import (
 from gossipcache.gateway.frontend import Dialect, challenge
 from gossipcache.gateway.objects.blobs import SANDBOX, Upload
 from gossipcache.gateway.objects.refs import OCTETS, Content
-from gossipcache.httpd.server import Exchange, Request, read_json, read_number, status_of
+from gossipcache.httpd.server import (
+    Exchange,
+    HttpRequest,
+    decode_json,
+    parse_uint,
+    status_for_error,
+)
 from gossipcache.model.ids import task_id_of
 
 JSON = ("content-type", "application/json")
@@ -110,7 +116,7 @@ class Registry(Dialect):
 
     async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Answers with an error as in the specification."""
-        status, code = status_of(error), "UNKNOWN"
+        status, code = status_for_error(error), "UNKNOWN"
         match error:
             case RegistryError():
                 status, code = error.status, error.name
@@ -261,7 +267,7 @@ class Registry(Dialect):
 
     async def _list_tags(self, exchange: Exchange, repository: str) -> None:
         query = exchange.request.query
-        limit = read_number(query.get("n"))
+        limit = parse_uint(query.get("n"))
         count = MAX_TAGS if limit is None else min(limit, MAX_TAGS)
         name, last = repository.partition("/")[2], query.get("last", "")
         tags = [tag async for tag, _ in self._tags(repository)]
@@ -332,7 +338,7 @@ class Registry(Dialect):
                 if method == "PUT" and "digest" not in query:
                     raise RegistryError(400, "DIGEST_INVALID", "the digest is missing")
                 try:
-                    async with aclosing(exchange.body()) as body:
+                    async with aclosing(exchange.iter_body()) as body:
                         await upload.write(body, start)
                 except PreconditionFailed:
                     await _tell_progress(exchange, repository, upload, 416)
@@ -370,7 +376,7 @@ async def _tell_progress(exchange: Exchange, repository: str, upload: Upload, st
     await exchange.respond(status, b"", headers)
 
 
-def _repository(request: Request, parts: Sequence[str]) -> str:
+def _repository(request: HttpRequest, parts: Sequence[str]) -> str:
     """The cid of a repository. A mirror of containerd is asked with the name of the registry that
     it mirrors (`?ns=docker.io`). Without this name two registries would be mixed up."""
     name = "/".join(parts)
@@ -390,10 +396,10 @@ def _digest(text: str) -> str:
 
 def _read_manifest(data: bytes) -> Manifest:
     try:
-        return read_json(data, Manifest)
+        return decode_json(data, Manifest)
     except msgspec.DecodeError as error:
         raise RegistryError(400, "MANIFEST_INVALID", f"this is no manifest ({error})") from error
 
 
-def _unsupported(request: Request) -> RegistryError:
+def _unsupported(request: HttpRequest) -> RegistryError:
     return RegistryError(405, "UNSUPPORTED", f"{request.method} is not possible here")

@@ -17,7 +17,7 @@ from gossipcache.gateway.objects.refs import Names
 from gossipcache.gateway.oci import Registry
 from gossipcache.gateway.s3.api import S3
 from gossipcache.gateway.webdav import PlainHttp
-from gossipcache.httpd.server import Exchange, Request
+from gossipcache.httpd.server import Exchange, HttpRequest
 from gossipcache.model.ids import Address
 from gossipcache.node.node import Node
 
@@ -76,5 +76,5 @@ class Gateway:
             raise trio.BrokenResourceError("the answer had begun")
         await self._dialect(exchange.request).fail(exchange, error)
 
-    def _dialect(self, request: Request) -> Dialect:
+    def _dialect(self, request: HttpRequest) -> Dialect:
         return self._dialects.get(request.path[0]) or self._dialects.get("") or self._unknown

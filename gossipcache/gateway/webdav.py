@@ -33,14 +33,14 @@ class PlainHttp(Dialect):
         request = exchange.request
         cid = "/".join(request.path)
         digest = _digest_in(request.path)
-        names_file = len(request.path) > 1 and not request.names_folder
+        names_file = len(request.path) > 1 and not request.has_trailing_slash
         match request.method:
             case "GET" | "HEAD" if digest is not None:
                 await self._send_content(exchange, digest)
             case "PUT" if digest is not None:
                 await self.contents.receive(exchange, digest, (BUILD_CONTENT,))
                 await exchange.respond(201, b"", [])
-            case "GET" | "HEAD" if request.names_folder:
+            case "GET" | "HEAD" if request.has_trailing_slash:
                 await self._send_folder(exchange, cid + "/")
             case "GET" | "HEAD":
                 await self._send_file(exchange, cid)
@@ -110,11 +110,11 @@ class PlainHttp(Dialect):
 
     async def _describe(self, exchange: Exchange, cid: str) -> None:
         """PROPFIND (RFC 4918, 9.1). What the client asks for in XML is not read: it gets all."""
-        found = None if exchange.request.names_folder else await self.names.find(cid)
+        found = None if exchange.request.has_trailing_slash else await self.names.find(cid)
         rows = []
         if found is not None:
             rows.append(_properties(Entry(cid, value=found.value)))
-        elif exchange.request.names_folder or await self._is_folder(cid):
+        elif exchange.request.has_trailing_slash or await self._is_folder(cid):
             rows.append(_properties(Entry(cid + "/")))
             if exchange.request.headers.get("depth") != "0":
                 entries = self.names.entries(cid + "/", delimiter="/")

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from gossipcache.errors import NotPermitted
-from gossipcache.httpd.server import Request, with_port
+from gossipcache.httpd.server import HttpRequest, add_default_port
 from gossipcache.model.ids import Address, is_numeric, is_unicast
 
 
-def check_host(request: Request, address: Address) -> None:
+def check_host(request: HttpRequest, address: Address) -> None:
     """Raise `NotPermitted` unless the Host header names the listener at `address`.
 
     This defeats DNS rebinding, in which a page makes its own host name resolve to this machine.
     """
-    host = with_port(request.headers.get("host", "").lower(), request.scheme)
+    host = add_default_port(request.headers.get("host", "").lower(), request.scheme)
     names = [address.host, *(("localhost", "127.0.0.1", "::1") if address.is_loopback else ())]
     if host in {str(Address(name, address.port)) for name in names}:
         return
@@ -22,18 +22,19 @@ def check_host(request: Request, address: Address) -> None:
     raise NotPermitted(f"invalid Host header: {host!r}", "use the address in `node status`")
 
 
-def check_same_origin(request: Request, *, allow_links: bool = False) -> None:
+def check_same_origin(request: HttpRequest, *, allow_links: bool = False) -> None:
     """Raise `NotPermitted` if a browser sent the request on behalf of another site.
 
     `allow_links` permits top-level navigation. A page can navigate without a click, so allow it
     only where a GET has no effect outside the cluster.
     """
     headers = request.headers
-    host = with_port(headers.get("host", "").lower(), request.scheme)
+    host = add_default_port(headers.get("host", "").lower(), request.scheme)
     origin = headers.get("origin")
     # We ignore the scheme, because a reverse proxy may terminate TLS.
     is_foreign = (
-        origin is not None and with_port(origin.lower().partition("://")[2], request.scheme) != host
+        origin is not None
+        and add_default_port(origin.lower().partition("://")[2], request.scheme) != host
     )
     # Browsers omit Origin from links, frames, images and scripts.
     is_cross_site = headers.get("sec-fetch-site") in ("cross-site", "same-site")

@@ -65,10 +65,15 @@ from gossipcache.node.commands import drain as draining
 from gossipcache.node.commands import export, import_, import_batch, read
 from gossipcache.node.commands import push as pushing
 from gossipcache.node.commands import stat as inspecting
-from gossipcache.node.commands.follow import Following
+from gossipcache.node.commands.follow import TaskFollower
 from gossipcache.node.content import eviction, maintenance
-from gossipcache.node.context import MAX_NAMED, Services, remembered, reporting
-from gossipcache.node.wiring import Assembly, MakeSecurity
+from gossipcache.node.context import (
+    MAX_NAMES_IN_MESSAGE,
+    NodeContext,
+    record_export_failure,
+    track_progress,
+)
+from gossipcache.node.wiring import NodeServices, SecurityFactory
 from gossipcache.protocol.messages.membership import MemberState
 from gossipcache.protocol.signing import Identity
 from gossipcache.requests import (
@@ -87,12 +92,12 @@ from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.store.recovery import open_store
 
 STAT_TIMEOUT_S = 10.0
-NEXT_TIMEOUT_S = 30.0
-REACH_TIMEOUT_S = 5.0
-IMPORT_REACH_S = 1.0
+WATCH_TIMEOUT_S = 30.0
+REACHABILITY_TIMEOUT_S = 5.0
+IMPORT_REACHABILITY_TIMEOUT_S = 1.0
 """How long an import waits to learn whether others can reach this node."""
-REACHED_FOR_S = 300.0
-RENAMED_TOLD_S = 3600.0
+REACHABILITY_TTL_S = 300.0
+RENAME_NOTICE_DURATION_S = 3600.0
 """How long after the start `members` tells of tasks that got new names."""
 
 
@@ -105,8 +110,8 @@ class Node:
         config: NodeConfig,
         identity: Identity,
         credentials: Credentials | None = None,
-        make_security: MakeSecurity = Tls,
-        assemble: type[Assembly] = Assembly,
+        make_security: SecurityFactory = Tls,
+        services_class: type[NodeServices] = NodeServices,
     ) -> None:
         """Without `credentials` the node belongs to no cluster. `make_security` makes what encrypts
         between nodes. `assemble` makes the services."""
@@ -115,11 +120,11 @@ class Node:
         self._identity = identity
         self._credentials = credentials
         self._make_security = make_security
-        self._assemble = assemble
-        self._services: Services | None = None
-        self._following: Following | None = None
+        self._services_class = services_class
+        self._services: NodeContext | None = None
+        self._follower: TaskFollower | None = None
         self._started_at = 0.0
-        self._reached_until = 0.0
+        self._reachable_until = 0.0
         """Until then, imports do not check again whether others can reach this node."""
         self.metrics = Metrics()
         self.node_id = identity.node_id
@@ -146,7 +151,7 @@ class Node:
                 port = await self._env.network.bind(self._config.listen)
                 self._port = port
                 self.port = port.address.port
-            assembly = self._assemble(
+            node_services = self._services_class(
                 self._env,
                 self._config,
                 self._identity,
@@ -155,11 +160,11 @@ class Node:
                 self.metrics,
                 store,
             )
-            self._services, self._following = assembly.services, assembly.following
+            self._services, self._follower = node_services.services, node_services.following
             self._started_at = trio.current_time()
-            await assembly.run(port, self.address, task_status)
+            await node_services.run(port, self.address, task_status)
         finally:
-            self._services = self._following = None
+            self._services = self._follower = None
             with trio.CancelScope(shield=True):
                 if port is not None:
                     await port.aclose()
@@ -182,18 +187,18 @@ class Node:
             await self._services.membership.leave()
 
     @property
-    def services(self) -> Services:
+    def services(self) -> NodeContext:
         """All services of the node, while it runs."""
         if self._services is None:
             raise RuntimeError("the node does not run")
         return self._services
 
     @property
-    def following(self) -> Following:
+    def follower(self) -> TaskFollower:
         """The tasks whose newest content this node keeps, while it runs."""
-        if self._following is None:
+        if self._follower is None:
             raise RuntimeError("the node does not run")
-        return self._following
+        return self._follower
 
     # Verbs
 
@@ -205,84 +210,89 @@ class Node:
         progress: ReportProgress | None = None,
     ) -> ImportResult:
         """Puts an open file or a stream into the cache; see `node.importing`."""
-        with timed(self.metrics, "import"):
-            async with reporting(progress) as meter:
-                result = await import_.import_file(self.services, request, source, meter)
+        with time_command(self.metrics, "import"):
+            async with track_progress(progress) as tracker:
+                result = await import_.import_file(self.services, request, source, tracker)
         warnings = list(result.warnings)
-        if trio.current_time() >= self._reached_until:
-            if warning := await health_checks.unreachable(self.services, IMPORT_REACH_S):
+        if trio.current_time() >= self._reachable_until:
+            if warning := await health_checks.unreachable(
+                self.services, IMPORT_REACHABILITY_TIMEOUT_S
+            ):
                 warnings.append(warning)
             else:
-                self._reached_until = trio.current_time() + REACHED_FOR_S
+                self._reachable_until = trio.current_time() + REACHABILITY_TTL_S
         return replace(result, warnings=tuple(warnings))
 
     async def import_files(
         self,
         requests: Sequence[ImportRequest],
-        tell: Callable[[int, Outcome], None],
+        on_outcome: Callable[[int, Outcome], None],
         contents: Sequence[bytes],
     ) -> None:
         """Imports many small contents at once; see `node.import_batches`."""
-        began_at = trio.current_time()
+        started_at = trio.current_time()
 
-        def tell_timed(number: int, outcome: Outcome) -> None:
-            note_end(self.metrics, "import", began_at, outcome)
-            tell(number, outcome)
+        def record_outcome(number: int, outcome: Outcome) -> None:
+            record_command(self.metrics, "import", started_at, outcome)
+            on_outcome(number, outcome)
 
-        await import_batch.import_files(self.services, requests, contents, tell_timed)
+        await import_batch.import_files(self.services, requests, contents, record_outcome)
 
     async def stat(
         self, task: TaskQuery, *, local: bool = False, timeout_s: float = STAT_TIMEOUT_S
     ) -> StatResult:
         """What the cluster has of a task, or with `local` only this node. Raises `TaskNotFound`."""
-        with timed(self.metrics, "stat"):
+        with time_command(self.metrics, "stat"):
             return await inspecting.stat(self.services, task, local=local, timeout_s=timeout_s)
 
     async def history(self, task: TaskQuery, *, timeout_s: float = STAT_TIMEOUT_S) -> HistoryResult:
         """The last versions of a task. Raises `TaskNotFound`."""
-        with timed(self.metrics, "history"):
+        with time_command(self.metrics, "history"):
             return await inspecting.history(self.services, task, timeout_s)
 
-    async def next_version(
-        self, task: TaskQuery, after: int = 0, *, timeout_s: float = NEXT_TIMEOUT_S
+    async def wait_for_version(
+        self, task: TaskQuery, after: int = 0, *, timeout_s: float = WATCH_TIMEOUT_S
     ) -> NextVersion:
         """Waits for content that is later than the version `after`; 0: for any."""
-        return await inspecting.next_version(self.services, task, after, timeout_s)
+        return await inspecting.wait_for_version(self.services, task, after, timeout_s)
 
-    async def provide(
+    async def open_export(
         self,
         request: FetchRequest,
-        room: DiskFile | None = None,
+        fallback_file: DiskFile | None = None,
         *,
         progress: ReportProgress | None = None,
     ) -> export.Provided:
         """The whole content of a task as an open file; see `node.exporting`."""
-        with timed(self.metrics, "export"), remembered(self.services, request.task):
-            async with reporting(progress) as meter:
-                return await export.provide(self.services, request, room, meter)
+        with (
+            time_command(self.metrics, "export"),
+            record_export_failure(self.services, request.task),
+        ):
+            async with track_progress(progress) as tracker:
+                return await export.provide(self.services, request, fallback_file, tracker)
 
-    async def provide_small(
+    async def export_inline(
         self, requests: Sequence[tuple[int, FetchRequest]]
     ) -> dict[int, export.ProvidedSmall]:
         """The content of small tasks; see `node.exporting`."""
-        began_at = trio.current_time()
+        started_at = trio.current_time()
         found = await export.provide_small(self.services, requests)
         for _ in found:
-            note_end(self.metrics, "export", began_at)
+            record_command(self.metrics, "export", started_at)
         return found
 
-    def reader(
+    def open_reader(
         self,
         task: TaskQuery,
         *,
         path: str | None = None,
-        whole: bool = True,
+        prefetch: bool = True,
         local: bool = False,
         timeout_s: float | None = None,
-    ) -> AbstractAsyncContextManager[read.Reader]:
+    ) -> AbstractAsyncContextManager[read.TaskReader]:
         """Opens a task for reading by ranges or as a stream; see `node.reading`."""
-        return read.reader(
-            self.services, task, path=path, whole=whole, local=local, timeout_s=timeout_s
+        return read.open_reader(
+            self.services, task, path=path, prefetch=prefetch, local=local, timeout_s=timeout_s
         )
 
     async def diagnose(self, task: TaskQuery) -> Diagnosis:
@@ -291,38 +301,38 @@ class Node:
 
     async def delete(self, request: DeleteRequest) -> DeleteResult:
         """Deletes a task everywhere, or this node's copy; see `node.deleting`."""
-        with timed(self.metrics, "delete"):
+        with time_command(self.metrics, "delete"):
             return await deleting.delete(self.services, request)
 
     async def push(
         self, request: PushRequest, *, progress: ReportProgress | None = None
     ) -> PushResult:
         """Copies a task to chosen nodes; see `node.pushing`."""
-        with timed(self.metrics, "push"):
-            async with reporting(progress) as meter:
-                return await pushing.push(self.services, request, meter)
+        with time_command(self.metrics, "push"):
+            async with track_progress(progress) as tracker:
+                return await pushing.push(self.services, request, tracker)
 
     async def follow(self, task: TaskQuery) -> FollowedTask:
         """Keeps the newest content of a task from now on; see `node.following`."""
-        return await self.following.follow(task)
+        return await self.follower.follow(task)
 
     async def unfollow(self, task: TaskQuery) -> None:
         """Ends `follow`. Raises `TaskNotFound` if the task is not followed."""
-        await self.following.unfollow(task)
+        await self.follower.unfollow(task)
 
-    def followed(self) -> tuple[FollowedTask, ...]:
+    def list_followed(self) -> tuple[FollowedTask, ...]:
         """The followed tasks."""
-        return self.following.tasks()
+        return self.follower.tasks()
 
     async def drain(self, progress: ReportProgress | None = None) -> DrainResult:
         """Copies tasks without another copy to other nodes; see `node.draining`. After that the
         node can end."""
-        async with reporting(progress) as meter:
-            return await draining.drain(self.services, meter)
+        async with track_progress(progress) as tracker:
+            return await draining.drain(self.services, tracker)
 
-    async def only_here(self) -> OnlyHere:
+    async def find_unreplicated(self) -> OnlyHere:
         """The tasks that nobody can get when this node ends."""
-        return await draining.only_here(self.services)
+        return await draining.find_unreplicated(self.services)
 
     def list_tasks(self) -> tuple[LocalTask, ...]:
         """The tasks in this node's store."""
@@ -338,16 +348,16 @@ class Node:
     ) -> ClusterTasks:
         """Some tasks of the whole cluster whose cid begins with `prefix`, from the cid and tag
         `after` on."""
-        with timed(self.metrics, "list"):
+        with time_command(self.metrics, "list"):
             return await inspecting.list_cluster(self.services, prefix, after)
 
-    async def transfers(self) -> ClusterTransfers:
+    async def list_transfers(self) -> ClusterTransfers:
         """What nodes fetch now, and from whom; see `node.inspecting`."""
-        return await inspecting.transfers(self.services)
+        return await inspecting.list_transfers(self.services)
 
-    async def changes(self) -> ClusterChanges:
+    async def list_changes(self) -> ClusterChanges:
         """Who has published, replaced and deleted what; see `node.inspecting`."""
-        return await inspecting.changes(self.services)
+        return await inspecting.list_changes(self.services)
 
     async def pin(self, task: TaskQuery, pinned: bool, user: int | None = None) -> None:
         """Protects this node's copy from eviction, or ends that. `user`: see `ImportRequest`."""
@@ -364,7 +374,7 @@ class Node:
     def limits(self) -> LimitsView:
         """The limits for transfers, and the running uploads."""
         limits = self.services.limits
-        named = sorted({**limits.upload.task_rates, **limits.download.task_rates})
+        task_ids = sorted({**limits.upload.task_rates, **limits.download.task_rates})
         return LimitsView(
             upload_rate=limits.upload.rate,
             download_rate=limits.download.rate,
@@ -373,7 +383,7 @@ class Node:
             max_uploads=limits.slots.total,
             uploads_running=limits.slots.running,
             uploads_waiting=limits.slots.waiting,
-            tasks=tuple(self._task_limits(task_id) for task_id in named),
+            tasks=tuple(self._task_limits(task_id) for task_id in task_ids),
         )
 
     def _task_limits(self, task_id: TaskId) -> TaskLimits:
@@ -398,11 +408,11 @@ class Node:
 
     # The decisions of the schedulers
 
-    def cluster(self) -> ClusterView:
+    def cluster_policy(self) -> ClusterView:
         """The settings and revocations of the cluster, as far as this node knows them."""
         return admin.cluster_view(self.services)
 
-    async def change_cluster(
+    async def change_cluster_policy(
         self,
         write: WritePolicy | None = None,
         encryption: Literal["on", "off"] | None = None,
@@ -410,10 +420,10 @@ class Node:
     ) -> ClusterView:
         """Changes settings of the whole cluster; see `Decisions.decide`."""
         changes = {"write": write, "encryption": encryption, "admission": admission}
-        await self.services.decisions.decide(**changes)
-        wanted = {key: value for key, value in changes.items() if value is not None}
-        audit.note(self.services, "change settings of the cluster", **wanted)
-        return self.cluster()
+        await self.services.policy.decide(**changes)
+        changed = {key: value for key, value in changes.items() if value is not None}
+        audit.log_event(self.services, "change settings of the cluster", **changed)
+        return self.cluster_policy()
 
     async def invite(
         self, role: Role | None, ttl_s: float | None, addresses: Sequence[Address] = ()
@@ -424,7 +434,7 @@ class Node:
     async def revoke(self, name: str, *, with_nodes: bool = False) -> ClusterView:
         """Closes an invite, or puts a node out; see `node.deciding`."""
         await admin.revoke(self.services, name, with_nodes=with_nodes)
-        return self.cluster()
+        return self.cluster_policy()
 
     async def recover(self, root_seed: bytes, without: Sequence[str]) -> RecoveryView:
         """Replaces the cluster's signing key; see `node.deciding`."""
@@ -455,22 +465,26 @@ class Node:
         """Why this node is alone unexpectedly, which nodes use the same key, and for an hour which
         tasks got new names when they came along into the cluster."""
         problems = self.services.membership.problems()
-        names = [f"{old} is {new!r} now" for old, new in self.services.renamed.items()]
-        if not names or trio.current_time() >= self._started_at + RENAMED_TOLD_S:
+        names = [f"{old} is {new!r} now" for old, new in self.services.renamed_cids.items()]
+        if not names or trio.current_time() >= self._started_at + RENAME_NOTICE_DURATION_S:
             return problems
-        told = ", ".join(names[:MAX_NAMED])
-        told += f", and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
-        message = f"names of this node have other content in the cluster. Its own {told}"
+        listed = ", ".join(names[:MAX_NAMES_IN_MESSAGE])
+        listed += (
+            f", and {len(names) - MAX_NAMES_IN_MESSAGE} more"
+            if len(names) > MAX_NAMES_IN_MESSAGE
+            else ""
+        )
+        message = f"names of this node have other content in the cluster. Its own {listed}"
         hint = "`gossipcache ls` shows what this node has"
         return (*problems, Problem("renamed", message, hint))
 
-    async def wait_settled(self, timeout_s: float) -> None:
+    async def wait_for_join(self, timeout_s: float) -> None:
         """Returns when this node has joined its cluster, knows why it cannot, or `timeout_s` is
         over."""
         with trio.move_on_after(timeout_s):
             await self.services.membership.settled.wait()
 
-    async def wait_members(self, expect: int, timeout_s: float) -> tuple[MemberView, ...]:
+    async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberView, ...]:
         """Waits until exactly `expect` members are alive, as far as this node knows. Raises
         `TimedOut`."""
         membership = self.services.membership
@@ -491,19 +505,19 @@ class Node:
     def _alive_count(self) -> int:
         return sum(member.state == "alive" for member in self.services.membership.members())
 
-    async def clocks(self) -> tuple[ClockView, ...]:
+    async def measure_clock_offsets(self) -> tuple[ClockView, ...]:
         """The difference between this node's clock and the clocks of other alive members."""
         return await health_checks.read_clocks(self.services)
 
-    async def reach(self) -> tuple[ReachView, ...]:
+    async def check_reachability(self) -> tuple[ReachView, ...]:
         """Whether other members can reach this node."""
-        return await health_checks.read_reach(self.services, REACH_TIMEOUT_S)
+        return await health_checks.read_reach(self.services, REACHABILITY_TIMEOUT_S)
 
     def ring(self, task: TaskQuery | None) -> RingResult:
         """The share of each scheduler on the ring. With a task, also its replicas."""
         services = self.services
         ring = services.membership.ring()
-        replicas = () if task is None else services.replicas(task_id_of(task.cid, task.tag))
+        replicas = () if task is None else services.record_replicas(task_id_of(task.cid, task.tag))
         return RingResult(
             epoch=ring.epoch.hex(),
             schedulers=tuple(
@@ -514,7 +528,7 @@ class Node:
             replicas=tuple(node.hex() for node in replicas[1:]),
         )
 
-    async def measure(self) -> Metrics:
+    async def collect_metrics(self) -> Metrics:
         """All metrics of the node, as they are now. If the disk does not say what is free, that is
         NaN."""
         services, metrics, config = self.services, self.metrics, self._config
@@ -523,7 +537,7 @@ class Node:
         metrics.set(
             "node_info",
             1,
-            node=services.me.hex(),
+            node=services.node_id.hex(),
             name=config.name,
             zone=config.zone,
             roles=",".join(sorted(config.roles)),
@@ -569,21 +583,23 @@ class Node:
 
 
 @contextmanager
-def timed(metrics: Metrics, verb: str) -> Iterator[None]:
+def time_command(metrics: Metrics, verb: str) -> Iterator[None]:
     """Measures the time of the block, and notes its error. A cancelled block does not count."""
-    began_at = trio.current_time()
+    started_at = trio.current_time()
     try:
         yield
     except (GossipcacheError, OSError) as error:
-        note_end(metrics, verb, began_at, normalize_error(error))
+        record_command(metrics, verb, started_at, normalize_error(error))
         raise
-    note_end(metrics, verb, began_at)
+    record_command(metrics, verb, started_at)
 
 
-def note_end(metrics: Metrics, verb: str, began_at: float, outcome: Outcome | None = None) -> None:
+def record_command(
+    metrics: Metrics, verb: str, started_at: float, outcome: Outcome | None = None
+) -> None:
     """The same for one of many tasks, which began at `began_at` (monotonic s)."""
     result = outcome.code if isinstance(outcome, GossipcacheError) else "ok"
-    metrics.observe("verb_seconds", trio.current_time() - began_at, verb=verb, result=result)
+    metrics.observe("verb_seconds", trio.current_time() - started_at, verb=verb, result=result)
     # Prometheus sees no increase when a series begins, so alerts need these two from the start.
     if isinstance(outcome, NoSpace):
         metrics.count("requests_without_room")

@@ -29,9 +29,9 @@ from gossipcache.node.cluster.health_checks import (
     handle_call_back,
 )
 from gossipcache.node.cluster.policy_sync import Decisions, trust_in
-from gossipcache.node.commands.delete import accept_tombstone, handle_drop, keep_deletions
+from gossipcache.node.commands.delete import accept_tombstone, handle_drop, tombstone_repair_loop
 from gossipcache.node.commands.drain import handle_successor_request
-from gossipcache.node.commands.follow import Following
+from gossipcache.node.commands.follow import TaskFollower
 from gossipcache.node.commands.import_ import (
     note_unpublished,
     publish_taken,
@@ -45,7 +45,7 @@ from gossipcache.node.content.fetch import announce, handle_get_contents
 from gossipcache.node.content.maintenance import keep_in_order, scrub
 from gossipcache.node.content.replication import keep_copies
 from gossipcache.node.content.replication_queue import Deliveries
-from gossipcache.node.context import Services
+from gossipcache.node.context import NodeContext
 from gossipcache.protocol.codec import PROTOCOL_MAX
 from gossipcache.protocol.manifest import SignedManifest, open_tombstone
 from gossipcache.protocol.messages.diagnostics import (
@@ -75,19 +75,19 @@ from gossipcache.transfer.upload.server import PieceServer
 
 _log = logging.getLogger(__name__)
 
-MakeSecurity = Callable[[Env, Identity, Credentials | None, Trust], Wire]
+SecurityFactory = Callable[[Env, Identity, Credentials | None, Trust], Wire]
 """Makes what encrypts and proves identities between nodes."""
-SETTLE_FIRST_S = 1.0
+STARTUP_RECOVERY_WAIT_S = 1.0
 """How long the start of a node waits until its tasks are published."""
-TAKEN_FIRST_S = 5.0
+STARTUP_MIGRATION_WAIT_S = 5.0
 """The same, if the node has just joined a cluster and brings tasks along."""
-ADDRESS_CHECK_S = 2.0
+ADDRESS_POLL_INTERVAL_S = 2.0
 """How often a node looks whether its machine has another address."""
-COPY_CHECK_S = 1.0
+DUPLICATE_POLL_INTERVAL_S = 1.0
 """How often a copy of a member looks whether that member has ended."""
 
 
-class Assembly:
+class NodeServices:
     """All services of one node. `run` runs them."""
 
     def __init__(
@@ -96,7 +96,7 @@ class Assembly:
         config: NodeConfig,
         identity: Identity,
         credentials: Credentials | None,
-        make_security: MakeSecurity,
+        make_security: SecurityFactory,
         metrics: Metrics,
         store: Store,
     ) -> None:
@@ -106,15 +106,15 @@ class Assembly:
             cluster = Cluster(credentials.cluster_id, credentials.root_key)
         trust = trust_in(credentials, Trust(cluster))
         self._security = security = make_security(env, identity, credentials, trust)
-        budget = SourceBudgets()
+        rate_limiter = SourceBudgets()
         pool = LinkPool(
             env,
             identity,
             trust,
             security,
             metrics,
-            budget,
-            admit=lambda stream: self._newcomers.answer(stream),
+            rate_limiter,
+            admit=lambda stream: self._enrollment.answer(stream),
         )
         me = Peer(
             identity.node_id,
@@ -123,24 +123,24 @@ class Assembly:
             PROTOCOL_MAX,
             config.listen or Address("localhost", 0),
         )
-        links = LoopbackLinks(pool, me)
+        transport = LoopbackLinks(pool, me)
         self._pool = pool
-        self._decisions = decisions = Decisions(
+        self._policy = policy = Decisions(
             env,
             identity,
             trust,
             credentials,
-            links,
+            transport,
             metrics,
             config.home / credentials_file.FILE_NAME,
-            schedulers=self._schedulers,
-            others=self._others,
-            on_change=self._reconsider,
-            on_renewed=self._use_certificate,
+            schedulers=self._other_schedulers,
+            others=self._other_live_members,
+            on_change=self._on_policy_changed,
+            on_renewed=self._on_certificate_renewed,
         )
-        self._newcomers = Newcomers(
+        self._enrollment = Newcomers(
             env,
-            decisions,
+            policy,
             metrics,
             lambda: self._membership.schedulers(),
             lambda: entrances(self.services),
@@ -151,20 +151,20 @@ class Assembly:
             identity,
             trust,
             security,
-            links,
+            transport,
             metrics,
             credentials.admission if credentials else b"",
-            decisions.meet,
-            budget,
+            policy.meet,
+            rate_limiter,
         )
         pool.members = self._membership
-        self._last_members = LastMembers(env, config.home / FILE_NAME, cluster.cluster_id)
+        self._member_snapshot = LastMembers(env, config.home / FILE_NAME, cluster.cluster_id)
         self._records = RecordService(
             env,
             config.records,
             identity.node_id,
             cluster.cluster_id,
-            links,
+            transport,
             metrics,
             Surroundings(
                 ring=self._membership.ring,
@@ -173,10 +173,10 @@ class Assembly:
                 is_sole_scheduler=self._is_sole_scheduler,
                 may_write=trust.may_write,
                 share_of=trust.share_of,
-                reach_policy=decisions.reach,
+                reach_policy=policy.reach,
                 copies=lambda task_id, name: self._scheduler.copies(task_id, name),
                 on_over=lambda task_id: self._scheduler.generation_over(task_id),
-                on_void=lambda node, count: budget.blame(node, count, trio.current_time()),
+                on_void=lambda node, count: rate_limiter.blame(node, count, trio.current_time()),
             ),
             config.home / f"records-{cluster.cluster_id.hex()}",
             is_scheduler="scheduler" in config.roles,
@@ -186,7 +186,7 @@ class Assembly:
             config.schedule,
             identity.node_id,
             cluster.cluster_id,
-            links,
+            transport,
             metrics,
             record_of=self._records.local,
             ring=self._membership.ring,
@@ -198,18 +198,18 @@ class Assembly:
             config.schedule,
             identity,
             cluster.cluster_id,
-            links,
+            transport,
             metrics,
             ring=self._membership.ring,
             is_alive=self._membership.is_alive,
             on_deleted=self._on_deleted,
-            restore=self._restore,
+            restore=self._restore_record,
         )
         limits = TransferLimits(config.transfer)
         downloader = Downloader(
             env,
             config.transfer,
-            links,
+            transport,
             store,
             metrics,
             limits,
@@ -225,16 +225,16 @@ class Assembly:
             limits,
             self._records.clock.confirmed,
         )
-        links.handle_channels(server.serve)
-        self.services = Services(
+        transport.handle_channels(server.serve)
+        self.services = NodeContext(
             env=env,
             config=config,
             identity=identity,
             cluster=cluster,
             metrics=metrics,
-            links=links,
+            transport=transport,
             membership=self._membership,
-            decisions=decisions,
+            policy=policy,
             records=self._records,
             announcer=announcer,
             store=store,
@@ -245,22 +245,24 @@ class Assembly:
             ),
             limits=limits,
         )
-        links.handle(DeleteCopyRequest, partial(handle_drop, self.services))
-        links.handle(StorageProofRequest, partial(handle_show_copy, self.services))
-        links.handle(SuccessorRequest, partial(handle_successor_request, self.services))
+        transport.handle(DeleteCopyRequest, partial(handle_drop, self.services))
+        transport.handle(StorageProofRequest, partial(handle_show_copy, self.services))
+        transport.handle(SuccessorRequest, partial(handle_successor_request, self.services))
         name_holders = self._scheduler.name_holders
-        links.handle(
+        transport.handle(
             InlineContentRequest, partial(handle_get_contents, self.services, name_holders)
         )
-        links.handle(ClockRequest, partial(handle_ask_clock, self.services))
-        links.handle(DialBackRequest, partial(handle_ask_call_back, self.services))
+        transport.handle(ClockRequest, partial(handle_ask_clock, self.services))
+        transport.handle(DialBackRequest, partial(handle_ask_call_back, self.services))
         self._membership.hear(DialBackDatagram, partial(handle_call_back, self.services))
         lost_holders = self._scheduler.lost_holders
-        links.handle(AvailabilityRequest, partial(handle_ask_cause, self.services, lost_holders))
-        self._deliveries = Deliveries(self.services)
-        self.following = Following(self.services)
-        self._seen: dict[NodeId, Address] = {}
-        """The live members at the last look of `_follow_membership`."""
+        transport.handle(
+            AvailabilityRequest, partial(handle_ask_cause, self.services, lost_holders)
+        )
+        self._replication_queue = Deliveries(self.services)
+        self.follower = TaskFollower(self.services)
+        self._last_live_members: dict[NodeId, Address] = {}
+        """The live members at the last look of `_watch_membership`."""
 
     async def run(
         self,
@@ -274,121 +276,125 @@ class Assembly:
             partial(services.store.forget_tombstones_outside, services.cluster.cluster_id)
         )
         async with trio.open_nursery() as nursery:
-            await self.take_part(nursery, port, address)
+            await self.start_networking(nursery, port, address)
             await nursery.start(services.announcer.run)
             await nursery.start(services.downloads.run)
             if "scheduler" in self._config.roles:
                 await nursery.start(self._scheduler.run)
             metrics = services.metrics
-            self._seen = self._live()
-            follow = self._follow_membership
-            nursery.start_soon(supervise, metrics, "following the members", follow)
+            self._last_live_members = self._live_members()
+            watch = self._watch_membership
+            nursery.start_soon(supervise, metrics, "following the members", watch)
             if self._membership.joined.is_set():
-                await self._become_active(nursery)
+                await self._join_ring(nursery)
             else:
-                nursery.start_soon(self._become_active, nursery)
-            taken = await take_along(services)
-            await self.following.load()
+                nursery.start_soon(self._join_ring, nursery)
+            migrated = await take_along(services)
+            await self.follower.load()
             for stored in services.store.tasks():
                 announce(services, stored.task_id)
             note_unpublished(services)
             # Users of this node should see their tasks at once. What is not published now follows.
-            with trio.move_on_after(SETTLE_FIRST_S):
+            with trio.move_on_after(STARTUP_RECOVERY_WAIT_S):
                 await settle_all(services)
-            if taken:
-                are_published = trio.Event()
-                nursery.start_soon(self._publish_taken, taken, are_published)
-                with trio.move_on_after(TAKEN_FIRST_S):
-                    await are_published.wait()
-            for what, loop in (
+            if migrated:
+                published = trio.Event()
+                nursery.start_soon(self._publish_migrated, migrated, published)
+                with trio.move_on_after(STARTUP_MIGRATION_WAIT_S):
+                    await published.wait()
+            for description, loop in (
                 ("ending interrupted imports", settle_unpublished),
                 ("keeping the store in order", keep_in_order),
                 ("reading stored tasks back", scrub),
                 ("replacing lost copies", keep_copies),
-                ("looking after deletions", keep_deletions),
+                ("looking after deletions", tombstone_repair_loop),
             ):
-                nursery.start_soon(supervise, metrics, what, partial(loop, services))
-            nursery.start_soon(self._deliveries.run)
-            nursery.start_soon(self.following.run)
-            nursery.start_soon(self._decisions.run)
+                nursery.start_soon(supervise, metrics, description, partial(loop, services))
+            nursery.start_soon(self._replication_queue.run)
+            nursery.start_soon(self.follower.run)
+            nursery.start_soon(self._policy.run)
             task_status.started()
 
-    async def _publish_taken(self, taken: list[SignedManifest], over: trio.Event) -> None:
+    async def _publish_migrated(self, migrated: list[SignedManifest], done: trio.Event) -> None:
         with log_errors(self.services.metrics, "publishing tasks that came along"):
-            await publish_taken(self.services, taken)
-        over.set()
+            await publish_taken(self.services, migrated)
+        done.set()
 
-    async def take_part(
+    async def start_networking(
         self, nursery: trio.Nursery, port: BoundPort | None, address: Address | None
     ) -> None:
         """Starts the connections and the membership in `nursery`."""
         services = self.services
         await nursery.start(self._pool.serve, port)
         datagrams = None if port is None else port.datagrams
-        last_members = () if datagrams is None else await self._last_members.load()
+        last_members = () if datagrams is None else await self._member_snapshot.load()
         await nursery.start(self._membership.run, datagrams, address, last_members)
         if port is not None:
-            keep = partial(self._last_members.keep, self._membership)
+            loop = partial(self._member_snapshot.keep, self._membership)
             metrics = services.metrics
-            nursery.start_soon(supervise, metrics, "keeping the list of members", keep)
+            nursery.start_soon(supervise, metrics, "keeping the list of members", loop)
             if services.cluster.is_closed and "scheduler" in self._config.roles:
-                keep = partial(keep_contacts, services.links, self._membership, services.me)
-                nursery.start_soon(supervise, metrics, "calling schedulers", keep)
+                loop = partial(
+                    keep_contacts, services.transport, self._membership, services.node_id
+                )
+                nursery.start_soon(supervise, metrics, "calling schedulers", loop)
             if self._config.advertise is None:
-                watch = partial(self._follow_address, port)
+                watch = partial(self._watch_address, port)
                 nursery.start_soon(supervise, metrics, "following the address", watch)
 
     # Calls between services
 
-    def _schedulers(self) -> list[NodeId]:
+    def _other_schedulers(self) -> list[NodeId]:
         """The other live schedulers."""
-        return [node for node in self._membership.schedulers() if node != self.services.me]
+        return [node for node in self._membership.schedulers() if node != self.services.node_id]
 
     def _is_sole_scheduler(self) -> bool:
         members = self._membership.members()
-        count = sum(one.is_scheduler and (one.is_live or one.is_dead) for one in members)
+        count = sum(
+            member.is_scheduler and (member.is_live or member.is_dead) for member in members
+        )
         return count == 1 and self._membership.joined.is_set()
 
-    def _others(self) -> list[NodeId]:
-        return [node for node in self._live() if node != self.services.me]
+    def _other_live_members(self) -> list[NodeId]:
+        return [node for node in self._live_members() if node != self.services.node_id]
 
-    def _reconsider(self) -> None:
+    def _on_policy_changed(self) -> None:
         self._membership.reconsider()
         self._pool.reconsider()
 
-    def _use_certificate(self, credentials: Credentials) -> None:
+    def _on_certificate_renewed(self, credentials: Credentials) -> None:
         self._security.renew(credentials)
         self._membership.show_admission(credentials.admission)
 
-    async def _follow_address(self, port: BoundPort) -> None:
+    async def _watch_address(self, port: BoundPort) -> None:
         """Tells the members when this machine gets another address."""
         while True:
-            await trio.sleep(ADDRESS_CHECK_S)
-            old, new = self._membership.resolve(self.services.me), port.address
+            await trio.sleep(ADDRESS_POLL_INTERVAL_S)
+            old, new = self._membership.resolve(self.services.node_id), port.address
             if old is not None and old != new:
                 _log.warning("this machine has the address %s now, it had %s", new.host, old.host)
                 self._pool.leave_host(old.host)
                 self._membership.move(new)
 
-    async def _follow_membership(self) -> None:
+    async def _watch_membership(self) -> None:
         """Tells the other services about changes of the ring, and about members that are gone."""
         while True:
             seen = self._membership.version
-            before, self._seen = self._seen, self._live()
+            before, self._last_live_members = self._last_live_members, self._live_members()
             self._records.members_changed()
             self.services.announcer.on_ring_change()
             for node, address in before.items():
-                if node not in self._seen:
+                if node not in self._last_live_members:
                     self._scheduler.member_down(node)
-                elif self._seen[node].host != address.host:
-                    self._pool.follow(node, self._seen[node].host)
+                elif self._last_live_members[node].host != address.host:
+                    self._pool.follow(node, self._last_live_members[node].host)
             await self._membership.wait_change(seen)
 
-    def _live(self) -> dict[NodeId, Address]:
+    def _live_members(self) -> dict[NodeId, Address]:
         members = self._membership.members()
         return {member.node_id: member.address for member in members if member.is_live}
 
-    async def _become_active(self, nursery: trio.Nursery) -> None:
+    async def _join_ring(self, nursery: trio.Nursery) -> None:
         """Joins the ring when the node is a member and has copied its records.
 
         If no seed answers, the node goes on alone after a while. Its records are merged with theirs
@@ -398,36 +404,36 @@ class Assembly:
         with trio.move_on_after(self._config.records.join_wait_s):
             await self._membership.settled.wait()
         while self._membership.is_copy:
-            with trio.move_on_after(COPY_CHECK_S):
+            with trio.move_on_after(DUPLICATE_POLL_INTERVAL_S):
                 await self._membership.joined.wait()
-        was_tried = trio.Event()
+        attempted = trio.Event()
 
-        async def keep_records() -> None:
+        async def run_records() -> None:
             try:
                 await self._records.run()
             finally:
-                was_tried.set()  # the node serves what it can while its records cannot be read
+                attempted.set()  # the node serves what it can while its records cannot be read
 
         async def activate() -> None:
             await self._records.wait_synced()
             self._membership.set_active()
-            was_tried.set()
+            attempted.set()
 
-        keep = partial(supervise, fatal=(UnsupportedVersion,))
-        nursery.start_soon(keep, self.services.metrics, "keeping records", keep_records)
+        run_supervised = partial(supervise, fatal=(UnsupportedVersion,))
+        nursery.start_soon(run_supervised, self.services.metrics, "keeping records", run_records)
         nursery.start_soon(activate)
-        await was_tried.wait()
+        await attempted.wait()
 
     async def _on_deleted(self, tombstone: Signed, manifest: Signed) -> None:
         """A replica reports a deletion. If this node holds a later generation, the replica has lost
         the record of that one, and gets it back."""
         await accept_tombstone(self.services, tombstone, manifest)
-        dead = open_tombstone(tombstone, manifest, self.services.cluster.cluster_id)
-        stored = self.services.store.find(dead.task_id)
-        if stored is not None and stored.generation > dead.tombstone.generation:
-            await self._restore(dead.task_id)
+        deletion = open_tombstone(tombstone, manifest, self.services.cluster.cluster_id)
+        stored = self.services.store.find(deletion.task_id)
+        if stored is not None and stored.generation > deletion.tombstone.generation:
+            await self._restore_record(deletion.task_id)
 
-    async def _restore(self, task_id: TaskId) -> None:
+    async def _restore_record(self, task_id: TaskId) -> None:
         stored = self.services.store.find(task_id)
         if stored is None or not stored.published:
             raise TaskNotFound(f"task {task_id.hex()} is not held here any more")

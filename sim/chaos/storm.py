@@ -103,7 +103,7 @@ def _is_kept(world: World, cid: str) -> bool:
     task_id = task_id_of(cid, "")
     for name in world.up():
         node = world.node(name)
-        for replica in node.services.replicas(task_id):
+        for replica in node.services.record_replicas(task_id):
             held = world.node(world.name_of(replica.hex())).services.records.local(task_id)
             if held is None or held.manifest is None:
                 return False

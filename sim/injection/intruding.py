@@ -89,7 +89,7 @@ async def _delete(strike: Strike, fault: ForgedDeletion) -> Bites:
         return nothing
     liar = strike.world.machines[fault.node]
     own = sign_manifest(genuine.manifest, liar.identity)
-    present = strike.world.node(fault.node).services.decisions.trust.policy_number
+    present = strike.world.node(fault.node).services.policy.trust.policy_number
     requests: list[Request] = []
     for dead in (genuine, own):
         for number in sorted({0, present, FAR_NUMBER}):
@@ -110,7 +110,7 @@ async def _decree(strike: Strike, fault: ForgedPolicy) -> Bites:
         return nothing
     liar = world.machines[fault.node]
     made_up = replace(first_policy(liar.cluster.cluster_id, "anyone"), number=FAR_NUMBER)
-    keys = world.node(fault.node).services.decisions.trust.signed_keys
+    keys = world.node(fault.node).services.policy.trust.signed_keys
     assert keys is not None
     news = PolicyUpdate(signing_keys=keys, policy=sign_policy(made_up, liar.identity))
     before = _counted(strike, "decisions_forged")
@@ -149,13 +149,13 @@ async def _record(strike: Strike, name: str, cid: str) -> SignedManifest | None:
 
 
 async def _tell(target: NodeId, message: Message, node: CalledNode) -> None:
-    await node.services.links.notify(target, message)
+    await node.services.transport.notify(target, message)
 
 
 async def _ask(target: NodeId, message: Message, reply: type[Message], node: CalledNode) -> bool:
     """Whether the target does what it is asked."""
     try:
-        answer = await node.services.links.request(target, message, reply, ANSWER_TIMEOUT_S)
+        answer = await node.services.transport.request(target, message, reply, ANSWER_TIMEOUT_S)
     except GossipcacheError:
         return False
     return not isinstance(answer, WriteRecordsResponse) or not answer.results[0].code

@@ -389,5 +389,5 @@ class _Promising(_LyingChannel):
 
 def _pool_of(node: CalledNode) -> Any:
     """The connections of a node. Liars reach into them."""
-    links: Any = node.services.links
+    links: Any = node.services.transport
     return links._links

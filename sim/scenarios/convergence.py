@@ -96,7 +96,7 @@ async def hear(
 ) -> None:
     """A node is told this, as if by a push/pull."""
     push = SyncPush(records=tuple(records), accusations=tuple(accusations))
-    await world.on(name, lambda node: node.services.links.notify(node.node_id, push))
+    await world.on(name, lambda node: node.services.transport.notify(node.node_id, push))
 
 
 def rumour_of_death(world: World, of: Machine) -> tuple[Signed, list[Accusation]]:

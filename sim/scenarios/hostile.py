@@ -130,10 +130,10 @@ async def _start_strict(world: World, count: int, roles: tuple[Role, ...]) -> li
         for machine in machines:
             nursery.start_soon(world.start, machine.name)
     await world.wait_views(count)
-    await world.on(machines[0].name, lambda node: node.change_cluster(write="publisher"))
+    await world.on(machines[0].name, lambda node: node.change_cluster_policy(write="publisher"))
     await world.wait_until(
         "all know the policy",
-        lambda: {world.node(name).cluster().write for name in world.up()} == {"publisher"},
+        lambda: {world.node(name).cluster_policy().write for name in world.up()} == {"publisher"},
         within_s=30.0,
     )
     return machines
@@ -198,7 +198,7 @@ async def forged_announcements(stage: Stage) -> None:
 
     async def is_accepted(request: AnnounceRequest, node: CalledNode) -> bool:
         try:
-            await node.services.links.request(
+            await node.services.transport.request(
                 replica.identity.node_id, request, AnnounceResponse, 5.0
             )
         except IntegrityError:

@@ -70,24 +70,24 @@ class CalledNode(Node):
     async def import_files(
         self,
         requests: Sequence[ImportRequest],
-        tell: Tell,
+        on_outcome: Tell,
         contents: Sequence[bytes] | None = None,
     ) -> None:
         """Without `contents`: imports the files at the requests' paths, the small ones together."""
         if contents is not None:
-            await super().import_files(requests, tell, contents)
+            await super().import_files(requests, on_outcome, contents)
             return
         disk = self.services.env.disk
         small = await self.services.env.workers.run(lambda: _small_files(disk, requests))
         numbers = list(small)
         await super().import_files(
             [small[number][0] for number in numbers],
-            lambda at, outcome: tell(numbers[at], outcome),
+            lambda at, outcome: on_outcome(numbers[at], outcome),
             [small[number][1] for number in numbers],
         )
 
         async def import_alone(number: int) -> None:
-            tell(number, await result_or_error(lambda: self.import_file(requests[number])))
+            on_outcome(number, await result_or_error(lambda: self.import_file(requests[number])))
 
         others = [number for number in range(len(requests)) if number not in small]
         await for_each_concurrent(others, import_alone, limit=SINGLES_AT_ONCE)
@@ -99,13 +99,13 @@ class CalledNode(Node):
         started, run = trio.current_time(), self.services.env.workers.run
         wanted = _fetch_of(request)
         try:
-            provided = await self.provide(wanted, progress=progress)
+            provided = await self.open_export(wanted, progress=progress)
         except NoSpace:  # of the node's store
             token = self.services.env.entropy(8).hex()
             beside = await run(lambda: output_beside(self.services.env.disk, request.path, token))
             try:
                 room = await run(beside.spare_file)
-                provided = await self.provide(wanted, room, progress=progress)
+                provided = await self.open_export(wanted, room, progress=progress)
                 return await self._place(request, provided, started)
             finally:
                 with trio.CancelScope(shield=True):
@@ -136,7 +136,7 @@ class CalledNode(Node):
     async def export_files(self, requests: Sequence[ExportRequest], tell: Tell) -> None:
         """Writes many tasks to the requests' paths, the small ones together."""
         started = trio.current_time()
-        small = await self.provide_small(
+        small = await self.export_inline(
             [(number, _fetch_of(request)) for number, request in enumerate(requests)]
         )
         targets = {

@@ -120,5 +120,5 @@ async def _complete(node: CalledNode) -> list[TaskQuery]:
 
 
 async def _content(task: TaskQuery, node: CalledNode) -> bytes:
-    async with node.reader(task, local=True) as reader:
-        return b"".join([chunk async for chunk in reader.chunks()])
+    async with node.open_reader(task, local=True) as reader:
+        return b"".join([chunk async for chunk in reader.iter_chunks()])

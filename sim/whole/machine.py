@@ -17,7 +17,7 @@ from gossipcache.auth.credentials import FILE_NAME, Credentials, decode_credenti
 from gossipcache.auth.trust import Cluster, Trust
 from gossipcache.model.config import NodeConfig
 from gossipcache.net.interface import ChannelHandler
-from gossipcache.node.wiring import Assembly, MakeSecurity
+from gossipcache.node.wiring import NodeServices, SecurityFactory
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.env import Env, SerialWorker
 from gossipcache.transfer.files.chunks import inline_lane
@@ -232,7 +232,7 @@ class Machine:
     wall: WallClock
     disk: SimDisk = field(default_factory=SimDisk)
     life: Incarnation | None = None
-    make_security: MakeSecurity | None = None
+    make_security: SecurityFactory | None = None
     """Makes what encrypts its node's messages. None: the same as for all."""
     is_light: bool = False
     """Whether its connections hand messages over, without encryption and frames."""
@@ -268,7 +268,7 @@ class Machine:
         )
         security = self.make_security or (LightSecurity if self.is_light else PlainSecurity)
         credentials = self._present_credentials()
-        services = MembersOnly if self.members_only else Assembly
+        services = MembersOnly if self.members_only else NodeServices
         node = CalledNode(env, self.config, self.identity, credentials, security, services)
         self.life = Incarnation(self.name, host, self.disk, node)
         self.life.process.entropy = stream

@@ -5,11 +5,11 @@ from __future__ import annotations
 import trio
 
 from gossipcache.model.ids import Address
-from gossipcache.node.wiring import Assembly
+from gossipcache.node.wiring import NodeServices
 from gossipcache.system.env import BoundPort
 
 
-class MembersOnly(Assembly):
+class MembersOnly(NodeServices):
     """Runs the membership of a node and its connections, and no other service."""
 
     async def run(
@@ -17,7 +17,7 @@ class MembersOnly(Assembly):
     ) -> None:
         """Runs until cancelled. A scheduler is on the ring as soon as it is a member."""
         async with trio.open_nursery() as nursery:
-            await self.take_part(nursery, port, address)
+            await self.start_networking(nursery, port, address)
             task_status.started()
             await self._membership.settled.wait()
             self._membership.set_active()

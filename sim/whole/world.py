@@ -349,8 +349,8 @@ class World(Machines):
 
 async def _read_tree(cid: str, node: CalledNode) -> tuple[bytes, bytes]:
     """The tar of a tree, and what its pieces are cut from."""
-    async with node.reader(TaskQuery(cid), local=True) as reader:
-        tar = b"".join([chunk async for chunk in reader.chunks()])
+    async with node.open_reader(TaskQuery(cid), local=True) as reader:
+        tar = b"".join([chunk async for chunk in reader.iter_chunks()])
     store = node.services.store
     file = store.open_data(store.require(task_id_of(cid, "")).signed)
     stored = file.read_at(0, file.size())

@@ -260,7 +260,7 @@ def test_content_that_is_replaced_meanwhile_is_got_at_the_next_try(
     """The node tells the old digest for a moment longer than it gives the old content. This can
     come out late, at the end of a long transfer."""
     monkeypatch.setattr("gossipcache.client.cache.REPLACED_S", 0.3)
-    provide, refusals = fake.node.provide, [TaskNotFound("other content stands there")]
+    provide, refusals = fake.node.open_export, [TaskNotFound("other content stands there")]
 
     async def provide_later(*request: Any, **how: Any) -> Provided:
         if refusals:
@@ -276,7 +276,7 @@ def test_content_that_is_replaced_meanwhile_is_got_at_the_next_try(
 def test_read_retries_when_task_is_replaced_during_read(
     fake: Served, cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    reader, conflicts = fake.node.reader, [Conflict("replaced")]
+    reader, conflicts = fake.node.open_reader, [Conflict("replaced")]
 
     def fail_once(*request: Any, **options: Any) -> Any:
         if conflicts:
@@ -388,7 +388,7 @@ def test_a_file_is_open_before_any_of_it_is_here(
     fake: Served, cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cache.import_bytes(b"far away", "x")
-    monkeypatch.setattr(FakeReader, "is_here", False)
+    monkeypatch.setattr(FakeReader, "is_cached", False)
     fake.node.fail_after = 0
     with cache.open("x") as file:
         assert file.seek(-4, os.SEEK_END) == 4

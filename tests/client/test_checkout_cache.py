@@ -218,7 +218,7 @@ def test_outputs_are_reported_and_freed_by_commands() -> None:
 async def test_node_removes_outputs_when_another_client_deletes_task(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_default_home: bool
 ) -> None:
-    monkeypatch.setattr(embedded, "PRUNE_OUTPUTS_INTERVAL_S", 0.05)
+    monkeypatch.setattr(embedded, "PRUNE_CHECKOUTS_INTERVAL_S", 0.05)
     monkeypatch.delenv("GOSSIPCACHE_HOME", raising=False)
     for name in ("XDG_DATA_HOME", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, str(tmp_path / name))

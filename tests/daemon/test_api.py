@@ -17,7 +17,7 @@ import trio
 
 from gossipcache.client.api import ControlClient, fields_of, task_path
 from gossipcache.daemon.api import MAX_TIMEOUT_S
-from gossipcache.daemon.listeners import FIRST_REQUEST_S, ControlServer, TokenGate
+from gossipcache.daemon.listeners import FIRST_REQUEST_WAIT_S, ControlServer, TcpRequestGuard
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
@@ -29,7 +29,7 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.home.directory import Home
-from gossipcache.httpd.server import UPLOAD_BYTES, Request
+from gossipcache.httpd.server import BODY_BUFFER_BYTES, HttpRequest
 from gossipcache.model.ids import Address
 from gossipcache.requests import (
     DeleteRequest,
@@ -70,7 +70,7 @@ def test_the_socket_is_for_the_owner_only(fake: Served) -> None:
 def test_another_user_may_look_and_not_administer(
     fake: Served, client: ControlClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossipcache.daemon.api._limited_user", lambda _request: 1000)
+    monkeypatch.setattr("gossipcache.daemon.api._unprivileged_uid", lambda _request: 1000)
     for path in ("status", "members", "tasks", "cluster", "limits"):
         client.call("GET", f"/v1/{path}")
     client.upload("/v1/tasks", query={"cid": "x"}, parts=[b"data"])
@@ -124,8 +124,8 @@ def test_upload_streams_the_parts(fake: Served, client: ControlClient) -> None:
 def test_an_upload_may_have_chunks_of_any_size(
     fake: Served, waits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossipcache.httpd.server.UPLOAD_PART_S", 60.0)
-    parts = [bytes([size % 251]) * size for size in (1, 63, 64, 65, UPLOAD_BYTES + 1, 2, 3)]
+    monkeypatch.setattr("gossipcache.httpd.server.BODY_FILL_TIMEOUT_S", 60.0)
+    parts = [bytes([size % 251]) * size for size in (1, 63, 64, 65, BODY_BUFFER_BYTES + 1, 2, 3)]
     connection = raw_connection(fake)
     head = b"POST /v1/tasks?cid=x HTTP/1.1\r\nHost: x\r\nContent-Type: application/octet-stream\r\n"
     head += b"Transfer-Encoding: chunked\r\n" + b"Expect: 100-continue\r\n" * waits + b"\r\n"
@@ -485,10 +485,10 @@ def test_a_node_that_works_does_not_stop_where_only_an_idle_one_should(
 def test_a_port_on_all_addresses_is_reached_by_each_of_them(
     port: int, host: str, is_served: bool
 ) -> None:
-    gate = TokenGate("token", Address("0.0.0.0", port))
+    gate = TcpRequestGuard("token", Address("0.0.0.0", port))
     headers = {"host": host, "origin": f"http://{host}", "authorization": "Bearer token"}
     with nullcontext() if is_served else pytest.raises(NotPermitted, match="Host"):
-        gate.check(Request("GET", ("v1", "status"), (), headers, None))
+        gate.check(HttpRequest("GET", ("v1", "status"), (), headers, None))
 
 
 async def test_a_node_does_not_take_the_users_of_another_one(tmp_path: Path) -> None:
@@ -525,9 +525,9 @@ async def test_an_idle_node_serves_who_had_found_it_and_hides_from_others(tmp_pa
         assert client.is_listening()
         call = partial(client.call, "GET", "/health")
         nursery.start_soon(partial(trio.to_thread.run_sync, call))
-        assert not await server.is_forgotten()
+        assert not await server.try_retire_socket()
         assert ControlClient(home).is_listening()
-        assert await server.is_forgotten()
+        assert await server.try_retire_socket()
         assert not ControlClient(home).is_listening()
         nursery.cancel_scope.cancel()
 
@@ -539,7 +539,7 @@ async def test_a_node_that_is_stopped_while_it_hides_leaves_no_socket(tmp_path: 
     async with trio.open_nursery() as nursery:
         await nursery.start(server.serve, None)
         with trio.move_on_after(0.1):
-            await server.is_forgotten()
+            await server.try_retire_socket()
         nursery.cancel_scope.cancel()
     assert [path.name for path in home.path.iterdir()] == ["version"]
 
@@ -550,7 +550,7 @@ async def test_the_first_request_is_waited_for_longer(
     server = ControlServer(Home(tmp_path), FakeNode(), lambda: None)
     start = trio.current_time()
     await server.wait_idle(0.2)
-    assert trio.current_time() - start == pytest.approx(FIRST_REQUEST_S)
+    assert trio.current_time() - start == pytest.approx(FIRST_REQUEST_WAIT_S)
 
 
 def test_batch_import_forwards_if_digest(fake: Served, client: ControlClient) -> None:

@@ -17,10 +17,10 @@ import pytest
 
 from gossipcache.daemon import log as log_module
 from gossipcache.daemon.log import (
-    MAX_WAITING_BYTES,
+    MAX_QUEUED_BYTES,
     LineWriter,
     LogFormat,
-    configure_log,
+    configure_logging,
     flush_log,
 )
 
@@ -43,7 +43,7 @@ class LogFile:
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
     def configure(self, level: str, log_format: LogFormat) -> None:
-        configure_log(level, log_format, self._descriptor, self.path)
+        configure_logging(level, log_format, self._descriptor, self.path)
 
     def read(self) -> str:
         flush_log()
@@ -110,13 +110,13 @@ def test_exceptions_are_in_the_log_only(
 
 def test_a_pipe_that_nobody_reads_holds_up_nobody_and_the_loss_is_told_later() -> None:
     reading, writing = os.pipe()
-    configure_log("info", "human", writing)
+    configure_logging("info", "human", writing)
     logger = logging.getLogger("gossipcache.test")
     line = "x" * 10_000
     while select.select([], [writing], [], 0)[1]:  # until the pipe is full
         logger.info("%s", line + str(time.monotonic_ns()))
         time.sleep(0.001)
-    for number in range(2 * MAX_WAITING_BYTES // len(line)):
+    for number in range(2 * MAX_QUEUED_BYTES // len(line)):
         logger.info(f"{line}{number}")
     logger.info("lost too")
 
@@ -131,7 +131,7 @@ def test_a_pipe_that_nobody_reads_holds_up_nobody_and_the_loss_is_told_later() -
 def test_one_very_long_event_does_not_end_the_log(log_file: LogFile) -> None:
     log_file.configure("info", "human")
     log = logging.getLogger("gossipcache.test")
-    log.info("x" * MAX_WAITING_BYTES)
+    log.info("x" * MAX_QUEUED_BYTES)
     assert log_file.read().endswith("xxx\n")
     log.info("next")
     assert log_file.read().endswith(": next\n")
@@ -140,7 +140,7 @@ def test_one_very_long_event_does_not_end_the_log(log_file: LogFile) -> None:
 def test_one_event_that_comes_again_and_again_does_not_fill_the_disk(
     log_file: LogFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_module, "MAX_ALIKE", 2)
+    monkeypatch.setattr(log_module, "MAX_EVENTS_PER_CALL_SITE", 2)
     log_file.configure("info", "human")
     log = logging.getLogger("gossipcache.test")
     for number in range(5):
@@ -195,7 +195,7 @@ def test_another_exception_is_no_repetition(log_file: LogFile) -> None:
 def test_what_users_did_is_never_left_out(
     log_file: LogFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_module, "MAX_ALIKE", 2)
+    monkeypatch.setattr(log_module, "MAX_EVENTS_PER_CALL_SITE", 2)
     log_file.configure("info", "human")
     for _ in range(5):
         logging.getLogger("gossipcache.audit").info("import", extra={"fields": {"cid": "x"}})

@@ -16,7 +16,7 @@ import trio
 from gossipcache.client.autostart import read_settings
 from gossipcache.daemon.embedded import running_node
 from gossipcache.daemon.listeners import ControlServer
-from gossipcache.daemon.prometheus import metrics_page
+from gossipcache.daemon.prometheus import render_metrics
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import Address
 from gossipcache.system.metrics import METRICS, Metrics
@@ -78,7 +78,7 @@ def test_buckets_add_up_to_the_number_of_values() -> None:
     metrics = Metrics()
     for seconds in (0.001, 0.002, 5000.0):
         metrics.observe("verb_seconds", seconds, verb="stat", result="ok")
-    page, content_type = metrics_page(metrics, "")
+    page, content_type = render_metrics(metrics, "")
     assert content_type.startswith("text/plain")
     lines = [line for line in page.decode().splitlines() if "verb_seconds" in line]
     labels = 'result="ok",verb="stat"'

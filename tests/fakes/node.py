@@ -65,7 +65,7 @@ from gossipcache.model.results import (
 from gossipcache.model.results import Source as NamedSource
 from gossipcache.node.commands.export import Provided
 from gossipcache.node.commands.import_ import Source
-from gossipcache.node.commands.read import Reader
+from gossipcache.node.commands.read import TaskReader
 from gossipcache.node.node import Node
 from gossipcache.requests import (
     DeleteRequest,
@@ -83,7 +83,7 @@ NODE_ID = "ab" * 16
 CHUNK_BYTES = 1000
 
 
-class FakeReader(Reader):
+class FakeReader(TaskReader):
     """Reads one task; `fail_after` bytes it meets a bad piece."""
 
     waits_for = ""
@@ -109,7 +109,7 @@ class FakeReader(Reader):
         return f"blake3:{'0' * 64}"
 
     @property
-    def is_here(self) -> bool:
+    def is_cached(self) -> bool:
         return True
 
     async def sources(self) -> tuple[NamedSource, ...]:
@@ -119,7 +119,9 @@ class FakeReader(Reader):
     async def read(self, offset: int, count: int) -> bytes:
         return self._data[offset : offset + count]
 
-    async def chunks(self, start: int = 0, stop: int | None = None) -> AsyncGenerator[bytes, None]:
+    async def iter_chunks(
+        self, start: int = 0, stop: int | None = None
+    ) -> AsyncGenerator[bytes, None]:
         for offset in range(start, self.size if stop is None else stop, CHUNK_BYTES):
             if self._fail_after is not None and offset >= self._fail_after:
                 raise IntegrityError("a piece does not match its digest")
@@ -210,17 +212,17 @@ class FakeNode(Node):
     async def import_files(
         self,
         requests: Sequence[ImportRequest],
-        tell: Callable[[int, Outcome], None],
+        on_outcome: Callable[[int, Outcome], None],
         contents: Sequence[bytes] | None = None,
     ) -> None:
         assert contents is not None
         for number, (request, data) in enumerate(zip(requests, contents, strict=True)):
             try:
-                tell(number, await self.import_file(request, BytesFile(data)))
+                on_outcome(number, await self.import_file(request, BytesFile(data)))
             except GossipcacheError as error:
-                tell(number, error)
+                on_outcome(number, error)
 
-    async def provide_small(
+    async def export_inline(
         self, requests: Sequence[tuple[int, FetchRequest]]
     ) -> dict[int, tuple[bytes, FetchResult]]:
         await trio.lowlevel.checkpoint()
@@ -261,16 +263,16 @@ class FakeNode(Node):
         failed = FailedExport(0, "unreachable", "gone has the only copy", "start it")
         return Diagnosis((asked,), (asked, gone), failed)
 
-    async def next_version(
+    async def wait_for_version(
         self, task: TaskQuery, after: int = 0, *, timeout_s: float = 0.0
     ) -> NextVersion:
         found = (await self.history(task)).versions[-1]
         return NextVersion(task.cid, task.tag, found if found.version > after else None)
 
-    async def provide(
+    async def open_export(
         self,
         request: FetchRequest,
-        room: DiskFile | None = None,
+        fallback_file: DiskFile | None = None,
         *,
         progress: ReportProgress | None = None,
     ) -> Provided:
@@ -288,22 +290,22 @@ class FakeNode(Node):
             raise IntegrityError("a piece does not match its digest")
         file: DiskFile = BytesFile(data)
         if self.is_full:
-            if room is None:
+            if fallback_file is None:
                 raise NoSpace("the store is full")
-            room.write_at(0, data)
-            file = room
+            fallback_file.write_at(0, data)
+            file = fallback_file
         told = replace(self._told(data), may_link=request.link)
         is_tree = self.kind == "tree"
-        content = OpenContent(file, len(data), told.listing_size, is_tree, file is room)
+        content = OpenContent(file, len(data), told.listing_size, is_tree, file is fallback_file)
         return Provided(content, told)
 
     @asynccontextmanager
-    async def reader(
+    async def open_reader(
         self,
         task: TaskQuery,
         *,
         path: str | None = None,
-        whole: bool = True,
+        prefetch: bool = True,
         local: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncIterator[FakeReader]:
@@ -342,7 +344,7 @@ class FakeNode(Node):
             raise NoSpace("other nodes cannot take 'x'")
         return DrainResult(len(self.tasks), 1, 2048)
 
-    async def only_here(self) -> OnlyHere:
+    async def find_unreplicated(self) -> OnlyHere:
         return OnlyHere(tuple(SoleCopy(cid, "v1", 1) for cid in self.sole), len(self.tasks))
 
     async def list_cluster(
@@ -381,15 +383,15 @@ class FakeNode(Node):
     def problems(self) -> tuple[Problem, ...]:
         return self.known_problems
 
-    async def wait_members(self, expect: int, timeout_s: float) -> tuple[MemberView, ...]:
+    async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberView, ...]:
         if expect != 1:
             raise TimedOut(f"1 member alive, not {expect}")
         return self.members()
 
-    async def reach(self) -> tuple[ReachView, ...]:
+    async def check_reachability(self) -> tuple[ReachView, ...]:
         return self.reached
 
-    async def clocks(self) -> tuple[ClockView, ...]:
+    async def measure_clock_offsets(self) -> tuple[ClockView, ...]:
         if self.skews_s is None:
             raise TimedOut("no clock answers")
         return tuple(ClockView(NODE_ID, "far", skew_s, 0.01) for skew_s in self.skews_s)
@@ -405,10 +407,10 @@ class FakeNode(Node):
         self.requests.append((task, wanted))
         return self.limits_view
 
-    def cluster(self) -> ClusterView:
+    def cluster_policy(self) -> ClusterView:
         return self.cluster_view
 
-    async def change_cluster(
+    async def change_cluster_policy(
         self,
         write: WritePolicy | None = None,
         encryption: Literal["on", "off"] | None = None,
@@ -435,7 +437,7 @@ class FakeNode(Node):
         owner = None if task is None else NODE_ID
         return RingResult("00", (RingShare(NODE_ID, "fake", 1.0),), owner, ())
 
-    async def measure(self) -> Metrics:
+    async def collect_metrics(self) -> Metrics:
         return self.metrics
 
     def status(self) -> NodeStatus:

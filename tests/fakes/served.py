@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import trio
 import trio.testing
 
-from gossipcache.daemon.listeners import ControlServer, HttpPort
+from gossipcache.daemon.listeners import ControlServer, TcpEndpoint
 from gossipcache.home.directory import Home, RunningNode
 from tests.fakes.node import FakeNode
 
@@ -26,10 +26,10 @@ class Served:
         self._token: trio.lowlevel.TrioToken | None = None
         self._scope = trio.CancelScope()
 
-    def run(self, http: HttpPort | None) -> None:
+    def run(self, http: TcpEndpoint | None) -> None:
         trio.run(self._main, http)
 
-    async def _main(self, http: HttpPort | None) -> None:
+    async def _main(self, http: TcpEndpoint | None) -> None:
         self._token = trio.lowlevel.current_trio_token()
         with self.home.locked(), self._scope:
             async with trio.open_nursery() as nursery:
@@ -58,7 +58,7 @@ class Served:
         assert self._token is not None
         trio.from_thread.run(trio.testing.wait_all_tasks_blocked, 0.01, trio_token=self._token)
 
-    def start(self, http: HttpPort | None) -> threading.Thread:
+    def start(self, http: TcpEndpoint | None) -> threading.Thread:
         thread = threading.Thread(target=self.run, args=(http,))
         thread.start()
         assert self._ready.wait(10)
@@ -70,7 +70,7 @@ class Served:
 
 
 @contextmanager
-def served(home: Home, http: HttpPort | None = None) -> Iterator[Served]:
+def served(home: Home, http: TcpEndpoint | None = None) -> Iterator[Served]:
     """Serves a fake node on `home`."""
     home.prepare()
     fake = Served(home)

@@ -21,7 +21,7 @@ import trio.testing
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.gateway.s3.sigv4 import read_claim
-from gossipcache.httpd.server import Exchange, HttpServer, Request
+from gossipcache.httpd.server import Exchange, HttpRequest, HttpServer
 from gossipcache.testing import cluster
 from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, Door
 from tests.gateway.test_auth import bearer
@@ -105,7 +105,7 @@ def test_a_signed_url_for_one_object_copies_no_other(guarded: Door) -> None:
         "X-Amz-SignedHeaders": "host",
     }
     target, host = f"/s3/public/upload?{urlencode(query)}", {"host": guarded.address}
-    claim = read_claim(Request("PUT", (), tuple(query.items()), host, None, target))
+    claim = read_claim(HttpRequest("PUT", (), tuple(query.items()), host, None, target))
     assert claim is not None
     signature = hmac.digest(claim.key(WRITE_TOKEN), claim.text.encode(), "sha256").hex()
     link = f"{target}&X-Amz-Signature={signature}"
@@ -371,7 +371,7 @@ def serve(client: Callable[[Callable[[], Awaitable[trio.SocketStream]]], Awaitab
             async def connect() -> trio.SocketStream:
                 return await streams.enter_async_context(await trio.open_tcp_stream(*address))
 
-            await nursery.start(partial(server.serve, listener, is_local=False))
+            await nursery.start(partial(server.serve, listener, is_unix_socket=False))
             with trio.fail_after(LIMIT_S):
                 await client(connect)
             nursery.cancel_scope.cancel()
@@ -397,7 +397,7 @@ def test_clients_that_take_or_send_nothing_lose_their_places_to_others(
         await stream.send_all(b"GET /1 HTTP/1.1\r\nHost: x\r\n\r\n")
         assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
 
-    monkeypatch.setattr("gossipcache.httpd.server.STALL_S", 0.0)
+    monkeypatch.setattr("gossipcache.httpd.server.STALL_GRACE_S", 0.0)
     serve(client)
 
 

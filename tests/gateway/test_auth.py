@@ -11,7 +11,7 @@ import pytest
 
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError
 from gossipcache.gateway.auth import Access, read_tokens
-from gossipcache.httpd.server import Request
+from gossipcache.httpd.server import HttpRequest
 from gossipcache.model.ids import Address
 from gossipcache.testing import cluster
 from tests.gateway.conftest import (
@@ -91,7 +91,7 @@ def test_clients_leave_out_the_usual_port(port: int, scheme: str) -> None:
 
     def come(host: str) -> None:
         headers = {"host": host, "origin": f"{scheme}://{host}"}
-        access.check_site(Request("GET", (), (), headers, None, scheme=scheme))
+        access.check_site(HttpRequest("GET", (), (), headers, None, scheme=scheme))
 
     for host in ("localhost", f"localhost:{port}", "[::1]"):
         come(host)

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from gossipcache.daemon.listeners import read_certificate
+from gossipcache.daemon.listeners import load_tls_context
 from gossipcache.errors import UsageError
 from gossipcache.testing import cluster
 from tests.gateway.conftest import LIMIT_S, Door
@@ -117,7 +117,7 @@ def test_a_wrong_file_is_named(tmp_path: Path) -> None:
         ((None, key), "needs the certificate"),
     ):
         with pytest.raises(UsageError, match=re.escape(says)) as caught:
-            read_certificate(*given)
+            load_tls_context(*given)
         assert caught.value.hint
     Path(text).write_text(Path(cert).read_text() + Path(key).read_text())
-    assert read_certificate(text, None), "both can be in one file"
+    assert load_tls_context(text, None), "both can be in one file"

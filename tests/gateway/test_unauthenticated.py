@@ -21,7 +21,7 @@ from gossipcache.httpd.server import (
     MAX_UNAUTHENTICATED,
     Exchange,
     HttpServer,
-    status_of,
+    status_for_error,
 )
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
@@ -77,12 +77,12 @@ async def run_server(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Connector
 
     async def fail(exchange: Exchange, error: GossipcacheError) -> None:
         if not exchange.started:
-            await exchange.respond(status_of(error), b"", [])
+            await exchange.respond(status_for_error(error), b"", [])
 
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     server = HttpServer(handle, fail, max_connections=LIMIT)
     async with AsyncExitStack() as streams, trio.open_nursery() as nursery:
-        await nursery.start(partial(server.serve, listener, is_local=False))
+        await nursery.start(partial(server.serve, listener, is_unix_socket=False))
         with trio.fail_after(LIMIT_S):
             yield Connector(listener.socket.getsockname()[1], streams)
         await streams.aclose()
@@ -123,7 +123,7 @@ async def test_server_reports_busy_when_authenticated_requests_take_all_slots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("gossipcache.httpd.server.SLOT_TIMEOUT_S", 0.0)
-    monkeypatch.setattr("gossipcache.httpd.server.STALL_S", LIMIT_S)
+    monkeypatch.setattr("gossipcache.httpd.server.STALL_GRACE_S", LIMIT_S)
     async with run_server(monkeypatch) as server:
         for _ in range(LIMIT):
             await server.connect(VALID[:-2] + b"Content-Length: 1\r\n\r\n")

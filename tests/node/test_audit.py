@@ -23,7 +23,7 @@ def test_a_line_for_each_import_replacement_push_and_deletion(
         await world.node("n1").push(PushRequest(query("k"), ("n2", "zone=")))
         await world.node("n2").delete(forget("k", local=True))
         await world.node("n1").delete(forget("k"))
-        await world.node("n0").change_cluster(write="publisher")
+        await world.node("n0").change_cluster_policy(write="publisher")
 
     caplog.set_level(logging.INFO, "gossipcache.audit")
     in_cluster(test)

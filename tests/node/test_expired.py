@@ -62,7 +62,7 @@ async def export_batch(world: World, name: str, **options: object) -> bytes | No
 
 async def read_range(world: World, name: str, **options: Any) -> bytes:
     async def run(node: CalledNode) -> bytes:
-        async with node.reader(query("k"), **options) as reader:
+        async with node.open_reader(query("k"), **options) as reader:
             return await reader.read(0, len(OLD))
 
     return await world.on(name, run)
@@ -178,7 +178,9 @@ def test_other_nodes_get_no_expired_content_in_a_reply() -> None:
         message = InlineContentRequest(task_ids=(bytes.fromhex(imported.task_id),))
 
         async def ask(node: CalledNode) -> bytes | None:
-            answer = await node.services.links.request(holder, message, InlineContentResponse, 2.0)
+            answer = await node.services.transport.request(
+                holder, message, InlineContentResponse, 2.0
+            )
             return answer.contents[0].data
 
         assert await world.on("n1", ask) == b"small"

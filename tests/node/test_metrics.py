@@ -22,7 +22,7 @@ def test_verbs_and_first_bytes_are_timed() -> None:
             await world.on("n1", lambda node: node.stat(query("none")))
 
         async def read_twice(node: CalledNode) -> None:
-            async with node.reader(query("k")) as reader:
+            async with node.open_reader(query("k")) as reader:
                 assert await reader.read(0, len(CONTENT)) == CONTENT
                 await reader.read(0, 1)
 
@@ -42,7 +42,7 @@ def test_gauges_show_the_store_and_the_members() -> None:
         path = world.machines["n0"].put_file("in", CONTENT)
         request = importing(path, "k")
         await world.on("n0", partial(CalledNode.import_file, request=request))
-        gauges = (await world.node("n0").measure()).gauges
+        gauges = (await world.node("n0").collect_metrics()).gauges
         assert gauges["members", "alive"] == 3
         assert gauges["tasks", "complete"] == 1
         assert gauges["tasks", "partial"] == gauges["downloads",] == 0

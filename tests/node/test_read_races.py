@@ -79,13 +79,13 @@ async def export_file(world: World, cid: str, **options: object) -> tuple[bytes 
 
 
 async def export_batch(world: World, cid: str) -> tuple[bytes, str] | None:
-    found = await world.node("n0").provide_small([(0, FetchRequest(query(cid)))])
+    found = await world.node("n0").export_inline([(0, FetchRequest(query(cid)))])
     return (found[0][0], found[0][1].digest) if found else None
 
 
 async def read_stream(world: World, cid: str) -> tuple[bytes, str] | None:
     try:
-        async with world.node("n0").reader(query(cid)) as reader:
+        async with world.node("n0").open_reader(query(cid)) as reader:
             return await reader.read(0, reader.size), reader.digest
     except TaskNotFound:
         return None

@@ -23,7 +23,7 @@ LARGE = 40 * PIECE_BYTES
 
 async def read_version(node: CalledNode) -> int:
     """Read only the first piece, which leaves the download unfinished."""
-    async with node.reader(query("latest"), whole=False) as reader:
+    async with node.open_reader(query("latest"), prefetch=False) as reader:
         return int(await reader.read(0, 8))
 
 
@@ -42,7 +42,7 @@ def test_reader_waits_for_old_download_when_another_reader_uses_it() -> None:
         async def hold_old_version(
             node: CalledNode, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
         ) -> None:
-            async with node.reader(query("latest"), whole=False) as reader:
+            async with node.open_reader(query("latest"), prefetch=False) as reader:
                 await reader.read(0, 8)
                 task_status.started()
                 await trio.sleep(3)
@@ -63,7 +63,7 @@ def test_reader_waits_for_old_download_when_another_reader_uses_it() -> None:
 def test_reader_raises_conflict_when_version_disappears_during_read() -> None:
     async def test(world: World) -> None:
         async def read_late(node: CalledNode) -> None:
-            async with node.reader(query("latest"), whole=False) as reader:
+            async with node.open_reader(query("latest"), prefetch=False) as reader:
                 await move(world, "n1", content(1))
                 await world.kill("n0")
                 await reader.read(0, reader.size)

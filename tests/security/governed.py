@@ -77,13 +77,13 @@ class Governed:
 
     def numbers(self) -> set[int]:
         """The numbers of the policies that honest nodes go by."""
-        return {self.world.node(name).cluster().number for name in self.honest}
+        return {self.world.node(name).cluster_policy().number for name in self.honest}
 
     async def decide(self, on: str, **changes: object) -> PolicyUpdate:
         """Has the node on `on` decide the `changes`. Returns the decision when all know it."""
-        decisions = self.world.node(on).services.decisions
+        decisions = self.world.node(on).services.policy
         await self.world.on(on, lambda _node: decisions.decide(**changes))
-        number = self.world.node(on).cluster().number
+        number = self.world.node(on).cluster_policy().number
         await self.world.wait_until(
             "all know the policy", lambda: self.numbers() == {number}, within_s=WITHIN_S
         )
@@ -100,12 +100,12 @@ class Governed:
 
 
 async def _tell(target: NodeId, message: Message, node: CalledNode) -> None:
-    await node.services.links.notify(target, message)
+    await node.services.transport.notify(target, message)
 
 
 async def _ask(target: NodeId, message: Message, reply: type[Message], node: CalledNode) -> object:
     try:
-        return await node.services.links.request(target, message, reply, 5.0)
+        return await node.services.transport.request(target, message, reply, 5.0)
     except GossipcacheError as error:
         return error
 

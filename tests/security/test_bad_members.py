@@ -284,7 +284,7 @@ def test_it_deletes_nothing_of_others_under_the_publisher_policy(roles: tuple[Ro
         await cluster.world.import_content("n0", CID, SIZE)
         await cluster.world.wait_until(
             "the liar has heard of it",
-            lambda: cluster.world.node(liar.name).cluster().write == "publisher",
+            lambda: cluster.world.node(liar.name).cluster_policy().write == "publisher",
             within_s=30.0,
         )
         # 1: it acts as if it had not heard of the policy; 7: as if there were another one.

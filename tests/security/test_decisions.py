@@ -140,7 +140,7 @@ def test_of_two_revocations_at_once_none_is_lost() -> None:
                 nursery.start_soon(partial(_revoke, cluster, name, node))
 
         def both_are_known() -> bool:
-            views = [cluster.world.node(name).cluster() for name in cluster.honest]
+            views = [cluster.world.node(name).cluster_policy() for name in cluster.honest]
             return all(view.revoked_nodes == (first.hex(), second.hex()) for view in views)
 
         await cluster.world.wait_until("all know both", both_are_known, within_s=30.0)
@@ -149,7 +149,7 @@ def test_of_two_revocations_at_once_none_is_lost() -> None:
 
 
 async def _revoke(cluster: Governed, on: str, node: bytes) -> None:
-    decisions = cluster.world.node(on).services.decisions
+    decisions = cluster.world.node(on).services.policy
     await cluster.world.on(on, lambda _node: decisions.decide(revoked_nodes=[node]))
 
 
@@ -175,7 +175,9 @@ def test_a_peer_decides_nothing() -> None:
     async def test(cluster: Governed) -> None:
         peer = await with_peer(cluster)
         with pytest.raises(NotPermitted, match="no scheduler"):
-            await cluster.world.on(peer.name, lambda node: node.change_cluster(write="publisher"))
+            await cluster.world.on(
+                peer.name, lambda node: node.change_cluster_policy(write="publisher")
+            )
         with pytest.raises(NotPermitted, match="no scheduler"):
             await cluster.world.on(peer.name, lambda node: node.invite(None, None))
         answer = await cluster.ask(peer.name, "n0", SigningKeyRequest(), SigningKeyResponse)
@@ -213,12 +215,12 @@ def test_a_replica_that_is_behind_fetches_the_policy_before_it_judges() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_peer(cluster)
         await cluster.world.import_content("n0", CID, SIZE)
-        trust = cluster.world.node("n0").services.decisions.trust
+        trust = cluster.world.node("n0").services.policy.trust
         assert trust.policy is not None
-        signing_key = cluster.world.node("n0").services.decisions.authority.signing_key
+        signing_key = cluster.world.node("n0").services.policy.authority.signing_key
         policy = sign_policy(amended(trust.policy, write="publisher"), signing_key)
         for ahead in ("n0", "n1"):  # which have not told it yet
-            cluster.world.node(ahead).services.decisions.trust.enact(None, policy)
+            cluster.world.node(ahead).services.policy.trust.enact(None, policy)
         assert cluster.numbers() == {1, 2}
         write = await deletion(cluster, liar, 2)
         answer = await cluster.ask(liar.name, "n2", write, WriteRecordsResponse)
@@ -266,7 +268,7 @@ def test_what_was_deleted_under_an_earlier_policy_stays_deleted() -> None:
 
 
 async def _recover(cluster: Governed, on: str, without: Sequence[NodeId] = ()) -> tuple[int, int]:
-    decisions = cluster.world.node(on).services.decisions
+    decisions = cluster.world.node(on).services.policy
     assert decisions.trust.keys is not None
     root = cluster.world.authority.root_key
     new = replace_signing_key(root.seed, b"n" * 32, decisions.trust.keys)
@@ -302,9 +304,9 @@ def test_a_node_that_was_away_while_the_key_changed_joins_again() -> None:
         await cluster.world.start(away.name)
         await trio.sleep(20.0)
         assert cluster.states(away.name) <= {"unknown", "dead"}
-        authority = cluster.world.node("n2").services.decisions.authority
+        authority = cluster.world.node("n2").services.policy.authority
         _, admission = authority.admit(away.identity.public_key, ALL_ROLES, b"later")
-        present = cluster.world.node("n2").services.decisions.credentials
+        present = cluster.world.node("n2").services.policy.credentials
         assert present is not None
         await cluster.world.kill(away.name)
         cluster.world.wipe(away.name)

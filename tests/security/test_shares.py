@@ -143,7 +143,7 @@ def test_the_peers_of_one_invite_leave_half_of_the_store() -> None:
 def test_last_copy_over_share_stays_when_space_is_only_for_cache(way: str) -> None:
     async def read(node: CalledNode) -> None:
         with suppress(NoSpace):
-            async with node.reader(query("other")) as reader:
+            async with node.open_reader(query("other")) as reader:
                 await reader.read(0, SIZE)
 
     async def test(cluster: Governed) -> None:
@@ -156,7 +156,7 @@ def test_last_copy_over_share_stays_when_space_is_only_for_cache(way: str) -> No
         elif way == "read":
             await world.on(small, read)
         elif way == "follow":
-            await world.on(small, lambda node: node.following.follow(query("other")))
+            await world.on(small, lambda node: node.follower.follow(query("other")))
         else:
             await world.on("n0", lambda node: node.push(PushRequest(query("other"), (small,))))
         await trio.sleep(2.0)

@@ -124,7 +124,7 @@ def test_a_pause_that_ends_wakes_no_killed_node() -> None:
         await faults.inject(Kill(node="n0"))
         await trio.sleep(4.0)
         with pytest.raises(NodeUnreachable):
-            await world.node("n1").services.links.open_channel(world.node("n0").node_id)
+            await world.node("n1").services.transport.open_channel(world.node("n0").node_id)
         await faults.inject(Restart(node="n0"))
         await world.wait_views(2)
 

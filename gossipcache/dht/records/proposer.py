@@ -116,7 +116,7 @@ class Proposer:
 
     async def forget(self, keys: Iterable[TaskId], is_old: Callable[[Register], bool]) -> None:
         """Removes records if they are old. First all replicas store them, so that no earlier value
-        is left. `is_old` is called after that, when the others have told their clocks."""
+        is left. `is_http10` is called after that, when the others have told their clocks."""
         stored = await self.complete(keys)
         await self.write_once(
             {

@@ -59,7 +59,14 @@ from gossipcache.gateway.huggingface.mirror import Mirror, Revision
 from gossipcache.gateway.huggingface.single_flight import CLAIM
 from gossipcache.gateway.huggingface.upstream import Origin
 from gossipcache.gateway.objects.refs import OCTETS, Content, Value
-from gossipcache.httpd.server import Exchange, Headers, Request, read_json, read_number, status_of
+from gossipcache.httpd.server import (
+    Exchange,
+    Headers,
+    HttpRequest,
+    decode_json,
+    parse_uint,
+    status_for_error,
+)
 from gossipcache.model.ids import task_id_of
 from gossipcache.requests import MAX_SMALL_BYTES, MAX_TOGETHER
 from gossipcache.system.filesystem import Buffer
@@ -126,20 +133,20 @@ class Hub(Dialect):
         """Runs downloads from the origin."""
         await self._mirror.run(task_status=task_status)
 
-    def needed_right(self, request: Request) -> Right:
+    def needed_right(self, request: HttpRequest) -> Right:
         """Asking for files by their paths is a POST too."""
         with suppress(TaskNotFound):  # A repository can have the name of this verb too.
             if request.method == "POST" and _read_path(request)[1] == "paths-info":
                 return "read"
         return super().needed_right(request)
 
-    def given_right(self, request: Request) -> Right | None:
+    def given_right(self, request: HttpRequest) -> Right | None:
         """Clients upload content without their token. So the link is signed with it."""
         is_upload = request.method == "PUT" and request.path[0] == "lfs" and len(request.path) == 2
         if not is_upload or self.access.tokens is None:
             return super().given_right(request)
         until, signature = request.query.get("until", ""), request.query.get("signature", "")
-        if (read_number(until) or 0) < self.now():
+        if (parse_uint(until) or 0) < self.now():
             return None
         rights = [
             right
@@ -217,7 +224,9 @@ class Hub(Dialect):
         headers = [JSON, ("x-error-message", line), *challenge(error)]
         if isinstance(error, NotInHub):
             headers.append(("x-error-code", error.missing))
-        await exchange.respond(status_of(error), msgspec.json.encode({"error": text}), headers)
+        await exchange.respond(
+            status_for_error(error), msgspec.json.encode({"error": text}), headers
+        )
 
     # Reading
 
@@ -306,7 +315,7 @@ class Hub(Dialect):
         headers = []
         if len(paths) > PAGE:
             paths = paths[:PAGE]
-            others = [(name, text) for name, text in request.pairs if name != "cursor"]
+            others = [(name, text) for name, text in request.query_items if name != "cursor"]
             query = "&".join(f"{quote(n)}={quote(t)}" for n, t in [*others, ("cursor", paths[-1])])
             link = f"{_endpoint(request)}{request.target.partition('?')[0]}?{query}"
             headers.append(("link", f'<{link}>; rel="next"'))
@@ -427,7 +436,7 @@ class Hub(Dialect):
             answers.append(answer)
         await _reply(exchange, {"transfer": "basic", "objects": answers})
 
-    def _upload_link(self, request: Request, oid: str) -> str:
+    def _upload_link(self, request: HttpRequest, oid: str) -> str:
         link = f"{_endpoint(request)}/lfs/{oid}"
         if self.access.tokens is None:
             return link
@@ -442,7 +451,7 @@ class Hub(Dialect):
             raise UsageError("a commit can only go to a branch", "name a branch, such as main")
         await self._mirror.check_upload(repository)
         changes = _Changes()
-        async with aclosing(exchange.body()) as body, aclosing(_lines(body)) as lines:
+        async with aclosing(exchange.iter_body()) as body, aclosing(_lines(body)) as lines:
             async for line in lines:
                 changes.note(_decode(line, _Line))
                 if not changes.count % MANY_FILES:
@@ -751,7 +760,7 @@ def _signature(token: str, oid: str, until: str) -> str:
 # Paths and bodies
 
 
-def _read_path(request: Request) -> tuple[Repository, str, Sequence[str]]:
+def _read_path(request: HttpRequest) -> tuple[Repository, str, Sequence[str]]:
     """The repository in a path, the verb behind it, and the rest."""
     kind, parts = "models", request.path
     if parts[0] == "api":
@@ -787,7 +796,7 @@ async def _lines(body: AsyncIterator[Buffer]) -> AsyncGenerator[bytes, None]:
 def _decode(data: bytes, kind: type[T]) -> T:
     """Reads JSON. Raises `UsageError`."""
     try:
-        return read_json(data, kind)
+        return decode_json(data, kind)
     except msgspec.DecodeError as error:
         raise UsageError(f"the request is not as expected ({error})", "update the tool") from error
 
@@ -796,7 +805,7 @@ async def _reply(exchange: Exchange, told: object, headers: Headers = ()) -> Non
     await exchange.respond(200, msgspec.json.encode(told), [JSON, *headers])
 
 
-def _endpoint(request: Request) -> str:
+def _endpoint(request: HttpRequest) -> str:
     """Where the client found the gateway, which may be behind a proxy that speaks TLS."""
     scheme = request.headers.get("x-forwarded-proto", request.scheme)
     return f"{scheme}://{request.headers.get('host', '')}"

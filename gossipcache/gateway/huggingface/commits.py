@@ -9,7 +9,7 @@ from typing import Any, Literal
 import msgspec
 
 from gossipcache.errors import TaskNotFound, UsageError
-from gossipcache.httpd.server import read_json
+from gossipcache.httpd.server import decode_json
 
 USER = "gossipcache"
 """Owns the repositories whose id has no owner, such as `gpt2`."""
@@ -123,7 +123,7 @@ def write_commit(commit: Commit) -> tuple[str, bytes]:
 def read_commit(data: bytes) -> Commit:
     """The commit in JSON. Any member can have written it. Raises `UsageError`."""
     try:
-        commit = read_json(data, Commit)
+        commit = decode_json(data, Commit)
     except msgspec.DecodeError as error:
         raise UsageError(f"this is no commit ({error})", "upload the files again") from error
     for path in commit.files:

@@ -39,9 +39,9 @@ from gossipcache.gateway.huggingface.single_flight import CLAIM, Claims
 from gossipcache.gateway.huggingface.upstream import Origin
 from gossipcache.gateway.objects.blobs import SANDBOX
 from gossipcache.gateway.objects.refs import Standing, Value, unless_gone
-from gossipcache.httpd.server import Exchange, Headers, send_ranged
+from gossipcache.httpd.server import Exchange, Headers, send_content
 from gossipcache.model.ids import task_id_of
-from gossipcache.node.commands.read import Reader
+from gossipcache.node.commands.read import TaskReader
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import run_and_log_errors, run_with_background
 
@@ -255,7 +255,7 @@ class Mirror:
 
     @property
     def _is_scheduler(self) -> bool:
-        return self._node.services.decisions.trust.is_scheduler(self._node.node_id)
+        return self._node.services.policy.trust.is_scheduler(self._node.node_id)
 
     def _is_stale(self, value: Value) -> bool:
         return ORIGIN in value.metadata and value.modified_at + ORIGIN_AGE_S < self._now()
@@ -290,15 +290,15 @@ class Mirror:
             await self._room.evict_for_read(digest, file.size)
         query = TaskQuery(digest)
         # We verify what we have opened, because a peer may have replaced the task meanwhile.
-        async with self._node.reader(query) as reader:
+        async with self._node.open_reader(query) as reader:
             verify = partial(_verify_file, reader, file)
             await _keep_alive(exchange, partial(unless_gone, self._node, query, verify))
-            await send_ranged(
+            await send_content(
                 exchange,
                 file.size,
                 etag,
                 [SANDBOX, *headers],
-                lambda start, stop: aclosing(reader.chunks(start, stop)),
+                lambda start, stop: aclosing(reader.iter_chunks(start, stop)),
             )
 
     async def _fetch_file(self, repository: Repository, path: str, file: File) -> str:
@@ -316,7 +316,7 @@ class Mirror:
                 if content is None or content.size != file.size:
                     return False
                 await self._room.evict_for_read(digest, file.size)
-                async with self._node.reader(query) as reader:
+                async with self._node.open_reader(query) as reader:
                     await unless_gone(self._node, query, partial(_verify_file, reader, file))
             except NoSpace:
                 raise  # A download from the origin is an import, and would delete build results.
@@ -350,14 +350,14 @@ def _to_revision(ref: Standing | None) -> Revision | None:
     return Revision(ref.value, ref.version)
 
 
-async def _verify_file(reader: Reader, file: File) -> None:
+async def _verify_file(reader: TaskReader, file: File) -> None:
     """Raise `IntegrityError` unless the content has its SHA-256 and the file's size and blob id."""
     if reader.size != file.size:
         raise IntegrityError(f"size mismatch for {file.etag}: expected {file.size} bytes")
     await reader.wait_complete()
     if file.blob:
         blob_hash = start_git_hash(file.size)
-        async for chunk in reader.chunks():
+        async for chunk in reader.iter_chunks():
             blob_hash.update(chunk)
         if (found := blob_hash.hexdigest()) != file.blob:
             raise IntegrityError(f"blob id mismatch: expected {file.blob}, found {found}")
@@ -370,6 +370,6 @@ async def _keep_alive(exchange: Exchange, work: Callable[[], Awaitable[T]]) -> T
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             while True:
                 await trio.sleep(RESPONSE_TIMEOUT_S)
-                await exchange.ask_for_patience()
+                await exchange.send_interim_response()
 
     return await run_with_background(send_interim_responses, work)

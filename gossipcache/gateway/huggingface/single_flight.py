@@ -120,14 +120,14 @@ class Claims:
                 missed = 0 if self._is_at_work(standing.value) else missed + 1
                 if missed < MISSED:
                     query = TaskQuery(cid, tag)
-                    news = await self._node.next_version(query, known, timeout_s=CHECK_S)
+                    news = await self._node.wait_for_version(query, known, timeout_s=CHECK_S)
                     known = known if news.version is None else news.version.version
                     continue
             elif standing is not None and (is_valid is None or await is_valid(standing.value)):
                 return standing.value
             await trio.sleep(TURN_S * self._places.borrowed_tokens)
             async with self._places:
-                me = self._node.services.me.hex()
+                me = self._node.services.node_id.hex()
                 own = next(_signs_of(one) for one in self._node.members() if one.id == me)
                 claim = Value(digest="", size=0, modified_at=0, type=CLAIM, metadata=own)
                 before = "none" if standing is None else standing.version
@@ -156,7 +156,7 @@ class Claims:
     def _is_at_work(self, claim: Value) -> bool:
         """Whether another node has the claim, and can be reached. A claim of this node itself is
         from before its last start, since `once` waits for work that runs here."""
-        me = self._node.services.me.hex()
+        me = self._node.services.node_id.hex()
         others = (member for member in self._node.members() if member.id != me)
         return any(other.reachable and _signs_of(other) == claim.metadata for other in others)
 

@@ -32,7 +32,7 @@ from gossipcache.gateway.huggingface.commits import (
     check_path,
     start_git_hash,
 )
-from gossipcache.httpd.server import read_json
+from gossipcache.httpd.server import decode_json
 
 if TYPE_CHECKING:
     import httpx2
@@ -235,7 +235,7 @@ class Origin:
                     raise UsageError(f"the list of files at {place} is too long")
             following = answer.links.get("next", {}).get("url", "")
         try:
-            return read_json(data, kind), following
+            return decode_json(data, kind), following
         except msgspec.DecodeError as error:
             raise NodeUnreachable(
                 f"{self.address} gives no answer of a Hub ({error})", "check gateway.hub_origin"

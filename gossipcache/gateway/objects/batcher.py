@@ -66,7 +66,7 @@ class Small:
 
     async def _read(self, batch: Sequence[_Asked[TaskQuery, tuple[bytes, str] | None]]) -> None:
         requests = [FetchRequest(one.request) for one in batch]
-        found = await self._node.provide_small(list(enumerate(requests)))
+        found = await self._node.export_inline(list(enumerate(requests)))
         for number, one in enumerate(batch):
             data, result = found.get(number, (b"", None))
             one.tell(None if result is None else (data, result.digest))

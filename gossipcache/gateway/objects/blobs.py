@@ -25,7 +25,7 @@ from gossipcache.errors import (
 from gossipcache.gateway.objects.batcher import Small
 from gossipcache.gateway.objects.gc import Room
 from gossipcache.gateway.objects.refs import Content, unless_gone
-from gossipcache.httpd.server import Exchange, Headers, send_ranged
+from gossipcache.httpd.server import Exchange, Headers, send_content
 from gossipcache.model.ids import TaskId
 from gossipcache.model.results import ImportResult
 from gossipcache.node.node import Node
@@ -85,7 +85,7 @@ class Contents:
             return await self.put_small(
                 await exchange.read_body(MAX_SMALL_BYTES), digest, needed_by
             )
-        async with aclosing(exchange.body()) as body:
+        async with aclosing(exchange.iter_body()) as body:
             return await self.put(body, digest, needed_by)
 
     async def put(
@@ -260,7 +260,7 @@ class Contents:
         """Answers a GET or HEAD with these contents one after the other, or with a range of
         them. What has not been read fetches the node meanwhile."""
         size, headers = sum(content.size for content in contents), [SANDBOX, *headers]
-        await send_ranged(exchange, size, etag, headers, partial(self.chunks, contents))
+        await send_content(exchange, size, etag, headers, partial(self.chunks, contents))
 
     @trio.as_safe_channel
     async def chunks(
@@ -280,8 +280,8 @@ class Contents:
                 query = TaskQuery(content.digest)
                 await self._room.evict_for_read(content.digest, content.size)
                 async with (
-                    self._node.reader(query) as reader,
-                    aclosing(reader.chunks(max(0, start), stop)) as parts,
+                    self._node.open_reader(query) as reader,
+                    aclosing(reader.iter_chunks(max(0, start), stop)) as parts,
                 ):
                     yield await unless_gone(self._node, query, lambda: anext(parts))
                     async for part in parts:

@@ -77,7 +77,7 @@ class Room:
         stored = services.store.find(task_id)
         if stored is not None and _knows(stored.signed.manifest.needed_by, needer):
             return
-        async with services.publishing(task_id):  # Many names can get the same content at once.
+        async with services.publish_lock(task_id):  # Many names can get the same content at once.
             for _ in range(MAX_NEEDERS):  # So many other nodes can be faster.
                 found = await services.records.read_many([task_id])
                 if not found:
@@ -101,7 +101,7 @@ class Room:
         sent the content again, or need not send it, and will soon write a name for it.
         `needed_by`: this name, if it is known."""
         services, task_id = self._node.services, task_id_of(digest, "")
-        async with services.publishing(task_id):
+        async with services.publish_lock(task_id):
             record = (await services.records.read_many([task_id])).get(task_id)
             if record is None or record.manifest is None:
                 return
@@ -135,7 +135,7 @@ class Room:
         not at all if `is_read`, because they may be last copies.
         """
         services = self._node.services
-        store, trust = services.store, services.decisions.trust
+        store, trust = services.store, services.policy.trust
         free_bytes = await services.env.workers.run(store.budget.free_bytes)
         # The disk may fill up before the quota does. `min_free` is ignored because it must not
         # cost a last copy.
@@ -155,7 +155,7 @@ class Room:
                 for task in sorted(store.tasks(), key=lambda task: (task.last_use, task.task_id))
                 if task.signed.manifest.needed_by is not None
                 and task.task_id not in in_use
-                and trust.may_write(services.me, task.signed.publisher)
+                and trust.may_write(services.node_id, task.signed.publisher)
             ]
 
         async with self._freeing:
@@ -208,7 +208,7 @@ class Room:
         asked = [FetchRequest(TaskQuery(name.cid, name.tag)) for name in names]
         texts: dict[bytes, bytes] = {}
         with trio.move_on_after(NAMING_S):
-            small = await self._node.provide_small(list(enumerate(asked)))
+            small = await self._node.export_inline(list(enumerate(asked)))
             texts = {names[number].task_id: text for number, (text, _) in small.items()}
         return [
             content
@@ -291,7 +291,7 @@ class Room:
             return True
         with trio.move_on_after(NAMING_S):
             try:
-                async with self._node.reader(TaskQuery(manifest.cid, manifest.tag)) as reader:
+                async with self._node.open_reader(TaskQuery(manifest.cid, manifest.tag)) as reader:
                     return cid.encode() in await reader.read(0, manifest.size)
             except TaskNotFound:
                 return False

@@ -28,10 +28,10 @@ from gossipcache.errors import (
 )
 from gossipcache.gateway.objects.batcher import Small
 from gossipcache.gateway.objects.gc import Room
-from gossipcache.httpd.server import read_json
+from gossipcache.httpd.server import decode_json
 from gossipcache.model.ids import NodeId, checked_name, task_id_of
 from gossipcache.model.results import ClusterTask
-from gossipcache.node.commands.read import FIND_TIMEOUT_S
+from gossipcache.node.commands.read import LOOKUP_TIMEOUT_S
 from gossipcache.node.content.fetch import find_local, read_record
 from gossipcache.node.node import Node
 from gossipcache.requests import DeleteRequest, FetchRequest, ImportRequest, TaskQuery
@@ -120,7 +120,7 @@ class Names:
             if small := await self._small.read(query):
                 return Standing(_value(small[0], cid), small[1])
             try:
-                async with self._node.reader(query) as reader:
+                async with self._node.open_reader(query) as reader:
                     read = partial(reader.read, 0, MAX_VALUE_BYTES)
                     data = await unless_gone(self._node, query, read)
             except (Conflict, IntegrityError, TaskNotFound) as error:
@@ -156,7 +156,7 @@ class Names:
         checked_name(cid, tag)
         services, query = self._node.services, TaskQuery(cid, tag)
         stored = find_local(services, query)
-        timeout_s = FIND_TIMEOUT_S if stored is None else PATIENCE_S
+        timeout_s = LOOKUP_TIMEOUT_S if stored is None else PATIENCE_S
         try:
             if wait_for_ring:
                 record = await read_record(services, query, timeout_s)
@@ -173,7 +173,7 @@ class Names:
     def is_trusted(self, publisher: NodeId) -> bool:
         """Return whether `publisher` is this node or a scheduler."""
         services = self._node.services
-        return publisher == services.me or services.decisions.trust.is_scheduler(publisher)
+        return publisher == services.node_id or services.policy.trust.is_scheduler(publisher)
 
     async def get(self, cid: str, tag: str = "") -> Value:
         """The same. Raises `TaskNotFound` if there is nothing."""
@@ -258,7 +258,7 @@ class Names:
         if not tasks:
             return {}
         asked = [FetchRequest(TaskQuery(task.cid, task.tag)) for task in tasks]
-        small = await self._node.provide_small(list(enumerate(asked)))
+        small = await self._node.export_inline(list(enumerate(asked)))
         values: dict[tuple[str, str], Value] = {}
         for number, task in enumerate(tasks):
             with suppress(Conflict, TaskNotFound):
@@ -272,7 +272,7 @@ class Names:
 
 def _value(data: bytes, cid: str) -> Value:
     try:
-        return read_json(data, Value)
+        return decode_json(data, Value)
     except msgspec.DecodeError as error:
         raise Conflict(
             f"{cid!r} was not written by a gateway", f"run `gossipcache export {cid}` to read it"

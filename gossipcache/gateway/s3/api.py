@@ -50,11 +50,11 @@ from gossipcache.gateway.s3.sigv4 import (
 )
 from gossipcache.httpd.server import (
     Exchange,
-    Request,
-    byte_range,
-    read_json,
-    read_number,
-    status_of,
+    HttpRequest,
+    decode_json,
+    parse_range,
+    parse_uint,
+    status_for_error,
 )
 from gossipcache.model.ids import TaskId, task_id_of
 from gossipcache.model.units import format_utc
@@ -117,12 +117,12 @@ class S3(Dialect):
 
     # Signatures
 
-    def given_right(self, request: Request) -> Right | None:
+    def given_right(self, request: HttpRequest) -> Right | None:
         """The rights of the token that signed the request, or came with the request."""
         signer = self._signer(request)
         return super().given_right(request) if signer is None else signer[0]
 
-    def _signer(self, request: Request) -> tuple[Right, str, Claim | UrlClaim] | None:
+    def _signer(self, request: HttpRequest) -> tuple[Right, str, Claim | UrlClaim] | None:
         """The right of the token that signed the request, the token, and the signature. None if
         there is no signature, or if nobody needs one. Raises `S3Error` if it is wrong."""
         if self.access.tokens is None:
@@ -213,7 +213,7 @@ class S3(Dialect):
         token = query.get("continuation-token", "")
         after = query.get("marker" if is_first else "start-after", "")
         limit = query.get("max-keys", str(MAX_KEYS))
-        wanted = read_number(limit)
+        wanted = parse_uint(limit)
         if wanted is None:
             raise S3Error(400, "InvalidArgument", f"max-keys is {limit!r}")
         count = min(wanted, MAX_KEYS)
@@ -391,7 +391,7 @@ class S3(Dialect):
     async def _copy_part(self, headers: Mapping[str, str]) -> Content:
         value = await self._copied(headers)
         wanted = headers.get("x-amz-copy-source-range")
-        start, stop = byte_range(wanted, value.size) or (0, value.size)
+        start, stop = parse_range(wanted, value.size) or (0, value.size)
         if wanted not in (None, f"bytes={start}-{stop - 1}"):  # The source may be shorter by now.
             message = f"the source has {value.size} bytes, and not all of {wanted}"
             raise S3Error(416, "InvalidRange", message, "begin the copy again")
@@ -411,7 +411,7 @@ class S3(Dialect):
         headers = _headers(exchange)
         checksums = {name: headers.pop(name) for name in CHECKSUM_HEADERS if name in headers}
         (records,) = await self._read_xml(exchange, headers, "Part")
-        numbers = [read_number(one.get("PartNumber", "").strip()) or 0 for one in records]
+        numbers = [parse_uint(one.get("PartNumber", "").strip()) or 0 for one in records]
         if numbers != sorted(set(numbers)) or not 0 < len(numbers) <= MAX_PARTS:
             raise S3Error(400, "InvalidPartOrder", "the parts are not in order")
         digests = ["sha256:" + one.get("ETag", "").strip().strip('"') for one in records]
@@ -480,7 +480,7 @@ class S3(Dialect):
                 _, token, claim = signer
                 signatures = ChunkSignatures(claim, token) if isinstance(claim, Claim) else None
             chunks = AwsChunks(signatures)
-        async with aclosing(exchange.body()) as parts:
+        async with aclosing(exchange.iter_body()) as parts:
             async for part in parts:
                 data = part if chunks is None else await run(partial(chunks.read, part))
                 if not checksums.is_empty:
@@ -515,7 +515,7 @@ class S3(Dialect):
 
 def _describe_error(error: GossipcacheError) -> tuple[int, str]:
     """Return the HTTP status and the XML elements that report `error`."""
-    status, name = status_of(error), "InternalError"
+    status, name = status_for_error(error), "InternalError"
     match error:
         case S3Error():
             status, name = error.status, error.name
@@ -583,7 +583,7 @@ def _part_etag(part: Content) -> str:
 
 def _read_upload_id(text: str) -> UploadHeaders:
     try:
-        return read_json(_decoded(text), UploadHeaders)
+        return decode_json(_decoded(text), UploadHeaders)
     except ValueError as error:
         raise S3Error(404, "NoSuchUpload", "there is no such upload", "begin a new one") from error
 

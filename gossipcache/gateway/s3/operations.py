@@ -14,7 +14,7 @@ from typing import Literal
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.gateway.s3.chunked import CHECKSUM_HEADERS
-from gossipcache.httpd.server import Request
+from gossipcache.httpd.server import HttpRequest
 
 Resource = Literal["service", "bucket", "object"]
 Allowlist = Mapping[str, str]
@@ -185,7 +185,7 @@ OPERATIONS = (
 _DELETE_ENTRY = _allow("ETag", "Key") | {"VersionId": "null"}
 
 
-def identify_operation(request: Request, resource: Resource) -> str:
+def identify_operation(request: HttpRequest, resource: Resource) -> str:
     """Return the name of the operation that `request` invokes.
 
     Headers that a presigned URL carries in its query must have been moved to `request.headers`.
@@ -201,10 +201,10 @@ def identify_operation(request: Request, resource: Resource) -> str:
         is_match = (operation.method, operation.resource) == (request.method, resource)
         if is_match and names.issuperset(operation.selectors):
             selectors = _allow(*operation.selectors)
-            _check_allowed(request.pairs, {**_COMMON_QUERY, **selectors, **operation.query})
+            _check_allowed(request.query_items, {**_COMMON_QUERY, **selectors, **operation.query})
             _check_allowed(headers.items(), {**_COMMON_HEADERS, **operation.headers})
             return operation.name
-    _check_allowed(request.pairs, _COMMON_QUERY)
+    _check_allowed(request.query_items, _COMMON_QUERY)
     raise S3Error(405, "MethodNotAllowed", f"invalid method for this resource: {request.method}")
 
 

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from urllib.parse import quote, unquote
 
-from gossipcache.httpd.server import Request
+from gossipcache.httpd.server import HttpRequest
 
 ALGORITHM = "AWS4-HMAC-SHA256"
 UNSIGNED = "UNSIGNED-PAYLOAD"
@@ -74,18 +74,18 @@ class UrlClaim:
         return _equal(b64encode(digest).decode(), self.signature)
 
 
-def move_query_headers(request: Request) -> Request:
+def move_query_headers(request: HttpRequest) -> HttpRequest:
     """Return `request` with the headers that a presigned URL carries in its query as headers."""
     moved, pairs = {}, []
-    for name, value in request.pairs:
+    for name, value in request.query_items:
         if name.lower().startswith("x-amz-") or name.lower() in ("content-md5", "content-type"):
             moved[name.lower()] = value
         else:
             pairs.append((name, value))
-    return replace(request, pairs=tuple(pairs), headers=moved | request.headers)
+    return replace(request, query_items=tuple(pairs), headers=moved | request.headers)
 
 
-def read_url_claim(request: Request) -> UrlClaim | None:
+def read_url_claim(request: HttpRequest) -> UrlClaim | None:
     """The older signature in the URL of a request. None: it has none. Raises `ValueError`."""
     query = request.query
     if not {"AWSAccessKeyId", "Signature", "Expires"} <= query.keys():
@@ -107,7 +107,7 @@ def read_url_claim(request: Request) -> UrlClaim | None:
     return UrlClaim(query["Signature"], ends_at - MAX_VALID_S, ends_at, "\n".join(lines))
 
 
-def read_claim(request: Request) -> Claim | None:
+def read_claim(request: HttpRequest) -> Claim | None:
     """The signature of a request. None: it has none. Raises `ValueError` if it is malformed."""
     query, headers = request.query, request.headers
     if query.get("X-Amz-Algorithm") == ALGORITHM:
@@ -141,13 +141,13 @@ def read_claim(request: Request) -> Claim | None:
     return Claim(signature, scope, time, at - MAX_SKEW_S, at + valid_s, text)
 
 
-def canonical(request: Request, names: list[str], content: str) -> bytes:
+def canonical(request: HttpRequest, names: list[str], content: str) -> bytes:
     """The request as it is signed. `names`: of the signed headers. `content`: what the client says
     about the body."""
     path = quote(unquote(request.target.partition("?")[0]), safe="/~")
     pairs = sorted(
         (quote(name, safe="~"), quote(text, safe="~"))
-        for name, text in request.pairs
+        for name, text in request.query_items
         if name != "X-Amz-Signature"
     )
     lines = [

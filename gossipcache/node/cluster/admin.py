@@ -18,8 +18,8 @@ from gossipcache.errors import NotPermitted, TaskNotFound, UsageError
 from gossipcache.model.config import Role
 from gossipcache.model.ids import Address, NodeId, parse_node_id
 from gossipcache.model.results import ClusterView, InviteView, RecoveryView
-from gossipcache.node.audit import note
-from gossipcache.node.context import Services
+from gossipcache.node.audit import log_event
+from gossipcache.node.context import NodeContext
 from gossipcache.protocol.policy import INVITE_BYTES
 from gossipcache.protocol.signing import SEED_BYTES
 
@@ -28,9 +28,9 @@ _ROLES: dict[Role | None, int] = {
 }  # fmt: skip
 
 
-def cluster_view(services: Services) -> ClusterView:
+def cluster_view(services: NodeContext) -> ClusterView:
     """The settings and revocations, as far as this node knows them."""
-    trust, credentials = services.decisions.trust, services.decisions.credentials
+    trust, credentials = services.policy.trust, services.policy.credentials
     policy = trust.policy
     is_scheduler = credentials is not None and "scheduler" in credentials.roles
     cluster_id = trust.cluster.cluster_id.hex()
@@ -45,7 +45,7 @@ def cluster_view(services: Services) -> ClusterView:
 
 
 async def invite(
-    services: Services, role: Role | None, ttl_s: float | None, addresses: Sequence[Address] = ()
+    services: NodeContext, role: Role | None, ttl_s: float | None, addresses: Sequence[Address] = ()
 ) -> InviteView:
     """Makes a code. `role` None: the first five nodes become schedulers, later ones peers.
     `ttl_s` None: the code has no end. `addresses`: where newcomers ask, if not at the schedulers of
@@ -54,40 +54,40 @@ async def invite(
         raise UsageError(
             f"a code has room for {MAX_ADDRESSES} addresses", "give a name that stands for all"
         )
-    authority = services.decisions.authority
+    authority = services.policy.authority
     invite_id = services.env.entropy(INVITE_BYTES)
     ends_at = None if ttl_s is None else services.env.wall_time() + ttl_s
     token = make_token(authority.signing_key, invite_id, _ROLES[role], ends_at)
     code = write_code(root_hash(authority.root), token, addresses or entrances(services))
     end = None if ends_at is None else int(ends_at)
-    note(services, "invite", invite=invite_id, role=role or "auto")
+    log_event(services, "invite", invite=invite_id, role=role or "auto")
     return InviteView(code, invite_id.hex(), role or "auto", end)
 
 
-def entrances(services: Services) -> list[Address]:
+def entrances(services: NodeContext) -> list[Address]:
     """This node's address and those of some other live schedulers, which newcomers can ask."""
     membership = services.membership
-    others = [membership.member(node) for node in services.others()]
+    others = [membership.member(node) for node in services.other_alive_members()]
     schedulers = [one.node_id for one in others if one and one.is_scheduler]
-    found = [membership.resolve(node) for node in (services.me, *schedulers)]
+    found = [membership.resolve(node) for node in (services.node_id, *schedulers)]
     return [address for address in found if address is not None][:MAX_ADDRESSES]
 
 
-async def recover(services: Services, root_seed: bytes, without: Sequence[str]) -> RecoveryView:
+async def recover(services: NodeContext, root_seed: bytes, without: Sequence[str]) -> RecoveryView:
     """Replaces the signing key by the root key of the recovery file, and puts out the nodes
     `without` (ids or names). See `Decisions.recover`."""
-    present = services.decisions.trust.keys
+    present = services.policy.trust.keys
     if present is None:
         raise NotPermitted("this node belongs to no cluster", "run `gossipcache cluster init`")
     revoked = [_node(services, name) for name in without]
     seed = services.env.entropy(SEED_BYTES)
     new = await services.env.workers.run(lambda: replace_signing_key(root_seed, seed, present))
-    renewed = await services.decisions.recover(new, revoked)
-    note(services, "replace the signing key", without=",".join(without))
+    renewed = await services.policy.recover(new, revoked)
+    log_event(services, "replace the signing key", without=",".join(without))
     return RecoveryView(*renewed)
 
 
-def _node(services: Services, name: str) -> NodeId:
+def _node(services: NodeContext, name: str) -> NodeId:
     """The node with this name or id. Members that have been away for a day are not listed, and can
     be named by their id. Raises `TaskNotFound`."""
     if (node_id := parse_node_id(name)) is not None:
@@ -103,9 +103,9 @@ def _node(services: Services, name: str) -> NodeId:
     return nodes[0]
 
 
-def _check_revocable(services: Services, node: NodeId, name: str) -> None:
+def _check_revocable(services: NodeContext, node: NodeId, name: str) -> None:
     """Raises `NotPermitted` for a scheduler."""
-    known = services.decisions.trust.newest(node)
+    known = services.policy.trust.newest(node)
     if known is not None and "scheduler" in known.roles:
         raise NotPermitted(
             f"{name} is a scheduler, so it has the key that signs certificates, and could"
@@ -114,11 +114,11 @@ def _check_revocable(services: Services, node: NodeId, name: str) -> None:
         )
 
 
-async def revoke(services: Services, name: str, *, with_nodes: bool) -> None:
+async def revoke(services: NodeContext, name: str, *, with_nodes: bool) -> None:
     """Closes the invite `name`, and with `with_nodes` puts out all nodes that came by it. Or puts
     out the node with this id or name. Raises `TaskNotFound` if there is neither, and `NotPermitted`
     if a scheduler would be put out."""
-    decisions, members = services.decisions, services.membership.members()
+    decisions, members = services.policy, services.membership.members()
     if re.fullmatch(f"[0-9a-f]{{{2 * INVITE_BYTES}}}", name):
         kind = "revoked_invites" if with_nodes else "closed_invites"
         # The name of a node can look like an invite. Then both go.
@@ -128,9 +128,9 @@ async def revoke(services: Services, name: str, *, with_nodes: bool) -> None:
             _check_revocable(services, member.node_id, member.name)
         nodes = [member.node_id for member in named]
         await decisions.decide(**{kind: [bytes.fromhex(name)]}, revoked_nodes=nodes)
-        note(services, "revoke an invite", invite=name, with_nodes=with_nodes)
+        log_event(services, "revoke an invite", invite=name, with_nodes=with_nodes)
         return
     node = _node(services, name)
     _check_revocable(services, node, name)
     await decisions.decide(revoked_nodes=[node])
-    note(services, "revoke a node", revoked=node, name=name)
+    log_event(services, "revoke a node", revoked=node, name=name)

@@ -11,7 +11,7 @@ from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ClockView, ReachView
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import is_blocked
-from gossipcache.node.context import Services
+from gossipcache.node.context import NodeContext
 from gossipcache.protocol.messages.diagnostics import (
     NONCE_BYTES,
     ClockRequest,
@@ -30,17 +30,17 @@ MAX_FAILURE = 500
 
 
 async def handle_ask_clock(
-    services: Services, _peer: Peer, _message: ClockRequest
+    services: NodeContext, _peer: Peer, _message: ClockRequest
 ) -> ClockResponse:
     """Answers `ClockRequest`."""
     return ClockResponse(wall_time_ms=int(services.env.wall_time() * 1000))
 
 
-async def read_clocks(services: Services) -> tuple[ClockView, ...]:
+async def read_clocks(services: NodeContext) -> tuple[ClockView, ...]:
     """The clock of each other member that is alive and answers, by id. The error is at most half of
     the round trip (Cristian, 1989)."""
     read: dict[NodeId, ClockView] = {}
-    others = services.others()
+    others = services.other_alive_members()
 
     async def read_one(node: NodeId) -> None:
         with suppress(GossipcacheError):
@@ -52,10 +52,10 @@ async def read_clocks(services: Services) -> tuple[ClockView, ...]:
     return tuple(read[node] for node in others if node in read)
 
 
-async def read_clock(services: Services, node: NodeId, *, dials: bool = False) -> ClockView:
+async def read_clock(services: NodeContext, node: NodeId, *, dials: bool = False) -> ClockView:
     """The clock of one member. With `dials` the member must take a connection at its address, also
     if it has one to this node already. Raises `NodeUnreachable`, `TimedOut`."""
-    links, address = services.links, services.membership.resolve(node) if dials else None
+    links, address = services.transport, services.membership.resolve(node) if dials else None
     before_s = services.env.wall_time()
     if address is None:
         reply = await links.request(node, ClockRequest(), ClockResponse, ASK_TIMEOUT_S)
@@ -73,14 +73,14 @@ async def read_clock(services: Services, node: NodeId, *, dials: bool = False) -
 
 
 async def handle_ask_call_back(
-    services: Services, peer: Peer, message: DialBackRequest
+    services: NodeContext, peer: Peer, message: DialBackRequest
 ) -> DialBackResponse:
     """Answers `DialBackRequest`: calls the asker at the address that it gave as a member.
 
     A member can give any address, and would learn who listens there. Raises `Busy` for more calls
     than users of `doctor` and `import` need.
     """
-    pace, now = services.call_backs, trio.current_time()
+    pace, now = services.callback_limiter, trio.current_time()
     if pace.is_overdrawn(now):
         raise Busy("the node was asked to call back too often")
     pace.take(1, now)
@@ -89,7 +89,7 @@ async def handle_ask_call_back(
         return DialBackResponse(failure="its address is not known yet")
     services.membership.send_datagram(peer.node_id, DialBackDatagram(nonce=message.nonce))
     try:
-        found, _ = await services.links.request_address(
+        found, _ = await services.transport.request_address(
             address, ClockRequest(), ClockResponse, message.timeout_ms / 1000
         )
     except GossipcacheError as error:
@@ -101,27 +101,27 @@ async def handle_ask_call_back(
     return DialBackResponse()
 
 
-def handle_call_back(services: Services, message: DialBackDatagram) -> None:
+def handle_call_back(services: NodeContext, message: DialBackDatagram) -> None:
     """A datagram came that this node had asked for."""
-    if message.nonce in services.calls:
-        services.calls[message.nonce].set()
+    if message.nonce in services.pending_callbacks:
+        services.pending_callbacks[message.nonce].set()
 
 
 async def read_reach(
-    services: Services, timeout_s: float, *, one_is_enough: bool = False
+    services: NodeContext, timeout_s: float, *, one_is_enough: bool = False
 ) -> tuple[ReachView, ...]:
     """Asks some other members to call this node back, and returns the results. With
     `one_is_enough`, ends when the first of them has connected."""
     views: dict[NodeId, ReachView] = {}
-    others = services.others()
+    others = services.other_alive_members()
     callers = services.env.rng.sample(others, min(MAX_CALLERS, len(others)))
 
     async def be_called(node: NodeId) -> None:
         nonce = services.env.entropy(NONCE_BYTES)
-        came = services.calls[nonce] = trio.Event()
+        came = services.pending_callbacks[nonce] = trio.Event()
         question = DialBackRequest(nonce=nonce, timeout_ms=int(1000 * timeout_s))
         try:
-            reply = await services.links.request(
+            reply = await services.transport.request(
                 node, question, DialBackResponse, timeout_s + SLACK_S
             )
             if one_is_enough and (reply.on_request or not reply.failure):
@@ -132,7 +132,7 @@ async def read_reach(
         except GossipcacheError:
             return
         finally:
-            del services.calls[nonce]
+            del services.pending_callbacks[nonce]
         views[node] = ReachView(
             node.hex(), services.name_of(node), reply.failure, came.is_set(), reply.on_request
         )
@@ -143,12 +143,12 @@ async def read_reach(
     return tuple(views[node] for node in callers if node in views)
 
 
-async def unreachable(services: Services, timeout_s: float) -> str:
+async def unreachable(services: NodeContext, timeout_s: float) -> str:
     """A warning if no member can get content from this node; otherwise empty."""
     views = await read_reach(services, timeout_s, one_is_enough=True)
     if not views or any(view.on_request or not view.failure for view in views):
         return ""
-    me = services.membership.member(services.me)
+    me = services.membership.member(services.node_id)
     address = "its address" if me is None else me.address
     return (
         f"no other node can connect to this one at {address} ({views[0].name}: "

@@ -17,7 +17,7 @@ from gossipcache.model.ids import NodeId
 from gossipcache.model.results import DeletedCopy, DeleteResult
 from gossipcache.model.units import format_time
 from gossipcache.net.interface import Peer
-from gossipcache.node.audit import note_task
+from gossipcache.node.audit import log_task_event
 from gossipcache.node.content import availability
 from gossipcache.node.content.availability import RECORD_TIMEOUT_S
 from gossipcache.node.content.eviction import (
@@ -27,7 +27,13 @@ from gossipcache.node.content.eviction import (
     has_other_copies,
 )
 from gossipcache.node.content.fetch import find_local, find_manifest
-from gossipcache.node.context import SEE_LIST, Services, check_user, check_writer, not_found
+from gossipcache.node.context import (
+    LIST_FILES_HINT,
+    NodeContext,
+    check_local_owner,
+    check_write_permission,
+    not_found_error,
+)
 from gossipcache.protocol.manifest import (
     SignedManifest,
     SignedTombstone,
@@ -39,46 +45,46 @@ from gossipcache.protocol.signing import Signed
 from gossipcache.requests import DeleteRequest
 
 HOLDERS_TIMEOUT_S = 2.0
-ASK_AGAIN_S = 0.2
-LOOK_AFTER_S = (2.0, 3.0, 5.0)
-MAX_DELETED_AGAIN = 10_000
+RETRY_INTERVAL_S = 0.2
+TOMBSTONE_CHECK_DELAYS_S = (2.0, 3.0, 5.0)
+MAX_TOMBSTONES_CHECKED = 10_000
 """Of the deletions that this node remembers, the latest ones are looked at."""
 
 
 async def delete(
-    services: Services, request: DeleteRequest, version: int | None = None
+    services: NodeContext, request: DeleteRequest, version: int | None = None
 ) -> DeleteResult:
     """`delete`: returns when the tombstone is durable, and all holders have dropped their copy or
     the time is over. Raises `TaskNotFound`, `NotPermitted`, and `TimedOut` if the tombstone is not
     durable. Raises `Conflict` if the record has not this `version`."""
     if request.local:
-        return await _delete_here(services, request)
+        return await _delete_local_copy(services, request)
     deadline = trio.current_time() + request.timeout_s
-    found = await find_manifest(services, request.task, request.timeout_s)
-    check_writer(services, found, "delete", request.user)
-    holders, offline = await _find_copies(services, found)
-    tombstone = _signed(services, found)
+    signed = await find_manifest(services, request.task, request.timeout_s)
+    check_write_permission(services, signed, "delete", request.user)
+    holders, offline = await _find_copies(services, signed)
+    tombstone = _create_tombstone(services, signed)
     record_copies = await services.records.delete(
         tombstone, max(0.0, deadline - trio.current_time()), version
     )
-    note_task(services, "delete", found.manifest)
+    log_task_event(services, "delete", signed.manifest)
     await apply_tombstone(services, tombstone)
-    others = [holder for holder in holders if holder != services.me]
-    failures = await _drop_everywhere(services, tombstone, others, deadline)
-    asked = [_deleted_copy(services, holder, failures.get(holder, "")) for holder in holders]
-    return _result((*asked, *offline), record_copies)
+    others = [holder for holder in holders if holder != services.node_id]
+    failures = await _drop_remote_copies(services, tombstone, others, deadline)
+    online = [_describe_copy(services, holder, failures.get(holder, "")) for holder in holders]
+    return _build_result((*online, *offline), record_copies)
 
 
-def _signed(services: Services, dead: SignedManifest) -> SignedTombstone:
+def _create_tombstone(services: NodeContext, signed: SignedManifest) -> SignedTombstone:
     return sign_tombstone(
-        dead,
+        signed,
         services.identity,
-        policy_number=services.decisions.trust.policy_number,
+        policy_number=services.policy.trust.policy_number,
         deleted_at=int(services.records.clock.now()),
     )
 
 
-def _result(copies: tuple[DeletedCopy, ...], record_copies: int) -> DeleteResult:
+def _build_result(copies: tuple[DeletedCopy, ...], record_copies: int) -> DeleteResult:
     copies = tuple(sorted(copies, key=lambda copy: (not copy.dropped, copy.name, copy.node)))
     return DeleteResult(
         confirmed=tuple(copy.node for copy in copies if copy.dropped),
@@ -88,10 +94,10 @@ def _result(copies: tuple[DeletedCopy, ...], record_copies: int) -> DeleteResult
     )
 
 
-def _deleted_copy(services: Services, node: NodeId, failure: str = "") -> DeletedCopy:
+def _describe_copy(services: NodeContext, node: NodeId, failure: str = "") -> DeletedCopy:
     member, down_since = services.membership.member(node), services.membership.down_since(node)
     if failure and down_since is not None:
-        failure = _offline_since(services, down_since)
+        failure = _format_offline_since(services, down_since)
     return DeletedCopy(
         node=node.hex(),
         name=services.name_of(node),
@@ -101,48 +107,48 @@ def _deleted_copy(services: Services, node: NodeId, failure: str = "") -> Delete
     )
 
 
-def _offline_since(services: Services, at: float) -> str:
+def _format_offline_since(services: NodeContext, at: float) -> str:
     return f"offline since {format_time(at, services.env.wall_time())}"
 
 
 async def _find_copies(
-    services: Services, task: SignedManifest
+    services: NodeContext, task: SignedManifest
 ) -> tuple[list[NodeId], list[DeletedCopy]]:
     """The live holders of a task, and the copies on nodes that are offline."""
     found = await services.announcer.holders(task.task_id, HOLDERS_TIMEOUT_S)
     # In this order: a holder that dies between the two questions is in one of the answers.
     known = await availability.ask_replicas(services, task.manifest.cid, task.manifest.tag)
     holders = [holder.node_id for holder in found.known]
-    if services.me not in holders and services.store.find(task.task_id) is not None:
-        holders.append(services.me)  # Its copy is not announced yet.
-    offline = {node: _deleted_copy(services, node, "offline") for node in found.offline}
+    if services.node_id not in holders and services.store.find(task.task_id) is not None:
+        holders.append(services.node_id)  # Its copy is not announced yet.
+    offline = {node: _describe_copy(services, node, "offline") for node in found.offline}
     now = services.env.wall_time()
     for copy in known.offline:
         node = NodeId(copy.node_id)
         if not services.membership.is_alive(node):
-            since = _offline_since(services, now - copy.offline_ms / 1000)
+            since = _format_offline_since(services, now - copy.offline_ms / 1000)
             offline[node] = DeletedCopy(node.hex(), copy.name, copy.address, False, since)
         elif node not in holders:
             holders.append(node)  # It has just come back.
     return holders, [copy for node, copy in offline.items() if node not in holders]
 
 
-async def _drop_everywhere(
-    services: Services, tombstone: SignedTombstone, holders: list[NodeId], deadline: float
+async def _drop_remote_copies(
+    services: NodeContext, tombstone: SignedTombstone, holders: list[NodeId], deadline: float
 ) -> dict[NodeId, str]:
     """Asks all holders to drop their copy. Returns why some did not confirm this in time."""
     message = DeleteCopyRequest(tombstone=tombstone.signed, manifest=tombstone.manifest.signed)
     failures = dict.fromkeys(holders, "does not answer")
 
-    async def ask(holder: NodeId) -> None:
+    async def request_drop(holder: NodeId) -> None:
         while services.membership.is_alive(holder):
             timeout_s = max(0.1, deadline - trio.current_time())
             try:
-                await services.links.request(holder, message, DeleteCopyResponse, timeout_s)
+                await services.transport.request(holder, message, DeleteCopyResponse, timeout_s)
             except GossipcacheError as error:
                 if not isinstance(error, TimedOut):
-                    failures[holder] = _why(error)
-                await trio.sleep(ASK_AGAIN_S)
+                    failures[holder] = _describe_failure(error)
+                await trio.sleep(RETRY_INTERVAL_S)
             else:
                 del failures[holder]
                 return
@@ -150,107 +156,109 @@ async def _drop_everywhere(
     with trio.move_on_at(deadline):
         async with trio.open_nursery() as nursery:
             for holder in holders:
-                nursery.start_soon(ask, holder)
+                nursery.start_soon(request_drop, holder)
     return failures
 
 
-def _why(error: GossipcacheError) -> str:
+def _describe_failure(error: GossipcacheError) -> str:
     return "cannot be reached" if isinstance(error, NodeUnreachable) else error.message
 
 
 async def handle_drop(
-    services: Services, _peer: Peer, message: DeleteCopyRequest
+    services: NodeContext, _peer: Peer, message: DeleteCopyRequest
 ) -> DeleteCopyResponse:
     """Answers `DeleteCopyRequest`. The signatures count, not the node that sends them."""
     await accept_tombstone(services, message.tombstone, message.manifest)
     return DeleteCopyResponse()
 
 
-async def accept_tombstone(services: Services, tombstone: Signed, manifest: Signed) -> None:
+async def accept_tombstone(services: NodeContext, tombstone: Signed, manifest: Signed) -> None:
     """Checks a deletion that another node reported, and carries it out here.
 
     If this node holds nothing of the task, or a later generation, there is nothing to do: the
     replicas remember the deletion.
     """
-    checked = open_tombstone(tombstone, manifest, services.cluster.cluster_id)
-    await services.decisions.reach(checked.tombstone.policy_number)
-    store, task_id = services.store, checked.task_id
+    verified = open_tombstone(tombstone, manifest, services.cluster.cluster_id)
+    await services.policy.reach(verified.tombstone.policy_number)
+    store, task_id = services.store, verified.task_id
     stored = store.find(task_id) or store.earlier().get(task_id)
-    if stored is None or stored.generation > checked.tombstone.generation:
+    if stored is None or stored.generation > verified.tombstone.generation:
         return
-    is_of_this = stored.manifest_name == checked.manifest.name
-    if not is_of_this or not _may_delete(services, checked.manifest, checked.signer):
-        checked = await _as_recorded(services, checked)
-    await apply_tombstone(services, checked)
+    is_same_manifest = stored.manifest_name == verified.manifest.name
+    if not is_same_manifest or not _may_delete(services, verified.manifest, verified.signer):
+        verified = await _read_recorded_tombstone(services, verified)
+    await apply_tombstone(services, verified)
 
 
-async def _as_recorded(services: Services, checked: SignedTombstone) -> SignedTombstone:
+async def _read_recorded_tombstone(
+    services: NodeContext, verified: SignedTombstone
+) -> SignedTombstone:
     """The deletion on which the replicas of the task agree.
 
     A node can make up a manifest and then delete it as its publisher. So if the deleted manifest is
     not the one that is held here, only the record tells whether it was ever valid. The same holds
     for a deletion that the current policy forbids: an earlier policy may have allowed it.
     """
-    record = await services.records.read(checked.task_id, timeout_s=RECORD_TIMEOUT_S)
+    record = await services.records.read(verified.task_id, timeout_s=RECORD_TIMEOUT_S)
     if record is None or record.tombstone is None:
         raise NotPermitted("the task's record knows nothing of this deletion")
     return record.tombstone
 
 
-def _may_delete(services: Services, dead: SignedManifest, signer: NodeId) -> bool:
-    return services.decisions.trust.may_write(signer, dead.publisher)
+def _may_delete(services: NodeContext, signed: SignedManifest, signer: NodeId) -> bool:
+    return services.policy.trust.may_write(signer, signed.publisher)
 
 
-async def keep_deletions(services: Services) -> None:
+async def tombstone_repair_loop(services: NodeContext) -> None:
     """Deletes tasks again whose deletion all their schedulers have lost: their disks were lost
     together, or set back to an old image. Runs for as long as the node.
 
     Each node remembers what it has deleted or dropped. It looks at the records after a scheduler
     has started, several times, since an old holder may first give the record back.
     """
-    version, seen = services.membership.version, _starts(services)
+    version, seen = services.membership.version, _scheduler_boots(services)
     while True:
         version = await services.membership.wait_change(version)
-        before, seen = seen, _starts(services)
+        before, seen = seen, _scheduler_boots(services)
         if seen - before:
-            for pause_s in LOOK_AFTER_S:
-                await trio.sleep(pause_s)
-                await _delete_again(services)
+            for delay_s in TOMBSTONE_CHECK_DELAYS_S:
+                await trio.sleep(delay_s)
+                await _restore_lost_tombstones(services)
 
 
-def _starts(services: Services) -> frozenset[tuple[NodeId, int]]:
+def _scheduler_boots(services: NodeContext) -> frozenset[tuple[NodeId, int]]:
     """The live schedulers, each with the time of its start."""
     members = services.membership.members()
     return frozenset(
-        (one.node_id, one.incarnation >> COUNTER_BITS)
-        for one in members
-        if one.is_live and one.is_scheduler
+        (member.node_id, member.incarnation >> COUNTER_BITS)
+        for member in members
+        if member.is_live and member.is_scheduler
     )
 
 
-async def _delete_again(services: Services) -> None:
-    dead = services.store.dead_generations()
-    latest = list(dead)[-MAX_DELETED_AGAIN:]
+async def _restore_lost_tombstones(services: NodeContext) -> None:
+    deleted_generations = services.store.dead_generations()
+    latest = list(deleted_generations)[-MAX_TOMBSTONES_CHECKED:]
     records = await services.records.read_many(latest) if latest else {}
     for task_id, record in records.items():
-        standing = None if record is None else record.manifest
-        if standing is None or standing.manifest.generation > dead[task_id]:
+        current = None if record is None else record.manifest
+        if current is None or current.manifest.generation > deleted_generations[task_id]:
             continue
         tombstone = services.store.tombstone(task_id, services.cluster.cluster_id)
-        if tombstone is None or tombstone.manifest.name != standing.name:
-            if not _may_delete(services, standing, services.me):
+        if tombstone is None or tombstone.manifest.name != current.name:
+            if not _may_delete(services, current, services.node_id):
                 continue
-            tombstone = _signed(services, standing)
+            tombstone = _create_tombstone(services, current)
         with suppress(GossipcacheError):
             await services.records.delete(tombstone, timeout_s=RECORD_TIMEOUT_S)
             services.metrics.count("deletions_restored")
 
 
-async def _delete_here(services: Services, request: DeleteRequest) -> DeleteResult:
+async def _delete_local_copy(services: NodeContext, request: DeleteRequest) -> DeleteResult:
     stored = find_local(services, request.task)
     if stored is None:
-        raise not_found(request.task, "this node has nothing of it", SEE_LIST)
-    check_user(services, stored.signed, "drop", request.user)
+        raise not_found_error(request.task, "this node has nothing of it", LIST_FILES_HINT)
+    check_local_owner(services, stored.signed, "drop", request.user)
     if (
         stored.complete
         and not request.force
@@ -262,7 +270,7 @@ async def _delete_here(services: Services, request: DeleteRequest) -> DeleteResu
         )
     await drop_here(services, stored, "deleted")
     await drop_earlier(services, stored.task_id, "deleted")
-    note_task(services, "delete this copy", stored.signed.manifest)
+    log_task_event(services, "delete this copy", stored.signed.manifest)
     with suppress(TimedOut):
         await services.announcer.flush(stored.signed.task_id, HOLDERS_TIMEOUT_S)
-    return _result((_deleted_copy(services, services.me),), record_copies=0)
+    return _build_result((_describe_copy(services, services.node_id),), record_copies=0)

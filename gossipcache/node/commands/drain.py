@@ -17,25 +17,30 @@ from gossipcache.node.content.replication import (
     spread,
     why_no_more,
 )
-from gossipcache.node.context import MAX_NAMED, Meter, Services, task_name
+from gossipcache.node.context import (
+    MAX_NAMES_IN_MESSAGE,
+    NodeContext,
+    ProgressTracker,
+    format_task_name,
+)
 from gossipcache.protocol.messages.replication import SuccessorRequest, SuccessorResponse
 from gossipcache.system.concurrency import for_each_concurrent
 from gossipcache.transfer.store.index import StoredTask
 
-TASKS_AT_ONCE = 64
-TRIES = 3
+MAX_CONCURRENT_TASKS = 64
+MAX_ATTEMPTS = 3
 """Each try makes one copy more. If another holder wants to leave too, the replicas may allow
 neither of them."""
 FLUSH_TIMEOUT_S = 5.0
 SUCCESSOR_TIMEOUT_S = 2.0
-SUCCESSOR_RETRY_S = 0.2
+SUCCESSOR_RETRY_INTERVAL_S = 0.2
 SUCCESSOR_WAIT_S = 10.0
-LOOK_S = 2.0
-"""How long `only_here` may take."""
-LOOKS_AT_ONCE = 32
+UNREPLICATED_CHECK_TIMEOUT_S = 2.0
+"""How long `find_unreplicated` may take."""
+MAX_CONCURRENT_CHECKS = 32
 
 
-async def drain(services: Services, meter: Meter) -> DrainResult:
+async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
     """Brings each task to as many other nodes as should have it, or as are alive. On return no
     other node counts on this node's copies, and this node takes no further ones. End it then.
 
@@ -44,23 +49,23 @@ async def drain(services: Services, meter: Meter) -> DrainResult:
     cancelled, the node keeps running.
     """
     try:
-        services.draining.acquire_nowait()
+        services.drain_lock.acquire_nowait()
     except trio.WouldBlock:
         raise Busy("the node is being drained already") from None
-    work = _Drain(services, meter)
+    work = _Drain(services, tracker)
     try:
         await _require_successor(services)
         result = await work.run()
         await _require_successor(services)  # It may have died while we were copying.
         return result
     except BaseException:
-        services.draining.release()
+        services.drain_lock.release()
         for task_id in work.released:
             announce(services, task_id)
         raise
 
 
-async def _require_successor(services: Services) -> None:
+async def _require_successor(services: NodeContext) -> None:
     """Raise `NotPermitted` if other members would be left without a scheduler.
 
     The caller already holds `services.draining`. So of two schedulers that drain concurrently, at
@@ -71,19 +76,19 @@ async def _require_successor(services: Services) -> None:
     has_dependents = any(
         member.is_live or (member.is_dead and not member.is_scheduler)
         for member in membership.members()
-        if member.node_id != services.me
+        if member.node_id != services.node_id
     )
     if not (membership.me.is_scheduler and has_dependents):
         return
     # A scheduler that has just joined needs a moment to copy its records.
     with trio.move_on_after(SUCCESSOR_WAIT_S):
-        while others := [node for node in membership.schedulers() if node != services.me]:
-            responses = await services.ask_all(
+        while others := [node for node in membership.schedulers() if node != services.node_id]:
+            responses = await services.request_all(
                 others, SuccessorRequest(), SuccessorResponse, SUCCESSOR_TIMEOUT_S
             )
             if any(response.is_staying for response in responses.values()):
                 return
-            await trio.sleep(SUCCESSOR_RETRY_S)
+            await trio.sleep(SUCCESSOR_RETRY_INTERVAL_S)
     raise NotPermitted(
         "cannot drain this node: no other scheduler would remain for the other members",
         "run `gossipcache cluster invite --role scheduler` here and the command that it prints on"
@@ -93,16 +98,16 @@ async def _require_successor(services: Services) -> None:
 
 
 async def handle_successor_request(
-    services: Services, _peer: Peer, _request: SuccessorRequest
+    services: NodeContext, _peer: Peer, _request: SuccessorRequest
 ) -> SuccessorResponse:
     """Report whether this node can take over from a draining scheduler."""
-    is_staying = services.membership.me.owns_keys and not services.draining.locked()
+    is_staying = services.membership.me.owns_keys and not services.drain_lock.locked()
     return SuccessorResponse(is_staying=is_staying)
 
 
 class _Drain:
-    def __init__(self, services: Services, meter: Meter) -> None:
-        self._meter = meter
+    def __init__(self, services: NodeContext, tracker: ProgressTracker) -> None:
+        self._tracker = tracker
         self.released: dict[TaskId, bytes] = {}
         """The tasks whose copies on other nodes suffice, with the names of their manifests: an
         import can replace the content. The replicas do not count this node's copy any more."""
@@ -114,78 +119,80 @@ class _Drain:
         """The tasks that no other node can take, by name, and why."""
 
     async def run(self) -> DrainResult:
-        self._meter.begin("draining", 0)
+        self._tracker.start_phase("draining", 0)
         expired = await find_expired(self._services)
         while tasks := [
-            one
-            for one in self._services.store.tasks()
-            if one.complete
-            and one.manifest_name not in expired
-            and self.released.get(one.task_id) != one.manifest_name
+            task
+            for task in self._services.store.tasks()
+            if task.complete
+            and task.manifest_name not in expired
+            and self.released.get(task.task_id) != task.manifest_name
         ]:
-            self._meter.total_bytes += sum(stored.size for stored in tasks)
-            await for_each_concurrent(tasks, self._release, limit=TASKS_AT_ONCE)
+            self._tracker.total_bytes += sum(stored.size for stored in tasks)
+            await for_each_concurrent(tasks, self._release, limit=MAX_CONCURRENT_TASKS)
             if self._stuck:
-                raise _no_place(self._stuck)
+                raise _stuck_error(self._stuck)
             await self._services.announcer.flush_all(self.released, FLUSH_TIMEOUT_S)
         return DrainResult(len(self.released), len(self._copied), sum(self._copied.values()))
 
     async def _release(self, stored: StoredTask) -> None:
         try:
-            cause = await self._why_needed(stored)
+            cause = await self._replicate(stored)
         except GossipcacheError as error:
             cause = error.message
-        now = self._services.store.find(stored.task_id)
-        if now is not None and now.manifest_name != stored.manifest_name:
+        current = self._services.store.find(stored.task_id)
+        if current is not None and current.manifest_name != stored.manifest_name:
             return  # An import has replaced the content. The next round copies the new one.
-        if cause and now is not None:  # Otherwise the task was deleted meanwhile.
+        if cause and current is not None:  # Otherwise the task was deleted meanwhile.
             manifest = stored.signed.manifest
-            self._stuck[task_name(manifest.cid, manifest.tag)] = cause
+            self._stuck[format_task_name(manifest.cid, manifest.tag)] = cause
             return
         self._services.announcer.drop(stored.task_id)
         self.released[stored.task_id] = stored.manifest_name
-        self._note(stored, stored.size)
+        self._record_progress(stored, stored.size)
 
-    async def _why_needed(self, stored: StoredTask) -> str:
+    async def _replicate(self, stored: StoredTask) -> str:
         """Copies the task to other nodes if necessary. Returns why this node's copy is still
         needed, or an empty text."""
         services, task_id = self._services, stored.task_id
 
-        def note(_node: NodeId, done_bytes: int) -> None:
-            self._note(stored, done_bytes)
+        def on_progress(_node: NodeId, done_bytes: int) -> None:
+            self._record_progress(stored, done_bytes)
 
-        for more in range(TRIES):
-            goal = _possible(services, stored.copies + more)
+        for extra_copies in range(MAX_ATTEMPTS):
+            goal = _achievable_copies(services, stored.copies + extra_copies)
             holders = await answering_holders(services, stored.signed, goal)
             if len(holders) < goal:
-                made = await spread(services, stored.signed, holders, goal, note=note)
-                if len(made.holders) < _possible(services, stored.copies):
-                    is_over = await drop_if_over(services, task_id)
-                    return "" if is_over else why_no_more(services, made)
+                result = await spread(services, stored.signed, holders, goal, note=on_progress)
+                if len(result.holders) < _achievable_copies(services, stored.copies):
+                    is_stale = await drop_if_over(services, task_id)
+                    return "" if is_stale else why_no_more(services, result)
                 self._copied[task_id] = stored.size
-            if await has_other_copies(services, task_id, _possible(services, stored.copies)):
+            if await has_other_copies(
+                services, task_id, _achievable_copies(services, stored.copies)
+            ):
                 return ""
         return "other nodes want to drop their copies too"
 
-    def _note(self, stored: StoredTask, done_bytes: int) -> None:
+    def _record_progress(self, stored: StoredTask, done_bytes: int) -> None:
         before = self._done_bytes.get(stored.task_id, 0)
         self._done_bytes[stored.task_id] = max(before, done_bytes)
-        self._meter.done_bytes += max(0, done_bytes - before)
+        self._tracker.done_bytes += max(0, done_bytes - before)
 
 
-def _possible(services: Services, copies: int) -> int:
+def _achievable_copies(services: NodeContext, copies: int) -> int:
     """`copies`, or as many as there are other nodes now, but at least one."""
     return max(1, min(copies, len(able_nodes(services))))
 
 
-def _complete(services: Services) -> list[StoredTask]:
-    return [stored for stored in services.unexpired() if stored.complete]
+def _complete_tasks(services: NodeContext) -> list[StoredTask]:
+    return [stored for stored in services.unexpired_tasks() if stored.complete]
 
 
-def _no_place(stuck: dict[str, str]) -> NoSpace:
-    names = ", ".join(sorted(stuck)[:MAX_NAMED])
-    if len(stuck) > MAX_NAMED:
-        names += f" and {len(stuck) - MAX_NAMED} more"
+def _stuck_error(stuck: dict[str, str]) -> NoSpace:
+    names = ", ".join(sorted(stuck)[:MAX_NAMES_IN_MESSAGE])
+    if len(stuck) > MAX_NAMES_IN_MESSAGE:
+        names += f" and {len(stuck) - MAX_NAMES_IN_MESSAGE} more"
     causes = "; ".join(dict.fromkeys(stuck.values()))
     return NoSpace(
         f"the node stays, since other nodes cannot take {names} ({causes})",
@@ -194,24 +201,24 @@ def _no_place(stuck: dict[str, str]) -> NoSpace:
     )
 
 
-async def only_here(services: Services) -> OnlyHere:
+async def find_unreplicated(services: NodeContext) -> OnlyHere:
     """The tasks of which no other live node has a complete copy. None if no other node is alive."""
-    tasks = _complete(services) if able_nodes(services) else []
+    tasks = _complete_tasks(services) if able_nodes(services) else []
     found: list[SoleCopy] = []
-    looked = 0
+    checked = 0
 
-    async def look(stored: StoredTask) -> None:
-        nonlocal looked
+    async def check(stored: StoredTask) -> None:
+        nonlocal checked
         try:
             others = await other_holders(services, stored.task_id)
         except NodeUnreachable:
             return
-        looked += 1
+        checked += 1
         if not others:
             manifest = stored.signed.manifest
             found.append(SoleCopy(manifest.cid, manifest.tag, manifest.size))
 
-    with trio.move_on_after(LOOK_S):
-        await for_each_concurrent(tasks, look, limit=LOOKS_AT_ONCE)
+    with trio.move_on_after(UNREPLICATED_CHECK_TIMEOUT_S):
+        await for_each_concurrent(tasks, check, limit=MAX_CONCURRENT_CHECKS)
     found.sort(key=lambda task: (task.cid, task.tag))
-    return OnlyHere(tuple(found), len(tasks) - looked)
+    return OnlyHere(tuple(found), len(tasks) - checked)

@@ -37,7 +37,7 @@ from gossipcache.node.content.fetch import (
     keep,
     note_progress,
 )
-from gossipcache.node.context import USE_OTHERS, Meter, Services, not_found
+from gossipcache.node.context import OMIT_LOCAL_HINT, NodeContext, ProgressTracker, not_found_error
 from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.requests import MAX_SMALL_BYTES, FetchRequest
 from gossipcache.system.concurrency import result_or_error
@@ -73,10 +73,10 @@ ProvidedSmall = tuple[bytes, FetchResult]
 
 
 async def provide(
-    services: Services,
+    services: NodeContext,
     request: FetchRequest,
     room: DiskFile | None,
-    meter: Meter,
+    meter: ProgressTracker,
 ) -> Provided:
     """The content of a task, from this node or from others, whole and verified.
 
@@ -109,7 +109,10 @@ async def provide(
 
 
 def _result(
-    services: Services, manifest: Manifest, outcome: DownloadOutcome, opened: _Opened | None = None
+    services: NodeContext,
+    manifest: Manifest,
+    outcome: DownloadOutcome,
+    opened: _Opened | None = None,
 ) -> FetchResult:
     return FetchResult(
         size=manifest.size,
@@ -126,7 +129,7 @@ def _result(
 
 
 async def _provide(
-    services: Services, request: FetchRequest, room: DiskFile | None, meter: Meter
+    services: NodeContext, request: FetchRequest, room: DiskFile | None, meter: ProgressTracker
 ) -> tuple[SignedManifest, DownloadOutcome, _Opened]:
     stored = await find_current(services, request.task, local=request.local)
     if stored is not None and stored.complete and not stored.suspect:
@@ -141,7 +144,7 @@ async def _provide(
         else:
             return stored.signed, DownloadOutcome({}, stored.size), opened
     if request.local:
-        raise not_found(request.task, "it is not complete on this node", USE_OTHERS)
+        raise not_found_error(request.task, "it is not complete on this node", OMIT_LOCAL_HINT)
     timeout_s = min(FIND_TIMEOUT_S, request.timeout_s or FIND_TIMEOUT_S)
     signed, small = await find_one(services, request.task, timeout_s)
     try:
@@ -149,15 +152,15 @@ async def _provide(
             return signed, *await _keep_small(services, small)
         return signed, *await _fetch(services, request, signed, room, meter)
     except (Conflict, IntegrityError, NodeUnreachable, TaskNotFound):
-        meter.waits("a program on this machine that reads the earlier content")
+        meter.set_waits_for("a program on this machine that reads the earlier content")
         waited = await services.downloads.other_ended(signed)
-        meter.waits("")
+        meter.set_waits_for("")
         if not (waited or await is_replaced(services, signed)):
             raise
     return await _provide(services, request, room, meter)
 
 
-async def _keep_small(services: Services, small: Small) -> tuple[DownloadOutcome, _Opened]:
+async def _keep_small(services: NodeContext, small: Small) -> tuple[DownloadOutcome, _Opened]:
     outcome = DownloadOutcome({small.source: len(small.data)}, 0)
     try:
         await keep(services, {small.signed.task_id: small})
@@ -167,17 +170,17 @@ async def _keep_small(services: Services, small: Small) -> tuple[DownloadOutcome
 
 
 async def _fetch(
-    services: Services,
+    services: NodeContext,
     request: FetchRequest,
     signed: SignedManifest,
     room: DiskFile | None,
-    meter: Meter,
+    meter: ProgressTracker,
 ) -> tuple[DownloadOutcome, _Opened]:
     """Fetches the content from other nodes, into the store or, without room there, into `room`."""
     check = request.task.digest is not None
 
     async def get() -> DownloadOutcome:
-        meter.begin("export", signed.manifest.size)
+        meter.start_phase("export", signed.manifest.size)
         return await fetch(services, signed, meter=meter, check=check, durable=request.sync)
 
     try:
@@ -195,7 +198,12 @@ async def _fetch(
 
 
 async def _past_store(
-    services: Services, signed: SignedManifest, room: DiskFile, meter: Meter, *, check: bool
+    services: NodeContext,
+    signed: SignedManifest,
+    room: DiskFile,
+    meter: ProgressTracker,
+    *,
+    check: bool,
 ) -> DownloadOutcome:
     size = signed.manifest.size
     try:
@@ -212,7 +220,10 @@ async def _past_store(
 
 
 async def _open(
-    services: Services, request: FetchRequest, signed: SignedManifest, meter: Meter | None
+    services: NodeContext,
+    request: FetchRequest,
+    signed: SignedManifest,
+    meter: ProgressTracker | None,
 ) -> _Opened:
     """Open the stored content of `signed`, and verify it through the file that is returned.
 
@@ -221,7 +232,7 @@ async def _open(
     store, manifest = services.store, signed.manifest
     file: DiskFile | None = None
     if meter is not None:
-        meter.begin("verify", manifest.size)
+        meter.start_phase("verify", manifest.size)
 
     def work(progress: Callable[[int], None]) -> _Opened:
         nonlocal file
@@ -249,7 +260,7 @@ async def _open(
         raise
 
 
-async def _forget_bad_pieces(services: Services, task_id: TaskId) -> None:
+async def _forget_bad_pieces(services: NodeContext, task_id: TaskId) -> None:
     with suppress(TaskNotFound):
         await services.env.workers.run(lambda: services.store.verify(task_id))
         announce(services, task_id)
@@ -263,7 +274,7 @@ def _verify_small(manifest: Manifest, data: bytes) -> bytes:
 
 
 async def provide_small(
-    services: Services, requests: Sequence[tuple[int, FetchRequest]]
+    services: NodeContext, requests: Sequence[tuple[int, FetchRequest]]
 ) -> dict[int, ProvidedSmall]:
     """The content of small tasks, by the numbers of the requests. Leaves out all tasks that have
     to be fetched one by one."""
@@ -285,7 +296,7 @@ async def provide_small(
             outcome = DownloadOutcome({small.source: len(small.data)}, 0, is_kept=is_kept)
             result = _result(services, small.signed.manifest, outcome)
             found[elsewhere[task_id]] = small.data, result
-    async with services.one_round:
+    async with services.batch_lock:
         read = await services.env.workers.run(lambda: _read_small(services, here))
     for number, data in read.items():
         stored = here[number]
@@ -295,7 +306,7 @@ async def provide_small(
     return found
 
 
-def _read_small(services: Services, here: dict[int, StoredTask]) -> dict[int, bytes]:
+def _read_small(services: NodeContext, here: dict[int, StoredTask]) -> dict[int, bytes]:
     read: dict[int, bytes] = {}
     with closing(services.store.open_packs()) as packs:
         for number, stored in here.items():
@@ -308,7 +319,7 @@ def _read_small(services: Services, here: dict[int, StoredTask]) -> dict[int, by
 
 
 async def _surely_valid(
-    services: Services, requests: Sequence[tuple[int, FetchRequest]]
+    services: NodeContext, requests: Sequence[tuple[int, FetchRequest]]
 ) -> set[TaskId]:
     """The tasks whose copy here is certainly still valid."""
     held = [find_local(services, request.task) for _, request in requests]
@@ -322,7 +333,7 @@ async def _surely_valid(
     return valid
 
 
-async def _fetch_small(services: Services, task_ids: list[TaskId]) -> dict[TaskId, Small]:
+async def _fetch_small(services: NodeContext, task_ids: list[TaskId]) -> dict[TaskId, Small]:
     """Content that is small enough for a reply of another node."""
     found = await find_many(services, task_ids)
     try:

@@ -31,7 +31,7 @@ from gossipcache.errors import (
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import MAX_CID_BYTES, NodeId, TaskId, task_id_of
 from gossipcache.model.results import ImportResult
-from gossipcache.node.audit import note_task
+from gossipcache.node.audit import log_task_event
 from gossipcache.node.content.eviction import apply_tombstone, drop_here, make_room, with_room
 from gossipcache.node.content.fetch import announce
 from gossipcache.node.content.replication import (
@@ -42,7 +42,12 @@ from gossipcache.node.content.replication import (
     spread,
     why_no_more,
 )
-from gossipcache.node.context import Meter, Services, check_writer, task_name
+from gossipcache.node.context import (
+    NodeContext,
+    ProgressTracker,
+    check_write_permission,
+    format_task_name,
+)
 from gossipcache.protocol.manifest import (
     Manifest,
     SignedManifest,
@@ -124,7 +129,7 @@ class Content:
         )
 
 
-def signed_for(services: Services, content: Content, version: int) -> SignedManifest:
+def signed_for(services: NodeContext, content: Content, version: int) -> SignedManifest:
     """The manifest by which this node publishes the content with this version. Raises
     `ProtocolError` if its pieces are too many."""
     manifest = content.manifest(services.cluster.cluster_id, version)
@@ -137,10 +142,10 @@ Source = DiskFile | AsyncIterator[Buffer]
 
 
 async def import_file(
-    services: Services,
+    services: NodeContext,
     request: ImportRequest,
     source: Source,
-    meter: Meter,
+    meter: ProgressTracker,
 ) -> ImportResult:
     """`import`: returns when other nodes can find the task, and `request.copies` nodes have all of
     it.
@@ -170,7 +175,7 @@ async def import_file(
         return result
     if result is not None:
         raise TimedOut(
-            f"{task_name(result.cid, result.tag)} is imported, but {request.copies} nodes do not"
+            f"{format_task_name(result.cid, result.tag)} is imported, but {request.copies} nodes do not"
             f" have all of it after {request.timeout_s:g} s",
             "the copies are made all the same: see `gossipcache stat`",
         )
@@ -180,20 +185,20 @@ async def import_file(
 
 
 async def with_copies(
-    services: Services,
+    services: NodeContext,
     request: ImportRequest,
     result: ImportResult,
     standing: SignedManifest,
-    meter: Meter,
+    meter: ProgressTracker,
 ) -> ImportResult:
     """The result when as many nodes have all of the task as the request wants. With a warning if
     other nodes cannot take a copy."""
     wanted, started = request.copies, trio.current_time()
-    holders = [services.me]
+    holders = [services.node_id]
     if result.already_present:
         with suppress(NodeUnreachable):
             holders += await answering_holders(services, standing, wanted - 1)
-    meter.begin("copying", standing.manifest.size * max(0, wanted - len(holders)))
+    meter.start_phase("copying", standing.manifest.size * max(0, wanted - len(holders)))
     done: dict[NodeId, int] = {}
 
     def note(node: NodeId, done_bytes: int) -> None:
@@ -213,7 +218,7 @@ async def with_copies(
     return msgspec.structs.replace(result, warnings=warnings)
 
 
-def _shortage(services: Services, made: Spread, wanted: int) -> str:
+def _shortage(services: NodeContext, made: Spread, wanted: int) -> str:
     """Why there are fewer copies than wanted."""
     return (
         f"only {len(made.holders)} of {wanted} copies can be made now"
@@ -221,7 +226,7 @@ def _shortage(services: Services, made: Spread, wanted: int) -> str:
     )
 
 
-async def _refuse_large(services: Services, request: ImportRequest, source: DiskFile) -> None:
+async def _refuse_large(services: NodeContext, request: ImportRequest, source: DiskFile) -> None:
     """Raises `Conflict` or `NotPermitted` before a large file is copied, if the name already has
     content of another size."""
     if request.cid is None or is_digest_cid(request.cid):
@@ -237,10 +242,14 @@ async def _refuse_large(services: Services, request: ImportRequest, source: Disk
 
 
 async def _ingest(
-    services: Services, request: ImportRequest, staging: Staging, source: Source, meter: Meter
+    services: NodeContext,
+    request: ImportRequest,
+    staging: Staging,
+    source: Source,
+    meter: ProgressTracker,
 ) -> Ingested:
     sha256 = request.cid is None or request.cid.startswith("sha256:")
-    meter.begin("import", 0)
+    meter.start_phase("import", 0)
     if isinstance(source, AsyncIterator):
         return await _ingest_stream(services, request, staging, source, sha256, meter)
 
@@ -263,12 +272,12 @@ async def _ingest(
 
 
 async def _ingest_stream(
-    services: Services,
+    services: NodeContext,
     request: ImportRequest,
     staging: Staging,
     stream: AsyncIterator[Buffer],
     sha256: bool,
-    meter: Meter,
+    meter: ProgressTracker,
 ) -> Ingested:
     run = services.env.workers.run
     disk, size_of_piece = services.env.disk, piece_size(services.config.transfer, 0)
@@ -300,7 +309,7 @@ def piece_size(config: TransferConfig, size: int) -> int:
     )
 
 
-def named(services: Services, request: ImportRequest, ingested: Ingested) -> Content:
+def named(services: NodeContext, request: ImportRequest, ingested: Ingested) -> Content:
     """The content with its name. Raises `IntegrityError` if a content-addressed cid does not
     fit."""
     cid = request.cid if request.cid is not None else ingested.digest
@@ -312,13 +321,13 @@ def named(services: Services, request: ImportRequest, ingested: Ingested) -> Con
 
 
 async def _publish(
-    services: Services,
+    services: NodeContext,
     content: Content,
     staging: Staging,
     started: float,
 ) -> tuple[ImportResult, SignedManifest]:
     task_id = content.task_id
-    async with services.publishing(task_id):
+    async with services.publish_lock(task_id):
         try:
             record = await _prepared_record(services, content)
             # Reading the record has just updated the clock.
@@ -346,7 +355,7 @@ async def _publish(
             note_outcome(services, task_id)
             note_outcome(services, coming_id(task_id))
     is_replaced = before is not None and not published.adopted
-    note_task(services, "replace" if is_replaced else "import", renewed.manifest)
+    log_task_event(services, "replace" if is_replaced else "import", renewed.manifest)
     await _announce(services, renewed, pinned=content.request.pin)
     if renewed is not standing:
         with suppress(NodeUnreachable):
@@ -355,7 +364,9 @@ async def _publish(
     return described(content, published, published.adopted, started), renewed
 
 
-async def _renew(services: Services, content: Content, current: SignedManifest) -> SignedManifest:
+async def _renew(
+    services: NodeContext, content: Content, current: SignedManifest
+) -> SignedManifest:
     """Extend the life and the copies of `current` to what the import requests.
 
     Returns `current` itself if that suffices. Raises `Conflict` if it was deleted or replaced.
@@ -377,7 +388,7 @@ async def _renew(services: Services, content: Content, current: SignedManifest) 
 
 
 async def _write_record(
-    services: Services, content: Content, staging: Staging, record: TaskRecord | None
+    services: NodeContext, content: Content, staging: Staging, record: TaskRecord | None
 ) -> Published:
     """Writes the record of new content. The content is durable before that.
 
@@ -396,7 +407,7 @@ async def _write_record(
     )
 
 
-def _as_coming(services: Services, signed: SignedManifest) -> SignedManifest:
+def _as_coming(services: NodeContext, signed: SignedManifest) -> SignedManifest:
     manifest, task_id = signed.manifest, signed.task_id
     named = msgspec.structs.replace(
         manifest, cid=f"{COMING}{task_id.hex()}", tag="", task_id=coming_id(task_id)
@@ -405,7 +416,7 @@ def _as_coming(services: Services, signed: SignedManifest) -> SignedManifest:
 
 
 async def _tree_of(
-    services: Services, content: Content, staging: Staging, signed: SignedManifest
+    services: NodeContext, content: Content, staging: Staging, signed: SignedManifest
 ) -> DigestTree | None:
     """The digest tree of the content, with pieces as in a manifest that has the same digest. None
     if the manifest is false: it names other pieces."""
@@ -423,7 +434,7 @@ async def _tree_of(
 
 
 async def _replace_false(
-    services: Services, content: Content, staging: Staging, published: Published
+    services: NodeContext, content: Content, staging: Staging, published: Published
 ) -> Published:
     """Has a scheduler replace a false manifest by one of this node; see `deliveries`. Raises
     `IntegrityError` if that fails, or if the cid does not name its content."""
@@ -432,7 +443,7 @@ async def _replace_false(
         version = services.records.next_version(standing.manifest.generation)
         mine, tree = signed_for(services, content, version), content.ingested.tree
         await _adopt(services, content, staging, mine, tree, published=False)
-        for node in services.replicas(content.task_id):
+        for node in services.record_replicas(content.task_id):
             failures = await bring(services, mine, [node])
             found = await services.records.manifest(content.task_id, timeout_s=PUBLISH_TIMEOUT_S)
             if found is not None and found.name != standing.name:
@@ -453,7 +464,7 @@ def _condition(request: ImportRequest) -> str:
     return "any" if request.replace else ""
 
 
-async def _prepared_record(services: Services, content: Content) -> TaskRecord | None:
+async def _prepared_record(services: NodeContext, content: Content) -> TaskRecord | None:
     """The record of the task, when nothing in the store is in the way of `content`. Raises
     `Conflict` if the task has other content than the request allows, and `TimedOut`."""
     task_id, store = content.task_id, services.store
@@ -486,7 +497,9 @@ async def _prepared_record(services: Services, content: Content) -> TaskRecord |
             return record
         if stored.published and standing is not None:
             return record  # It is replaced when the record names the new content.
-        if stored.published or trio.current_time() >= services.interrupted.get(task_id, 0.0):
+        if stored.published or trio.current_time() >= services.interrupted_imports.get(
+            task_id, 0.0
+        ):
             await drop_here(services, stored, "superseded" if stored.published else "unpublished")
             return record
         # The record of an interrupted import may still be written, and needs its content.
@@ -494,12 +507,12 @@ async def _prepared_record(services: Services, content: Content) -> TaskRecord |
 
 
 def _check_condition(
-    services: Services, request: ImportRequest, digest: str, standing: SignedManifest | None
+    services: NodeContext, request: ImportRequest, digest: str, standing: SignedManifest | None
 ) -> None:
     """Raises `Conflict` if the request does not allow the content that stands under the name, and
     `NotPermitted` if this node may not replace it. `digest` is that of the new content."""
     found = None if standing is None else standing.manifest.digest
-    wanted, name = _condition(request), task_name(request.cid or digest, request.tag)
+    wanted, name = _condition(request), format_task_name(request.cid or digest, request.tag)
     if standing is None:
         if wanted in ("", "none", "any"):
             return
@@ -511,17 +524,17 @@ def _check_condition(
         hint = None if wanted else "use --replace to put this content in its place"
         raise Conflict(f"{name} has other content already: {found}, by {who}", hint)
     if found != digest:
-        check_writer(services, standing, "replace", request.user)
+        check_write_permission(services, standing, "replace", request.user)
 
 
-def note_outcome(services: Services, task_id: TaskId) -> None:
+def note_outcome(services: NodeContext, task_id: TaskId) -> None:
     """Call this after each import, however it ended. Announces the task, or leaves it to
     `settle_unpublished`."""
     stored = services.store.find(task_id)
     if stored is not None and not stored.published:
-        services.interrupted[task_id] = trio.current_time() + WRITE_S
+        services.interrupted_imports[task_id] = trio.current_time() + WRITE_S
     else:
-        services.interrupted.pop(task_id, None)
+        services.interrupted_imports.pop(task_id, None)
         announce(services, task_id)
 
 
@@ -548,7 +561,7 @@ def described(
 
 
 async def _adopt(
-    services: Services,
+    services: NodeContext,
     content: Content,
     staging: Staging,
     signed: SignedManifest,
@@ -607,7 +620,7 @@ def _is_as_good(store: Store, content: Content) -> bool:
     return matching_tree(stored.signed.manifest, data) is not None
 
 
-async def withdraw(services: Services, task_id: TaskId) -> None:
+async def withdraw(services: NodeContext, task_id: TaskId) -> None:
     """Drops this node's copy if it is not published."""
     stored = services.store.find(task_id)
     if stored is not None and not stored.published:
@@ -615,7 +628,7 @@ async def withdraw(services: Services, task_id: TaskId) -> None:
             await services.env.workers.run(lambda: services.store.remove(task_id, "unpublished"))
 
 
-async def _announce(services: Services, signed: SignedManifest, *, pinned: bool) -> None:
+async def _announce(services: NodeContext, signed: SignedManifest, *, pinned: bool) -> None:
     """Returns when the schedulers know of this copy, or when others have replaced the content
     already."""
     task_id = signed.task_id
@@ -630,7 +643,7 @@ async def _announce(services: Services, signed: SignedManifest, *, pinned: bool)
             await services.announcer.flush(task_id, ANNOUNCE_TIMEOUT_S)
 
 
-async def take_along(services: Services) -> list[SignedManifest]:
+async def take_along(services: NodeContext) -> list[SignedManifest]:
     """Sign the tasks that this node imported before it joined its cluster, for this cluster.
 
     Of another cluster's tasks, only those that this node published are included. Returns the
@@ -654,7 +667,7 @@ async def take_along(services: Services) -> list[SignedManifest]:
     return await run(partial(_sign_for_cluster, services, foreign))
 
 
-def _sign_for_cluster(services: Services, foreign: list[StoredTask]) -> list[SignedManifest]:
+def _sign_for_cluster(services: NodeContext, foreign: list[StoredTask]) -> list[SignedManifest]:
     cluster_id, store = services.cluster.cluster_id, services.store
     # Reported times are rounded down, and a new generation must exceed every existing one.
     generation = services.records.next_version() + CLOCK_MARGIN_MS
@@ -676,7 +689,7 @@ def _sign_for_cluster(services: Services, foreign: list[StoredTask]) -> list[Sig
     return taken
 
 
-async def publish_taken(services: Services, taken: list[SignedManifest]) -> None:
+async def publish_taken(services: NodeContext, taken: list[SignedManifest]) -> None:
     """Publishes what `take_along` returned. Where the cluster has other content under the same
     name, the task of this node gets a new name."""
     published = await services.records.publish_many(taken)
@@ -689,7 +702,7 @@ async def publish_taken(services: Services, taken: list[SignedManifest]) -> None
                 signed = sign_manifest(_renamed(mine), services.identity)
                 rename = partial(services.store.rename, task_id, signed)
                 await services.env.workers.run(rename)
-                services.renamed[task_name(mine.cid, mine.tag)] = signed.manifest.cid
+                services.renamed_cids[format_task_name(mine.cid, mine.tag)] = signed.manifest.cid
                 renamed.append(signed)
                 announce(services, task_id)
     await services.records.publish_many(renamed)
@@ -706,7 +719,7 @@ def _renamed(manifest: Manifest) -> Manifest:
     return msgspec.structs.replace(manifest, cid=cid, task_id=task_id_of(cid, manifest.tag))
 
 
-def note_unpublished(services: Services) -> None:
+def note_unpublished(services: NodeContext) -> None:
     """Notes the imports that the last run of this node did not finish. Call this once, before any
     import."""
     for stored in services.store.tasks(unpublished=True):
@@ -714,7 +727,7 @@ def note_unpublished(services: Services) -> None:
             note_outcome(services, stored.task_id)
 
 
-async def settle_unpublished(services: Services) -> None:
+async def settle_unpublished(services: NodeContext) -> None:
     """Finishes imports that a crash, a timeout or Ctrl-C interrupted. Runs for as long as the node.
     A task is published if the record names its content, and dropped if not.
 
@@ -729,15 +742,15 @@ async def settle_unpublished(services: Services) -> None:
         await trio.sleep(SETTLE_RETRY_S)
 
 
-async def settle_all(services: Services) -> None:
+async def settle_all(services: NodeContext) -> None:
     """Tries once to finish each interrupted import."""
-    for task_id in list(services.interrupted):
+    for task_id in list(services.interrupted_imports):
         with log_errors(services.metrics, "ending an interrupted import"):
-            async with services.publishing(_place_of(services, task_id)):
+            async with services.publish_lock(_place_of(services, task_id)):
                 await _settle(services, task_id)
 
 
-def _place_of(services: Services, task_id: TaskId) -> TaskId:
+def _place_of(services: NodeContext, task_id: TaskId) -> TaskId:
     """The task for which this content was imported."""
     stored = services.store.find(task_id)
     return task_id if stored is None else stored.coming_for or task_id
@@ -762,7 +775,7 @@ def _take_over(store: Store, standing: SignedManifest) -> None:
     store.mark_published(standing.task_id)
 
 
-async def _settle(services: Services, task_id: TaskId) -> None:
+async def _settle(services: NodeContext, task_id: TaskId) -> None:
     stored, place = services.store.find(task_id), _place_of(services, task_id)
     if stored is not None and not stored.published:
         try:
@@ -771,12 +784,12 @@ async def _settle(services: Services, task_id: TaskId) -> None:
             return
         if not await _end_interrupted(services, stored, record):
             return
-    services.interrupted.pop(task_id, None)
+    services.interrupted_imports.pop(task_id, None)
     announce(services, place)
 
 
 async def _end_interrupted(
-    services: Services, stored: StoredTask, record: TaskRecord | None
+    services: NodeContext, stored: StoredTask, record: TaskRecord | None
 ) -> bool:
     """Publishes the content of an interrupted import if the record names it, or else drops it.
     Returns False if this is not decided yet: a scheduler may still be writing the record."""
@@ -793,7 +806,7 @@ async def _end_interrupted(
             await services.env.workers.run(partial(publish, standing))
         except IntegrityError:
             await withdraw(services, stored.task_id)
-    elif trio.current_time() < services.interrupted.get(stored.task_id, 0.0):
+    elif trio.current_time() < services.interrupted_imports.get(stored.task_id, 0.0):
         return False
     else:
         await withdraw(services, stored.task_id)

@@ -19,7 +19,7 @@ from gossipcache.dht.records.client import Published
 from gossipcache.errors import Conflict, GossipcacheError, NoSpace, NotReady, normalize_error
 from gossipcache.model.ids import TaskId
 from gossipcache.model.results import ImportResult, Outcome
-from gossipcache.node.audit import note_task
+from gossipcache.node.audit import log_task_event
 from gossipcache.node.commands.import_ import (
     ANNOUNCE_TIMEOUT_S,
     PUBLISH_TIMEOUT_S,
@@ -33,7 +33,7 @@ from gossipcache.node.commands.import_ import (
     with_copies,
     withdraw,
 )
-from gossipcache.node.context import Meter, Services
+from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest, sign_manifests
 from gossipcache.requests import MAX_SMALL_BYTES, ImportRequest
 from gossipcache.schedule.client import not_announced
@@ -51,7 +51,7 @@ Tell = Callable[[int, Outcome], None]
 
 
 async def import_files(
-    services: Services, requests: Sequence[ImportRequest], contents: Sequence[bytes], tell: Tell
+    services: NodeContext, requests: Sequence[ImportRequest], contents: Sequence[bytes], tell: Tell
 ) -> None:
     """Imports these contents. Calls `tell` for each one when it is imported, or has failed. If the
     whole batch fails, for example because the disk is full, each one without a result gets this
@@ -80,7 +80,7 @@ class _File:
 
 @dataclass
 class _Batch:
-    services: Services
+    services: NodeContext
     tell: Tell
     packing: Packing
     staged: dict[TaskId, _File] = field(default_factory=dict)
@@ -98,10 +98,10 @@ class _Batch:
             await records.sync_clock(PUBLISH_TIMEOUT_S)
         async with AsyncExitStack() as locks:
             try:
-                async with self.services.one_round:
+                async with self.services.batch_lock:
                     await self.services.run_abandonable(partial(self._stage, entries))
                 for task_id in sorted(self.staged):  # in one order, so that no two batches block
-                    await locks.enter_async_context(self.services.publishing(task_id))
+                    await locks.enter_async_context(self.services.publish_lock(task_id))
                 adopt = partial(self.services.store.adopt_all, self.packing)
                 adopted = await result_or_error(lambda: run(adopt))
             finally:
@@ -208,7 +208,7 @@ class _Batch:
                 note_outcome(services, file.mine.task_id)
         untold = await services.announcer.flush_all(ids, ANNOUNCE_TIMEOUT_S)
         for file, published in standing:
-            note_task(services, "import", published.manifest.manifest)
+            log_task_event(services, "import", published.manifest.manifest)
             if file.mine.task_id in untold:
                 self.tell(file.number, not_announced())
                 continue
@@ -234,10 +234,10 @@ class _Batch:
     async def _copy(self, imported: tuple[_File, Published, ImportResult]) -> None:
         file, published, result = imported
         request, standing = file.content.request, published.manifest
-        done = await with_copies(self.services, request, result, standing, Meter())
+        done = await with_copies(self.services, request, result, standing, ProgressTracker())
         self.tell(file.number, done)
 
     async def _import_alone(self, entry: tuple[int, ImportRequest, bytes]) -> None:
         number, request, data = entry
-        work = partial(import_file, self.services, request, BytesFile(data), Meter())
+        work = partial(import_file, self.services, request, BytesFile(data), ProgressTracker())
         self.tell(number, await result_or_error(work))

@@ -11,20 +11,20 @@ from gossipcache.dht.membership.member import Member
 from gossipcache.errors import UsageError
 from gossipcache.model.ids import NodeId, matches_node
 from gossipcache.model.results import PushedCopy, PushResult
-from gossipcache.node.audit import note_task
+from gossipcache.node.audit import log_task_event
 from gossipcache.node.content.availability import is_replaced
 from gossipcache.node.content.fetch import find_manifest
 from gossipcache.node.content.replication import bring
-from gossipcache.node.context import Meter, Services
+from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.requests import PushRequest
 
-FIND_TIMEOUT_S = 30.0
-TRIES = 3
+LOOKUP_TIMEOUT_S = 30.0
+MAX_ATTEMPTS = 3
 """If the task gets other content meanwhile, the nodes get that, but not without end."""
-SEE_MEMBERS = "`gossipcache members` shows the names, addresses, zones and ids of all nodes"
+LIST_MEMBERS_HINT = "`gossipcache members` shows the names, addresses, zones and ids of all nodes"
 
 
-async def push(services: Services, request: PushRequest, meter: Meter) -> PushResult:
+async def push(services: NodeContext, request: PushRequest, tracker: ProgressTracker) -> PushResult:
     """Returns when each chosen node has a complete and durable copy, or cannot have one. After
     `timeout_s` the copies that are not complete count as missing.
 
@@ -32,26 +32,26 @@ async def push(services: Services, request: PushRequest, meter: Meter) -> PushRe
     the task do not answer.
     """
     started = trio.current_time()
-    nodes = chosen_nodes(services.membership.members(), request.to)
+    nodes = resolve_targets(services.membership.members(), request.to)
     deadline = started + (request.timeout_s or math.inf)
-    timeout_s = min(FIND_TIMEOUT_S, request.timeout_s or FIND_TIMEOUT_S)
+    timeout_s = min(LOOKUP_TIMEOUT_S, request.timeout_s or LOOKUP_TIMEOUT_S)
     done = dict.fromkeys(nodes, 0)
 
-    def note(node: NodeId, done_bytes: int) -> None:
+    def on_progress(node: NodeId, done_bytes: int) -> None:
         done[node] = done_bytes
-        meter.done_bytes = sum(done.values())
+        tracker.done_bytes = sum(done.values())
 
-    for _ in range(TRIES):
+    for _ in range(MAX_ATTEMPTS):
         signed = await find_manifest(services, request.task, timeout_s)
-        left_s = max(0.0, deadline - trio.current_time())
-        meter.begin("copying", signed.manifest.size * len(nodes))
+        remaining_s = max(0.0, deadline - trio.current_time())
+        tracker.start_phase("copying", signed.manifest.size * len(nodes))
         failures = await bring(
             services,
             signed,
             nodes,
             wait=not request.no_wait,
-            note=note,
-            timeout_s=left_s,
+            note=on_progress,
+            timeout_s=remaining_s,
             is_wanted=False,
         )
         if not failures or not await is_replaced(services, signed):
@@ -64,7 +64,7 @@ async def push(services: Services, request: PushRequest, meter: Meter) -> PushRe
         for node in nodes
     ]
     manifest = signed.manifest
-    note_task(services, "push", manifest, to=",".join(request.to), missing=len(failures))
+    log_task_event(services, "push", manifest, to=",".join(request.to), missing=len(failures))
     return PushResult(
         cid=manifest.cid,
         tag=manifest.tag,
@@ -75,36 +75,38 @@ async def push(services: Services, request: PushRequest, meter: Meter) -> PushRe
     )
 
 
-def chosen_nodes(members: Iterable[Member], names: Iterable[str]) -> list[NodeId]:
+def resolve_targets(members: Iterable[Member], names: Iterable[str]) -> list[NodeId]:
     """The members that these names mean, each once. See `PushRequest.to`. Raises `UsageError` for
     a name that means none."""
     known = list(members)
     found: dict[NodeId, None] = {}
     for name in names:
-        found |= dict.fromkeys(_meant(known, name))
+        found |= dict.fromkeys(_resolve_target(known, name))
     if not found:
         raise UsageError("no node is named", "name them with --to: all, a node, or zone=ZONE")
     return list(found)
 
 
-def _meant(members: list[Member], name: str) -> list[NodeId]:
-    able = [one for one in members if one.is_live and "peer" in one.roles]
+def _resolve_target(members: list[Member], name: str) -> list[NodeId]:
+    live_peers = [member for member in members if member.is_live and "peer" in member.roles]
     zone = name.removeprefix("zone=")
     if name == "all" or zone != name:
-        nodes = [one.node_id for one in able if name == "all" or one.zone == zone]
+        nodes = [member.node_id for member in live_peers if name == "all" or member.zone == zone]
         if nodes:
             return nodes
-        raise UsageError(f"no live node is in zone {zone!r}", SEE_MEMBERS)
+        raise UsageError(f"no live node is in zone {zone!r}", LIST_MEMBERS_HINT)
     exact = [
-        one
-        for one in members
-        if matches_node(name, one.node_id.hex(), one.name, str(one.address), one.address.host)
+        member
+        for member in members
+        if matches_node(
+            name, member.node_id.hex(), member.name, str(member.address), member.address.host
+        )
     ]
     # A node that was set up anew has a new id, and its old one can still be known.
-    matching = [one for one in exact if one.is_live] or exact
+    matching = [member for member in exact if member.is_live] or exact
     if not matching and name:
-        matching = [one for one in members if one.node_id.hex().startswith(name)]
+        matching = [member for member in members if member.node_id.hex().startswith(name)]
     if len(matching) == 1:
         return [matching[0].node_id]
     why = "several nodes have" if matching else "no node has"
-    raise UsageError(f"{why} the name, id or address {name!r}", SEE_MEMBERS)
+    raise UsageError(f"{why} the name, id or address {name!r}", LIST_MEMBERS_HINT)

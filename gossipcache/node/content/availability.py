@@ -21,7 +21,7 @@ from gossipcache.model.ids import NodeId, TaskId, task_id_of
 from gossipcache.model.units import counted, format_time
 from gossipcache.net.interface import Peer
 from gossipcache.node.cluster.health_checks import read_clock
-from gossipcache.node.context import Services, not_found, task_name
+from gossipcache.node.context import NodeContext, format_task_name, not_found_error
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.messages.diagnostics import (
     MAX_OFFLINE_COPIES,
@@ -52,7 +52,7 @@ RECORD_TIMEOUT_S = 2.0
 
 
 async def handle_ask_cause(
-    services: Services,
+    services: NodeContext,
     lost_holders: Callable[[TaskId], tuple[NodeId, ...]],
     _peer: Peer,
     message: AvailabilityRequest,
@@ -75,12 +75,14 @@ async def handle_ask_cause(
     )
 
 
-async def ask_replicas(services: Services, cid: str, tag: str) -> AvailabilityResponse:
+async def ask_replicas(services: NodeContext, cid: str, tag: str) -> AvailabilityResponse:
     """What all replicas of the task know, merged."""
     task_id = task_id_of(cid, tag)
     question = AvailabilityRequest(task_id=task_id, cid=cid)
-    alive = filter(services.membership.is_alive, services.replicas(task_id))
-    answers = (await services.ask_all(alive, question, AvailabilityResponse, ASK_CAUSE_S)).values()
+    alive = filter(services.membership.is_alive, services.record_replicas(task_id))
+    answers = (
+        await services.request_all(alive, question, AvailabilityResponse, ASK_CAUSE_S)
+    ).values()
     offline = {copy.node_id: copy for answer in answers for copy in answer.offline}
     return AvailabilityResponse(
         tags=tuple(sorted({tag for answer in answers for tag in answer.tags})),
@@ -92,42 +94,42 @@ async def ask_replicas(services: Services, cid: str, tag: str) -> AvailabilityRe
 # Tasks without a record
 
 
-async def why_absent(services: Services, query: TaskQuery) -> GossipcacheError:
+async def why_absent(services: NodeContext, query: TaskQuery) -> GossipcacheError:
     """The error for a task without a record."""
     if _is_cut_off(services):
         return NodeUnreachable(
-            f"this node sees no other member, and does not know {task_name(query.cid, query.tag)}",
+            f"this node sees no other member, and does not know {format_task_name(query.cid, query.tag)}",
             "start the other nodes, or give this one --join HOST:PORT; see `gossipcache members`",
         )
     known = await ask_replicas(services, query.cid, query.tag)
     tags = set(known.tags) | {
         stored.signed.manifest.tag
-        for stored in services.unexpired()
+        for stored in services.unexpired_tasks()
         if stored.published and stored.signed.manifest.cid == query.cid
     }
     tags.discard(query.tag)  # This node can still have a task that the cluster has lost.
     if known.expired_at:
         at = format_time(known.expired_at, services.env.wall_time())
-        return not_found(query, f"it expired at {at}", "import it again")
+        return not_found_error(query, f"it expired at {at}", "import it again")
     if tags == {""}:
-        return not_found(query, f"{query.cid} has no tag", "leave out the tag")
+        return not_found_error(query, f"{query.cid} has no tag", "leave out the tag")
     if named := sorted(tags - {""}):
         what = "tag" if len(named) == 1 else "tags"
         # Users copy this, and another node names the tag.
         hint = f"name the tag: -t {shlex.quote(named[0])}"
-        return not_found(query, f"{query.cid} has {what} {', '.join(named)}", hint)
+        return not_found_error(query, f"{query.cid} has {what} {', '.join(named)}", hint)
     name = f"{query.cid}:{query.tag}"  # As Docker writes it. Here the colon belongs to the cid.
     if query.tag and "" in (await ask_replicas(services, name, "")).tags:
-        return not_found(query, f"there is {name}, without a tag", f"write {name} and no tag")
+        return not_found_error(query, f"there is {name}, without a tag", f"write {name} and no tag")
     advice = _advice(query.cid)
     if advice is None and not services.cluster.is_closed and _is_alone(services):
-        return not_found(
+        return not_found_error(
             query,
             "this node is alone and does not have it",
             "run `gossipcache cluster init` on the machine that has it, and here the line that it"
             " prints; docs/machine.md tells how all users of one machine share a node",
         )
-    return not_found(query, "nobody in the cluster knows it", advice)
+    return not_found_error(query, "nobody in the cluster knows it", advice)
 
 
 def _advice(cid: str) -> str | None:
@@ -148,30 +150,30 @@ def _advice(cid: str) -> str | None:
 
 
 def deleted(
-    services: Services, query: TaskQuery, tombstone: SignedTombstone | None
+    services: NodeContext, query: TaskQuery, tombstone: SignedTombstone | None
 ) -> TaskNotFound:
     """The error for a task that was deleted."""
     if tombstone is None:
-        return not_found(query, "it was deleted", "import it again")
+        return not_found_error(query, "it was deleted", "import it again")
     at = format_time(tombstone.tombstone.deleted_at, services.env.wall_time())
     who = services.name_of(tombstone.signer)
-    return not_found(query, f"it was deleted by {who} at {at}", "import it again")
+    return not_found_error(query, f"it was deleted by {who} at {at}", "import it again")
 
 
-def _is_cut_off(services: Services) -> bool:
+def _is_cut_off(services: NodeContext) -> bool:
     """Whether this node expects other members and sees none."""
-    others = [one for one in services.membership.members() if one.node_id != services.me]
+    others = [one for one in services.membership.members() if one.node_id != services.node_id]
     if any(one.is_live for one in others):
         return False
     return any(one.is_dead for one in others) or not services.membership.joined.is_set()
 
 
-def is_settled(services: Services) -> bool:
+def is_settled(services: NodeContext) -> bool:
     """Whether all holders have had the time to announce themselves to the current replicas."""
     return services.membership.quiet_s > REANNOUNCED_S or _is_alone(services)
 
 
-def _is_alone(services: Services) -> bool:
+def _is_alone(services: NodeContext) -> bool:
     """Whether this node has met no other one, and expects none."""
     return len(services.membership.members()) == 1 and services.membership.joined.is_set()
 
@@ -179,7 +181,7 @@ def _is_alone(services: Services) -> bool:
 # Tasks that no node gives
 
 
-async def is_replaced(services: Services, signed: SignedManifest) -> bool:
+async def is_replaced(services: NodeContext, signed: SignedManifest) -> bool:
     """Whether the record of the task has another manifest now."""
     timeout_s = services.config.records.request_timeout_s
     try:
@@ -206,7 +208,7 @@ class LostCopy:
 
 
 async def judge(
-    services: Services,
+    services: NodeContext,
     signed: SignedManifest,
     faults: Sequence[ParentFault],
     waited_s: float,
@@ -219,7 +221,7 @@ async def judge(
     announced a copy for some seconds.
     """
     if await is_replaced(services, signed):
-        name = task_name(signed.manifest.cid, signed.manifest.tag)
+        name = format_task_name(signed.manifest.cid, signed.manifest.tag)
         return Outlook("", TaskNotFound(f"{name} has other content now", "run it again"))
     try:
         holders = await services.announcer.holders(signed.task_id, ASK_HOLDERS_S)
@@ -244,14 +246,14 @@ async def judge(
 
 
 async def lost_copies(
-    services: Services,
+    services: NodeContext,
     signed: SignedManifest,
     holders: Iterable[HolderInfo],
     faults: Sequence[ParentFault] = (),
 ) -> list[LostCopy]:
     """For each copy that cannot be fetched: the node, and what is wrong."""
     causes = {fault.parent: fault.cause for fault in faults}
-    pieces = {info.node_id: info.pieces for info in holders if info.node_id != services.me}
+    pieces = {info.node_id: info.pieces for info in holders if info.node_id != services.node_id}
     lost = []
     mine = services.store.find(signed.task_id)
     if mine is not None and mine.damaged:
@@ -276,13 +278,17 @@ async def lost_copies(
     if all(copy.is_partial or copy.is_damaged for copy in lost):
         offline = await offline_copies(services, signed.manifest.cid, signed.manifest.tag)
         publisher = signed.publisher
-        if not offline and publisher != services.me and not services.membership.is_alive(publisher):
+        if (
+            not offline
+            and publisher != services.node_id
+            and not services.membership.is_alive(publisher)
+        ):
             offline = [_offline(services, publisher)]  # It had a copy.
         lost += offline
     return [copy for copy in lost if not copy.is_partial] or lost
 
 
-def unreachable_copies(services: Services, faults: Iterable[ParentFault]) -> list[LostCopy]:
+def unreachable_copies(services: NodeContext, faults: Iterable[ParentFault]) -> list[LostCopy]:
     """The copies on holders that cannot be reached."""
     return [
         LostCopy(_where(services, fault.parent), _CAUSES[fault.cause])
@@ -292,7 +298,7 @@ def unreachable_copies(services: Services, faults: Iterable[ParentFault]) -> lis
     ]
 
 
-async def offline_copies(services: Services, cid: str, tag: str) -> list[LostCopy]:
+async def offline_copies(services: NodeContext, cid: str, tag: str) -> list[LostCopy]:
     """The complete copies on nodes that are offline, as the replicas remember them. Replicas that
     started later remember none."""
     known = await ask_replicas(services, cid, tag)
@@ -307,7 +313,7 @@ async def offline_copies(services: Services, cid: str, tag: str) -> list[LostCop
 
 
 async def _withheld(
-    services: Services,
+    services: NodeContext,
     signed: SignedManifest,
     node: NodeId,
     pieces: int | None,
@@ -346,7 +352,7 @@ _CAUSES: dict[Cause, str] = {
 
 def unavailable(cid: str, tag: str, lost: Sequence[LostCopy]) -> GossipcacheError:
     """The error for a task that has a record, but no copy that can be fetched."""
-    name = task_name(cid, tag)
+    name = format_task_name(cid, tag)
     if not lost:
         return NodeUnreachable(
             f"no copy of {name} can be had (no member holds one)",
@@ -371,8 +377,8 @@ def unavailable(cid: str, tag: str, lost: Sequence[LostCopy]) -> GossipcacheErro
     )
 
 
-def _offline(services: Services, node: NodeId) -> LostCopy:
-    if services.decisions.trust.has_revoked(node):
+def _offline(services: NodeContext, node: NodeId) -> LostCopy:
+    if services.policy.trust.has_revoked(node):
         return LostCopy(_where(services, node), "was revoked", lasts_s=inf)
     since, now = services.membership.down_since(node), services.env.wall_time()
     why = "offline" if since is None else f"offline since {format_time(since, now)}"
@@ -380,6 +386,6 @@ def _offline(services: Services, node: NodeId) -> LostCopy:
     return LostCopy(_where(services, node), why, is_offline=True, lasts_s=offline_s)
 
 
-def _where(services: Services, node: NodeId) -> str:
+def _where(services: NodeContext, node: NodeId) -> str:
     member = services.membership.member(node)
     return node.hex() if member is None else f"{member.name} {member.address}"

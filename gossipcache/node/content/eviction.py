@@ -36,7 +36,7 @@ from gossipcache.errors import (
 from gossipcache.model.ids import NodeId, TaskId, task_id_of
 from gossipcache.model.results import GcResult
 from gossipcache.net.interface import Peer
-from gossipcache.node.context import Services
+from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import SignedTombstone, sign_manifest
 from gossipcache.protocol.messages.replication import (
     NONCE_BYTES,
@@ -63,7 +63,7 @@ Each costs a request, and a nearly full disk may hold nothing but last copies. `
 R = TypeVar("R")
 
 
-async def make_room(services: Services, size_bytes: int, *, is_wanted: bool = False) -> None:
+async def make_room(services: NodeContext, size_bytes: int, *, is_wanted: bool = False) -> None:
     """Evict until `size_bytes` more fit into the quota and leave `min_free` on the disk.
 
     Superseded content is evicted first, and nothing is evicted for content that could never fit.
@@ -94,7 +94,7 @@ async def make_room(services: Services, size_bytes: int, *, is_wanted: bool = Fa
             backoff.retry_at = trio.current_time() + services.config.store.gc_interval_s
 
 
-async def with_room(services: Services, work: Callable[[], Awaitable[R]]) -> R:
+async def with_room(services: NodeContext, work: Callable[[], Awaitable[R]]) -> R:
     """Run an import's `work`. If the store is full, evict and retry once."""
     try:
         return await work()
@@ -106,7 +106,7 @@ async def with_room(services: Services, work: Callable[[], Awaitable[R]]) -> R:
     return await work()
 
 
-async def gc(services: Services, *, dry_run: bool) -> GcResult:
+async def gc(services: NodeContext, *, dry_run: bool) -> GcResult:
     """Evict tasks that have expired, are idle, or exceed the quota or `min_free`."""
     store = services.store
     has_ttl = any(one.expires_at is not None for one in store.tasks(unpublished=True))
@@ -119,7 +119,7 @@ async def gc(services: Services, *, dry_run: bool) -> GcResult:
 
 
 async def _evict_some(
-    services: Services,
+    services: NodeContext,
     need_bytes: int = 0,
     *,
     dry_run: bool = False,
@@ -185,7 +185,7 @@ async def _evict_some(
     return GcResult(tuple(removed), freed_bytes, len(kept), dry_run)
 
 
-async def find_expired(services: Services) -> set[bytes]:
+async def find_expired(services: NodeContext) -> set[bytes]:
     """Return the manifest names of the stored tasks whose expiry the schedulers confirm.
 
     The stored expiry time alone proves nothing, because this node may have missed a renewal.
@@ -203,7 +203,7 @@ async def find_expired(services: Services) -> set[bytes]:
     return expired
 
 
-async def _drop_deleted(services: Services) -> None:
+async def _drop_deleted(services: NodeContext) -> None:
     """Drops the earlier content of tasks that were deleted. Nobody tells this node of a deletion if
     it holds nothing else of the task."""
     if earlier := services.store.earlier():
@@ -213,12 +213,12 @@ async def _drop_deleted(services: Services) -> None:
 
 
 async def _justify_eviction(
-    services: Services, proposal: Eviction, stored: StoredTask, *, dry_run: bool
+    services: NodeContext, proposal: Eviction, stored: StoredTask, *, dry_run: bool
 ) -> RemovalReason | None:
     """Return the reason that permits this eviction, or None if the copy must stay."""
     if proposal.reason == "expired":
         return "expired"
-    if proposal.task_id in services.followed or stored.suspect:
+    if proposal.task_id in services.followed_tasks or stored.suspect:
         return None
     if not stored.complete:
         return "incomplete"
@@ -244,7 +244,7 @@ async def _justify_eviction(
         return None
 
 
-async def evict(services: Services, stored: StoredTask, reason: RemovalReason) -> bool:
+async def evict(services: NodeContext, stored: StoredTask, reason: RemovalReason) -> bool:
     """Removes a task, unless it is gone, replaced, pinned or in use by now."""
     task_id, name = stored.task_id, stored.manifest_name
     evicted = await services.env.workers.run(lambda: services.store.evict(task_id, reason, name))
@@ -256,7 +256,7 @@ async def evict(services: Services, stored: StoredTask, reason: RemovalReason) -
 # Copies that the record has overtaken
 
 
-async def drop_if_over(services: Services, task_id: TaskId) -> bool:
+async def drop_if_over(services: NodeContext, task_id: TaskId) -> bool:
     """Reads the record of the task. Drops this node's copy if the task was deleted or replaced. Of
     replaced content, what is being fetched is dropped later: somebody still wants the rest.
 
@@ -298,7 +298,7 @@ def _replaces(record: TaskRecord, stored: StoredTask) -> bool:
     return standing is not None and standing.manifest.digest != stored.signed.manifest.digest
 
 
-async def take_renewal(services: Services, stored: StoredTask, record: TaskRecord) -> None:
+async def take_renewal(services: NodeContext, stored: StoredTask, record: TaskRecord) -> None:
     """Notes that a later import made the task live longer, or asked for more copies."""
     standing = record.manifest
     if (
@@ -310,7 +310,7 @@ async def take_renewal(services: Services, stored: StoredTask, record: TaskRecor
             await services.env.workers.run(lambda: services.store.renew(standing))
 
 
-async def apply_tombstone(services: Services, tombstone: SignedTombstone) -> None:
+async def apply_tombstone(services: NodeContext, tombstone: SignedTombstone) -> None:
     """Drops this node's copy and remembers the deletion. Both are durable on return."""
     await services.env.workers.run(lambda: services.store.remember_tombstone(tombstone))
     await drop_earlier(services, tombstone.task_id, "deleted")
@@ -320,13 +320,13 @@ async def apply_tombstone(services: Services, tombstone: SignedTombstone) -> Non
 # Removing copies
 
 
-async def drop_here(services: Services, stored: StoredTask, reason: RemovalReason) -> None:
+async def drop_here(services: NodeContext, stored: StoredTask, reason: RemovalReason) -> None:
     """Removes this node's copy, unless an import has replaced it. The replicas are told soon."""
     await _remove(services, stored, reason)
     note_gone(services, stored.task_id)
 
 
-async def _remove(services: Services, stored: StoredTask, reason: RemovalReason) -> None:
+async def _remove(services: NodeContext, stored: StoredTask, reason: RemovalReason) -> None:
     store = services.store
 
     def remove() -> None:
@@ -337,18 +337,18 @@ async def _remove(services: Services, stored: StoredTask, reason: RemovalReason)
     await services.env.workers.run(remove)
 
 
-def note_gone(services: Services, task_id: TaskId) -> None:
+def note_gone(services: NodeContext, task_id: TaskId) -> None:
     """If the task is no longer here, ends its download, and tells the replicas soon."""
     if services.store.find(task_id) is None:
         services.downloads.end_deleted(task_id)
         services.announcer.drop(task_id)
 
 
-async def set_aside(services: Services, stored: StoredTask) -> None:
+async def set_aside(services: NodeContext, stored: StoredTask) -> None:
     """Keeps replaced content for a while. Incomplete content is dropped, and so is small content,
     since fetching takes no longer than copying."""
     task_id = stored.task_id
-    is_small = stored.packed and task_id not in services.followed
+    is_small = stored.packed and task_id not in services.followed_tasks
     if is_small or not stored.complete:
         await drop_here(services, stored, "superseded")
         return
@@ -371,7 +371,7 @@ async def set_aside(services: Services, stored: StoredTask) -> None:
 
 
 async def drop_earlier(
-    services: Services, task_id: TaskId, reason: RemovalReason = "superseded"
+    services: NodeContext, task_id: TaskId, reason: RemovalReason = "superseded"
 ) -> None:
     """Removes the replaced content of a task, if any is set aside."""
     earlier = services.store.earlier().get(task_id)
@@ -379,7 +379,7 @@ async def drop_earlier(
         await _remove(services, earlier, reason)
 
 
-async def drop_needless(services: Services, need_bytes: int = 0) -> None:
+async def drop_needless(services: NodeContext, need_bytes: int = 0) -> None:
     """Removes replaced content after its time. If `need_bytes` more do not fit into the store, all
     replaced content of tasks that nobody follows is removed."""
     store = services.store
@@ -391,7 +391,7 @@ async def drop_needless(services: Services, need_bytes: int = 0) -> None:
         newest = store.find(task_id)
         is_useless = newest is not None and newest.complete
         is_over = is_full or stored.is_expired(services.records.clock.confirmed())
-        if is_useless or (is_over and task_id not in services.followed):
+        if is_useless or (is_over and task_id not in services.followed_tasks):
             with log_errors(services.metrics, "removing replaced content"):
                 await drop_earlier(services, task_id)
 
@@ -399,7 +399,7 @@ async def drop_needless(services: Services, need_bytes: int = 0) -> None:
 # The copies of others
 
 
-async def may_drop(services: Services, task_id: TaskId, *, others: int = 1) -> bool:
+async def may_drop(services: NodeContext, task_id: TaskId, *, others: int = 1) -> bool:
     """Whether this node may drop its complete copy: `others` nodes have shown theirs, and the
     replicas allow it (`AnnounceService.release`). A damaged copy may always go."""
     if not await services.env.workers.run(lambda: _is_whole(services.store, task_id)):
@@ -410,7 +410,7 @@ async def may_drop(services: Services, task_id: TaskId, *, others: int = 1) -> b
     return await services.announcer.release(task_id, shown, ASK_TIMEOUT_S)
 
 
-async def has_other_copies(services: Services, task_id: TaskId, others: int = 1) -> bool:
+async def has_other_copies(services: NodeContext, task_id: TaskId, others: int = 1) -> bool:
     """`may_drop`, but waits a little for copies that are new."""
     give_up_at = trio.current_time() + NEW_COPY_WAIT_S
     while not await may_drop(services, task_id, others=others):
@@ -430,7 +430,7 @@ def _is_whole(store: Store, task_id: TaskId) -> bool:
     return store.require(task_id).complete
 
 
-async def shown_copies(services: Services, task_id: TaskId, count: int) -> list[NodeId]:
+async def shown_copies(services: NodeContext, task_id: TaskId, count: int) -> list[NodeId]:
     """Up to `count` other nodes that have proved their complete copy.
 
     The question chooses small parts of the content at random. The answer is a digest of them that
@@ -438,7 +438,9 @@ async def shown_copies(services: Services, task_id: TaskId, count: int) -> list[
     `IntegrityError` if this node's own copy is damaged.
     """
     known = await services.announcer.holders(task_id, ASK_TIMEOUT_S)
-    holders = [one.node_id for one in known.known if one.complete and one.node_id != services.me]
+    holders = [
+        one.node_id for one in known.known if one.complete and one.node_id != services.node_id
+    ]
     if len(holders) < count:
         return []
     stored = services.store.require(task_id)
@@ -452,7 +454,7 @@ async def shown_copies(services: Services, task_id: TaskId, count: int) -> list[
 
     async def ask(node: NodeId) -> None:
         try:
-            answer = await services.links.request(
+            answer = await services.transport.request(
                 node, question, StorageProofResponse, ASK_TIMEOUT_S
             )
         except GossipcacheError:
@@ -474,11 +476,11 @@ async def shown_copies(services: Services, task_id: TaskId, count: int) -> list[
 
 
 async def handle_show_copy(
-    services: Services, _peer: Peer, question: StorageProofRequest
+    services: NodeContext, _peer: Peer, question: StorageProofRequest
 ) -> StorageProofResponse:
     """Answers `StorageProofRequest`. Raises `TaskNotFound` if this node has not all of the content."""
     parts = await services.env.workers.run(lambda: _parts(services.store, question))
-    return StorageProofResponse(digest=_digest(question, services.me, parts))
+    return StorageProofResponse(digest=_digest(question, services.node_id, parts))
 
 
 def _parts(store: Store, question: StorageProofRequest) -> bytes:

@@ -24,7 +24,7 @@ from gossipcache.model.ids import NodeId, TaskId, task_id_of
 from gossipcache.net.interface import Peer
 from gossipcache.node.content.availability import deleted, why_absent
 from gossipcache.node.content.eviction import drop_if_over, make_room, set_aside
-from gossipcache.node.context import Meter, Services, fits
+from gossipcache.node.context import NodeContext, ProgressTracker, matches_query
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE
 from gossipcache.protocol.messages.transfer import (
@@ -62,7 +62,7 @@ NameHolders = Callable[[TaskId, NodeId], tuple[NodeId, ...]]
 
 
 async def find_current(
-    services: Services, query: TaskQuery, *, local: bool = False
+    services: NodeContext, query: TaskQuery, *, local: bool = False
 ) -> StoredTask | None:
     """This node's copy of the task, which can be partial. None if there is none, or if the task was
     deleted, has expired or was replaced.
@@ -76,9 +76,9 @@ async def find_current(
         stored = None
     task_id = task_id_of(query.cid, query.tag)
     is_pinned = local or query.digest is not None
-    if task_id in services.followed and is_pinned and (stored is None or not stored.complete):
+    if task_id in services.followed_tasks and is_pinned and (stored is None or not stored.complete):
         earlier = services.store.earlier().get(task_id)
-        stored = earlier if earlier is not None and fits(query, earlier.signed) else stored
+        stored = earlier if earlier is not None and matches_query(query, earlier.signed) else stored
     if stored is None:
         return None
     if query.digest is not None and stored.complete and not stored.suspect:
@@ -88,11 +88,11 @@ async def find_current(
     return found if is_same else None
 
 
-def find_local(services: Services, query: TaskQuery) -> StoredTask | None:
+def find_local(services: NodeContext, query: TaskQuery) -> StoredTask | None:
     """The stored task that fits the query. The task may have expired or been replaced since; see
     `find_current`."""
     stored = services.store.find(task_id_of(query.cid, query.tag))
-    if stored is None or not stored.published or not fits(query, stored.signed):
+    if stored is None or not stored.published or not matches_query(query, stored.signed):
         return None
     return stored
 
@@ -113,7 +113,7 @@ def _check_digest(store: Store, stored: StoredTask) -> None:
                 raise
 
 
-async def is_over(services: Services, stored: StoredTask) -> bool:
+async def is_over(services: NodeContext, stored: StoredTask) -> bool:
     """Return whether the task's record shows that it was deleted, replaced or has expired.
 
     If the record replicas do not respond, expiry is judged by their last known time.
@@ -126,7 +126,7 @@ async def is_over(services: Services, stored: StoredTask) -> bool:
         return stored.is_expired(services.records.clock.confirmed())
 
 
-def is_surely_valid(services: Services, stored: StoredTask) -> bool:
+def is_surely_valid(services: NodeContext, stored: StoredTask) -> bool:
     """Whether the task is valid without asking other nodes: the cid is a digest of the content, and
     a scheduler would have reported a deletion."""
     return (
@@ -139,7 +139,9 @@ def is_surely_valid(services: Services, stored: StoredTask) -> bool:
 # The record
 
 
-async def find_manifest(services: Services, query: TaskQuery, timeout_s: float) -> SignedManifest:
+async def find_manifest(
+    services: NodeContext, query: TaskQuery, timeout_s: float
+) -> SignedManifest:
     """The manifest in the record of the task.
 
     Raises `TaskNotFound` if there is none or if it does not fit the query, or `TimedOut`.
@@ -149,7 +151,7 @@ async def find_manifest(services: Services, query: TaskQuery, timeout_s: float) 
         raise await why_absent(services, query)
     if record.manifest is None:
         raise deleted(services, query, record.tombstone)
-    if not fits(query, record.manifest):
+    if not matches_query(query, record.manifest):
         found = record.manifest
         raise TaskNotFound(
             f"{query.cid!r} stands with other content than the one pinned: "
@@ -159,7 +161,9 @@ async def find_manifest(services: Services, query: TaskQuery, timeout_s: float) 
     return record.manifest
 
 
-async def read_record(services: Services, query: TaskQuery, timeout_s: float) -> TaskRecord | None:
+async def read_record(
+    services: NodeContext, query: TaskQuery, timeout_s: float
+) -> TaskRecord | None:
     """The record of the task. While the ring changes, a missing record is looked for again."""
     deadline = trio.current_time() + min(timeout_s, SETTLE_S)
     while True:
@@ -185,7 +189,7 @@ class Small:
 
 
 async def find_one(
-    services: Services, query: TaskQuery, timeout_s: float
+    services: NodeContext, query: TaskQuery, timeout_s: float
 ) -> tuple[SignedManifest, Small | None]:
     """The manifest of a task. Also its content, if this is small and came with the first questions.
     Raises the errors of `find_manifest`."""
@@ -202,7 +206,7 @@ async def find_one(
     return signed, question.proven(signed) if may_be_small(signed) else None
 
 
-async def keep(services: Services, found: Mapping[TaskId, Small]) -> dict[TaskId, Small]:
+async def keep(services: NodeContext, found: Mapping[TaskId, Small]) -> dict[TaskId, Small]:
     """Stores this content durably, and announces it. Returns what is stored now.
 
     Leaves out tasks that are being downloaded or are known to be deleted. Raises `NoSpace`.
@@ -214,7 +218,7 @@ async def keep(services: Services, found: Mapping[TaskId, Small]) -> dict[TaskId
     return {task_id: found[task_id] for task_id in kept}
 
 
-def _adopted(services: Services, found: Iterable[Small]) -> list[TaskId]:
+def _adopted(services: NodeContext, found: Iterable[Small]) -> list[TaskId]:
     store, replacing = services.store, list[Small]()
     packing = store.pack()
     try:
@@ -234,7 +238,7 @@ def _adopted(services: Services, found: Iterable[Small]) -> list[TaskId]:
     return kept
 
 
-def _replace(services: Services, one: Small) -> None:
+def _replace(services: NodeContext, one: Small) -> None:
     """Stores the content in place of earlier content."""
     staging = services.store.stage()
     try:
@@ -247,10 +251,10 @@ def _replace(services: Services, one: Small) -> None:
 
 
 async def fetch(
-    services: Services,
+    services: NodeContext,
     signed: SignedManifest,
     *,
-    meter: Meter | None = None,
+    meter: ProgressTracker | None = None,
     check: bool = False,
     durable: bool = True,
     swarm: ParentSource | None = None,
@@ -263,10 +267,10 @@ async def fetch(
 
 @asynccontextmanager
 async def joined(
-    services: Services,
+    services: NodeContext,
     signed: SignedManifest,
     *,
-    meter: Meter | None = None,
+    meter: ProgressTracker | None = None,
     check: bool = False,
     whole: bool = True,
     linger_s: float = 0.0,
@@ -301,7 +305,7 @@ async def joined(
         raise
 
 
-async def _take_place(services: Services, signed: SignedManifest) -> None:
+async def _take_place(services: NodeContext, signed: SignedManifest) -> None:
     """The record names `signed`. An import of this node may have written that just now."""
     store = services.store
     coming = store.find(coming_id(signed.task_id))
@@ -309,7 +313,7 @@ async def _take_place(services: Services, signed: SignedManifest) -> None:
         await services.env.workers.run(lambda: store.take_place(coming, signed, coming.user))
 
 
-async def _make_room(services: Services, signed: SignedManifest) -> None:
+async def _make_room(services: NodeContext, signed: SignedManifest) -> None:
     """Makes room for a new task. A partial task has the room already."""
     stored = services.store.find(signed.task_id)
     if stored is not None:
@@ -322,15 +326,17 @@ async def _make_room(services: Services, signed: SignedManifest) -> None:
     await make_room(services, signed.manifest.size)
 
 
-def note_progress(services: Services, meter: Meter | None, progress: DownloadProgress) -> None:
+def note_progress(
+    services: NodeContext, meter: ProgressTracker | None, progress: DownloadProgress
+) -> None:
     """Shows the progress of a download in `meter`."""
     if meter is not None:
         meter.done_bytes = progress.done_bytes
         meter.sources = _by_name(services, progress.bytes_by_source)
-        meter.waits(progress.waits_for)
+        meter.set_waits_for(progress.waits_for)
 
 
-def _by_name(services: Services, bytes_by_source: Mapping[NodeId, int]) -> dict[str, int]:
+def _by_name(services: NodeContext, bytes_by_source: Mapping[NodeId, int]) -> dict[str, int]:
     """Bytes for each source, by its name, or by its id if two have one name."""
     named: dict[str, int] = {}
     for node, count in bytes_by_source.items():
@@ -339,7 +345,7 @@ def _by_name(services: Services, bytes_by_source: Mapping[NodeId, int]) -> dict[
     return named
 
 
-def announce(services: Services, task_id: TaskId) -> None:
+def announce(services: NodeContext, task_id: TaskId) -> None:
     """Tells the replicas soon which pieces of the task are here. Waits until the pieces are
     durable, since other nodes may then drop their copies."""
     stored = services.store.find(task_id)
@@ -359,7 +365,7 @@ def may_be_small(signed: SignedManifest) -> bool:
     return signed.manifest.kind == "file" and signed.manifest.size <= MAX_INLINE_CONTENT_BYTES
 
 
-async def find_many(services: Services, task_ids: list[TaskId]) -> dict[TaskId, Small]:
+async def find_many(services: NodeContext, task_ids: list[TaskId]) -> dict[TaskId, Small]:
     """The tasks whose record and content came with the first questions. They are not stored yet."""
     question = Question(services, task_ids)
     async with trio.open_nursery() as nursery:
@@ -383,7 +389,7 @@ class Question:
     record, which is read at the same time.
     """
 
-    def __init__(self, services: Services, task_ids: Iterable[TaskId]) -> None:
+    def __init__(self, services: NodeContext, task_ids: Iterable[TaskId]) -> None:
         self._services = services
         self._wanted = dict.fromkeys(task_ids)
         """Tasks whose content has not come yet."""
@@ -434,10 +440,10 @@ class Question:
         """The next node to ask. First this node itself, if it is a replica and may know holders.
         Then the named holders, this zone first. Other replicas if there are none."""
         services, asked = self._services, self._asked[task_id]
-        is_alive, me = services.membership.is_alive, services.me
+        is_alive, me = services.membership.is_alive, services.node_id
         if len(asked) > MAX_ASKED:
             return None
-        replicas = services.replicas(task_id)
+        replicas = services.record_replicas(task_id)
         if not asked and me in replicas:
             return me
         zone_of, zone = services.membership.zone_of, services.config.zone
@@ -463,7 +469,7 @@ class Question:
     async def _ask_some(self, node: NodeId, left: deque[TaskId]) -> bool:
         """Removes the tasks in an answer from `left`. Returns whether there were any."""
         message = InlineContentRequest(task_ids=tuple(islice(left, MAX_TASKS_PER_MESSAGE)))
-        links = self._services.links
+        links = self._services.transport
         try:
             answer = await links.request(node, message, InlineContentResponse, CONTENT_TIMEOUT_S)
         except GossipcacheError:
@@ -471,7 +477,7 @@ class Question:
         for content in answer.contents[: len(message.task_ids)]:
             task_id = left.popleft()
             self._answered(task_id, node)
-            if node == self._services.me and content.data is not None:
+            if node == self._services.node_id and content.data is not None:
                 continue  # This is earlier content, or nobody would ask.
             if content.data is not None:
                 self._offers[task_id] = (node, content)
@@ -513,7 +519,7 @@ class Question:
 
 
 async def handle_get_contents(
-    services: Services, name_holders: NameHolders, peer: Peer, message: InlineContentRequest
+    services: NodeContext, name_holders: NameHolders, peer: Peer, message: InlineContentRequest
 ) -> InlineContentResponse:
     """Answers `InlineContentRequest` with what is stored here, within the limits of uploads."""
     limits, metrics = services.limits, services.metrics
@@ -540,7 +546,7 @@ async def handle_get_contents(
     )
 
 
-def _fitting(services: Services, task_ids: list[TaskId]) -> dict[TaskId, StoredTask | None]:
+def _fitting(services: NodeContext, task_ids: list[TaskId]) -> dict[TaskId, StoredTask | None]:
     """As many of the first tasks as fit into one answer, with what is stored here."""
     wanted: dict[TaskId, StoredTask | None] = {}
     left_bytes = MAX_INLINE_CONTENT_BYTES
@@ -555,7 +561,7 @@ def _fitting(services: Services, task_ids: list[TaskId]) -> dict[TaskId, StoredT
     return wanted
 
 
-def _read(services: Services, stored: list[StoredTask]) -> dict[TaskId, bytes]:
+def _read(services: NodeContext, stored: list[StoredTask]) -> dict[TaskId, bytes]:
     found: dict[TaskId, bytes] = {}
     with closing(services.store.open_packs()) as packs:
         for one in stored:
@@ -566,7 +572,7 @@ def _read(services: Services, stored: list[StoredTask]) -> dict[TaskId, bytes]:
     return found
 
 
-def _is_to_give(services: Services, stored: StoredTask) -> bool:
+def _is_to_give(services: NodeContext, stored: StoredTask) -> bool:
     return (
         stored.complete
         and stored.published

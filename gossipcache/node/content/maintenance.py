@@ -29,7 +29,12 @@ from gossipcache.model.results import (
 from gossipcache.node.content.availability import RECORD_TIMEOUT_S
 from gossipcache.node.content.eviction import gc
 from gossipcache.node.content.fetch import announce, fetch, find_local
-from gossipcache.node.context import SEE_LIST, Services, check_user, not_found
+from gossipcache.node.context import (
+    LIST_FILES_HINT,
+    NodeContext,
+    check_local_owner,
+    not_found_error,
+)
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent, log_errors, result_or_error
 from gossipcache.transfer.store.index import StoredTask
@@ -47,11 +52,11 @@ DOUBT_INTERVAL_S = 2.0
 """How often the node looks for tasks whose file was changed from outside."""
 
 
-def list_tasks(services: Services) -> tuple[LocalTask, ...]:
+def list_tasks(services: NodeContext) -> tuple[LocalTask, ...]:
     """`ls`: sorted by cid and tag."""
     return tuple(
         sorted(
-            (_local_task(stored) for stored in services.unexpired()),
+            (_local_task(stored) for stored in services.unexpired_tasks()),
             key=lambda task: (task.cid, task.tag),
         )
     )
@@ -74,7 +79,7 @@ def _local_task(stored: StoredTask) -> LocalTask:
     )
 
 
-async def look_up(services: Services, task_ids: Sequence[TaskId]) -> StoreLookup:
+async def look_up(services: NodeContext, task_ids: Sequence[TaskId]) -> StoreLookup:
     """Report which of these tasks are stored, and which others were deleted."""
     digests, missing = dict[str, str](), list[TaskId]()
     for task_id in task_ids:
@@ -89,24 +94,24 @@ async def look_up(services: Services, task_ids: Sequence[TaskId]) -> StoreLookup
 
 
 async def pin(
-    services: Services, query: TaskQuery, *, pinned: bool, user: int | None = None
+    services: NodeContext, query: TaskQuery, *, pinned: bool, user: int | None = None
 ) -> None:
     """`pin` and `unpin`. Raises `TaskNotFound` if this node has nothing of the task, and
     `NotPermitted` if `user` (see `ImportRequest`) has not published it here."""
     stored = find_local(services, query)
     if stored is None:
-        raise not_found(query, "this node has nothing of it", SEE_LIST)
-    check_user(services, stored.signed, "pin" if pinned else "unpin", user)
+        raise not_found_error(query, "this node has nothing of it", LIST_FILES_HINT)
+    check_local_owner(services, stored.signed, "pin" if pinned else "unpin", user)
     change = services.store.pin if pinned else services.store.unpin
     await services.env.workers.run(lambda: change(stored.signed.task_id))
 
 
-async def verify(services: Services, query: TaskQuery | None) -> VerifyResult:
+async def verify(services: NodeContext, query: TaskQuery | None) -> VerifyResult:
     """`verify`: hashes one task or all again, and fetches bad pieces from other holders. If this
     fails for one task, the others are still verified."""
     rotten: list[RottenTask] = []
     unchecked: list[UncheckedTask] = []
-    chosen = services.unexpired() if query is None else [_required(services, query)]
+    chosen = services.unexpired_tasks() if query is None else [_required(services, query)]
     bad_ones: list[tuple[StoredTask, tuple[int, ...]]] = []
     for stored in chosen:
         bad = await result_or_error(partial(_verify_one, services, stored.task_id))
@@ -147,7 +152,7 @@ def _by_cid(tasks: Iterable[RottenTask]) -> dict[str, tuple[int, ...]]:
     return {cid: tuple(sorted(found)) for cid, found in pieces.items()}
 
 
-async def _verify_one(services: Services, task_id: TaskId) -> tuple[int, ...]:
+async def _verify_one(services: NodeContext, task_id: TaskId) -> tuple[int, ...]:
     """The bad pieces, together with those that were found bad earlier and are still missing."""
     try:
         bad = await services.env.workers.run(lambda: services.store.verify(task_id))
@@ -159,14 +164,14 @@ async def _verify_one(services: Services, task_id: TaskId) -> tuple[int, ...]:
     return tuple(stored.have.missing())
 
 
-def _required(services: Services, query: TaskQuery) -> StoredTask:
+def _required(services: NodeContext, query: TaskQuery) -> StoredTask:
     stored = services.store.find(task_id_of(query.cid, query.tag))
     if stored is None:
-        raise not_found(query, "this node has nothing of it", SEE_LIST)
+        raise not_found_error(query, "this node has nothing of it", LIST_FILES_HINT)
     return stored
 
 
-async def repair(services: Services, stored: StoredTask) -> GossipcacheError | None:
+async def repair(services: NodeContext, stored: StoredTask) -> GossipcacheError | None:
     """Fetches the missing pieces of a task. Returns the error if the task is not complete then."""
     error = await result_or_error(partial(fetch, services, stored.signed))
     if not isinstance(error, GossipcacheError):
@@ -176,7 +181,7 @@ async def repair(services: Services, stored: StoredTask) -> GossipcacheError | N
     return error
 
 
-async def keep_in_order(services: Services) -> None:
+async def keep_in_order(services: NodeContext) -> None:
     """Runs `gc` and tidies the store, for as long as the node runs."""
     compacted_at = -math.inf
     if services.store.used_bytes:
@@ -194,7 +199,7 @@ async def keep_in_order(services: Services) -> None:
             await services.env.workers.run(partial(services.store.compact_tombstones, before))
 
 
-async def scrub(services: Services) -> None:
+async def scrub(services: NodeContext) -> None:
     """Verifies one task after the other, and repairs bad ones. Runs for as long as the node.
 
     Suspect tasks (a rebuilt index, an edited link) come first, since nobody is served from them
@@ -221,7 +226,7 @@ async def scrub(services: Services) -> None:
             failed.clear()
 
 
-async def _doubt(services: Services, known: Collection[TaskId]) -> None:
+async def _doubt(services: NodeContext, known: Collection[TaskId]) -> None:
     """Returns when a task is suspect that is not in `known`."""
     while True:
         await trio.sleep(DOUBT_INTERVAL_S)
@@ -229,7 +234,7 @@ async def _doubt(services: Services, known: Collection[TaskId]) -> None:
             return
 
 
-async def _scrub(services: Services, stored: StoredTask) -> None:
+async def _scrub(services: NodeContext, stored: StoredTask) -> None:
     task_id = stored.task_id
     bad = await services.env.workers.run(lambda: services.store.verify(task_id))
     if bad or stored.suspect:

@@ -26,7 +26,7 @@ import trio
 from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, TimedOut
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.node.content.replication_queue import ANSWER_WITHIN_S
-from gossipcache.node.context import Services
+from gossipcache.node.context import NodeContext
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.system.concurrency import for_each_concurrent
@@ -59,7 +59,7 @@ class Spread:
 
 
 async def bring(
-    services: Services,
+    services: NodeContext,
     signed: SignedManifest,
     nodes: Iterable[NodeId],
     *,
@@ -95,13 +95,13 @@ async def bring(
     return failures
 
 
-async def _ask(services: Services, request: ReplicateRequest, node: NodeId) -> ReplicateResponse:
+async def _ask(services: NodeContext, request: ReplicateRequest, node: NodeId) -> ReplicateResponse:
     timeout_s = ASK_TIMEOUT_S + (ANSWER_WITHIN_S if request.wait else 0.0)
-    return await services.links.request(node, request, ReplicateResponse, timeout_s)
+    return await services.transport.request(node, request, ReplicateResponse, timeout_s)
 
 
 async def _await_copy(
-    services: Services, request: ReplicateRequest, node: NodeId, note: Note | None
+    services: NodeContext, request: ReplicateRequest, node: NodeId, note: Note | None
 ) -> None:
     """Asks until the copy on `node` is complete. Raises the reason if that does not come."""
     answered_at = grown_at = trio.current_time()
@@ -127,7 +127,7 @@ async def _await_copy(
 
 
 async def spread(
-    services: Services,
+    services: NodeContext,
     signed: SignedManifest,
     holders: Iterable[NodeId],
     copies: int,
@@ -149,7 +149,7 @@ async def spread(
 
 
 def _places(
-    services: Services, task_id: TaskId, holders: list[NodeId], without: Container[NodeId]
+    services: NodeContext, task_id: TaskId, holders: list[NodeId], without: Container[NodeId]
 ) -> Iterator[NodeId]:
     able = {
         node: _zone(services, node)
@@ -159,22 +159,22 @@ def _places(
     return next_places(task_id, able, [_zone(services, holder) for holder in holders])
 
 
-def able_nodes(services: Services) -> list[NodeId]:
+def able_nodes(services: NodeContext) -> list[NodeId]:
     """The other live nodes that can hold copies."""
     members = services.membership.members()
     return [
         one.node_id
         for one in members
-        if one.state == "alive" and "peer" in one.roles and one.node_id != services.me
+        if one.state == "alive" and "peer" in one.roles and one.node_id != services.node_id
     ]
 
 
-def _zone(services: Services, node: NodeId) -> str:
+def _zone(services: NodeContext, node: NodeId) -> str:
     member = services.membership.member(node)
     return "" if member is None else member.zone
 
 
-def why_no_more(services: Services, made: Spread) -> str:
+def why_no_more(services: NodeContext, made: Spread) -> str:
     """Why there are fewer copies than wanted."""
     causes = [f"{services.name_of(node)}: {error.message}" for node, error in made.failures.items()]
     if causes:
@@ -205,16 +205,16 @@ def _rank(task_id: TaskId, node: NodeId) -> bytes:
     return hashlib.blake2b(task_id + node, digest_size=8).digest()
 
 
-async def other_holders(services: Services, task_id: TaskId) -> list[NodeId]:
+async def other_holders(services: NodeContext, task_id: TaskId) -> list[NodeId]:
     """The other live nodes with a complete copy, by id. Raises `NodeUnreachable`."""
     holders = await services.announcer.holders(task_id, ASK_TIMEOUT_S)
     return sorted(
-        one.node_id for one in holders.known if one.complete and one.node_id != services.me
+        one.node_id for one in holders.known if one.complete and one.node_id != services.node_id
     )
 
 
 async def answering_holders(
-    services: Services, signed: SignedManifest, at_most: int
+    services: NodeContext, signed: SignedManifest, at_most: int
 ) -> list[NodeId]:
     """The same for `at_most` nodes, but only those that answer. Others can have died a moment ago.
     Raises `NodeUnreachable`."""
@@ -223,7 +223,7 @@ async def answering_holders(
     return [node for node in known if node not in silent]
 
 
-async def keep_copies(services: Services) -> None:
+async def keep_copies(services: NodeContext) -> None:
     """Replaces copies that are lost, for as long as the node runs."""
     while True:
         seen = services.membership.version
@@ -238,13 +238,13 @@ async def keep_copies(services: Services) -> None:
         await trio.sleep(SETTLE_S)
 
 
-async def _review(services: Services, short: set[TaskId], stored: StoredTask) -> None:
+async def _review(services: NodeContext, short: set[TaskId], stored: StoredTask) -> None:
     """Asks more nodes to keep the task, if it has too few complete copies and this node is
     responsible. Adds the task to `short` if there are not enough nodes for it."""
     try:
         others = await other_holders(services, stored.task_id)
-        if not others or services.me < others[0]:
-            holders = [services.me, *others]
+        if not others or services.node_id < others[0]:
+            holders = [services.node_id, *others]
             made = await spread(services, stored.signed, holders, stored.copies, wait=False)
             if len(made.holders) < stored.copies:
                 short.add(stored.task_id)

@@ -30,7 +30,7 @@ from gossipcache.net.interface import Peer
 from gossipcache.node.content.availability import RECORD_TIMEOUT_S
 from gossipcache.node.content.eviction import make_room, take_renewal
 from gossipcache.node.content.fetch import Small, fetch, find_many, keep, may_be_small
-from gossipcache.node.context import Meter, Services
+from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.protocol.manifest import Manifest, SignedManifest, is_digest_cid, open_manifest
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, PieceReport
@@ -62,7 +62,7 @@ reviews of a task, so that the next review finds another node."""
 class _Delivery:
     asker: NodeId
     signed: SignedManifest
-    meter: Meter
+    meter: ProgressTracker
     is_new: bool
     """Whether this node did not have all of this content."""
     source: NodeId | None = None
@@ -89,7 +89,7 @@ class _Refused:
 class Deliveries:
     """Answers `ReplicateRequest`, and fetches the copies. The nodes that ask take turns."""
 
-    def __init__(self, services: Services) -> None:
+    def __init__(self, services: NodeContext) -> None:
         self._services = services
         self._all: dict[bytes, _Delivery] = {}
         """What waits or is being fetched, by the name of the manifest."""
@@ -99,7 +99,7 @@ class Deliveries:
         """The number of copies that wait."""
         self._refused: _Refused | None = None
         self._making_room = trio.Lock()
-        services.links.handle(ReplicateRequest, self._on_keep_copy)
+        services.transport.handle(ReplicateRequest, self._on_keep_copy)
 
     async def run(self) -> None:
         """Fetches copies until cancelled."""
@@ -141,13 +141,13 @@ class Deliveries:
             await take_renewal(services, stored, record)
             if stored.complete and stored.settled:
                 return None
-        if services.draining.locked():
+        if services.drain_lock.locked():
             raise NotPermitted("the node is being drained")
         self._check_room(standing)
         if asked.name not in self._all:
             if len(self._waiting.get(asker, ())) >= MAX_WAITING:
                 raise Busy("this node fetches many copies already")
-            meter = Meter("copy", standing.manifest.size)
+            meter = ProgressTracker("copy", standing.manifest.size)
             is_new = stored is None or not stored.complete or stored.manifest_name != asked.name
             delivery = _Delivery(asker, standing, meter, is_new, source)
             self._all[asked.name] = delivery
@@ -189,7 +189,7 @@ class Deliveries:
     def _invite_of(self, publisher: NodeId) -> bytes | None:
         """The invite whose share a copy takes. None: the copy takes no share."""
         services = self._services
-        return None if publisher == services.me else services.decisions.trust.share_of(publisher)
+        return None if publisher == services.node_id else services.policy.trust.share_of(publisher)
 
     def _wait(self, delivery: _Delivery) -> None:
         self._waiting.setdefault(delivery.asker, deque()).append(delivery)
@@ -326,7 +326,7 @@ class OneParent:
         """There is no other parent."""
 
 
-async def disprove(services: Services, mine: SignedManifest) -> None:
+async def disprove(services: NodeContext, mine: SignedManifest) -> None:
     """Puts `mine` in the place of the manifest in the record, if that one is false. Call this on a
     scheduler that has the content. Raises `TimedOut`."""
     standing = await services.records.manifest(mine.task_id, timeout_s=RECORD_TIMEOUT_S)

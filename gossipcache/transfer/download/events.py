@@ -87,7 +87,7 @@ class PieceRefusedBy(Struct, frozen=True):
 
 
 class ParentRefused(Struct, frozen=True):
-    """A parent does not serve the task: permanently (`not_found`, `damaged`, `unreadable`) or for
+    """A parent does not serve the task: permanently (`not_found_error`, `damaged`, `unreadable`) or for
     now (`busy`). Its channels close."""
 
     parent: NodeId

@@ -22,7 +22,7 @@ from gossipcache.gateway.huggingface.commits import Commit, File, NotInHub, Repo
 from gossipcache.gateway.huggingface.single_flight import CLAIM, _signs_of
 from gossipcache.gateway.objects.gc import BUILD_CONTENT
 from gossipcache.gateway.server import Gateway
-from gossipcache.httpd.server import Exchange, Headers, Request
+from gossipcache.httpd.server import Exchange, Headers, HttpRequest
 from gossipcache.model.config import ALL_ROLES, GatewayConfig, Role, WritePolicy
 from gossipcache.model.ids import Address
 from sim.whole.caller import CalledNode
@@ -90,7 +90,7 @@ class FakeOrigin:
 class Recorder:
     """A fake `Exchange` that records the response, even an aborted one."""
 
-    request: Request
+    request: HttpRequest
     request_body: bytes
     status: int = 0
     headers: dict[str, str] = field(default_factory=dict)
@@ -137,7 +137,7 @@ class Scene:
     ) -> Recorder:
         """Send a request to a new gateway, which knows only what the cluster stores."""
         path, _, query = target.partition("?")
-        request = Request(
+        request = HttpRequest(
             "GET" if post is None else "POST",
             tuple(path.split("/")[1:]),
             tuple(parse_qsl(query)),

@@ -322,7 +322,7 @@ async def test_a_client_is_asked_for_patience_if_it_knows_the_words(
     """A proxy that speaks HTTP/1.0 would take the status 100 for the answer."""
 
     async def answer(exchange: Exchange) -> None:
-        await exchange.ask_for_patience()
+        await exchange.send_interim_response()
         await exchange.respond(200, b"", [])
 
     async def fail(_exchange: Exchange, error: GossipcacheError) -> None:
@@ -331,7 +331,7 @@ async def test_a_client_is_asked_for_patience_if_it_knows_the_words(
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     server = HttpServer(answer, fail)
     async with trio.open_nursery() as nursery:
-        await nursery.start(partial(server.serve, listener, is_local=False))
+        await nursery.start(partial(server.serve, listener, is_unix_socket=False))
         async with await trio.open_tcp_stream(*listener.socket.getsockname()) as client:
             await client.send_all(f"GET / HTTP/{version}\r\nHost: x\r\n\r\n".encode())
             assert (await client.receive_some()).split()[1] == status

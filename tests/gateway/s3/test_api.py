@@ -21,7 +21,7 @@ import pytest
 from gossipcache.errors import IntegrityError, UsageError
 from gossipcache.gateway.s3.chunked import AwsChunks
 from gossipcache.gateway.s3.sigv4 import ChunkSignatures, canonical, read_claim, read_url_claim
-from gossipcache.httpd.server import Request
+from gossipcache.httpd.server import HttpRequest
 from gossipcache.model.units import format_utc
 from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, Answer, Door
 
@@ -39,7 +39,7 @@ def texts(answer: Answer, name: str) -> list[str]:
 
 def example(
     method: str, target: str, signed: Mapping[str, str], signature: str = "", *, host: str = ""
-) -> Request:
+) -> HttpRequest:
     """A request of the documentation, which was signed on 24 May 2013."""
     headers = {
         "host": host or "examplebucket.s3.amazonaws.com",
@@ -53,7 +53,7 @@ def example(
             f"SignedHeaders={';'.join(sorted(headers))},Signature={signature}"
         )
     pairs = tuple(parse_qsl(target.partition("?")[2], keep_blank_values=True))
-    return Request(method, (), pairs, headers, None, target)
+    return HttpRequest(method, (), pairs, headers, None, target)
 
 
 @pytest.mark.parametrize(
@@ -210,7 +210,7 @@ def signed(door: Door, method: str, target: str, body: bytes, token: str, at: fl
         return headers | {"authorization": f"AWS4-HMAC-SHA256 {fields}"}
 
     pairs = tuple(parse_qsl(target.partition("?")[2], keep_blank_values=True))
-    claim = read_claim(Request(method, (), pairs, authorized(""), None, target))
+    claim = read_claim(HttpRequest(method, (), pairs, authorized(""), None, target))
     assert claim is not None
     signature = hmac.digest(claim.key(token), claim.text.encode(), "sha256").hex()
     return door(method, target, body, authorized(signature))

@@ -18,7 +18,7 @@ from tests.node.harness import World, importing, in_cluster
 
 def test_clocks_that_agree_show_no_skew_beyond_the_round_trip() -> None:
     async def test(world: World) -> None:
-        views = await world.on("n0", lambda node: node.clocks())
+        views = await world.on("n0", lambda node: node.measure_clock_offsets())
         assert sorted(view.name for view in views) == ["n1", "n2"]
         assert all(abs(view.skew_s) <= view.within_s + 0.001 for view in views)
 
@@ -28,7 +28,7 @@ def test_clocks_that_agree_show_no_skew_beyond_the_round_trip() -> None:
 def test_who_does_not_answer_is_left_out() -> None:
     async def test(world: World) -> None:
         await world.kill("n2")
-        views = await world.on("n0", lambda node: node.clocks())
+        views = await world.on("n0", lambda node: node.measure_clock_offsets())
         assert [view.name for view in views] == ["n1"]
 
     in_cluster(test)
@@ -39,7 +39,7 @@ def test_others_call_back(blocked: bool) -> None:
     async def test(world: World) -> None:
         if blocked:
             await Injector(world).inject(DatagramsBlocked(node="n0", for_s=100.0))
-        views = await world.on("n0", lambda node: node.reach())
+        views = await world.on("n0", lambda node: node.check_reachability())
         found = [(view.name, view.failure, view.datagrams) for view in views]
         assert sorted(found) == [("n1", "", not blocked), ("n2", "", not blocked)]
 
@@ -63,8 +63,8 @@ def test_an_import_on_a_node_that_nobody_can_dial_warns() -> None:
 
 def test_a_member_cannot_have_others_try_many_addresses() -> None:
     async def test(world: World) -> None:
-        links = world.node("n0").services.links
-        other = world.node("n1").services.me
+        links = world.node("n0").services.transport
+        other = world.node("n1").services.node_id
         question = DialBackRequest(nonce=bytes(NONCE_BYTES), timeout_ms=1000)
 
         async def count_answers() -> int:

@@ -178,11 +178,13 @@ def test_an_import_that_is_cancelled_is_settled_later() -> None:
             with trio.move_on_after(step / 1000):
                 await world.on(
                     "n0",
-                    partial(CalledNode.import_files, requests=requests, tell=found.__setitem__),
+                    partial(
+                        CalledNode.import_files, requests=requests, on_outcome=found.__setitem__
+                    ),
                 )
         services = world.node("n0").services
         await trio.sleep(30)
-        assert not services.interrupted
+        assert not services.interrupted_imports
         assert services.store.tasks(unpublished=True) == services.store.tasks()
         for task in services.store.tasks():
             assert (await world.stat("n1", task.signed.manifest.cid)).holders

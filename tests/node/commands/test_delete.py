@@ -268,10 +268,10 @@ def test_a_deletion_that_the_record_does_not_know_drops_nothing(policy: WritePol
         stone = sign_tombstone(made_up, liar.identity, policy_number=0, deleted_at=0)
         message = DeleteCopyRequest(tombstone=stone.signed, manifest=stone.manifest.signed)
         with pytest.raises(NotPermitted, match="knows nothing"):
-            await liar.links.request(world.node("n0").node_id, message, DeleteCopyResponse, 5.0)
+            await liar.transport.request(world.node("n0").node_id, message, DeleteCopyResponse, 5.0)
         assert world.node("n0").list_tasks() == (before,)
         # Nor does a node that holds nothing of the task remember it.
-        await liar.links.request(world.node("n2").node_id, message, DeleteCopyResponse, 5.0)
+        await liar.transport.request(world.node("n2").node_id, message, DeleteCopyResponse, 5.0)
         assert world.node("n2").services.store.dead_generation(genuine.task_id) == 0
         await world.export("n2", "report")
 

@@ -261,12 +261,12 @@ def test_a_node_tells_what_only_it_has() -> None:
         for cid in ("b", "a", "shared"):
             await world.import_content("n0", cid, SIZE)
         await world.export("n1", "shared", sync=True)
-        found = await world.on("n0", lambda node: node.only_here())
+        found = await world.on("n0", lambda node: node.find_unreplicated())
         assert ([task.cid for task in found.tasks], found.unchecked) == (["a", "b"], 0)
         for name in ("n1", "n2"):
             await world.kill(name)
         await world.wait_views(1)
-        found = await world.on("n0", lambda node: node.only_here())
+        found = await world.on("n0", lambda node: node.find_unreplicated())
         assert found.tasks == (), "nobody is left who could want them"
 
     in_cluster(test)
@@ -352,7 +352,7 @@ def test_drain_returns_after_every_replica_forgot_its_copy(monkeypatch: pytest.M
 
         def count_replicas() -> int:
             copies = (one.copies(task.task_id, task.manifest_name) for one in set(schedulers))
-            return sum(services.me in holders for holders in copies)
+            return sum(services.node_id in holders for holders in copies)
 
         await trio.sleep(1)
         assert count_replicas() == 3

@@ -22,7 +22,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import task_id_of
 from gossipcache.node.commands import read as reading
-from gossipcache.node.commands.read import Reader
+from gossipcache.node.commands.read import TaskReader
 from gossipcache.requests import ExportRequest, FetchRequest
 from gossipcache.transfer.files import ingest_tree
 from gossipcache.transfer.files.ingest import Ingested
@@ -134,7 +134,7 @@ def test_damage_on_this_disk_is_no_false_digest() -> None:
 def test_reading_keeps_no_file_open_and_few_listings_in_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reading, "KEPT_ENTRIES", 1)
+    monkeypatch.setattr(reading, "MAX_CACHED_ARCHIVE_ENTRIES", 1)
 
     async def test(world: World) -> None:
         machine, node = world.machines["n0"], world.node("n0")
@@ -144,10 +144,10 @@ def test_reading_keeps_no_file_open_and_few_listings_in_memory(
             imported = await world.on(
                 "n0", partial(CalledNode.import_file, request=importing(folder, None))
             )
-            async with node.reader(query(imported.cid), path="file") as reader:
+            async with node.open_reader(query(imported.cid), path="file") as reader:
                 assert await reader.read(0, SIZE) == name.encode() * SIZE
             open_files.add(machine.disk.open_files)
-            assert len(node.services.archives) == 1
+            assert len(node.services.archive_cache) == 1
         assert len(open_files) == 1
 
     in_cluster(test, nodes=1)
@@ -156,7 +156,7 @@ def test_reading_keeps_no_file_open_and_few_listings_in_memory(
 def test_of_a_part_only_its_pieces_are_fetched() -> None:
     async def test(world: World) -> None:
         await world.import_content("n0", "report", 100 * PIECE_BYTES)
-        async with world.node("n1").reader(query("report"), whole=False) as reader:
+        async with world.node("n1").open_reader(query("report"), prefetch=False) as reader:
             await reader.read(0, 2 * PIECE_BYTES)
             await trio.sleep(1.0)
         assert world.node("n1").metrics.value("pieces_received") == 2
@@ -169,11 +169,11 @@ def test_an_export_that_is_cancelled_at_any_moment_leaves_no_file_open() -> None
         await world.import_content("n0", "report", SIZE)
         disk, node = world.machines["n0"].disk, world.node("n0")
         open_files, started = disk.open_files, trio.current_time()
-        (await node.provide(FetchRequest(query("report")))).content.file.close()
+        (await node.open_export(FetchRequest(query("report")))).content.file.close()
         took_s = trio.current_time() - started
         for step in range(20):
             with trio.move_on_after(took_s * step / 20):
-                await node.provide(FetchRequest(query("report")))
+                await node.open_export(FetchRequest(query("report")))
             await trio.sleep(0.1)
             assert disk.open_files == open_files
 
@@ -228,12 +228,12 @@ def test_ranges_are_read_from_a_task_that_is_still_elsewhere() -> None:
     async def test(world: World) -> None:
         await world.import_content("n0", "report", SIZE)
         content = world.contents["report", ""]
-        async with world.node("n1").reader(query("report")) as reader:
+        async with world.node("n1").open_reader(query("report")) as reader:
             assert reader.size == SIZE
             middle = await reader.read(PIECE_BYTES - 2, 4)
             assert middle == content[PIECE_BYTES - 2 : PIECE_BYTES + 2]
             assert await reader.read(SIZE - 1, 100) == content[-1:]
-            whole = b"".join([chunk async for chunk in reader.chunks()])
+            whole = b"".join([chunk async for chunk in reader.iter_chunks()])
         assert whole == content
 
     in_cluster(test)
@@ -244,7 +244,7 @@ def test_an_error_of_a_reader_does_not_cost_the_node_its_whole_copy() -> None:
         await world.import_content("n0", "report", SIZE)
         node = world.node("n1")
         with suppress(IntegrityError):
-            async with node.reader(query("report")) as reader:
+            async with node.open_reader(query("report")) as reader:
                 await reader.read(0, SIZE)
                 raise IntegrityError("an error of the reader")
         assert [one.complete for one in node.services.store.tasks()] == [True]
@@ -267,8 +267,8 @@ def test_a_tree_comes_back_as_a_tree_and_reads_as_a_tar() -> None:
         await world.on("n1", lambda node: node.export(exporting(imported.cid, "tree")))
         assert world.machines["n1"].disk.list_dir(DATA / "tree") == ["a", "b", "empty"]
         assert world.machines["n1"].get_file(DATA / "tree" / "a") == b"first"
-        async with world.node("n2").reader(query(imported.cid)) as reader:
-            packed = b"".join([chunk async for chunk in reader.chunks()])
+        async with world.node("n2").open_reader(query(imported.cid)) as reader:
+            packed = b"".join([chunk async for chunk in reader.iter_chunks()])
             assert len(packed) == reader.size
         with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
             assert archive.getnames() == ["a", "b", "empty"]
@@ -330,7 +330,7 @@ def test_a_pinned_digest_is_checked_also_for_content_that_is_here(
             await world.on("n1", lambda node: node.export(pinned))
         assert read(world, "n1", "pinned") is None
         with pytest.raises(IntegrityError, match="which its manifest says it is"):
-            async with world.node("n1").reader(pinned.task) as reader:
+            async with world.node("n1").open_reader(pinned.task) as reader:
                 await reader.read(0, 1)
         world.machines["n2"].disk.make_dirs(DATA)
         with pytest.raises(IntegrityError, match="which its manifest says it is"):
@@ -351,7 +351,7 @@ def test_ranges_come_early_but_never_add_up_to_content_with_another_digest(
         got: list[int] = []
 
         async def read_backwards() -> None:
-            async with world.node("n1").reader(query("report", digest=claimed)) as reader:
+            async with world.node("n1").open_reader(query("report", digest=claimed)) as reader:
                 for index in reversed(range(pieces)):
                     await reader.read(index * PIECE_BYTES, PIECE_BYTES)
                     got.append(index)
@@ -380,12 +380,12 @@ def test_a_file_of_a_folder_cannot_be_put_together_from_ranges_unless_it_is_the_
         machine.put_file("tree/b", b"x" * 200 * PIECE_BYTES)
         monkeypatch.setattr(ingest_tree, "listing_of", lie)
         imported = await world.on("n0", lambda node: node.import_file(importing(folder, None)))
-        async with world.node("n1").reader(query(imported.cid)) as reader:
+        async with world.node("n1").open_reader(query(imported.cid)) as reader:
             assert await reader.read(header_bytes, size - 1) == b"x" * (size - 1)
             with pytest.raises(IntegrityError, match="not what the listing says"):
                 await reader.read(header_bytes + size - 1, 1)
         # Also if the other files of the folder are never fetched.
-        part = world.node("n2").reader(query(imported.cid), path="b", whole=False)
+        part = world.node("n2").open_reader(query(imported.cid), path="b", prefetch=False)
         async with part as reader:
             assert await reader.read(reader.size - 1, 1) == b"x", "early, so nothing is verified"
             others = [(offset, 1) for offset in range(0, reader.size - 1, PIECE_BYTES)]
@@ -395,6 +395,6 @@ def test_a_file_of_a_folder_cannot_be_put_together_from_ranges_unless_it_is_the_
     in_cluster(test)
 
 
-async def read_ranges(reader: Reader, ranges: Iterable[tuple[int, int]]) -> None:
+async def read_ranges(reader: TaskReader, ranges: Iterable[tuple[int, int]]) -> None:
     for offset, count in ranges:
         await reader.read(offset, count)

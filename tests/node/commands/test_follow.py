@@ -24,7 +24,7 @@ async def follow(world: World, *names: str) -> None:
 
 
 def state(world: World, name: str) -> FollowedTask:
-    (one,) = world.node(name).followed()
+    (one,) = world.node(name).list_followed()
     return one
 
 
@@ -113,7 +113,7 @@ def test_the_newest_content_is_never_evicted() -> None:
             await world.import_content("n1", "other", SIZE)
         await world.on("n1", lambda node: node.unfollow(query("latest")))
         await world.import_content("n1", "other", SIZE)
-        assert world.node("n1").followed() == ()
+        assert world.node("n1").list_followed() == ()
         with pytest.raises(TaskNotFound):
             await world.on("n1", lambda node: node.unfollow(query("latest")))
 

@@ -113,7 +113,7 @@ def test_nodes_that_send_copies_take_turns_at_the_receiver() -> None:
 
 def test_one_lost_answer_does_not_end_a_long_copy() -> None:
     async def test(world: World) -> None:
-        links: Any = world.node("n1").services.links
+        links: Any = world.node("n1").services.transport
         handlers = links._links._handlers._handlers
         honest, lost = handlers[ReplicateRequest], list[float]()
 
@@ -184,7 +184,7 @@ async def ask_and_die(world: World, count: int) -> int:
     """`n0` asks `n1` to keep so many small tasks, and dies before `n1` has any of them. Returns how
     many `n1` refused."""
     await world.import_many("n0", [f"{number}" for number in range(count)], 100)
-    target, refused = world.node("n1").services.me, 0
+    target, refused = world.node("n1").services.node_id, 0
 
     async def ask_and_drop(node: CalledNode) -> None:
         nonlocal refused

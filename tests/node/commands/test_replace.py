@@ -93,7 +93,7 @@ def test_a_node_that_knows_of_new_content_does_not_give_the_old_when_schedulers_
         await move(world, "n0", content(0))
         assert await seen_by(world, "n1") == content(0)
         await move(world, "n0", content(1))
-        await world.on("n1", lambda node: node.next_version(query("latest"), 0, timeout_s=10.0))
+        await world.on("n1", lambda node: node.wait_for_version(query("latest"), 0, timeout_s=10.0))
         records = world.node("n1").services.records
         answers = chain([TimedOut("no answer")], repeat(DEFAULT))
         with patch.object(records, "read", wraps=records.read, side_effect=answers):
@@ -253,7 +253,7 @@ def test_content_that_is_replaced_before_its_first_piece_comes_is_read_all_the_s
             return found
 
         async def read_all(node: CalledNode) -> bytes:
-            async with node.reader(query("latest")) as reader:
+            async with node.open_reader(query("latest")) as reader:
                 return await reader.read(0, reader.size)
 
         await move(world, "n0", content(0))
@@ -266,7 +266,7 @@ def test_content_that_is_replaced_before_its_first_piece_comes_is_read_all_the_s
 def test_who_has_opened_a_name_reads_the_content_of_that_moment() -> None:
     async def test(world: World) -> None:
         async def read_late(node: CalledNode) -> bytes:
-            async with node.reader(query("latest")) as reader:
+            async with node.open_reader(query("latest")) as reader:
                 await move(world, "n0", content(1, 2 * SIZE))
                 return await reader.read(0, reader.size)
 
@@ -281,7 +281,7 @@ def test_a_reader_gets_new_content_also_while_others_still_fetch_the_old() -> No
         began = trio.Event()
 
         async def read_all(node: CalledNode) -> bytes:
-            async with node.reader(query("latest")) as reader:
+            async with node.open_reader(query("latest")) as reader:
                 began.set()
                 return await reader.read(0, reader.size)
 
@@ -302,7 +302,7 @@ def test_who_reads_parts_of_replaced_content_can_go_on() -> None:
         began, told = trio.Event(), list[str]()
 
         async def read_now_and_then(node: CalledNode) -> None:
-            async with node.reader(query("latest"), whole=False) as reader:
+            async with node.open_reader(query("latest"), prefetch=False) as reader:
                 assert await reader.read(0, 8) == b"00000000"
                 began.set()
                 await trio.sleep(30)

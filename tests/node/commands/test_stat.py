@@ -31,12 +31,12 @@ def test_any_node_tells_who_fetches_what_from_whom() -> None:
         await world.on("n0", lambda node: node.push(request))
         await trio.sleep(3)
         for name in world.up():
-            (transfer,) = (await world.node(name).transfers()).transfers
+            (transfer,) = (await world.node(name).list_transfers()).transfers
             assert (transfer.cid, transfer.size, transfer.node.name) == ("report", LONG, "n1")
             assert [source.name for source in transfer.sources] == ["n0"]
             assert 0 < transfer.pieces_present < transfer.pieces == LONG // PIECE_BYTES
         await trio.sleep(20)
-        assert (await world.node("n0").transfers()).transfers == ()
+        assert (await world.node("n0").list_transfers()).transfers == ()
 
     in_cluster(test, nodes=4, transfer=SLOW)
 
@@ -52,7 +52,7 @@ def test_any_node_tells_who_published_replaced_and_deleted_what() -> None:
         await world.on("n2", lambda node: node.delete(forget("latest")))
         await world.kill("n1")
         await trio.sleep(2)
-        found = await world.node("n3").changes()
+        found = await world.node("n3").list_changes()
         assert told(found.changes) == [
             ("latest", "deleted", "n2"),
             ("report", "published", "n3"),
@@ -99,7 +99,7 @@ def test_a_read_that_takes_too_long_is_a_failed_export() -> None:
         await world.import_content("n0", "k", 10)
 
         async def read_slowly(node: CalledNode) -> None:
-            async with node.reader(query("k"), timeout_s=2.0):
+            async with node.open_reader(query("k"), timeout_s=2.0):
                 await trio.sleep(3.0)
 
         with pytest.raises(TimedOut) as caught:
@@ -125,7 +125,7 @@ def test_list_cluster_names_schedulers_when_two_are_silent(monkeypatch: pytest.M
     monkeypatch.setattr(RecordServer, "_list_tasks", list_unless_silent)
 
     async def test(world: World) -> None:
-        silent.extend(world.node(name).services.me for name in ("n1", "n2"))
+        silent.extend(world.node(name).services.node_id for name in ("n1", "n2"))
         listing = await world.node("n0").list_cluster()
         assert {node.name for node in listing.silent} == {"n1", "n2"}
 

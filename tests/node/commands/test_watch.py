@@ -20,7 +20,7 @@ SLOW = DiskTiming(operation_s=0.1)
 async def next_of(world: World, name: str, after: int, timeout_s: float = 30.0) -> Version | None:
     """What the node tells to somebody who knows the version `after`."""
     found = await world.on(
-        name, lambda node: node.next_version(query("latest"), after, timeout_s=timeout_s)
+        name, lambda node: node.wait_for_version(query("latest"), after, timeout_s=timeout_s)
     )
     return found.version
 

@@ -16,7 +16,7 @@ from gossipcache.node.cluster.health_checks import read_clock
 from gossipcache.node.commands import stat as inspecting
 from gossipcache.node.content import availability
 from gossipcache.node.content.fetch import announce
-from gossipcache.node.context import Services
+from gossipcache.node.context import NodeContext
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import HolderInfo
 from sim.faults import AnyFault
@@ -307,7 +307,7 @@ def test_stat_marks_a_holder_that_has_just_died() -> None:
 def test_stat_asks_no_holder_that_has_just_answered(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[NodeId] = []
 
-    async def count(services: Services, node: NodeId, *, dials: bool = False) -> ClockView:
+    async def count(services: NodeContext, node: NodeId, *, dials: bool = False) -> ClockView:
         asked.append(node)
         return await read_clock(services, node, dials=dials)
 

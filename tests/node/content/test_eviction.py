@@ -87,7 +87,7 @@ def test_what_is_pinned_busy_or_the_last_copy_stays() -> None:
             await world.export("n1", cid)
             await trio.sleep(2.0)
         await world.on("n1", lambda node: node.pin(query("pinned"), True))
-        async with world.node("n1").reader(query("busy")):
+        async with world.node("n1").open_reader(query("busy")):
             await world.import_content("n2", "new", SIZE)
             await world.export("n1", "new")
             assert held(world, "n1") == ["busy", "last", "new", "pinned"]

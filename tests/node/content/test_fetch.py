@@ -91,7 +91,7 @@ def value(world: World, machine: str, name: str) -> int:
 
 def answering(world: World, machine: str, answer: Callable[[Answer], Answer]) -> None:
     """Has a node answer `InlineContentRequest` of others in its own way."""
-    links: Any = world.node(machine).services.links
+    links: Any = world.node(machine).services.transport
     handlers = links._links._handlers._handlers
     handlers[InlineContentRequest] = answer(handlers[InlineContentRequest])
 
@@ -130,7 +130,7 @@ def test_the_first_read_of_a_small_task_takes_one_round_trip() -> None:
         world.fabric.profile = LinkProfile(latency_s=0.05)
         for number in range(2):  # Nodes that have not spoken yet connect first.
             started = trio.current_time()
-            async with world.node("n1").reader(TaskQuery(f"task {number}")) as reader:
+            async with world.node("n1").open_reader(TaskQuery(f"task {number}")) as reader:
                 assert await reader.read(0, reader.size) == content(number)
             took_s = trio.current_time() - started
         assert 0.1 <= took_s < 0.15

@@ -13,7 +13,7 @@ from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import TaskId, task_id_of
 from gossipcache.node.content import eviction
 from gossipcache.node.content.maintenance import repair
-from gossipcache.node.context import Services
+from gossipcache.node.context import NodeContext
 from tests.node.commands.test_replace import content, move, seen_by
 from tests.node.harness import PIECE_BYTES, World, in_cluster, query
 
@@ -60,7 +60,7 @@ def test_gc_leaves_content_that_replaced_the_old_one_at_this_moment() -> None:
 
         judge = eviction.may_drop
 
-        async def slowly(services: Services, task_id: TaskId, *, others: int = 1) -> bool:
+        async def slowly(services: NodeContext, task_id: TaskId, *, others: int = 1) -> bool:
             is_allowed = await judge(services, task_id, others=others)
             await move(world, "n0", content(1))
             return is_allowed
@@ -160,9 +160,9 @@ def test_a_task_that_the_disk_takes_no_piece_of_is_not_mended_until_it_does() ->
 
 def test_waiting_for_members_says_how_many_there_are() -> None:
     async def test(world: World) -> None:
-        assert len(await world.node("n0").wait_members(3, 1.0)) == 3
+        assert len(await world.node("n0").wait_for_members(3, 1.0)) == 3
         with pytest.raises(TimedOut, match="3 members are alive"):
-            await world.on("n0", lambda node: node.wait_members(4, 1.0))
+            await world.on("n0", lambda node: node.wait_for_members(4, 1.0))
 
     in_cluster(test)
 

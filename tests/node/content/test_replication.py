@@ -46,7 +46,7 @@ def test_small_new_content_reaches_the_other_copies_in_a_reply() -> None:
                 "n0", "name", 0, content=content, copies=2, replace=True
             )
             assert done.copies == 2
-            async with world.node("n1").reader(TaskQuery("name"), local=True) as reader:
+            async with world.node("n1").open_reader(TaskQuery("name"), local=True) as reader:
                 assert await reader.read(0, 9) == content
         assert world.node("n0").metrics.snapshot().get("piece_channels", 0) == 0
 
