@@ -1,4 +1,4 @@
-"""`python -m bench NAME` runs one benchmark and prints its tables. `list` names all."""
+"""Command line for the benchmarks: `python -m bench NAME`."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ BENCHMARKS: dict[str, Callable[[Job], Report]] = {
     "watchers": watchers,
     "s3": s3,
     "large-store": large_store,
-    "crash-noticed": crash_noticed,
+    "crash-detection": crash_noticed,
     "join-storm": join_storm,
     "long-partition": long_partition,
 }
@@ -58,39 +58,39 @@ SIZES_MIB = {"one-to-twenty": 256}
 @click.command()
 @click.argument("name", type=click.Choice(["list", *BENCHMARKS]), default="list")
 @click.option("--runs", default=3, show_default=True, help="Runs of each contender, interleaved.")
-@click.option("--size-mib", type=int, help="Size of the file.  [default: 1024, for twenty 256]")
+@click.option("--size-mib", type=int, help="File size.  [default: 1024; 256 for one-to-twenty]")
 @click.option(
-    "--folder",
+    "--directory",
     type=click.Path(path_type=Path, exists=True),
-    help="Where all files stand, such as /dev/shm or a slow disk.  [default: the temporary folder]",
+    help="Working directory, such as /dev/shm or a slow disk.  [default: the temporary directory]",
 )
-@click.option("--json", "as_json", is_flag=True, help="End with one JSON object on stdout.")
-def main(name: str, runs: int, size_mib: int | None, folder: Path | None, as_json: bool) -> None:
-    """Runs the benchmark NAME and prints its tables. `list` names all benchmarks."""
+@click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
+def main(name: str, runs: int, size_mib: int | None, directory: Path | None, as_json: bool) -> None:
+    """Run the benchmark NAME and print its results, or `list` the benchmarks."""
     if name == "list":
         for each, benchmark in BENCHMARKS.items():
             click.echo(f"{each:<16} {(benchmark.__doc__ or '').splitlines()[0]}")
         return
     if name in ON_SEVERAL_MACHINES and (reason := reason_against()):
-        raise click.ClickException(f"not run: {reason}")
+        raise click.ClickException(f"cannot run {name}: {reason}")
 
-    def say(line: str) -> None:
+    def log(line: str) -> None:
         print(line, file=sys.stderr, flush=True)
 
-    # A benchmark that is told to end must not leave nodes behind.
+    # Unwind the stack on SIGTERM, so that no node outlives the benchmark.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
-    # An installed package is compiled; without that each command would compile it anew.
+    # Compile up front, as pip does, so that commands are not timed with compilation.
     compileall.compile_dir(Path(gossipcache.__file__).parent, quiet=1)
-    with tempfile.TemporaryDirectory(dir=folder, prefix="gossipcache-bench-") as work:
+    with tempfile.TemporaryDirectory(dir=directory, prefix="gossipcache-bench-") as work:
         size_bytes = (size_mib or SIZES_MIB.get(name, 1024)) * MIB
-        found = BENCHMARKS[name](Job(Path(work).resolve(), size_bytes, runs, say))
+        found = BENCHMARKS[name](Job(Path(work).resolve(), size_bytes, runs, log))
     click.echo(json.dumps(found.as_json()) if as_json else f"{_commit()}\n\n{found.as_tables()}")
 
 
 def _commit() -> str:
     command = ["git", "-C", str(Path(__file__).parent), "rev-parse", "--short", "HEAD"]
-    told = subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
-    return f"Commit {told or 'unknown'}."
+    output = subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+    return f"Commit {output or 'unknown'}."
 
 
 if __name__ == "__main__":

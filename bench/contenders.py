@@ -1,7 +1,7 @@
-"""Who copies a file from the first machine to all others: gossipcache, web server, ssh, BitTorrent.
+"""The tools under comparison: gossipcache, nginx with curl, scp, rsync and libtorrent.
 
-Each contender sets itself up once and is then run many times. A run starts when the first command
-does and ends when the last taker has the file. Every output is removed after the clock has stopped.
+Each is set up once and then run many times. A run lasts from the start of the first command until
+the last receiver has the file. Outputs are removed outside the timed section.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from bench.measure import MIB, Contender, Process, Sample, run_together
+from bench.measure import MIB, Contender, Process, Sample, make_file, run_together
 from bench.netns import Machine
 from bench.nodes import nodes_on, run_beside
 
@@ -26,20 +26,20 @@ LIBTORRENT = "libtorrent==2.1.1"
 _ROOT = Path(__file__).resolve().parent.parent
 
 _NGINX = """
-daemon off; master_process off; pid {folder}/nginx.pid; error_log {folder}/error.log;
+daemon off; master_process off; pid {directory}/nginx.pid; error_log {directory}/error.log;
 events {{}}
 http {{
   access_log off; sendfile on; tcp_nopush on;
-  client_body_temp_path {folder}/t1; proxy_temp_path {folder}/t2; fastcgi_temp_path {folder}/t3;
-  uwsgi_temp_path {folder}/t4; scgi_temp_path {folder}/t5;
-  ssl_protocols TLSv1.3; ssl_certificate {folder}/cert.pem; ssl_certificate_key {folder}/key.pem;
+  client_body_temp_path {directory}/t1; proxy_temp_path {directory}/t2; fastcgi_temp_path {directory}/t3;
+  uwsgi_temp_path {directory}/t4; scgi_temp_path {directory}/t5;
+  ssl_protocols TLSv1.3; ssl_certificate {directory}/cert.pem; ssl_certificate_key {directory}/key.pem;
   server {{ listen {http}; listen {https} ssl; root {root}; }}
 }}
 """
 _SSHD = """
 ListenAddress {ip}:{port}
-HostKey {folder}/host
-AuthorizedKeysFile {folder}/user.pub
+HostKey {directory}/host
+AuthorizedKeysFile {directory}/user.pub
 PidFile none
 StrictModes no
 UsePAM no
@@ -50,36 +50,54 @@ Subsystem sftp internal-sftp
 
 @contextmanager
 def gossipcache(
-    file: Path, folder: Path, machines: Sequence[Machine], *, encrypted: bool = True
+    file: Path, directory: Path, machines: Sequence[Machine], *, encrypted: bool = True
 ) -> Iterator[Callable[..., Sample]]:
-    """A cluster with a secret. A run is one whole `gossipcache export` command on each taker, with
-    the options that the run is given. Every output is compared with the file."""
-    port = NODE_PORT + (not encrypted)
-    with nodes_on(machines, folder, port, encrypted=encrypted) as nodes:
-        giver, *takers = nodes
-        giver.call("import", "-i", "bench", str(file))
-        outputs = [folder / f"{taker.home.name}-output" for taker in takers]
+    """Start a cluster and yield a function that times `export` on all receivers.
 
-        def run(*options: str) -> Sample:
+    The function passes its arguments to `export` and verifies each output. With
+    `include_import=True` it also times the `import` on the sender.
+    """
+    port = NODE_PORT + (not encrypted)
+    with nodes_on(machines, directory, port, encrypted=encrypted) as nodes:
+        sender, *receivers = nodes
+        sender.call("import", "-i", "bench", str(file))
+        outputs = [directory / f"{receiver.home.name}-output" for receiver in receivers]
+
+        def run(*options: str, include_import: bool = False) -> Sample:
+            name = "bench-import" if include_import else "bench"
             exports = [
-                taker.command("export", "-i", "bench", "-O", str(output), "--quiet", *options)
-                for taker, output in zip(takers, outputs, strict=True)
+                receiver.command("export", "-i", name, "-O", str(output), "--quiet", *options)
+                for receiver, output in zip(receivers, outputs, strict=True)
             ]
-            _read_all(giver.home)
+            if include_import:
+                # Unique content, because the cache would deduplicate a second import of `file`.
+                source = directory / "source"
+                make_file(source, file.stat().st_size)
+                imported = run_beside(nodes, [sender.command("import", "-i", name, str(source))])
+            else:
+                source, imported = file, Sample(0.0, 0.0)
+                _read_all(sender.home)
             sample = run_beside(nodes, exports)
-            for taker, output in zip(takers, outputs, strict=True):
-                subprocess.run(["cmp", str(file), str(output)], check=True)
+            for receiver, output in zip(receivers, outputs, strict=True):
+                subprocess.run(["cmp", str(source), str(output)], check=True)
                 output.unlink()
-                taker.call("delete", "-i", "bench", "--local")
-            return sample
+                receiver.call("delete", "-i", name, "--local")
+            if include_import:
+                sender.call("delete", "-i", name)
+                source.unlink()
+            return replace(
+                sample,
+                seconds=imported.seconds + sample.seconds,
+                cpu_s=imported.cpu_s + sample.cpu_s,
+            )
 
         yield run
 
 
-def _read_all(folder: Path) -> None:
-    """Brings the content of all files into memory. The source of the other contenders is there
-    already, since each output is compared with it."""
-    for path in folder.rglob("*"):
+def _read_all(directory: Path) -> None:
+    """Load all files below `directory` into the page cache, where the other tools' source is
+    too."""
+    for path in directory.rglob("*"):
         if path.is_file():
             with path.open("rb") as opened:
                 while opened.read(MIB):
@@ -88,52 +106,60 @@ def _read_all(folder: Path) -> None:
 
 @contextmanager
 def web(
-    file: Path, folder: Path, giver: Machine, taker: Machine
+    file: Path, directory: Path, sender: Machine, receiver: Machine
 ) -> Iterator[Mapping[str, Contender]]:
-    """nginx with sendfile, and with TLS 1.3, in one process. curl verifies no content."""
-    folder.mkdir()
+    """Serve `file` from one nginx process and yield curl contenders for HTTP and TLS 1.3."""
+    directory.mkdir()
     key = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
-    key += ["-nodes", "-subj", f"/CN={giver.address}", "-days", "30"]
-    key += ["-keyout", str(folder / "key.pem"), "-out", str(folder / "cert.pem")]
+    key += ["-nodes", "-subj", f"/CN={sender.address}", "-days", "30"]
+    key += ["-keyout", str(directory / "key.pem"), "-out", str(directory / "cert.pem")]
     subprocess.run(key, check=True, capture_output=True)
-    config = folder / "nginx.conf"
+    config = directory / "nginx.conf"
     config.write_text(
         _NGINX.format(
-            folder=folder,
-            http=f"{giver.address}:{HTTP_PORT}",
-            https=f"{giver.address}:{HTTPS_PORT}",
+            directory=directory,
+            http=f"{sender.address}:{HTTP_PORT}",
+            https=f"{sender.address}:{HTTPS_PORT}",
             root=file.parent,
         )
     )
-    output = folder / "copy"
-    curl = [*taker.enter, "curl", "--silent", "--fail", "--insecure", "--retry", "10"]
+    output = directory / "copy"
+    curl = [*receiver.enter, "curl", "--silent", "--fail", "--insecure", "--retry", "10"]
     curl += ["--retry-connrefused", "--output", str(output)]
     urls = {
-        "https + curl": f"https://{giver.address}:{HTTPS_PORT}/{file.name}",
-        "http + curl": f"http://{giver.address}:{HTTP_PORT}/{file.name}",
+        "https + curl": f"https://{sender.address}:{HTTPS_PORT}/{file.name}",
+        "http + curl": f"http://{sender.address}:{HTTP_PORT}/{file.name}",
     }
     with ExitStack() as stack:
-        command = ["nginx", "-p", str(folder), "-c", str(config), "-e", str(folder / "error.log")]
-        server = _started(stack, [*giver.enter, *command])
+        command = [
+            "nginx",
+            "-p",
+            str(directory),
+            "-c",
+            str(config),
+            "-e",
+            str(directory / "error.log"),
+        ]
+        server = _started(stack, [*sender.enter, *command])
         yield {name: partial(_fetch, server, output, [*curl, url]) for name, url in urls.items()}
 
 
 @contextmanager
 def ssh(
-    file: Path, folder: Path, giver: Machine, taker: Machine
+    file: Path, directory: Path, sender: Machine, receiver: Machine
 ) -> Iterator[Mapping[str, Contender]]:
-    """scp, and rsync over ssh, with the ciphers that ssh chooses by itself."""
-    folder.mkdir()
+    """Start sshd and yield scp and rsync contenders that use the default ciphers."""
+    directory.mkdir()
     for name in ("host", "user"):
-        make = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(folder / name)]
+        make = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(directory / name)]
         subprocess.run(make, check=True)
-    config = folder / "sshd.conf"
-    config.write_text(_SSHD.format(ip=giver.address, port=SSH_PORT, folder=folder))
-    Path("/run/sshd").mkdir(exist_ok=True)  # sshd insists on this folder
-    output = folder / "copy"
-    options = ["-i", str(folder / "user"), "-o", "StrictHostKeyChecking=no"]
+    config = directory / "sshd.conf"
+    config.write_text(_SSHD.format(ip=sender.address, port=SSH_PORT, directory=directory))
+    Path("/run/sshd").mkdir(exist_ok=True)  # sshd's privilege separation directory
+    output = directory / "copy"
+    options = ["-i", str(directory / "user"), "-o", "StrictHostKeyChecking=no"]
     options += ["-o", "UserKnownHostsFile=/dev/null", "-o", "LogLevel=ERROR"]
-    source = f"root@{giver.address}:{file}"
+    source = f"root@{sender.address}:{file}"
     remote_shell = " ".join(["ssh", "-p", str(SSH_PORT), *options])
     commands = {
         "scp": ["scp", "-q", "-P", str(SSH_PORT), *options, source, str(output)],
@@ -141,18 +167,20 @@ def ssh(
     }
     with ExitStack() as stack:
         sshd = shutil.which("sshd") or "/usr/sbin/sshd"
-        server = _started(stack, [*giver.enter, sshd, "-D", "-e", "-f", str(config)])
+        server = _started(stack, [*sender.enter, sshd, "-D", "-e", "-f", str(config)])
         yield {
-            name: partial(_fetch, server, output, [*taker.enter, *command])
+            name: partial(_fetch, server, output, [*receiver.enter, *command])
             for name, command in commands.items()
         }
 
 
 @contextmanager
-def libtorrent(file: Path, folder: Path, machines: Sequence[Machine]) -> Iterator[Contender]:
-    """One seeder, and a leecher on each other machine. Each leecher knows the seeder and the
-    leechers before it. libtorrent verifies every piece and does not wait for the disk."""
-    folder.mkdir()
+def libtorrent(file: Path, directory: Path, machines: Sequence[Machine]) -> Iterator[Contender]:
+    """Start one seeder and a leecher on each other machine, and yield the contender.
+
+    Each leecher connects to the seeder and to the leechers started before it.
+    """
+    directory.mkdir()
     script = [_python_with_libtorrent(), "-W", "ignore", str(_ROOT / "bench/rivals/torrent.py")]
     addresses = [f"{machine.address}:{TORRENT_PORT}" for machine in machines]
     with ExitStack() as stack:
@@ -160,7 +188,7 @@ def libtorrent(file: Path, folder: Path, machines: Sequence[Machine]) -> Iterato
         torrent = seeder.read_line().split()[1]
         leechers = []
         for machine, address in zip(machines[1:], addresses[1:], strict=True):
-            place = folder / machine.name
+            place = directory / machine.name
             place.mkdir()
             command = [*machine.enter, *script, "leech", str(place), address]
             leechers.append(_started(stack, command))
@@ -190,7 +218,7 @@ def libtorrent(file: Path, folder: Path, machines: Sequence[Machine]) -> Iterato
 
 
 def disk(path: Path, size_bytes: int) -> Sample:
-    """Writes a file of this size and syncs it: the disk's own rate."""
+    """Time a sequential write and fsync, as a baseline for the disk."""
     block = memoryview(bytearray(4 * MIB))
     started, cpu_before_s = time.perf_counter(), time.process_time()
     with path.open("wb", buffering=0) as file:
@@ -203,18 +231,18 @@ def disk(path: Path, size_bytes: int) -> Sample:
 
 
 def _fetch(server: Process, output: Path, command: list[str]) -> Sample:
-    """One run of a command that leaves `output` in place."""
+    """Time one download command and remove its output."""
     server.reset_peak()
     cpu_before_s = server.cpu_s()
-    done = run_together([command])
+    result = run_together([command])
     output.unlink()
     _await_children(server)
-    cpu_s = done.cpu_s + server.cpu_s() - cpu_before_s
-    return replace(done, cpu_s=cpu_s, up_mib=server.peak_mib())
+    cpu_s = result.cpu_s + server.cpu_s() - cpu_before_s
+    return replace(result, cpu_s=cpu_s, up_mib=server.peak_mib())
 
 
 def _await_children(server: Process) -> None:
-    """Waits until the processes that sshd made for a connection have ended, so that they count."""
+    """Wait until the server has reaped its children, so that their CPU time is counted."""
     children = Path(f"/proc/{server.pid}/task/{server.pid}/children")
     deadline = time.monotonic() + 2.0
     while children.read_text().strip() and time.monotonic() < deadline:
@@ -228,7 +256,7 @@ def _started(stack: ExitStack, command: list[str]) -> Process:
 
 
 def _python_with_libtorrent() -> str:
-    """The interpreter of a virtual environment of its own, which is made on first use."""
+    """Return the interpreter of a virtual environment with libtorrent, creating it if needed."""
     home = _ROOT / ".venv-bench"
     python, marker = home / "bin" / "python", home / ".installed"
     if not marker.exists() or marker.read_text() != LIBTORRENT:

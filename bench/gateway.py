@@ -1,4 +1,4 @@
-"""Files and small objects by the S3 gateway, beside the native commands and the library."""
+"""Compare the S3 gateway with the CLI and the library."""
 
 from __future__ import annotations
 
@@ -21,30 +21,30 @@ from gossipcache.testing import Node, cluster
 
 FILE_BYTES = 100 * 10**6
 OBJECTS = 1000
-"""In each run."""
 OBJECT_BYTES = 4096
 CLIENTS = 64
 LIMIT_S = 60.0
 MAX_FILE_RATIO, MAX_OBJECTS_RATIO = 1.3, 3.0
-"""The goals: how many times as long as the native way S3 may take."""
+"""Goals for the duration of an S3 operation relative to its native equivalent."""
 
 
 def s3(job: Job) -> Report:
-    """A file of 100 MB and many small objects by S3, beside `import`, `export` and the library.
+    """Put and get a 100 MB file and many small objects, through S3 and natively.
 
-    Two nodes. What is put on one has two copies, and is got from the other for the first time."""
+    Objects are written on one node with two copies, then read for the first time on the other.
+    """
     found: dict[str, list[float]] = {}
     with cluster(2, {"gateway.listen": "127.0.0.1:0"}) as (one, two):
         for run in range(job.runs):
-            for name, work in _work(job.folder, one, two, run):
+            for name, work in _work(job.directory, one, two, run):
                 started = time.monotonic()
                 work()
                 found.setdefault(name, []).append(time.monotonic() - started)
-                job.say(f"{name}: {found[name][-1]:.2f} s")
+                job.log(f"{name}: {found[name][-1]:.2f} s")
     medians = {name: median(seconds) for name, seconds in found.items()}
 
     def ratio(name: str) -> float:
-        return medians[f"{name} by S3"] / medians[f"{name} natively"]
+        return medians[f"{name} via S3"] / medians[f"{name} natively"]
 
     goals = {"a file": MAX_FILE_RATIO, "objects": MAX_OBJECTS_RATIO}
     return Report([
@@ -58,31 +58,31 @@ def s3(job: Job) -> Report:
 
 
 def _work(
-    folder: Path, one: Node, two: Node, run: int
+    directory: Path, one: Node, two: Node, run: int
 ) -> Iterable[tuple[str, Callable[[], object]]]:
-    """All that is measured, by name, in order."""
-    files = [folder / f"{way}-{run}" for way in ("s3", "native")]
+    """Yield the name and function of each timed step, in order."""
+    files = [directory / f"{way}-{run}" for way in ("s3", "native")]
     for file in files:
         make_file(file, FILE_BYTES)
     by_s3, natively = files
     url = f"s3/bench/{by_s3.name}"
     names = [f"{run}-{number}" for number in range(OBJECTS)]
-    requests = [ImportRequest(_small(folder / name), name, copies=2) for name in names]
+    requests = [ImportRequest(_small(directory / name), name, copies=2) for name in names]
     contents = {name: os.urandom(OBJECT_BYTES) for name in names}
-    yield "put a file by S3", partial(_curl, one, url, "-T", by_s3)
+    yield "put a file via S3", partial(_curl, one, url, "-T", by_s3)
     yield (
         "put a file natively",
         partial(_command, one, "import", "-i", natively.name, "--copies", "2", natively),
     )
-    yield "get a file by S3", partial(_curl, two, url, "-o", folder / "got")
+    yield "get a file via S3", partial(_curl, two, url, "-o", directory / "got")
     yield (
         "get a file natively",
-        partial(_command, two, "export", natively.name, folder / f"out-{run}"),
+        partial(_command, two, "export", natively.name, directory / f"out-{run}"),
     )
-    yield "put objects by S3", partial(_each, one, "PUT", contents)
+    yield "put objects via S3", partial(_each, one, "PUT", contents)
     yield "put objects natively", lambda: [each.get() for each in one.import_files(requests)]
-    yield "get objects by S3", partial(_each, two, "GET", dict.fromkeys(names, b""))
-    outputs = [(name, folder / f"{name}.out") for name in names]
+    yield "get objects via S3", partial(_each, two, "GET", dict.fromkeys(names, b""))
+    outputs = [(name, directory / f"{name}.out") for name in names]
     yield "get objects natively", lambda: [each.get() for each in two.export_files(outputs)]
 
 
@@ -93,7 +93,7 @@ def _small(path: Path) -> Path:
 
 def _address(node: Node) -> str:
     while (running := Home(node.home).running()) is None:
-        time.sleep(0.05)  # The node notes its addresses a little after it can be reached.
+        time.sleep(0.05)  # The node records its addresses shortly after it becomes reachable.
     return ready_fields(running.ready)["gateway"]
 
 
@@ -107,7 +107,7 @@ def _command(node: Node, *words: str | Path) -> None:
 
 
 def _each(node: Node, method: str, bodies: dict[str, bytes]) -> None:
-    """Sends a request for each object, by many clients at once."""
+    """Send one request per object from `CLIENTS` concurrent connections."""
     address, mine = _address(node), local()
 
     def send(name: str) -> None:

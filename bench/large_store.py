@@ -1,4 +1,4 @@
-"""A store of 100,000 tasks: how long it takes to open, its memory, and what a look-up costs."""
+"""Measure how the store scales with the number of tasks."""
 
 from __future__ import annotations
 
@@ -32,28 +32,29 @@ RSS_MIB = 200.0
 
 
 def large_store(job: Job) -> Report:
-    """A store of 100,000 tasks: time to open, memory, and what a look-up costs.
+    """Measure open time, memory and lookup cost of a store with 100,000 tasks.
 
-    Each time the store opens in a process of its own, without a node around it. The small store
-    beside it tells whether a look-up depends on the number of tasks."""
+    Each run opens the store in a fresh process, without a node. A small store serves as the
+    control, to show whether lookups depend on the number of tasks.
+    """
     found: dict[str, list[float]] = {}
     for count in (FEW_TASKS, TASKS):
-        root = job.folder / f"store-{count}"
+        root = job.directory / f"store-{count}"
         started = time.perf_counter()
         _fill(root, count)
-        job.say(f"{count} tasks made in {time.perf_counter() - started:.1f} s")
+        job.log(f"created {count} tasks in {time.perf_counter() - started:.1f} s")
         for _ in range(job.runs):
             command = [sys.executable, "-m", "bench.large_store", str(root)]
-            done = subprocess.run(command, check=True, capture_output=True, text=True)
-            for name, value in json.loads(done.stdout).items():
+            result = subprocess.run(command, check=True, capture_output=True, text=True)
+            for name, value in json.loads(result.stdout).items():
                 found.setdefault(f"{count} tasks: {name}", []).append(value)
-            job.say(f"{count} tasks: {done.stdout.strip()}")
+            job.log(f"{count} tasks: {result.stdout.strip()}")
     goals = {
         f"{TASKS} tasks: open (CPU)": OPENS_IN_S,
         f"{TASKS} tasks: open": OPENS_IN_S,
         f"{TASKS} tasks: peak memory": RSS_MIB,
     }
-    units = {"open": "s", "open (CPU)": "s", "peak memory": "MiB", "look-up": "µs"}
+    units = {"open": "s", "open (CPU)": "s", "peak memory": "MiB", "lookup": "µs"}
     figures = [
         Figure(name, median(values), units[name.partition(": ")[2]], at_most=goals.get(name))
         for name, values in found.items()
@@ -109,7 +110,7 @@ def _measure(root: Path) -> dict[str, float]:
         "open": round(opened_s, 3),
         "open (CPU)": round(cpu_s, 3),
         "peak memory": round(peak_mib, 1),
-        "look-up": round(lookup_s * 1e6, 3),
+        "lookup": round(lookup_s * 1e6, 3),
     }
 
 

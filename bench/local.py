@@ -1,4 +1,4 @@
-"""Into the store of this machine's node and out of it again, beside `cp`."""
+"""Compare import and export on a single node with `cp`."""
 
 from __future__ import annotations
 
@@ -22,30 +22,30 @@ SYNCED_COPY = "cp and sync"
 
 
 def local(job: Job) -> Report:
-    """Import and export on one machine, beside `cp`.
+    """Compare import and export on one machine with `cp`.
 
-    An import returns when the content is on the disk.
+    An import includes an fsync, so its baseline is a synced copy.
     """
-    file, output = job.folder / "file", job.folder / "output"
+    file, output = job.directory / "file", job.directory / "output"
     make_file(file, job.size_bytes)
-    with lone_node(job.folder / "node") as node:
+    with lone_node(job.directory / "node") as node:
         node.call("import", "-i", "bench", str(file))
         contenders: Mapping[str, Contender] = {
             IMPORT: partial(_import, node, node.command("import", "-i", "again", str(file))),
-            f"{IMPORT}, by a sha256 cid": partial(_import, node, node.command("import", str(file))),
+            f"{IMPORT} (sha256 name)": partial(_import, node, node.command("import", str(file))),
             PIPE: partial(_import, node, _piped(file, node.command("import", "-i", "again", "-"))),
             EXPORT: partial(_export, node, file, output),
             SYNCED: partial(_export, node, file, output, "--sync"),
             COPY: partial(_copy, file, output),
             SYNCED_COPY: partial(_copy, file, output, "conv=fsync"),
         }
-        samples = interleave(contenders, job.runs, job.say)
+        samples = interleave(contenders, job.runs, job.log)
     figures = [
-        Figure("CPU of an import from a pipe to one of a file", _cpu(samples, PIPE, IMPORT),
+        Figure("CPU of import: pipe vs file", _cpu(samples, PIPE, IMPORT),
                "times", at_most=1.5),
-        Figure("import to cp and sync", ratio(samples, IMPORT, SYNCED_COPY), "times"),
-        Figure("local export to cp", ratio(samples, EXPORT, COPY), "times"),
-        Figure("the same with --sync to cp and sync", ratio(samples, SYNCED, SYNCED_COPY), "times"),
+        Figure("import vs cp and sync", ratio(samples, IMPORT, SYNCED_COPY), "times"),
+        Figure("local export vs cp", ratio(samples, EXPORT, COPY), "times"),
+        Figure("export --sync vs cp and sync", ratio(samples, SYNCED, SYNCED_COPY), "times"),
     ]  # fmt: skip
     return Report(figures, summarise(samples, job.size_bytes))
 
@@ -80,6 +80,6 @@ def _copy(file: Path, output: Path, *options: str) -> Sample:
 
 
 def _cpu(samples: Mapping[str, Sequence[Sample]], ours: str, theirs: str) -> float:
-    """The CPU of `ours` to that of `theirs`: the median over the paired runs."""
+    """Return the median ratio of CPU time, `ours` over `theirs`, across paired runs."""
     pairs = zip(samples[ours], samples[theirs], strict=True)
     return median(own.cpu_s / other.cpu_s for own, other in pairs)

@@ -1,4 +1,4 @@
-"""Contenders in turn: their processes, CPU and memory, and what is made of their runs."""
+"""Run contenders in interleaved order and measure their time, CPU and memory."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from pathlib import Path
 
 MIB = 2**20
 _POPULATE_WRITE = 23
-"""MADV_POPULATE_WRITE of Linux 5.14, which Python does not name."""
+"""Added in Linux 5.14; the `mmap` module does not define it."""
 
 
 class Process:
-    """A child process, and what it has used so far."""
+    """A child process with line-based pipes and resource accounting."""
 
     def __init__(self, command: Sequence[str], log: Path | None = None) -> None:
-        """`log`: where its standard error goes; None: where ours goes."""
+        """Start `command`, redirecting its stderr to `log` if given."""
         with ExitStack() as stack:
             self._popen = subprocess.Popen(
                 command,
@@ -36,45 +36,45 @@ class Process:
         self.pid = self._popen.pid
 
     def read_line(self) -> str:
-        """The next line of its output. Raises `RuntimeError` if the process ended instead."""
+        """Return the next line of stdout, or raise `RuntimeError` if the process has exited."""
         assert self._popen.stdout is not None
         line = self._popen.stdout.readline()
         if not line:
-            raise RuntimeError(f"{self._popen.args!r} ended early")
+            raise RuntimeError(f"{self._popen.args!r} exited early")
         return line.rstrip("\n")
 
     def write_line(self, line: str) -> None:
-        """Sends one line to its standard input."""
+        """Write one line to stdin."""
         assert self._popen.stdin is not None
         self._popen.stdin.write(line + "\n")
         self._popen.stdin.flush()
 
     def cpu_s(self) -> float:
-        """CPU seconds of the process and of its children that have ended."""
+        """Return the CPU time used by the process and its reaped children."""
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
 
     def peak_mib(self) -> float:
-        """Peak resident memory since `reset_peak`."""
+        """Return the peak resident set size since the last `reset_peak`."""
         for line in Path(f"/proc/{self.pid}/status").read_text().splitlines():
             if line.startswith("VmHWM:"):
                 return int(line.split()[1]) / 1024
         raise RuntimeError("no VmHWM in /proc")
 
     def reset_peak(self) -> None:
-        """Makes the present resident memory the new peak, so that one run is measured."""
+        """Reset the peak resident set size to the current one; see proc(5)."""
         Path(f"/proc/{self.pid}/clear_refs").write_text("5")
 
     def kill(self) -> None:
-        """SIGKILL: no goodbye."""
+        """Send SIGKILL."""
         os.kill(self.pid, signal.SIGKILL)
 
     def end(self) -> None:
-        """Asks the process to end, and does not wait."""
+        """Send SIGTERM without waiting for the process to exit."""
         self._popen.terminate()
 
     def stop(self) -> None:
-        """Ends the process, in order if it can, and reaps it."""
+        """Terminate and reap the process, escalating to SIGKILL after 10 seconds."""
         if self._popen.poll() is None:
             self.end()
             try:
@@ -89,23 +89,22 @@ class Process:
 
 @dataclass(frozen=True)
 class Sample:
-    """One timed run of one contender. Memory is 0 where it is not known."""
+    """One timed run of one contender; memory figures are 0 if unknown."""
 
     seconds: float
     cpu_s: float
     up_mib: float = 0.0
-    """Peak memory of the process that gives."""
     down_mib: float = 0.0
-    """Peak memory of the process that takes; with several takers, of the largest."""
+    """With several receivers, the highest peak among them."""
 
 
 Contender = Callable[[], Sample]
-"""Does the work once."""
+"""A function that performs and times one run."""
 
 
 @dataclass(frozen=True)
 class Summary:
-    """The runs of one contender: median rate with its spread, median CPU, highest memory."""
+    """Aggregated runs of one contender: median rate and range, median CPU, peak memory."""
 
     name: str
     mib_per_s: float
@@ -117,7 +116,7 @@ class Summary:
 
 
 def summarise(samples: Mapping[str, Sequence[Sample]], size_bytes: int) -> list[Summary]:
-    """One summary for each contender. Each run moved `size_bytes`."""
+    """Aggregate the samples of each contender, given that each run transferred `size_bytes`."""
     found = []
     for name, runs in samples.items():
         rates = [size_bytes / MIB / run.seconds for run in runs]
@@ -138,16 +137,16 @@ def summarise(samples: Mapping[str, Sequence[Sample]], size_bytes: int) -> list[
 def interleave(
     contenders: Mapping[str, Contender],
     runs: int,
-    say: Callable[[str], None],
+    log: Callable[[str], None],
     *,
     warm_bytes: int | None = None,
 ) -> dict[str, list[Sample]]:
-    """Runs each contender in turn, `runs` times over, so that drift of the machine hits all alike.
+    """Run every contender `runs` times, interleaved so that machine drift affects all equally.
 
-    Each round has another order. The first round does not count: all files, caches and connections
-    are new in it. Before each run the disk has written everything, and `warm_bytes` of free memory
-    are warm, by default half of it: some virtual machines give free memory back to their host, and
-    then the first use of a page costs several times what a copy into it costs.
+    The order is shuffled in each round, and an extra warm-up round is discarded. Before each run,
+    dirty pages are flushed and `warm_bytes` of free memory (default: half) are touched. Some
+    hypervisors reclaim free guest memory, which makes the first access to a page several times
+    slower than a copy.
     """
     samples: dict[str, list[Sample]] = {name: [] for name in contenders}
     order = random.Random(0)
@@ -158,7 +157,7 @@ def interleave(
             sample = contenders[name]()
             if run:
                 samples[name].append(sample)
-            say(f"run {run}/{runs}  {name:<40} {sample.seconds:7.3f} s")
+            log(f"run {run}/{runs}  {name:<40} {sample.seconds:7.3f} s")
     return samples
 
 
@@ -167,21 +166,20 @@ def _free_bytes() -> int:
 
 
 def _warm_memory(size_bytes: int) -> None:
-    """Uses free memory and frees it again. With a few GiB only, the page cache would take other,
-    cold memory. Huge pages take half the time."""
+    """Fault in and release anonymous memory, using huge pages because they take half the time."""
     with mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS) as memory:
         memory.madvise(mmap.MADV_HUGEPAGE)
         memory.madvise(_POPULATE_WRITE)
 
 
 def ratio(samples: Mapping[str, Sequence[Sample]], ours: str, theirs: str) -> float:
-    """How many times faster `ours` was than `theirs`: the median over the paired runs."""
+    """Return the median speedup of `ours` over `theirs` across paired runs."""
     pairs = zip(samples[ours], samples[theirs], strict=True)
     return statistics.median(other.seconds / own.seconds for own, other in pairs)
 
 
 def make_file(path: Path, size_bytes: int) -> None:
-    """A file of random bytes, on the disk."""
+    """Write a file of random bytes and fsync it."""
     with path.open("wb") as file:
         left = size_bytes
         while left:
@@ -192,8 +190,11 @@ def make_file(path: Path, size_bytes: int) -> None:
 
 
 def run_together(commands: Sequence[list[str]]) -> Sample:
-    """Runs commands at the same time, to the end of the last. What they print on stdout is
-    dropped. Raises `RuntimeError` if one fails."""
+    """Run commands concurrently, discarding stdout, and time them until the last one exits.
+
+    Raises:
+        RuntimeError: A command failed.
+    """
     quietly = [(os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0)]
     started, cpu_s, failed = time.perf_counter(), 0.0, []
     running = {

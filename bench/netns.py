@@ -1,13 +1,13 @@
-"""Several machines in one, for tests and benchmarks of what only a real network shows.
+"""Emulate a multi-machine network with Linux namespaces, for benchmarks and end-to-end tests.
 
-Each machine is a network namespace with its own address, host name, mounts and folder. A router in
-a namespace of its own connects the machines, and also plays the firewall. No interface, address
-or rule exists outside these namespaces, so that tests can run side by side.
+Each machine has its own network, UTS and mount namespaces and its own home directory. A router in a
+further namespace connects the machines and acts as their firewall. Nothing changes outside these
+namespaces, so several networks can exist in parallel.
 
-    with network_of(tmp_path, 2) as network:
-        one, two = network.machines
-        one.gossipcache("node", "start", "--listen", f"{one.address}:7101")
-        network.drop(one, two)
+    with create_network(tmp_path, 2) as network:
+        first, second = network.machines
+        first.gossipcache("node", "start", "--listen", f"{first.address}:7101")
+        network.drop(first, second)
 """
 
 from __future__ import annotations
@@ -22,17 +22,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-import pytest
-
 GOSSIPCACHE = (sys.executable, "-P", "-m", "gossipcache")
 LIMIT_S = 60.0
-"""How long a command may take before a test gives up."""
 _ROUTER = "10.77.0.254"
 _ROUTER_V6 = "fd77::fe"
 _BURST_BYTES = 256 * 1024
-"""What a limited link lets through at once; one packet of the kernel has up to 64 KiB."""
+"""Token bucket size of a shaped link; it must exceed the kernel's 64 KiB segments."""
 
-# Keeps a namespace, and ends every process in it as soon as the test is over or dead.
+# Holds the namespaces open, and kills every process in them when the parent closes stdin or dies.
 _REPLICA = """
 import os, signal, socket, sys
 socket.sethostname(sys.argv[1])
@@ -56,38 +53,41 @@ while found:
 """
 
 
+class NamespacesUnavailable(Exception):
+    """This machine lacks the privileges or the tools to create network namespaces."""
+
+
 @dataclass
 class Machine:
-    """One machine: a name, an address, and a folder that is its home."""
+    """An emulated machine with its own host name, IP address and home directory."""
 
     name: str
     address: str
     folder: Path
     enter: list[str]
-    """What runs a command on this machine, before that command."""
+    """Command prefix that enters the machine's namespaces."""
     _started: list[subprocess.Popen[str]] = field(default_factory=list)
 
     def run(
         self, *command: str | Path, exit_code: int | None = 0, timeout_s: float = LIMIT_S
     ) -> subprocess.CompletedProcess[str]:
-        """Runs a command to its end. Fails the test if it ends with another code than
-        `exit_code`; None allows all."""
-        done = subprocess.run(
+        """Run a command to completion and assert its exit code, unless `exit_code` is None."""
+        result = subprocess.run(
             [*self.enter, *command], env=self._environment(), timeout=timeout_s,
             stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False,
         )  # fmt: skip
-        said = f"{self.name}: {command} ended with {done.returncode}\n{done.stdout}{done.stderr}"
-        assert exit_code in (None, done.returncode), said
-        return done
+        message = f"{self.name}: {command} exited with {result.returncode}\n{result.stdout}{result.stderr}"
+        assert exit_code in (None, result.returncode), message
+        return result
 
     def gossipcache(
         self, *arguments: str | Path, exit_code: int | None = 0, timeout_s: float = LIMIT_S
     ) -> subprocess.CompletedProcess[str]:
-        """Runs the `gossipcache` command, as `run` does."""
+        """Run the `gossipcache` command; see `run`."""
         return self.run(*GOSSIPCACHE, *arguments, exit_code=exit_code, timeout_s=timeout_s)
 
     def start(self, *command: str | Path) -> subprocess.Popen[str]:
-        """Starts a command and returns at once; the command is ended with the network."""
+        """Start a command in the background; it is killed when the network is torn down."""
         process = subprocess.Popen(
             [*self.enter, *command], env=self._environment(),
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
@@ -96,7 +96,7 @@ class Machine:
         return process
 
     def _environment(self) -> dict[str, str]:
-        """The environment of the test, without what belongs to the user who runs the test."""
+        """Return our environment with the user's home and gossipcache settings replaced."""
         own = ("GOSSIPCACHE_", "XDG_", "HOME")
         kept = {key: text for key, text in os.environ.items() if not key.startswith(own)}
         return kept | {"HOME": str(self.folder), "GOSSIPCACHE_STORE_MIN_FREE": "0"}
@@ -110,7 +110,7 @@ class Machine:
 
 
 class Network:
-    """Machines and the router between them."""
+    """A set of machines and the router that connects them."""
 
     def __init__(self, router: list[str]) -> None:
         self.machines: list[Machine] = []
@@ -118,7 +118,7 @@ class Network:
         self._rules: list[str] = []
 
     def drop(self, one: Machine, other: Machine) -> None:
-        """Loses all packets between two machines, as a firewall that drops: no error comes back."""
+        """Silently drop all packets between two machines, in both directions."""
         self.block(one, other)
         self.block(other, one)
 
@@ -129,9 +129,10 @@ class Network:
         port: int | None = None,
         answer: Literal["nothing", "error"] = "nothing",
     ) -> None:
-        """Lets no packets through from `source` (None: from anywhere) to `target`, or only none to
-        one TCP and UDP `port` there. The sender hears nothing, or gets the error "no route to
-        host" at once."""
+        """Block packets from `source` (None for any) to `target`, optionally only to one port.
+
+        Packets are dropped silently, or rejected with "no route to host" if `response` is "error".
+        """
         action = "blackhole" if answer == "nothing" else "prohibit"
         where = f"from {source.address if source else 'all'} to {target.address}"
         protocols = [f"ipproto {each} dport {port}" for each in ("tcp", "udp")] if port else [""]
@@ -142,21 +143,21 @@ class Network:
                 self._rules.append(rule)
 
     def heal(self) -> None:
-        """Ends every `drop` and `block`."""
+        """Remove all rules added by `drop` and `block`."""
         while self._rules:
             self._at_router("ip", "rule", "del", *self._rules.pop().split())
 
     def unplug(self, machine: Machine) -> None:
-        """Takes the network cable out: the machine reaches no other one."""
+        """Take the machine's link down."""
         self._at_router("ip", "link", "set", machine.name, "down")
 
     def plug(self, machine: Machine) -> None:
-        """Puts the cable in again."""
+        """Bring the machine's link back up."""
         self._at_router("ip", "link", "set", machine.name, "up")
         self._at_router("ip", "route", "replace", machine.address, "dev", machine.name)
 
     def readdress(self, machine: Machine, address: str) -> None:
-        """Gives a machine another address; its old one is gone, and so are rules about it."""
+        """Change a machine's IP address, removing all firewall rules."""
         self.heal()
         self._at_router("ip", "route", "replace", address, "dev", machine.name)
         self._at_router("ip", "route", "del", machine.address)
@@ -166,7 +167,7 @@ class Network:
         machine.address = address
 
     def use_ipv6(self) -> None:
-        """Gives each machine an IPv6 address in place of its IPv4 address."""
+        """Replace every machine's IPv4 address with an IPv6 address."""
         forward = "echo 1 > /proc/sys/net/ipv6/conf/all/forwarding"
         self._at_router("sh", "-c", forward)
         for number, machine in enumerate(self.machines, 1):
@@ -180,13 +181,13 @@ class Network:
             machine.address = address
 
     def limit(self, machine: Machine, bytes_per_s: int) -> None:
-        """Bounds what a machine sends and what it receives, each to `bytes_per_s`."""
+        """Limit a machine's bandwidth to `bytes_per_s` in each direction."""
         bucket = f"root tbf rate {8 * bytes_per_s}bit burst {_BURST_BYTES}b latency 100ms".split()
         machine.run("tc", "qdisc", "replace", "dev", "eth0", *bucket)
         self._at_router("tc", "qdisc", "replace", "dev", machine.name, *bucket)
 
     def add(self, name: str, folder: Path, replica: subprocess.Popen[str]) -> Machine:
-        """Connects the namespaces of `replica` as one more machine."""
+        """Attach the namespaces of the `holder` process to the router as a new machine."""
         address = f"10.77.0.{len(self.machines) + 1}"
         machine = Machine(name, address, folder, [*_entering(replica), "env", f"--chdir={folder}"])
         peer = ("peer", "name", "eth0", "netns", str(replica.pid))
@@ -206,10 +207,15 @@ class Network:
 
 @contextmanager
 def network_of(folder: Path, count: int) -> Iterator[Network]:
-    """Machines `machine-1`, `machine-2`, …, each with a folder of this name in `folder`. All their
-    processes are ended afterwards. Skips the test where network namespaces cannot be made."""
+    """Create `machine-1` to `machine-<count>`, with their home directories below `directory`.
+
+    All processes on the machines are killed on exit.
+
+    Raises:
+        NamespacesUnavailable: Network namespaces cannot be created here.
+    """
     if reason := reason_against():
-        pytest.skip(f"not run: {reason}")
+        raise NamespacesUnavailable(reason)
     with ExitStack() as stack:
         router = _entering(stack.enter_context(_kept("router")))
         network = Network(router)
@@ -227,7 +233,7 @@ def network_of(folder: Path, count: int) -> Iterator[Network]:
 
 @contextmanager
 def _kept(name: str) -> Iterator[subprocess.Popen[str]]:
-    """New namespaces and the process that keeps them; Ctrl-C at the terminal does not reach it."""
+    """Start a process that holds new namespaces, in its own session so that Ctrl-C spares it."""
     command = ["unshare", "--net", "--uts", "--mount", sys.executable, "-ISc", _REPLICA, name]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True
@@ -242,15 +248,15 @@ def _entering(replica: subprocess.Popen[str]) -> list[str]:
 
 
 def reason_against() -> str | None:
-    """Why this machine cannot play several; None if it can."""
+    """Return the reason why network namespaces cannot be used here, or None if they can."""
     if os.geteuid() != 0:
-        return "it plays several machines by network namespaces, which needs root"
+        return "network namespaces require root"
     missing = [name for name in ("ip", "tc", "nsenter", "unshare") if shutil.which(name) is None]
     if missing:
-        return f"it plays several machines, which needs the command {missing[0]!r}"
+        return f"network namespaces require the {missing[0]!r} command"
     tried = subprocess.run(
         ["unshare", "--net", "true"], capture_output=True, text=True, check=False
     )
     if tried.returncode != 0:
-        return f"this machine makes no network namespaces ({tried.stderr.strip()})"
+        return f"cannot create a network namespace: {tried.stderr.strip()}"
     return None

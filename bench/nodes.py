@@ -1,4 +1,4 @@
-"""Real nodes as processes, and the command line towards them."""
+"""Run node processes and drive them through the CLI."""
 
 from __future__ import annotations
 
@@ -17,48 +17,48 @@ from bench.netns import Machine
 
 @dataclass(frozen=True)
 class Node:
-    """A running node, its home, and the machine that it runs on."""
+    """A running node process."""
 
     home: Path
     process: Process
     address: str
     enter: Sequence[str] = ()
-    """What runs a command on the machine of the node, before that command."""
+    """Command prefix that enters the namespaces of the node's machine."""
 
     def command(self, *arguments: str) -> list[str]:
-        """The `gossipcache` command towards this node."""
+        """Build a `gossipcache` command line that targets this node."""
         return [*self.enter, *_gossipcache(self.home, *arguments)]
 
     def call(self, *arguments: str) -> dict[str, object]:
-        """Runs one command and returns its JSON. Raises `RuntimeError` if the command fails."""
+        """Run a command and return its JSON output; raise `RuntimeError` if it fails."""
         return _call(self.command("--format", "json", *arguments))
 
 
 @contextmanager
 def lone_node(home: Path) -> Iterator[Node]:
-    """A node on loopback that knows nobody."""
+    """Run a standalone node on loopback."""
     with _running(home, "127.0.0.1:0") as node:
         yield node
 
 
 @contextmanager
-def two_nodes(folder: Path) -> Iterator[tuple[Node, Node]]:
-    """A cluster of two on loopback; `folder` is made."""
-    folder.mkdir()
-    with _running(folder / "a", "127.0.0.1:0") as one:
+def two_nodes(directory: Path) -> Iterator[tuple[Node, Node]]:
+    """Run a two-node cluster on loopback, creating `directory` for the homes."""
+    directory.mkdir()
+    with _running(directory / "a", "127.0.0.1:0") as one:
         join = ["--join", one.address]
-        with _running(folder / "b", "127.0.0.1:0", join) as other:
+        with _running(directory / "b", "127.0.0.1:0", join) as other:
             _await_members([one, other])
             yield one, other
 
 
 @contextmanager
 def nodes_on(
-    machines: Sequence[Machine], folder: Path, port: int, *, encrypted: bool = True
+    machines: Sequence[Machine], directory: Path, port: int, *, encrypted: bool = True
 ) -> Iterator[list[Node]]:
-    """A cluster with one node on each machine; `folder` is made."""
-    folder.mkdir()
-    places = [(folder / each.name, f"{each.address}:{port}", each.enter) for each in machines]
+    """Run a cluster with one node per machine, creating `directory` for the homes."""
+    directory.mkdir()
+    places = [(directory / each.name, f"{each.address}:{port}", each.enter) for each in machines]
 
     def call(place: int, *arguments: str) -> dict[str, object]:
         home, _, enter = places[place]
@@ -71,7 +71,7 @@ def nodes_on(
             call(place, "join", code, "--listen", places[place][1])
 
         def start(place: int) -> Node:
-            # To be measured, the nodes run as processes of the benchmark.
+            # Restart the node as our child, so that we can read its CPU and memory usage.
             call(place, "node", "stop")
             home, listen, enter = places[place]
             return stack.enter_context(_running(home, listen, enter=enter))
@@ -86,22 +86,24 @@ def nodes_on(
 
 
 def run_beside(nodes: Sequence[Node], commands: Sequence[list[str]]) -> Sample:
-    """Runs commands at the same time. The CPU of the nodes counts too, and their memory: that of
-    the first as the giver, and the highest of the others. Raises `RuntimeError` if one fails."""
+    """Run commands concurrently and include the nodes' CPU time and peak memory in the sample.
+
+    The first node counts as the sender and the others as receivers.
+    """
     for node in nodes:
         node.process.reset_peak()
     cpu_before_s = sum(node.process.cpu_s() for node in nodes)
-    done = run_together(commands)
-    cpu_s = done.cpu_s + sum(node.process.cpu_s() for node in nodes) - cpu_before_s
-    giver_mib, *taker_mib = (node.process.peak_mib() for node in nodes)
-    return Sample(done.seconds, cpu_s, giver_mib, max(taker_mib, default=0.0))
+    result = run_together(commands)
+    cpu_s = result.cpu_s + sum(node.process.cpu_s() for node in nodes) - cpu_before_s
+    sender_mib, *receiver_mib = (node.process.peak_mib() for node in nodes)
+    return Sample(result.seconds, cpu_s, sender_mib, max(receiver_mib, default=0.0))
 
 
 @contextmanager
 def _running(
     home: Path, listen: str, options: Sequence[str] = (), enter: Sequence[str] = ()
 ) -> Iterator[Node]:
-    """A node until the block ends. Its log stands beside its home."""
+    """Run a node in the foreground, logging to `<home>.log`."""
     command = _gossipcache(home, "node", "run", "--listen", listen, *options)
     process = Process([*enter, *command], log=home.with_name(f"{home.name}.log"))
     try:
@@ -122,8 +124,8 @@ def _gossipcache(home: Path, *arguments: str) -> list[str]:
 
 
 def _call(command: Sequence[str]) -> dict[str, object]:
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise RuntimeError(f"{' '.join(command)}: exit {done.returncode}: {done.stderr}")
-    parsed: dict[str, object] = json.loads(done.stdout.splitlines()[-1])
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
+        raise RuntimeError(f"{' '.join(command)}: exit {result.returncode}: {result.stderr}")
+    parsed: dict[str, object] = json.loads(result.stdout.splitlines()[-1])
     return parsed

@@ -1,4 +1,4 @@
-"""Where the CPU of an encrypted export goes, as `perf` samples it."""
+"""Attribute the CPU time of an encrypted export to components, using `perf`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from bench.report import Figure, Job, Report
 SAMPLES_PER_S = 997
 
 Frame = tuple[str, str]
-"""A symbol and the file that it is in."""
+"""A symbol and the shared object that contains it."""
 
 _KERNEL = "[kernel.kallsyms]"
 _COPIES = re.compile(r"copy_(to|from|folio|mc|page|user)|_copy|rep_movs")
@@ -41,7 +41,7 @@ _LIBRARIES = {
 
 
 def part_of(stack: Sequence[Frame]) -> str:
-    """What a sample counts as, by its innermost frame and, in the kernel, by who called that."""
+    """Classify a sample by its innermost frame or, in the kernel, by its callers."""
     symbol, place = stack[0]
     if place == _KERNEL:
         if _COPIES.search(symbol):
@@ -50,13 +50,13 @@ def part_of(stack: Sequence[Frame]) -> str:
         for name, pattern in _PARTS_OF_KERNEL.items():
             if any(pattern.search(each) for each in called):
                 return name
-        return "kernel: the rest"
+        return "kernel: other"
     found = (name for name, pattern in _LIBRARIES.items() if pattern.search(place))
     return next(found, "Python and libraries")
 
 
 def stacks(lines: Iterable[str]) -> Iterator[tuple[int, list[Frame]]]:
-    """The samples in what `perf script -F pid,ip,sym,dso` prints: process and frames."""
+    """Parse the output of `perf script -F pid,ip,sym,dso` into (pid, frames) pairs."""
     pid, frames = 0, list[Frame]()
     for line in lines:
         if not line.strip():
@@ -73,25 +73,25 @@ def stacks(lines: Iterable[str]) -> Iterator[tuple[int, list[Frame]]]:
 
 
 def profile(job: Job) -> Report:
-    """Where the CPU of an encrypted `export --link` goes."""
+    """Break down the CPU time of an encrypted `export --link`."""
     if not shutil.which("perf"):
         raise RuntimeError("perf is not installed (Debian: linux-perf)")
-    file, data = job.folder / "file", job.folder / "perf.data"
+    file, data = job.directory / "file", job.directory / "perf.data"
     make_file(file, job.size_bytes)
     with ExitStack() as stack:
-        machines = stack.enter_context(network_of(job.folder, 2)).machines
-        giver, taker = stack.enter_context(nodes_on(machines, job.folder / "nodes", 7101))
-        giver.call("import", "-i", "bench", str(file))
-        _export(taker, job.folder / "output")
-        sides = {"giver": giver.process, "taker": taker.process}
+        machines = stack.enter_context(network_of(job.directory, 2)).machines
+        sender, receiver = stack.enter_context(nodes_on(machines, job.directory / "nodes", 7101))
+        sender.call("import", "-i", "bench", str(file))
+        _export(receiver, job.directory / "output")
+        sides = {"sender": sender.process, "receiver": receiver.process}
         before_s = {side: process.cpu_s() for side, process in sides.items()}
         pids = ",".join(str(process.pid) for process in sides.values())
         command = ["perf", "record", "-q", "-F", str(SAMPLES_PER_S), "-e", "cpu-clock", "-g"]
         recording = subprocess.Popen([*command, "-o", str(data), "-p", pids])
-        time.sleep(0.5)  # perf says nothing when it has begun
+        time.sleep(0.5)  # perf does not signal that it has started recording.
         for run in range(job.runs):
-            took_s = _export(taker, job.folder / "output")
-            job.say(f"run {run + 1}/{job.runs}  {took_s:.3f} s")
+            elapsed_s = _export(receiver, job.directory / "output")
+            job.log(f"run {run + 1}/{job.runs}  {elapsed_s:.3f} s")
         recording.send_signal(signal.SIGINT)
         recording.wait()
         moved_gib = job.runs * job.size_bytes / 2**30
@@ -102,26 +102,26 @@ def profile(job: Job) -> Report:
         figures = []
         for side, process in sides.items():
             counts = counted[process.pid]
-            figures.append(Figure(f"{side}: all", used_s[side], "CPU s a GiB"))
+            figures.append(Figure(f"{side}: total", used_s[side], "CPU s/GiB"))
             for part, count in counts.most_common():
                 value_s = used_s[side] * count / counts.total()
-                figures.append(Figure(f"{side}: {part}", value_s, "CPU s a GiB"))
+                figures.append(Figure(f"{side}: {part}", value_s, "CPU s/GiB"))
         return Report(figures)
 
 
 def _export(node: Node, output: Path) -> float:
     started = time.perf_counter()
     node.call("export", "-i", "bench", "-O", str(output), "--link")
-    took_s = time.perf_counter() - started
+    elapsed_s = time.perf_counter() - started
     output.unlink()
     node.call("delete", "-i", "bench", "--local")
-    return took_s
+    return elapsed_s
 
 
 def _counted(data: Path) -> dict[int, Counter[str]]:
     script = ["perf", "script", "-i", str(data), "-F", "pid,ip,sym,dso"]
-    told = subprocess.run(script, capture_output=True, text=True, check=True).stdout
+    output = subprocess.run(script, capture_output=True, text=True, check=True).stdout
     counted: dict[int, Counter[str]] = {}
-    for pid, frames in stacks(told.splitlines()):
+    for pid, frames in stacks(output.splitlines()):
         counted.setdefault(pid, Counter())[part_of(frames)] += 1
     return counted

@@ -1,4 +1,4 @@
-"""What a benchmark is given, and what it found: as tables and as JSON."""
+"""Benchmark parameters, and results formatted as Markdown or JSON."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from bench.measure import Summary
 
 @dataclass(frozen=True)
 class Job:
-    """How to run a benchmark."""
+    """Parameters of one benchmark invocation."""
 
-    folder: Path
-    """An empty folder to work in."""
+    directory: Path
+    """An empty working directory."""
     size_bytes: int
-    """Of the file that is copied."""
+    """Size of the file to transfer."""
     runs: int
-    say: Callable[[str], None]
-    """Tells the user how far the benchmark is."""
+    log: Callable[[str], None]
+    """Prints a progress message."""
 
 
 @dataclass(frozen=True)
 class Figure:
-    """One measured value, with its goal if it has one."""
+    """A measured value with an optional goal."""
 
     name: str
     value: float
@@ -34,14 +34,13 @@ class Figure:
 
     @property
     def goal(self) -> str:
-        """The goal in words; empty if there is none."""
+        """The goal as text, or an empty string."""
         if self.at_least is not None:
             return f"at least {self.at_least:g}"
         return "" if self.at_most is None else f"at most {self.at_most:g}"
 
     @property
     def missed(self) -> bool:
-        """Whether the value misses the goal."""
         return (self.at_least is not None and self.value < self.at_least) or (
             self.at_most is not None and self.value > self.at_most
         )
@@ -49,13 +48,13 @@ class Figure:
 
 @dataclass(frozen=True)
 class Report:
-    """The rates of all contenders, and single figures with their goals."""
+    """The results of one benchmark."""
 
     figures: Sequence[Figure]
     contenders: Sequence[Summary] = ()
 
     def as_json(self) -> dict[str, object]:
-        """The figures by their names, the contenders, and the names of missed goals."""
+        """Return the figures by name, the contenders, and the names of missed goals."""
         return {
             **{figure.name: round(figure.value, 3) for figure in self.figures},
             "contenders": [asdict(summary) for summary in self.contenders],
@@ -63,10 +62,10 @@ class Report:
         }
 
     def as_tables(self) -> str:
-        """Markdown. Missed goals are bold."""
+        """Format the results as Markdown tables, with missed goals in bold."""
         lines = []
         if self.contenders:
-            lines += ["| | MiB/s (lowest to highest) | CPU s | peak MiB, giver / taker |"]
+            lines += ["| | MiB/s (min to max) | CPU s | peak MiB, sender / receiver |"]
             lines += ["|---|---|---|---|"]
         for each in self.contenders:
             rates = f"{each.mib_per_s:.0f} ({each.lowest:.0f} to {each.highest:.0f})"

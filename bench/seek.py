@@ -1,4 +1,4 @@
-"""How soon a reader gets the end of a large file that is still on its way."""
+"""Measure seek latency in a file that is still downloading."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ UNDER_WAY_S = 1.2
 
 
 def seek(job: Job) -> Report:
-    """How long a reader waits for the last 64 KiB of a file of which the rest is on its way."""
-    file = job.folder / "file"
+    """Measure the time to read the last 64 KiB of a file that is still downloading."""
+    file = job.directory / "file"
     make_file(file, job.size_bytes)
     figures = []
     with ExitStack() as stack:
-        network = stack.enter_context(network_of(job.folder, 2))
-        nodes = nodes_on(network.machines, job.folder / "nodes", 7101)
-        giver, taker = stack.enter_context(nodes)
-        giver.call("import", "-i", "bench", str(file))
-        reader = Cache(taker.home, start=False)
+        network = stack.enter_context(network_of(job.directory, 2))
+        nodes = nodes_on(network.machines, job.directory / "nodes", 7101)
+        sender, receiver = stack.enter_context(nodes)
+        sender.call("import", "-i", "bench", str(file))
+        reader = Cache(receiver.home, start=False)
         for name, rate, goal_ms in (
             ("full speed", None, 100.0),
             ("40 MiB/s", SLOW_BYTES_PER_S, 300.0),
@@ -35,14 +35,14 @@ def seek(job: Job) -> Report:
             if rate is not None:
                 network.limit(network.machines[0], rate)
             ranked_ms = sorted(_last_ms(reader, rate) for _ in range(TIMES * job.runs))
-            job.say(f"{name:<12} {' '.join(f'{each:.0f}' for each in ranked_ms)} ms")
+            job.log(f"{name:<12} {' '.join(f'{each:.0f}' for each in ranked_ms)} ms")
             figures.append(Figure(f"{name}: median", ranked_ms[len(ranked_ms) // 2], "ms"))
-            figures.append(Figure(f"{name}: longest", ranked_ms[-1], "ms", at_most=goal_ms))
+            figures.append(Figure(f"{name}: max", ranked_ms[-1], "ms", at_most=goal_ms))
     return Report(figures)
 
 
 def _last_ms(reader: Cache, rate: int | None) -> float:
-    """The wait after `seek`. On a slow link, the download has been running for a while."""
+    """Time a read at the end of the file; on a shaped link, let the download get going first."""
     with reader.open("bench") as file:
         if rate is not None:
             file.read(1)

@@ -1,4 +1,4 @@
-"""Many small files through the library on one connection, beside `cp -r` and `tar`."""
+"""Compare batch import and export of small files with `cp -r` and `tar`."""
 
 from __future__ import annotations
 
@@ -24,22 +24,23 @@ _numbers = count()
 
 
 def small_files(job: Job) -> Report:
-    """10,000 files of 4 KiB, each a task of its own, beside `cp -r` and `tar`.
+    """Import and export 10,000 files of 4 KiB, and compare with `cp -r` and `tar`.
 
-    One node imports and exports them, then two nodes. `cp` and `tar` sync the file system.
+    Each file is a separate task. The benchmark runs on one node and then on two; `cp` and `tar` are
+    followed by a sync.
 
-    Nothing is removed before the end: ext4 does not give out the inodes again that were freed in
-    the last minutes, and looks at each of them whenever a file is made.
+    Nothing is deleted until the end, because ext4 avoids reusing recently freed inodes and scans
+    past each of them on every file creation.
     """
-    source = job.folder / "source"
+    source = job.directory / "source"
     _make(source)
     found: dict[str, list[float]] = {}
     for run in range(job.runs):
         found.setdefault("cp -r and sync", []).append(_command(job, "cp", "-r"))
         found.setdefault("tar and sync", []).append(_command(job, "tar"))
-        with lone_node(job.folder / f"lone-{run}") as node:
-            _pass(found, "lone", node, node, source, job)
-        with two_nodes(job.folder / f"pair-{run}") as (one, other):
+        with lone_node(job.directory / f"lone-{run}") as node:
+            _pass(found, "one node", node, node, source, job)
+        with two_nodes(job.directory / f"pair-{run}") as (one, other):
             _pass(found, "two nodes", one, other, source, job)
     return Report(
         [
@@ -57,22 +58,20 @@ def _pass(
     with_names = [(path, path.name) for path in paths]
     work: dict[str, Callable[[], object]] = {
         "import": lambda: _all(Cache(one.home, start=False).import_files(with_names), FILES),
-        "export where they are": lambda: _exported(
-            one, paths, one.home.with_name(f"{one.home.name}-here")
-        ),
+        "local export": lambda: _exported(one, paths, one.home.with_name(f"{one.home.name}-here")),
     }
     if other is not one:
-        work["export elsewhere"] = lambda: _exported(
+        work["remote export"] = lambda: _exported(
             other, paths, other.home.with_name(f"{other.home.name}-got")
         )
     for verb, once in work.items():
         before_s = sum(node.process.cpu_s() for node in nodes)
-        took_s = _timed(once)
+        elapsed_s = _timed(once)
         cpu_s = sum(node.process.cpu_s() for node in nodes) - before_s
-        found.setdefault(f"{name}: {verb}", []).append(FILES / took_s)
-        told = f"{FILES / took_s:8.0f} files/s  {1e3 * cpu_s / FILES:6.2f} CPU ms a file"
-        job.say(f"{name + ': ' + verb:<36} {told}")
-    job.say(f"peak {one.process.peak_mib():.0f} MiB")
+        found.setdefault(f"{name}: {verb}", []).append(FILES / elapsed_s)
+        output = f"{FILES / elapsed_s:8.0f} files/s  {1e3 * cpu_s / FILES:6.2f} CPU ms/file"
+        job.log(f"{name + ': ' + verb:<36} {output}")
+    job.log(f"peak {one.process.peak_mib():.0f} MiB")
 
 
 def _exported(node: Node, paths: list[Path], target: Path) -> None:
@@ -93,23 +92,23 @@ def _all(
     assert seen == expected, seen
 
 
-def _make(folder: Path) -> None:
-    folder.mkdir()
+def _make(directory: Path) -> None:
+    directory.mkdir()
     for number in range(FILES):
-        (folder / f"file-{number:05}").write_bytes(os.urandom(FILE_BYTES))
+        (directory / f"file-{number:05}").write_bytes(os.urandom(FILE_BYTES))
     os.sync()
 
 
 def _command(job: Job, *command: str) -> float:
-    target = job.folder / f"copied-{next(_numbers)}"
+    target = job.directory / f"copied-{next(_numbers)}"
     if command[0] == "tar":
-        command = ("tar", "-cf", str(target), "-C", str(job.folder), "source")
+        command = ("tar", "-cf", str(target), "-C", str(job.directory), "source")
     else:
-        command = (*command, str(job.folder / "source"), str(target))
+        command = (*command, str(job.directory / "source"), str(target))
     line = f"{shlex.join(command)} && sync -f {shlex.quote(str(target))}"
-    took_s = _timed(lambda: subprocess.run(["sh", "-c", line], check=True))
-    job.say(f"{command[0]:<36} {FILES / took_s:8.0f} files/s")
-    return FILES / took_s
+    elapsed_s = _timed(lambda: subprocess.run(["sh", "-c", line], check=True))
+    job.log(f"{command[0]:<36} {FILES / elapsed_s:8.0f} files/s")
+    return FILES / elapsed_s
 
 
 def _timed(once: Callable[[], object]) -> float:

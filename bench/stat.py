@@ -1,4 +1,4 @@
-"""How long small things take: `stat`, and `import` and `export` of a file of 4 KiB."""
+"""Measure the latency of `stat`, and of `import` and `export` of a 4 KiB file."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ COMMANDS = 20
 
 
 def stat(job: Job) -> Report:
-    """How long single small calls take: the median and the 99th percentile."""
-    file, output = job.folder / "small", job.folder / "output"
+    """Measure the median and p99 latency of small operations."""
+    file, output = job.directory / "small", job.directory / "output"
     file.write_bytes(os.urandom(SMALL_BYTES))
-    with two_nodes(job.folder / "nodes") as (one, other):
+    with two_nodes(job.directory / "nodes") as (one, other):
         one.call("import", "-i", "small", str(file))
-        giver, taker = Cache(one.home, start=False), Cache(other.home, start=False)
+        sender, receiver = Cache(one.home, start=False), Cache(other.home, start=False)
         numbers = count()
 
         def new_content() -> str:
@@ -36,19 +36,19 @@ def stat(job: Job) -> Report:
         def export(by: Callable[[], object]) -> None:
             by()
             output.unlink()
-            taker.delete("small", local=True)
+            receiver.delete("small", local=True)
 
         export_command = ("export", "-i", "small", "-O", str(output))
         calls: dict[str, tuple[int, Callable[[], object]]] = {
-            "health of the node by HTTP": (LIBRARY_CALLS, lambda: _health(other.home)),
-            "stat, library": (LIBRARY_CALLS, lambda: taker.stat("small")),
+            "GET /health": (LIBRARY_CALLS, lambda: _health(other.home)),
+            "stat, library": (LIBRARY_CALLS, lambda: receiver.stat("small")),
             "stat, command": (COMMANDS, lambda: other.call("stat", "-i", "small")),
-            "import, library": (COMMANDS, lambda: giver.import_file(file, new_content())),
+            "import, library": (COMMANDS, lambda: sender.import_file(file, new_content())),
             "import, command": (
                 COMMANDS, lambda: one.call("import", "-i", new_content(), str(file)),
             ),
             "export and delete, library": (
-                COMMANDS, lambda: export(lambda: taker.export("small", output)),
+                COMMANDS, lambda: export(lambda: receiver.export("small", output)),
             ),
             "export and delete, command": (
                 COMMANDS, lambda: export(lambda: other.call(*export_command)),
@@ -61,9 +61,11 @@ def stat(job: Job) -> Report:
             medians_ms[name] = ranked_ms[len(ranked_ms) // 2]
             figures.append(Figure(f"{name}: median", medians_ms[name], "ms"))
             figures.append(Figure(f"{name}: p99", ranked_ms[int(0.99 * len(ranked_ms))], "ms"))
-            job.say(f"{name:<28} {medians_ms[name]:8.2f} ms")
-    to_health = medians_ms["stat, library"] / medians_ms["health of the node by HTTP"]
-    return Report([*figures, Figure("stat, library, to health", to_health, "times", at_most=3.0)])
+            job.log(f"{name:<28} {medians_ms[name]:8.2f} ms")
+    to_health = medians_ms["stat, library"] / medians_ms["GET /health"]
+    return Report(
+        [*figures, Figure("library stat vs GET /health", to_health, "times", at_most=3.0)]
+    )
 
 
 def _timed_ms(once: Callable[[], object]) -> float:

@@ -1,7 +1,7 @@
-"""From one machine to others: gossipcache beside https, http, scp, rsync and libtorrent.
+"""Compare transfers between machines with HTTPS, HTTP, scp, rsync and libtorrent.
 
-Network namespaces play the machines, so every byte crosses a network interface, and whatever
-encrypts between machines encrypts here.
+The machines are network namespaces, so traffic crosses a network interface and is encrypted as it
+would be between real hosts.
 """
 
 from __future__ import annotations
@@ -18,41 +18,46 @@ from bench.netns import Machine, network_of
 from bench.report import Figure, Job, Report
 
 EXPORT = "export"
+IMPORT_EXPORT = "import + export"
 LINK = "export --link"
 PLAIN = "unencrypted export --link"
-DISK = "the disk alone: write and sync"
+DISK = "disk write and sync"
 PEAK_MIB = 130.0
-"""The most memory that a node may use, whatever the size of the file."""
+"""Memory goal for a node, independent of the file size."""
 PIECE_BYTES = 4 * MIB
 CROWD = 20
 CROWD_BYTES_PER_S = 5_000_000
-"""40 Mbit/s each way: so the network is the limit, not two processors that run 21 nodes."""
+"""40 Mbit/s each way, so that the network is the bottleneck even with 21 nodes on two CPUs."""
 
 
 def two_hosts(job: Job) -> Report:
-    """One file from one machine to another, beside six rivals."""
-    file = job.folder / "file"
+    """Transfer a file between two machines and compare with six other tools."""
+    file = job.directory / "file"
     make_file(file, job.size_bytes)
     with ExitStack() as stack:
         enter = stack.enter_context
-        giver, taker = enter(network_of(job.folder, 2)).machines
-        encrypted = enter(gossipcache(file, job.folder / "on", [giver, taker]))
-        plain = enter(gossipcache(file, job.folder / "off", [giver, taker], encrypted=False))
+        sender, receiver = enter(network_of(job.directory, 2)).machines
+        encrypted = enter(gossipcache(file, job.directory / "on", [sender, receiver]))
+        plain = enter(gossipcache(file, job.directory / "off", [sender, receiver], encrypted=False))
         samples = interleave(
             {
                 LINK: partial(encrypted, "--link"),
                 EXPORT: encrypted,
+                IMPORT_EXPORT: partial(encrypted, include_import=True),
                 PLAIN: partial(plain, "--link"),
-                **enter(web(file, job.folder / "web", giver, taker)),
-                **enter(ssh(file, job.folder / "ssh", giver, taker)),
-                "libtorrent": enter(libtorrent(file, job.folder / "torrent", [giver, taker])),
-                DISK: partial(disk, job.folder / "written", job.size_bytes),
+                **enter(web(file, job.directory / "web", sender, receiver)),
+                **enter(ssh(file, job.directory / "ssh", sender, receiver)),
+                "libtorrent": enter(
+                    libtorrent(file, job.directory / "torrent", [sender, receiver])
+                ),
+                DISK: partial(disk, job.directory / "written", job.size_bytes),
             },
             job.runs,
-            job.say,
+            job.log,
         )
     figures = [
         _ratio(samples, LINK, "https + curl", 1.0),
+        _ratio(samples, IMPORT_EXPORT, "rsync", 1.0),
         _ratio(samples, LINK, "scp", 2.5),
         _ratio(samples, PLAIN, "http + curl", 1.0),
         _ratio(samples, PLAIN, "libtorrent", 2.0),
@@ -63,26 +68,26 @@ def two_hosts(job: Job) -> Report:
 
 
 def one_to_four(job: Job) -> Report:
-    """One file from one machine to four others at once, beside libtorrent.
+    """Transfer a file to four machines concurrently and compare with libtorrent.
 
-    The rate is that of all takers together.
+    The rate is the aggregate over all receivers.
     """
-    file = job.folder / "file"
+    file = job.directory / "file"
     make_file(file, job.size_bytes)
     with ExitStack() as stack:
         enter = stack.enter_context
-        machines = enter(network_of(job.folder, 5)).machines
-        encrypted = enter(gossipcache(file, job.folder / "on", machines))
-        plain = enter(gossipcache(file, job.folder / "off", machines, encrypted=False))
+        machines = enter(network_of(job.directory, 5)).machines
+        encrypted = enter(gossipcache(file, job.directory / "on", machines))
+        plain = enter(gossipcache(file, job.directory / "off", machines, encrypted=False))
         samples = interleave(
             {
                 LINK: partial(encrypted, "--link"),
                 PLAIN: partial(plain, "--link"),
-                "libtorrent": enter(libtorrent(file, job.folder / "torrent", machines)),
-                DISK: partial(disk, job.folder / "written", 4 * job.size_bytes),
+                "libtorrent": enter(libtorrent(file, job.directory / "torrent", machines)),
+                DISK: partial(disk, job.directory / "written", 4 * job.size_bytes),
             },
             job.runs,
-            job.say,
+            job.log,
         )
     figures = [
         _ratio(samples, LINK, "libtorrent", 2.0),
@@ -93,37 +98,34 @@ def one_to_four(job: Job) -> Report:
 
 
 def one_to_twenty(job: Job) -> Report:
-    """One file from one machine to twenty others at once, each with a link of 40 Mbit/s.
-
-    The bound is the time that the best way to spread the file needs.
-    """
-    file = job.folder / "file"
+    """Transfer a file to twenty machines over 40 Mbit/s links and compare with the lower bound."""
+    file = job.directory / "file"
     make_file(file, job.size_bytes)
     copies = []
     with ExitStack() as stack:
-        network = stack.enter_context(network_of(job.folder, 1 + CROWD))
-        giver = network.machines[0]
-        export = stack.enter_context(gossipcache(file, job.folder / "on", network.machines))
+        network = stack.enter_context(network_of(job.directory, 1 + CROWD))
+        sender = network.machines[0]
+        export = stack.enter_context(gossipcache(file, job.directory / "on", network.machines))
         for machine in network.machines:
             network.limit(machine, CROWD_BYTES_PER_S)
 
         def run() -> Sample:
-            sent_before_bytes = _sent_bytes(giver)
+            sent_before_bytes = _sent_bytes(sender)
             sample = export("--link")
-            copies.append((_sent_bytes(giver) - sent_before_bytes) / job.size_bytes)
+            copies.append((_sent_bytes(sender) - sent_before_bytes) / job.size_bytes)
             return sample
 
-        samples = interleave({LINK: run}, job.runs, job.say)
-    # The first piece reaches all after log2 of the machines steps; the others follow in line.
+        samples = interleave({LINK: run}, job.runs, job.log)
+    # An optimal broadcast delivers the first piece in log2(machines) steps and pipelines the rest.
     pieces = math.ceil(job.size_bytes / PIECE_BYTES)
     steps = pieces + math.ceil(math.log2(1 + CROWD)) - 1
     bound_s = steps / pieces * job.size_bytes / CROWD_BYTES_PER_S
     last_s = median(sample.seconds for sample in samples[LINK])
     figures = [
-        Figure("until the last has the file", last_s, "s"),
-        Figure("the bound", bound_s, "s"),
-        Figure("times the bound", last_s / bound_s),
-        Figure("copies that the giver sent", median(copies)),
+        Figure("completion time", last_s, "s"),
+        Figure("lower bound", bound_s, "s"),
+        Figure("completion time vs lower bound", last_s / bound_s, "times"),
+        Figure("copies sent by the source", median(copies)),
         _peak(samples, [LINK]),
     ]
     return Report(figures, summarise(samples, CROWD * job.size_bytes))
@@ -132,7 +134,7 @@ def one_to_twenty(job: Job) -> Report:
 def _ratio(
     samples: Mapping[str, Sequence[Sample]], ours: str, theirs: str, at_least: float
 ) -> Figure:
-    return Figure(f"{ours} to {theirs}", ratio(samples, ours, theirs), "times", at_least=at_least)
+    return Figure(f"{ours} vs {theirs}", ratio(samples, ours, theirs), "times", at_least=at_least)
 
 
 def _peak(samples: Mapping[str, Sequence[Sample]], ours: Sequence[str]) -> Figure:
@@ -141,7 +143,7 @@ def _peak(samples: Mapping[str, Sequence[Sample]], ours: Sequence[str]) -> Figur
 
 
 def _sent_bytes(machine: Machine) -> int:
-    """What left the network interface of a machine so far."""
+    """Return the number of bytes that the machine's network interface has transmitted."""
     (line,) = (
         line for line in machine.run("cat", "/proc/net/dev").stdout.splitlines() if "eth0" in line
     )

@@ -1,4 +1,4 @@
-"""How soon many watchers know that a name has new content."""
+"""Measure how quickly watchers learn of a new version."""
 
 from __future__ import annotations
 
@@ -19,21 +19,20 @@ from gossipcache.testing import Node, cluster
 NODES = 5
 WATCHERS = 50
 VERSIONS = 10
-"""In each run."""
 PAUSE_S = 0.3
 LIMIT_S = 60.0
 
 
 def watchers(job: Job) -> Report:
-    """How soon 50 processes of `gossipcache watch` on five nodes print a new version.
+    """Measure the notification latency of 50 `gossipcache watch` processes on five nodes.
 
-    The time begins when the content is stored and the new version is signed, before its record is
-    written."""
+    Latency counts from the signing of the new version, which precedes the write of its record.
+    """
     delays_ms: list[float] = []
     with cluster(NODES) as nodes:
         nodes[0].import_bytes(b"first", "policy")
         with _watching(nodes) as outputs:
-            _delays_ms(outputs)  # All have started when they know the first version.
+            _delays_ms(outputs)  # Every watcher is running once it has printed the first version.
             for number in range(VERSIONS * job.runs):
                 time.sleep(PAUSE_S)
                 publish = partial(nodes[number % NODES].import_bytes, b"%d" % number, "policy")
@@ -41,18 +40,18 @@ def watchers(job: Job) -> Report:
                 publishing.start()
                 delays_ms += _delays_ms(outputs)
                 publishing.join()
-                job.say(f"version {number + 1}: the last knew it after {delays_ms[-1]:.0f} ms")
+                job.log(f"version {number + 1}: last watcher notified after {delays_ms[-1]:.0f} ms")
     ranked_ms = sorted(delays_ms)
     return Report([
-        Figure("half of them know within", ranked_ms[len(ranked_ms) // 2], "ms", at_most=100.0),
-        Figure("99 % know within", ranked_ms[int(0.99 * len(ranked_ms))], "ms", at_most=500.0),
-        Figure("all know within", ranked_ms[-1], "ms"),
+        Figure("latency, p50", ranked_ms[len(ranked_ms) // 2], "ms", at_most=100.0),
+        Figure("latency, p99", ranked_ms[int(0.99 * len(ranked_ms))], "ms", at_most=500.0),
+        Figure("latency, max", ranked_ms[-1], "ms"),
     ])  # fmt: skip
 
 
 @contextmanager
 def _watching(nodes: Sequence[Node]) -> Iterator[list[int]]:
-    """The outputs of the commands."""
+    """Start the watchers and yield the file descriptors of their stdout."""
     started: list[subprocess.Popen[bytes]] = []
     try:
         for number in range(WATCHERS):
@@ -68,7 +67,7 @@ def _watching(nodes: Sequence[Node]) -> Iterator[list[int]]:
 
 
 def _delays_ms(outputs: Sequence[int]) -> list[float]:
-    """How old the next version is when each of them has printed it, in order."""
+    """Read the next version from each watcher and return the latencies in order of arrival."""
     delays_ms: list[float] = []
     with selectors.DefaultSelector() as selector:
         for output in outputs:
@@ -77,9 +76,9 @@ def _delays_ms(outputs: Sequence[int]) -> list[float]:
             ready = selector.select(LIMIT_S)
             now_ms = 1000 * time.time()
             if not ready:
-                raise RuntimeError(f"{len(selector.get_map())} watchers print nothing")
+                raise RuntimeError(f"timed out waiting for {len(selector.get_map())} watchers")
             for key, _ in ready:
-                # A version is the time of its signature, in milliseconds.
+                # A version number is its signing time in milliseconds.
                 delays_ms.append(now_ms - json.loads(os.read(key.fd, 4096))["version"])
                 selector.unregister(key.fd)
     return delays_ms

@@ -1,1 +1,1 @@
-"""Rivals, run as processes of their own, from a virtual environment of their own."""
+"""Scripts that drive other tools from a separate virtual environment."""

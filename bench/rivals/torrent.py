@@ -1,13 +1,11 @@
-"""libtorrent as a seeder or a leecher, driven by lines on standard input.
+"""Run libtorrent as a seeder or a leecher, controlled through stdin.
 
-    torrent.py seed FILE ADDRESS     prints "ready TORRENT_HEX"
-    torrent.py leech FOLDER ADDRESS  prints "ready"; then for each line
-                                     "ADDRESS[,ADDRESS...] TORRENT_HEX" fetches from those peers
-                                     and prints "done", and for each line "clear" removes what it
-                                     fetched and prints "cleared"
+    torrent.py seed FILE IP:PORT
+    torrent.py leech DIRECTORY IP:PORT
 
-A download is done when all pieces are verified and flushed to disk; it is shared until "clear".
-ADDRESS is IP:PORT.
+The seeder prints "ready TORRENT_HEX". The leecher prints "ready" and then reads commands.
+"IP:PORT[,IP:PORT...] TORRENT_HEX" downloads from those peers and prints "done" once all pieces are
+verified and flushed. "clear" stops seeding, deletes the download and prints "cleared".
 """
 
 import shutil
@@ -18,7 +16,7 @@ from pathlib import Path
 import libtorrent as lt
 
 BEST = {"aio_threads": 2, "hashing_threads": 1}
-"""Found by trial on two cores; the defaults are slower."""
+"""Tuned on two cores; the defaults are slower."""
 
 
 def session(address):
@@ -66,19 +64,19 @@ def wait_for(ses, kind):
     raise TimeoutError(kind.__name__)
 
 
-def leech(folder, address):
+def leech(directory, address):
     ses = session(address)
     print("ready", flush=True)
     handle = None
     for line in sys.stdin:
         if line == "clear\n":
-            clear(ses, handle, folder)
+            clear(ses, handle, directory)
             print("cleared", flush=True)
             continue
         peers, encoded = line.split()
         params = lt.add_torrent_params()
         params.ti = lt.torrent_info(lt.bdecode(bytes.fromhex(encoded)))
-        params.save_path = str(folder)
+        params.save_path = str(directory)
         params.flags &= ~(lt.torrent_flags.paused | lt.torrent_flags.auto_managed)
         handle = ses.add_torrent(params)
         for peer in peers.split(","):
@@ -90,10 +88,10 @@ def leech(folder, address):
         print("done", flush=True)
 
 
-def clear(ses, handle, folder):
+def clear(ses, handle, directory):
     ses.remove_torrent(handle)
     wait_for(ses, lt.torrent_removed_alert)
-    for child in folder.iterdir():
+    for child in directory.iterdir():
         shutil.rmtree(child) if child.is_dir() else child.unlink()
 
 

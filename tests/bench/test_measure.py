@@ -1,4 +1,4 @@
-"""Contenders in turn, and what is made of their runs."""
+"""Tests for interleaved runs and their statistics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a sample of the profiler counts as."""
+"""Tests for parsing and classifying `perf` samples."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_samples_are_read_as_perf_prints_them() -> None:
         ([("kfree", KERNEL), ("ext4_dio_write_iter", KERNEL)], "kernel: disk"),
         ([("clear_page_erms", KERNEL), ("exc_page_fault", KERNEL)], "kernel: memory"),
         ([("do_futex", KERNEL), ("futex_wait", "/lib/libc.so.6")], "kernel: threads and waits"),
-        ([("do_syscall_64", KERNEL), ("tcp_ish", "/lib/libc.so.6")], "kernel: the rest"),
+        ([("do_syscall_64", KERNEL), ("tcp_ish", "/lib/libc.so.6")], "kernel: other"),
         ([("_blake3_hash_many", "/x/blake3.cpython-311.so")], "hash"),
         ([("[unknown]", "/x/cryptography/hazmat/bindings/_rust.abi3.so")], "encryption"),
         ([("_PyType_Lookup", "/usr/lib/libpython3.11.so.1.0")], "Python and libraries"),

@@ -1,4 +1,4 @@
-"""What a benchmark found, as tables and as JSON."""
+"""Tests for the Markdown and JSON output of benchmarks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ REPORT = Report(
 
 def test_a_table_says_which_goals_are_missed() -> None:
     assert REPORT.as_tables().splitlines() == [
-        "| | MiB/s (lowest to highest) | CPU s | peak MiB, giver / taker |",
+        "| | MiB/s (min to max) | CPU s | peak MiB, sender / receiver |",
         "|---|---|---|---|",
         "| ours | 2 (2 to 3) | 0.6 | 41 / 90 |",
         "",
