@@ -15,9 +15,9 @@ from threading import local
 
 from bench.measure import make_file, run_together
 from bench.report import Figure, Job, Report
-from gossipcache.home.directory import Home, ready_fields
+from gossipcache.home.directory import Home, parse_ready_line
 from gossipcache.requests import ImportRequest
-from gossipcache.testing import Node, cluster
+from gossipcache.testing import LocalNode, cluster
 
 FILE_BYTES = 100 * 10**6
 OBJECTS = 1000
@@ -58,7 +58,7 @@ def s3(job: Job) -> Report:
 
 
 def _work(
-    directory: Path, one: Node, two: Node, run: int
+    directory: Path, one: LocalNode, two: LocalNode, run: int
 ) -> Iterable[tuple[str, Callable[[], object]]]:
     """Yield the name and function of each timed step, in order."""
     files = [directory / f"{way}-{run}" for way in ("s3", "native")]
@@ -91,22 +91,22 @@ def _small(path: Path) -> Path:
     return path
 
 
-def _address(node: Node) -> str:
-    while (running := Home(node.home).running()) is None:
+def _address(node: LocalNode) -> str:
+    while (running := Home(node.home).read_running_node()) is None:
         time.sleep(0.05)  # The node records its addresses shortly after it becomes reachable.
-    return ready_fields(running.ready)["gateway"]
+    return parse_ready_line(running.ready)["gateway"]
 
 
-def _curl(node: Node, path: str, *options: str | Path) -> None:
+def _curl(node: LocalNode, path: str, *options: str | Path) -> None:
     run_together([["curl", "-sSf", *map(str, options), f"http://{_address(node)}/{path}"]])
 
 
-def _command(node: Node, *words: str | Path) -> None:
+def _command(node: LocalNode, *words: str | Path) -> None:
     command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(node.home)]
     run_together([[*command, *map(str, words)]])
 
 
-def _each(node: Node, method: str, bodies: dict[str, bytes]) -> None:
+def _each(node: LocalNode, method: str, bodies: dict[str, bytes]) -> None:
     """Send one request per object from `CLIENTS` concurrent connections."""
     address, mine = _address(node), local()
 

@@ -14,7 +14,7 @@ from statistics import median
 from bench.nodes import Node, lone_node, two_nodes
 from bench.report import Figure, Job, Report
 from gossipcache import Cache
-from gossipcache.client.arguments import Ended
+from gossipcache.client.arguments import BatchResult
 from gossipcache.model.results import ExportResult, ImportResult
 
 FILES = 10_000
@@ -83,7 +83,8 @@ def _exported(node: Node, paths: list[Path], target: Path) -> None:
 
 
 def _all(
-    outcomes: Iterable[Ended[ImportResult]] | Iterable[Ended[ExportResult]], expected: int
+    outcomes: Iterable[BatchResult[ImportResult]] | Iterable[BatchResult[ExportResult]],
+    expected: int,
 ) -> None:
     seen = 0
     for ended in outcomes:

@@ -14,7 +14,7 @@ from functools import partial
 from threading import Thread
 
 from bench.report import Figure, Job, Report
-from gossipcache.testing import Node, cluster
+from gossipcache.testing import LocalNode, cluster
 
 NODES = 5
 WATCHERS = 50
@@ -50,7 +50,7 @@ def watchers(job: Job) -> Report:
 
 
 @contextmanager
-def _watching(nodes: Sequence[Node]) -> Iterator[list[int]]:
+def _watching(nodes: Sequence[LocalNode]) -> Iterator[list[int]]:
     """Start the watchers and yield the file descriptors of their stdout."""
     started: list[subprocess.Popen[bytes]] = []
     try:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 __all__ = ["AsyncCache", "Cache", "__version__", "open_node"]
 
-_HOMES = {
+_LAZY_IMPORTS = {
     "Cache": "gossipcache.client.cache",
     "AsyncCache": "gossipcache.client.async_cache",
     "open_node": "gossipcache.daemon.embedded",
@@ -28,8 +28,8 @@ def __dir__() -> list[str]:
 
 
 def __getattr__(name: str) -> object:
-    if name not in _HOMES:
+    if name not in _LAZY_IMPORTS:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
-    return getattr(import_module(_HOMES[name]), name)
+    return getattr(import_module(_LAZY_IMPORTS[name]), name)

@@ -8,9 +8,9 @@ from __future__ import annotations
 from pathlib import PurePath
 from typing import NamedTuple
 
-MAX_SMALL_BYTES = 2**20
+MAX_BATCHED_FILE_BYTES = 2**20
 """Files up to this size can travel together with others."""
-MAX_TOGETHER = 250
+MAX_BATCH_ENTRIES = 250
 """So many of them travel together."""
 
 
@@ -88,13 +88,13 @@ class ExportRequest(NamedTuple):
     timeout_s: float | None = None
     sync: bool = False
     """Whether to return only when the output would survive a power cut."""
-    for_folder: bool = False
+    requires_directory: bool = False
     """Whether the user wrote a slash behind the path. A file is then refused, as by `cp`."""
     times: bool = False
     """Whether files keep their modification times."""
 
     @property
-    def fetch(self) -> FetchRequest:
+    def fetch_request(self) -> FetchRequest:
         """The node's part of the export."""
         return FetchRequest(self.task, self.local, self.link, self.umask, self.timeout_s, self.sync)
 

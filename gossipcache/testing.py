@@ -16,19 +16,19 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from gossipcache.client.autostart import loading
+from gossipcache.client.autostart import freeze_gc_after_imports
 from gossipcache.client.cache import Cache
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.home.directory import Home
 from gossipcache.system.fork_safety import close_in_children, no_fork
 
-START_S = 60.0
+START_TIMEOUT_S = 60.0
 """How long a start may take on a busy machine."""
-MAX_LOG_BYTES = 2000
-REMOVE_TRIES = 100
+LOG_TAIL_BYTES = 2000
+CLEANUP_ATTEMPTS = 100
 
 
-class Node(Cache):
+class LocalNode(Cache):
     """The cache of a node in a process of its own. A test can kill this process."""
 
     def __init__(self, home: Path, flags: Mapping[str, object]) -> None:
@@ -39,7 +39,7 @@ class Node(Cache):
         """Calls what `Cache` does not have; see docs/control.md."""
         self._flags = dict(flags)
         self._process: subprocess.Popen[bytes] | None = None
-        self._lifeline: socket.socket | None = None
+        self._parent_socket: socket.socket | None = None
 
     def __reduce__(self) -> tuple[Callable[..., Cache], tuple[object, ...]]:
         return Cache, (self.home,)  # another process gets the cache, but not the node's process
@@ -47,15 +47,15 @@ class Node(Cache):
     def start(self) -> None:
         """Starts the node again after `kill`, with the same files, address and members."""
         self._spawn()
-        self._run()
-        self._await_ready()
+        self._send_flags()
+        self._wait_until_ready()
 
     def kill(self) -> None:
         """Ends the process at once, as a crash does."""
-        if self._process is not None and self._lifeline is not None:
+        if self._process is not None and self._parent_socket is not None:
             self._process.kill()
             self._process.wait()
-            self._lifeline.close()
+            self._parent_socket.close()
 
     def _spawn(self) -> None:
         """Starts the process, which loads all modules and then waits for `_run`."""
@@ -63,34 +63,36 @@ class Node(Cache):
         environment = {k: text for k, text in os.environ.items() if not k.startswith("GOSSIPCACHE")}
         command = [sys.executable, "-P", "-m", "gossipcache.testing", str(self.home)]
         with no_fork:
-            self._lifeline, theirs = socket.socketpair()
-            close_in_children(self._lifeline)
-            close_in_children(theirs)
-        with theirs, open(self.home / "node.log", "ab") as log:
+            self._parent_socket, child_socket = socket.socketpair()
+            close_in_children(self._parent_socket)
+            close_in_children(child_socket)
+        with child_socket, open(self.home / "node.log", "ab") as log:
             self._process = subprocess.Popen(
-                command, stdin=theirs.fileno(), stdout=log, stderr=log, env=environment
+                command, stdin=child_socket.fileno(), stdout=log, stderr=log, env=environment
             )
 
-    def _run(self, **flags: object) -> None:
-        assert self._lifeline is not None
-        self._lifeline.sendall(json.dumps(self._flags | flags).encode() + b"\n")
+    def _send_flags(self, **flags: object) -> None:
+        assert self._parent_socket is not None
+        self._parent_socket.sendall(json.dumps(self._flags | flags).encode() + b"\n")
 
-    def _await_ready(self) -> dict[str, Any]:
+    def _wait_until_ready(self) -> dict[str, Any]:
         process = self._process
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while True:
-            running = self._home.running()  # Written when all of the node has started.
+            running = self._home.read_running_node()  # Written when all of the node has started.
             if running is not None and process is not None and running.pid == process.pid:
                 with suppress(NodeUnreachable):
-                    return self.client.call("GET", "/v1/status", timeout_s=START_S)
+                    return self.client.call("GET", "/v1/status", timeout_s=START_TIMEOUT_S)
             if process is None or process.poll() is not None or time.monotonic() > deadline:
                 log = (self.home / "node.log").read_text(errors="replace")
-                raise NodeUnreachable(f"the node did not start: {log[-MAX_LOG_BYTES:]}")
+                raise NodeUnreachable(f"the node did not start: {log[-LOG_TAIL_BYTES:]}")
             time.sleep(0.01)
 
 
 @contextmanager
-def cluster(nodes: int = 2, settings: Mapping[str, object] | None = None) -> Iterator[list[Node]]:
+def cluster(
+    nodes: int = 2, settings: Mapping[str, object] | None = None
+) -> Iterator[list[LocalNode]]:
     """Starts real nodes on 127.0.0.1 that know each other, and gives the cache of each.
 
         with cluster(nodes=2) as (one, two):
@@ -102,48 +104,48 @@ def cluster(nodes: int = 2, settings: Mapping[str, object] | None = None) -> Ite
 
     The nodes and their files are gone after the block, and also if this process is killed in it.
     """
-    folder = Path(tempfile.mkdtemp(prefix="gossipcache-cluster-"))
-    started: list[Node] = []
+    directory = Path(tempfile.mkdtemp(prefix="gossipcache-cluster-"))
+    started: list[LocalNode] = []
     try:
         for number in range(nodes):
             # Without `min_free`, a test does not depend on how full the disk is.
             flags = {"name": f"node-{number + 1}", "store.min_free": "0", **(settings or {})}
-            started.append(Node(folder / f"node-{number + 1}", flags))
+            started.append(LocalNode(directory / f"node-{number + 1}", flags))
             started[-1]._spawn()
         first, *others = started
-        first._run(listen="127.0.0.1:0")
-        address = first._await_ready()["listen"]
+        first._send_flags(listen="127.0.0.1:0")
+        address = first._wait_until_ready()["listen"]
         for node in others:
             node._flags["join"] = [address]  # A node may be killed before it has saved its members.
-            node._run(listen="127.0.0.1:0")
+            node._send_flags(listen="127.0.0.1:0")
         for node in others:
-            node._await_ready()
+            node._wait_until_ready()
         for node in started:
-            query = {"expect": nodes, "timeout_s": START_S}
-            view = node.client.call("GET", "/v1/members", query=query, timeout_s=START_S)
-            _await_ring(node, sum("scheduler" in each["roles"] for each in view["members"]))
+            query = {"expect": nodes, "timeout_s": START_TIMEOUT_S}
+            view = node.client.call("GET", "/v1/members", query=query, timeout_s=START_TIMEOUT_S)
+            _wait_for_ring(node, sum("scheduler" in member["roles"] for member in view["members"]))
         yield started
     finally:
         for node in started:
             node.kill()
             node.close()
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
-def _await_ring(node: Node, schedulers: int) -> None:
+def _wait_for_ring(node: LocalNode, schedulers: int) -> None:
     """Waits until all schedulers keep records. Until then, the first node may be the only one that
     knows of an import."""
-    deadline = time.monotonic() + START_S
+    deadline = time.monotonic() + START_TIMEOUT_S
     while len(node.client.call("GET", "/v1/ring")["schedulers"]) < schedulers:
         if time.monotonic() > deadline:
             raise NodeUnreachable("the nodes did not agree on who keeps the records")
         time.sleep(0.02)
 
 
-def _end_with_test(home: Path) -> None:
+def _exit_with_parent(home: Path) -> None:
     """Ends the node if the test's process was killed, and removes the files of the cluster."""
     sys.stdin.read()  # until that process ends, and with it the other end of this socket
-    for _ in range(REMOVE_TRIES):
+    for _ in range(CLEANUP_ATTEMPTS):
         shutil.rmtree(home.parent, ignore_errors=True)  # Other nodes may still write there.
         if not home.parent.exists():
             break
@@ -151,12 +153,12 @@ def _end_with_test(home: Path) -> None:
 
 
 def _main() -> None:
-    with loading():
+    with freeze_gc_after_imports():
         from gossipcache.daemon.process import run_foreground  # no test needs this itself
 
     home = Path(sys.argv[1])
     flags = json.loads(sys.stdin.readline() or "{}")
-    threading.Thread(target=_end_with_test, args=(home,), daemon=True).start()
+    threading.Thread(target=_exit_with_parent, args=(home,), daemon=True).start()
     try:
         run_foreground(Home(home), flags)
     except GossipcacheError as error:

@@ -14,7 +14,7 @@ import pytest
 from gossipcache import Cache
 from gossipcache.errors import NodeUnreachable
 from gossipcache.home.directory import Home
-from gossipcache.testing import Node, cluster
+from gossipcache.testing import LocalNode, cluster
 from tests.e2e.cluster import wait_until
 from tests.fakes.served import served
 
@@ -78,8 +78,8 @@ def test_a_node_that_ends_at_the_last_step_of_its_start_is_told_with_its_cause(
     home = Home(tmp_path / "home")
     with served(home):  # It answers already, as a node does before its gateway has started.
         home.log_path.write_text("cannot read the tokens")
-        node = Node(home.path, {})
+        node = LocalNode(home.path, {})
         node._process = subprocess.Popen(["sleep", "0.1"])
         with pytest.raises(NodeUnreachable, match="did not start: cannot read the tokens"):
-            node._await_ready()
+            node._wait_until_ready()
         node.close()

@@ -9,21 +9,21 @@ from gossipcache import AsyncCache, Cache, open_node
 from gossipcache.errors import Conflict, TaskNotFound
 
 
-async def main(folder: Path) -> None:
+async def main(directory: Path) -> None:
     """Two nodes inside this program, one file, and a look through the other node's socket."""
-    (folder / "model.bin").write_bytes(b"weights " * 100_000)
+    (directory / "model.bin").write_bytes(b"weights " * 100_000)
 
     async with (
-        open_node(folder / "a", name="a", listen="127.0.0.1:0") as a,
-        open_node(folder / "b", name="b", join=(await address_of(a),)) as b,
+        open_node(directory / "a", name="a", listen="127.0.0.1:0") as a,
+        open_node(directory / "b", name="b", join=(await get_listen_address(a),)) as b,
     ):
-        imported = await a.import_file(folder / "model.bin", "model", "v1")
+        imported = await a.import_file(directory / "model.bin", "model", "v1")
         print("imported", imported.size, "bytes as", imported.digest)
 
-        found = await b.stat("model", "v1")
-        print("b sees it on", [holder.name for holder in found.holders])
+        status = await b.stat("model", "v1")
+        print("b sees it on", [holder.name for holder in status.holders])
 
-        exported = await b.export("model", folder / "copy.bin", "v1")
+        exported = await b.export("model", directory / "copy.bin", "v1")
         print("b fetched it from", exported.bytes_by_source)
         print("a range of it:", await b.read("model", "v1", offset=8, count=7))
 
@@ -39,13 +39,13 @@ async def main(folder: Path) -> None:
             print("gone everywhere")
 
 
-async def address_of(cache: AsyncCache) -> str:
+async def get_listen_address(cache: AsyncCache) -> str:
     """Where the cache's own node listens: another node joins there."""
     (member,) = await cache.members()
     return member.address
 
 
-def beside() -> None:
+def use_background_node() -> None:
     """The same verbs, synchronous, on a node that runs as a process of its own."""
     cache = Cache()  # starts a lone node if none runs
     name = cache.import_bytes(b"hello").cid

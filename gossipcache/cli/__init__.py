@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
-from gossipcache.client.api import ControlClient, naming, task_path
+from gossipcache.client.api import ControlClient, task_path, task_query_fields
 from gossipcache.errors import GossipcacheError, Interrupted, UsageError, normalize_error
-from gossipcache.home.directory import Home, home_of
+from gossipcache.home.directory import Home, resolve_home
 from gossipcache.model.units import (
     format_size,
     parse_duration,
@@ -57,7 +57,7 @@ class Shared:
     def home(self) -> Home:
         """The home folder: `--home`, `GOSSIPCACHE_HOME`, or this user's own."""
         if self._home is None:
-            self._home = home_of(self.home_path)
+            self._home = resolve_home(self.home_path)
         return self._home
 
     @contextmanager
@@ -68,7 +68,7 @@ class Shared:
             home.prepare()
             with lock(home):
                 # Another host may have claimed the default home while we waited for the lock.
-                self._home = home_of(self.home_path)
+                self._home = resolve_home(self.home_path)
                 if self._home.path == home.path:
                     home.check_host()
                     yield home
@@ -93,7 +93,7 @@ class Shared:
         cluster. Raises `NodeUnreachable`."""
         home = self.home
         client = ControlClient(home)
-        if client.is_listening() and not home.is_held_back():
+        if client.is_listening() and not home.has_lower_process_limits():
             return client
         from gossipcache.client.autostart import find_node  # not needed as a rule
 
@@ -326,7 +326,7 @@ def task_name(task: dict[str, Any]) -> str:
 def tell_if_absent(shared: Shared, client: ControlClient, task: TaskQuery) -> None:
     """Tells the user if the task has no content yet, since a tag may have been forgotten."""
     try:
-        client.call("GET", task_path(task.cid), query=naming(task))
+        client.call("GET", task_path(task.cid), query=task_query_fields(task))
     except GossipcacheError as error:
         shared.say(f"waiting for content: {error.message}. TRY: {error.hint}.")
 

@@ -76,7 +76,7 @@ def _machine() -> dict[str, Any]:
 def _settings(home: Home) -> object:
     try:
         settings = read_settings(home, {})
-        return [asdict(setting) | {"value": setting.plain} for setting in settings]
+        return [asdict(setting) | {"value": setting.json_value} for setting in settings]
     except GossipcacheError as error:
         return {"error": error.message}
 

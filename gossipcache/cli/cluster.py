@@ -30,7 +30,7 @@ from gossipcache.cli import (
 )
 from gossipcache.cli.node import check_may_restart, ended_node, start_and_save, task_names
 from gossipcache.client.api import ControlClient
-from gossipcache.client.autostart import await_listening, read_settings
+from gossipcache.client.autostart import read_settings, wait_until_listening
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -44,8 +44,8 @@ from gossipcache.home.directory import (
     SEED_BYTES,
     Home,
     RunningNode,
+    parse_ready_line,
     read_seed,
-    ready_fields,
     write_private,
 )
 from gossipcache.model.ids import Address, matches_node, parse_address
@@ -89,7 +89,7 @@ def members_command(shared: Shared, expect: int | None, timeout: float | None) -
         timeout = EXPECT_TIMEOUT_S
     if timeout is not None:
         deadline = time.monotonic() + timeout
-        await_listening(client, timeout)
+        wait_until_listening(client, timeout)
         timeout = max(SHORTEST_WAIT_S, deadline - time.monotonic())
     if expect is not None:
         query = {"expect": expect, "timeout_s": timeout}
@@ -131,7 +131,7 @@ def init_command(shared: Shared, listen: str | None, recovery_file: str | None) 
     from gossipcache.protocol.signing import Identity
 
     home = _own_home(shared, "cluster init")
-    if home.cluster() is not None:
+    if home.read_credentials() is not None:
         raise Conflict(
             f"the home {home.path} belongs to a cluster already",
             "run `gossipcache cluster invite` for another code",
@@ -141,7 +141,7 @@ def init_command(shared: Shared, listen: str | None, recovery_file: str | None) 
         raise Conflict(f"{recovery} exists already", "give another --recovery-file")
     check_may_restart(home)
     root_seed = os.urandom(SEED_BYTES)
-    credentials = new_cluster(root_seed, os.urandom(SEED_BYTES), Identity(home.node_seed()))
+    credentials = new_cluster(root_seed, os.urandom(SEED_BYTES), Identity(home.ensure_node_seed()))
     write_private(recovery, root_seed.hex().encode() + b"\n")
     try:
         ready = start_in_cluster(shared, credentials, [], listen)
@@ -256,7 +256,7 @@ def _tell_losses(shared: Shared, client: ControlClient, leaving: set[str]) -> bo
     lost: list[dict[str, Any]] = []
     deadline = time.monotonic() + LOOK_S
     with suppress(GossipcacheError):
-        for page in client.list_pages():
+        for page in client.iter_cluster_pages():
             for task in page["tasks"]:
                 gone = [
                     one
@@ -359,22 +359,30 @@ def join_command(shared: Shared, code: str, listen: str | None) -> None:
     for stdin. Tasks of this node come along. Exit 4 if no scheduler answers, 10 if it refuses.
     """
     from gossipcache.auth.invites import read_code
-    from gossipcache.client.enroll import admitted, is_covered, present_credentials
+    from gossipcache.client.enroll import (
+        can_keep_credentials,
+        read_credentials_for_invite,
+        request_admission,
+    )
     from gossipcache.protocol.signing import Identity
 
     invite = read_code(code_text(code))
     home = _own_home(shared, "join CODE")
-    present_credentials(home, invite)  # Raises `Conflict` if the home is in another cluster.
+    read_credentials_for_invite(
+        home, invite
+    )  # Raises `Conflict` if the home is in another cluster.
     check_may_restart(home)
-    credentials, seeds = admitted(home, invite)
-    present, node = home.cluster(), Identity(home.node_seed()).node_id
-    if present is not None and is_covered(credentials, present, node):
+    credentials, seeds = request_admission(home, invite)
+    present, node = home.read_credentials(), Identity(home.ensure_node_seed()).node_id
+    if present is not None and can_keep_credentials(credentials, present, node):
         credentials = present
     new = None if credentials is present else credentials
-    running = home.running() if new is None and listen is None and home.is_held() else None
+    running = (
+        home.read_running_node() if new is None and listen is None and home.is_locked() else None
+    )
     if running is not None and _sees_members(home, running, seeds):
         shared.say("this node is in the cluster already; run the command on other machines")
-        ready = ready_fields(running.ready)
+        ready = parse_ready_line(running.ready)
         view = ControlClient(home).call("GET", "/v1/members")
     else:
         ready = start_in_cluster(shared, new, seeds, listen)
@@ -396,7 +404,7 @@ def _own_home(shared: Shared, command: str) -> Home:
     and `HomeInUse` if another host runs a node on the home.
     """
     home = shared.home
-    if home.is_default and not home.is_held() and not home.cluster_path.exists():
+    if home.is_default and not home.is_locked() and not home.cluster_path.exists():
         client = ControlClient(home)
         if client.is_listening() and client.is_to_machine:
             raise NotPermitted(
@@ -405,13 +413,13 @@ def _own_home(shared: Shared, command: str) -> Home:
                 "as its administrator see docs/machine.md; for a node of your own run `gossipcache"
                 f" --home DIR {command}`",
             )
-    return click.get_current_context().with_resource(shared.lock_home(Home.entering_cluster))
+    return click.get_current_context().with_resource(shared.lock_home(Home.lock_enrollment))
 
 
 def _sees_members(home: Home, running: RunningNode, seeds: list[str]) -> bool:
     """Whether the node on `home` sees other members, or is the only one: `seeds` are the members
     that a scheduler has named."""
-    is_only_one = seeds == [ready_fields(running.ready)["listen"]]
+    is_only_one = seeds == [parse_ready_line(running.ready)["listen"]]
     return is_only_one or _alive(ControlClient(home).call("GET", "/v1/members")) > 1
 
 
@@ -441,7 +449,7 @@ def start_in_cluster(
 
     Without an address in the configuration, the node listens on all addresses, unless all nodes to
     join are on this machine."""
-    home, present = shared.home, shared.home.cluster()
+    home, present = shared.home, shared.home.read_credentials()
     usual: Address | None = None
     """Set if this function chooses the address."""
     settings = read_settings(home, {})
@@ -454,10 +462,10 @@ def start_in_cluster(
         # Neighbours on loopback joined without a cluster, so they are not in the new one.
         remote = [str(seed) for seed in settings["join"] if not seed.is_loopback]
         changes["join"], flags["join"] = remote or None, ",".join(seeds or remote)
-    with ended_node(shared), home.starting():
+    with ended_node(shared), home.lock_startup():
         try:
             if credentials is not None:
-                home.write_cluster(credentials)
+                home.write_credentials(credentials)
             home.write_seeds(seeds)
             try:
                 ready = start_and_save(shared, flags | {"listen": listen}, changes)
@@ -467,10 +475,10 @@ def start_in_cluster(
                 any_port: dict[str, object] = {"listen": str(replace(usual, port=0))}
                 ready = start_and_save(shared, flags | any_port, changes | any_port)
         except (GossipcacheError, OSError):
-            if present is None and not home.is_held():  # A slow start may still succeed.
+            if present is None and not home.is_locked():  # A slow start may still succeed.
                 home.cluster_path.unlink(missing_ok=True)
             raise
-    words = ready_fields(ready)
+    words = parse_ready_line(ready)
     port = words["listen"].rpartition(":")[2]
     if usual is not None and port != str(DEFAULT_PORT):
         shared.say(

@@ -13,7 +13,7 @@ import click
 
 from gossipcache.cli import Shared, example, pass_shared, shared_options, table
 from gossipcache.client.api import ControlClient
-from gossipcache.client.autostart import LIVE_KEYS, fetch_running_settings, read_settings
+from gossipcache.client.autostart import LIVE_SETTINGS, fetch_running_settings, read_settings
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TimedOut
 from gossipcache.home.config_file import read_config_text, update_config
 from gossipcache.home.directory import Home, absolute_path
@@ -64,9 +64,9 @@ def get_command(shared: Shared, key: str) -> None:
     another value.
     """
     setting = read_settings(shared.home, {}).lookup(key)
-    shared.show(_to_row(setting), lambda: [_format_value(setting.plain)])
-    current = fetch_running_settings(shared.home).get(key, setting.plain)
-    if current != setting.plain:
+    shared.show(_to_row(setting), lambda: [_format_value(setting.json_value)])
+    current = fetch_running_settings(shared.home).get(key, setting.json_value)
+    if current != setting.json_value:
         shared.say(f"the running node uses another value: {_format_value(current) or 'none'}")
 
 
@@ -112,11 +112,11 @@ def _change_setting(shared: Shared, key: str, value: str | None) -> None:
     needs_restart = not _apply_setting(home, setting)
     shared.show(
         _to_row(setting) | {"restart_needed": needs_restart},
-        lambda: [f"{key} = {_format_value(setting.plain) or 'none'} ({setting.origin})"],
+        lambda: [f"{key} = {_format_value(setting.json_value) or 'none'} ({setting.origin})"],
     )
     client = ControlClient(home)
     if needs_restart:
-        running = home.running()
+        running = home.read_running_node()
         if running is not None and running.mode in ("foreground", "embedded"):
             shared.say(f"restart process {running.pid} to apply this; its flags take precedence")
         else:
@@ -144,15 +144,15 @@ def _check_still_starts(home: Home, old_text: str, new_text: str) -> None:
 
 def _apply_setting(home: Home, setting: Setting) -> bool:
     """Apply `setting` to the running node, if there is one. Return False if it needs a restart."""
-    if not home.is_held():
+    if not home.is_locked():
         return True
-    if setting.key in LIVE_KEYS:
-        body = {LIVE_KEYS[setting.key]: setting.value or 0}
+    if setting.key in LIVE_SETTINGS:
+        body = {LIVE_SETTINGS[setting.key]: setting.value or 0}
         with suppress(NodeUnreachable, TimedOut):
             ControlClient(home).call("PUT", "/v1/limits", body=body, timeout_s=APPLY_TIMEOUT_S)
             return True
     current = fetch_running_settings(home)
-    return setting.key in current and current[setting.key] == setting.plain
+    return setting.key in current and current[setting.key] == setting.json_value
 
 
 def warn_if_overridden(shared: Shared, keys: Iterable[str]) -> None:
@@ -166,7 +166,7 @@ def warn_if_overridden(shared: Shared, keys: Iterable[str]) -> None:
 
 
 def _to_row(setting: Setting) -> dict[str, Any]:
-    return asdict(setting) | {"value": setting.plain}
+    return asdict(setting) | {"value": setting.json_value}
 
 
 def _format_value(value: Any) -> str:

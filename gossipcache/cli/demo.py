@@ -19,7 +19,7 @@ from gossipcache.model.units import format_size
 
 if TYPE_CHECKING:
     from gossipcache.model.results import Progress
-    from gossipcache.testing import Node
+    from gossipcache.testing import LocalNode
 
 WRITE_BYTES = 1024 * 1024
 CID = "demo"
@@ -48,7 +48,10 @@ def demo_command(shared: Shared, size: int) -> None:
 
 
 def _run(
-    nodes: list[Node], size: int, say: Callable[[str], None], progress: Callable[[Progress], None]
+    nodes: list[LocalNode],
+    size: int,
+    say: Callable[[str], None],
+    progress: Callable[[Progress], None],
 ) -> dict[str, Any]:
     """Imports `size` random bytes with two copies, kills the importing node with SIGKILL, exports
     the bytes on a node that has no copy, and compares. Raises `IntegrityError` if they differ."""
@@ -92,7 +95,7 @@ def _run(
     }
 
 
-def _tag_for(node: Node, importer: str, replica: str, exporter: str) -> str:
+def _tag_for(node: LocalNode, importer: str, replica: str, exporter: str) -> str:
     """A tag whose record `importer` owns, and whose second copy goes to `replica`. These are the
     ids of the nodes.
 

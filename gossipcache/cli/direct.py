@@ -139,7 +139,7 @@ def get_command(
     used or has expired, 4 if the sender cannot be reached, 5 if it stops responding, 8 if the
     output exists, 10 if another receiver is using the code.
     """
-    from gossipcache.client.exports import is_stdout, open_stream, own_umask
+    from gossipcache.client.exports import get_umask, is_stdout, open_output_stream
     from gossipcache.direct.receiver import Pipe, take, take_stream
     from gossipcache.direct.rendezvous import call, wait
     from gossipcache.transfer.files.atomic_write import OutputOptions
@@ -151,8 +151,8 @@ def get_command(
         )
     if merge and output is None:
         raise UsageError("cannot merge: no directory is named", "add -O PATH")
-    options = OutputOptions(umask=own_umask(), overwrite=overwrite, times=times)
-    stream = None if output is None else open_stream(output, overwrite=overwrite)
+    options = OutputOptions(umask=get_umask(), overwrite=overwrite, times=times)
+    stream = None if output is None else open_output_stream(output, overwrite=overwrite)
     with ProgressBar("get", enabled=shared.shows_progress, say=shared.say) as bar:
         session = partial(take, output=output, options=options, progress=bar, merge=merge)
         if output is not None and stream is not None:

@@ -137,13 +137,13 @@ def _home(home: Home) -> str:
 
 
 def _settings(home: Home) -> str:
-    cluster = home.cluster()
+    cluster = home.read_credentials()
     check_exposure(read_settings(home, {}), in_cluster=cluster is not None)
     return f"cluster {cluster.cluster_id.hex()}" if cluster else "no cluster: loopback only"
 
 
 def _key(home: Home) -> str:
-    home.node_seed()
+    home.ensure_node_seed()
     return f"{home.key_path}, mode 0600"
 
 
@@ -281,7 +281,7 @@ def _round_trip(client: ControlClient) -> str:
     imported = client.upload("/v1/tasks", query=wanted, parts=[sample])
     try:
         limits: dict[str, object] = {"timeout_s": TRIP_TIMEOUT_S}
-        if b"".join(client.content(task_path(cid, "content"), query=limits)) != sample:
+        if b"".join(client.stream_content(task_path(cid, "content"), query=limits)) != sample:
             raise IntegrityError("the cache gave back other bytes", "run `gossipcache verify`")
     finally:
         client.call("DELETE", task_path(cid), timeout_s=TRIP_TIMEOUT_S)

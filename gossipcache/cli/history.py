@@ -65,7 +65,7 @@ def watch_command(shared: Shared, task: TaskQuery, command: str | None, no_start
     after = 0
     with suppress(KeyboardInterrupt):  # That is how users end it.
         while True:
-            found = client.await_version(task, after)
+            found = client.wait_for_version(task, after)
             after = found["version"]
             told = {"cid": task.cid, "tag": task.tag, **found}
             shared.show(told, partial(map, _line, [told]))

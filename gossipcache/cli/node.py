@@ -30,7 +30,7 @@ from gossipcache.errors import (
     from_code,
     normalize_error,
 )
-from gossipcache.home.directory import MACHINE_SOCKET, Home, absolute_path, ready_fields
+from gossipcache.home.directory import SYSTEM_SOCKET, Home, absolute_path, parse_ready_line
 from gossipcache.model.units import counted, format_size
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -112,17 +112,17 @@ def run_command(shared: Shared, /, invite: str | None, **flags: object) -> None:
 
     Flags apply to this run only, and are not saved in config.toml.
     """
-    from gossipcache.client.autostart import loading
+    from gossipcache.client.autostart import freeze_gc_after_imports
 
-    with loading():
+    with freeze_gc_after_imports():
         from gossipcache.daemon.process import run_foreground
 
     wanted = _by_key(flags)
     if invite is not None:
         from gossipcache.auth.invites import read_code
-        from gossipcache.client.enroll import join_first
+        from gossipcache.client.enroll import join_before_start
 
-        seeds = join_first(shared.home, read_code(code_text(invite)))
+        seeds = join_before_start(shared.home, read_code(code_text(invite)))
         wanted["join"] = (*seeds, *cast("tuple[str, ...]", wanted.get("join", ())))
     run_foreground(shared.home, wanted)
 
@@ -165,19 +165,19 @@ def restart_command(shared: Shared, /, **flags: object) -> None:
 def ended_node(shared: Shared) -> Iterator[None]:
     """Ends the node on `home` for a block that starts it in another way. If the block fails, the
     node comes back as it was."""
-    from gossipcache.client.autostart import start_background
+    from gossipcache.client.autostart import start_background_node
 
     home = shared.home
     check_may_restart(home)
-    before = home.running() if home.is_held() else None
-    if home.is_held():
+    before = home.read_running_node() if home.is_locked() else None
+    if home.is_locked():
         end_node(home)
     try:
         yield
     except (GossipcacheError, OSError):  # as for a wrong --listen or a full disk
-        if before is not None and before.mode == "background" and not home.is_held():
+        if before is not None and before.mode == "background" and not home.is_locked():
             try:
-                start_background(home, "background", {})
+                start_background_node(home, "background", {})
             except (GossipcacheError, OSError):  # The first error says what is wrong.
                 shared.say(
                     "warning: the node is now stopped, because it cannot start with the settings"
@@ -188,8 +188,8 @@ def ended_node(shared: Shared) -> Iterator[None]:
 
 def check_may_restart(home: Home) -> None:
     """Raise `HomeInUse` if a terminal, a service, a program or another host runs the node."""
-    home.check_may_end()
-    running = home.running() if home.is_held() else None
+    home.check_node_can_be_stopped()
+    running = home.read_running_node() if home.is_locked() else None
     if running is not None and running.mode == "foreground":
         raise HomeInUse(
             f"process {running.pid} runs a node on {home.path} in the foreground",
@@ -202,12 +202,12 @@ def start_and_save(shared: Shared, flags: dict[str, object], changes: dict[str, 
 
     Nothing is written if the start fails, so that a bad flag cannot break later starts.
     """
-    from gossipcache.client.autostart import start_background
+    from gossipcache.client.autostart import start_background_node
 
     try:
-        ready = start_background(shared.home, "background", flags)
+        ready = start_background_node(shared.home, "background", flags)
     except (TimedOut, KeyboardInterrupt):
-        if shared.home.is_held():  # We have stopped waiting, but the node is still coming up.
+        if shared.home.is_locked():  # We have stopped waiting, but the node is still coming up.
             _save_settings(shared, changes)
         raise
     _save_settings(shared, changes)
@@ -230,23 +230,23 @@ def _save_settings(shared: Shared, changes: dict[str, object]) -> None:
 
 
 def _start(shared: Shared, wanted: dict[str, object]) -> None:
-    from gossipcache.client.autostart import read_settings, running_with
+    from gossipcache.client.autostart import find_matching_node, read_settings
 
     changes = dict(wanted)
     seeds = changes.pop("join", None)
     if changes.pop("forget_members", False) and seeds is None:
         wanted, changes = wanted | {"join": ""}, changes | {"join": None}
     read_settings(shared.home, wanted)  # Reject an invalid flag before we create the home.
-    with shared.lock_home(Home.starting) as home:  # Another command may start it concurrently.
+    with shared.lock_home(Home.lock_startup) as home:  # Another command may start it concurrently.
         settings = read_settings(home, wanted)
         if settings.warning:
             shared.say(settings.warning)
-        is_newcomer = bool(wanted.get("join")) and not home.knows_members()
-        running = running_with(home, settings)
+        is_newcomer = bool(wanted.get("join")) and not home.has_saved_members()
+        running = find_matching_node(home, settings)
         if running is not None:
             _save_settings(shared, changes)
         ready = running or start_and_save(shared, wanted, changes)
-    shared.show(ready_fields(ready), lambda: [ready])
+    shared.show(parse_ready_line(ready), lambda: [ready])
     problems = ControlClient(home).call("GET", "/v1/members", timeout_s=5.0)["problems"]
     # A seed that is down may come back, but one that rejects us would fail every later start.
     is_rejected = any(each["code"] not in (NodeUnreachable.code, "renamed") for each in problems)
@@ -269,7 +269,7 @@ def stop_command(shared: Shared) -> None:
     `gossipcache node drain` to give them away first.
     """
     home, client = shared.home, ControlClient(shared.home)
-    was_running, only_here = home.is_held(), None
+    was_running, only_here = home.is_locked(), None
     if was_running:
         only_here = end_node(home, look=True)
     elif client.is_listening() and client.is_to_machine:
@@ -325,7 +325,7 @@ def drain_command(shared: Shared) -> None:
     The last scheduler refuses with exit code 10 while other members depend on it.
     """
     home = shared.home
-    home.check_may_end()
+    home.check_node_can_be_stopped()
     with ProgressBar("draining", enabled=shared.shows_progress, say=shared.say) as bar:
         result = ControlClient(home).run("/v1/drain", body={}, on_progress=bar)
     _await_end(home)
@@ -342,19 +342,19 @@ def _drain_lines(result: dict[str, Any]) -> list[str]:
 @pass_shared
 def status_command(shared: Shared) -> None:
     """Show how the node is, and why this one answers: exit 0 if it serves, 4 if not."""
-    from gossipcache.client.arguments import outputs_of
-    from gossipcache.client.checkout_cache import KeptOutputs
+    from gossipcache.client.arguments import find_checkout_root
+    from gossipcache.client.checkout_cache import CheckoutCache
 
     client = ControlClient(shared.home)
     try:
         status = client.call("GET", "/v1/status", timeout_s=5.0)
     except NodeUnreachable as error:
-        from gossipcache.client.autostart import why_not_machine
+        from gossipcache.client.autostart import explain_system_node_access
 
-        message = f"{error.message}{why_not_machine(client.home)}"
+        message = f"{error.message}{explain_system_node_access(client.home)}"
         raise NodeUnreachable(message, error.hint) from error
     status |= _answering(client)
-    outputs = KeptOutputs(outputs_of(shared.home))
+    outputs = CheckoutCache(find_checkout_root(shared.home))
     sizes = [output.size_bytes for output in outputs.scan() if output.is_complete]
     status |= {
         "outputs": len(sizes),
@@ -375,7 +375,7 @@ def logs_command(shared: Shared, lines: int, follow: bool) -> None:
     A node in the foreground logs to its terminal, and a service to the log of the system.
     """
     home = shared.home
-    running = home.running() if home.is_held() else None
+    running = home.read_running_node() if home.is_locked() else None
     if running is not None and running.mode == "foreground":
         message = f"process {running.pid} runs in the foreground, and logs there"
         raise GossipcacheError(message, "look at its terminal, or use journalctl for a service")
@@ -392,7 +392,7 @@ def _answering(client: ControlClient) -> dict[str, str]:
     home = client.home
     if client.is_to_machine:
         return {
-            "control": str(MACHINE_SOCKET),
+            "control": str(SYSTEM_SOCKET),
             "chosen": "machine",
             "reason": "it serves all users of this machine, and you run no node of your own",
         }
@@ -410,12 +410,12 @@ def _by_key(flags: dict[str, object]) -> dict[str, object]:
 def end_node(home: Home, *, look: bool = False) -> dict[str, Any] | None:
     """Ends the node on `home` in order. With `look` returns which tasks no other node has, if the
     node can tell. Raises `HomeInUse` if it runs inside a program."""
-    from gossipcache.client.autostart import comes_up
+    from gossipcache.client.autostart import wait_for_starting_node
 
-    home.check_may_end()
+    home.check_node_can_be_stopped()
     answer: dict[str, Any] = {}
     client = ControlClient(Home(home.path))  # never the node of the machine
-    comes_up(client)  # A node that is just starting would be killed below.
+    wait_for_starting_node(client)  # A node that is just starting would be killed below.
     try:
         body = {"look": look}
         answer = client.call("POST", "/v1/stop", body=body, timeout_s=END_WITHIN_S)
@@ -427,10 +427,10 @@ def end_node(home: Home, *, look: bool = False) -> dict[str, Any] | None:
 
 def _await_end(home: Home) -> None:
     """Waits until a stopping node has ended. Kills a node that hangs."""
-    if home.wait_free(END_WITHIN_S):
+    if home.wait_until_unlocked(END_WITHIN_S):
         return
     _signal(home, signal.SIGKILL)
-    if not home.wait_free(KILL_WITHIN_S):
+    if not home.wait_until_unlocked(KILL_WITHIN_S):
         raise GossipcacheError(
             f"the node on {home.path} was killed and does not end",
             "its disk may hang: see the log of the system",
@@ -439,11 +439,11 @@ def _await_end(home: Home) -> None:
 
 def _signal(home: Home, number: signal.Signals) -> None:
     """Signal the node on `home`. Raise `HomeInUse` if its pid may mean another process here."""
-    holder = home.find_holder()
+    holder = home.find_lock_holder()
     if holder is not None and holder.is_alive_here():
         with suppress(ProcessLookupError):
             os.kill(holder.pid, number)
-    elif not home.wait_free(KILL_WITHIN_S):
+    elif not home.wait_until_unlocked(KILL_WITHIN_S):
         raise HomeInUse(
             f"cannot stop the node on {home.path}: its process is not visible from here",
             "stop it on the host or in the container that started it",

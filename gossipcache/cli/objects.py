@@ -38,10 +38,10 @@ from gossipcache.cli import (
     tell,
     tell_error,
 )
-from gossipcache.client.api import ControlClient, fields_of, naming, task_path
-from gossipcache.client.exports import export, is_stdout, own_umask
-from gossipcache.client.http import Piped
-from gossipcache.client.sources import Source, check_stdin_position
+from gossipcache.client.api import ControlClient, request_fields, task_path, task_query_fields
+from gossipcache.client.exports import export, get_umask, is_stdout
+from gossipcache.client.http import PipeChunk
+from gossipcache.client.sources import ImportSource, check_stdin_position
 from gossipcache.errors import (
     GossipcacheError,
     Interrupted,
@@ -53,7 +53,7 @@ from gossipcache.errors import (
 from gossipcache.home.directory import absolute_path
 from gossipcache.model.ids import checked_name
 from gossipcache.model.units import counted, format_size, format_utc
-from gossipcache.requests import MAX_SMALL_BYTES, ExportRequest, ImportRequest, TaskQuery
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, ImportRequest, TaskQuery
 
 STDIN_BYTES = 1024 * 1024
 PAUSE_MS = 500
@@ -124,7 +124,7 @@ def import_command(
     if paths == ("-",):
         check_stdin_position()
     elif len(paths) == 1:
-        Source.at(absolute_path(paths[0]))  # A wrong path needs no node.
+        ImportSource.from_path(absolute_path(paths[0]))  # A wrong path needs no node.
     client = shared.client(may_start=not no_start)
     if len(paths) > 1:
         _import_several(shared, client, paths, wanted)
@@ -133,7 +133,7 @@ def import_command(
     with ProgressBar("import", enabled=shared.shows_progress, say=shared.say) as bar:
         if source == "-":
             parts = _stdin_parts(bar)
-            query = fields_of(wanted)
+            query = request_fields(wanted)
             result = client.upload("/v1/tasks", query=query, parts=parts, on_progress=bar)
         else:
             named = wanted._replace(path=PurePath(absolute_path(source)))
@@ -159,7 +159,7 @@ def stat_command(
     The node connects to the first eight holders. In JSON, `reachable` says whether a holder
     answered; the text says "cannot be reached" if it did not.
     """
-    query = naming(task) | {"local": local, "timeout_s": timeout}
+    query = task_query_fields(task) | {"local": local, "timeout_s": timeout}
     client = shared.client(may_start=not no_start)
     found = client.call("GET", task_path(task.cid), query=query, timeout_s=timeout or None)
     if local and not found["local"]["complete"]:
@@ -222,9 +222,9 @@ def export_command(
             "leave out one of the two",
         )
     client = shared.client(may_start=not no_start)
-    for_folder, umask = target.endswith("/"), own_umask()
+    for_folder, umask = target.endswith("/"), get_umask()
     path = PurePath(target if target == "-" else absolute_path(target))  # `./-` is a file.
-    wanted = ExportRequest(task, path, for_folder=for_folder, umask=umask, **options)
+    wanted = ExportRequest(task, path, requires_directory=for_folder, umask=umask, **options)
     with ProgressBar("export", enabled=shared.shows_progress, say=shared.say) as bar:
         result = export(client, wanted, bar)
     for warning in result["warnings"]:
@@ -262,17 +262,17 @@ def delete_command(
 
     On a terminal the command asks first if another node published the task.
     """
-    from gossipcache.client.arguments import outputs_of
-    from gossipcache.client.checkout_cache import KeptOutputs
+    from gossipcache.client.arguments import find_checkout_root
+    from gossipcache.client.checkout_cache import CheckoutCache
 
-    query = naming(task) | {"local": local, "force": force, "timeout_s": timeout}
+    query = task_query_fields(task) | {"local": local, "force": force, "timeout_s": timeout}
     client = shared.client(may_start=not no_start)
     if not (yes or local) and sys.stdin.isatty():
         _ask_about_others(client, task)
     name = task_name({"cid": task.cid, "tag": task.tag})
     wait_s = timeout + timeout if timeout else None
     result = client.call("DELETE", task_path(task.cid), query=query, timeout_s=wait_s)
-    KeptOutputs(outputs_of(shared.home)).remove_task(task)
+    CheckoutCache(find_checkout_root(shared.home)).remove_task(task)
     shared.show(result, lambda: _delete_lines(name, result["copies"], local=local))
     if pending := [copy for copy in result["copies"] if not copy["dropped"]]:
         nodes = "; ".join(f"{_node(copy)}: {copy['cause']}" for copy in pending)
@@ -368,7 +368,7 @@ def _batches(paths: tuple[str, ...]) -> Iterator[list[str]]:
     alone, so that the user sees the progress."""
     batch: list[str] = []
     for path in paths:
-        is_small = os.path.isfile(path) and os.path.getsize(path) <= MAX_SMALL_BYTES
+        is_small = os.path.isfile(path) and os.path.getsize(path) <= MAX_BATCHED_FILE_BYTES
         if batch and (not is_small or len(batch) == MAX_BATCH):
             yield batch
             batch = []
@@ -423,7 +423,7 @@ def _tell_longer_life(shared: Shared, expires_at: int | None, asked: float) -> N
         )
 
 
-def _stdin_parts(bar: ProgressBar) -> Iterator[bytes | Piped]:
+def _stdin_parts(bar: ProgressBar) -> Iterator[bytes | PipeChunk]:
     """What comes from stdin. During a pause, empty parts let the sender look whether the node has
     ended the import."""
     done = 0
@@ -439,7 +439,7 @@ def _stdin_parts(bar: ProgressBar) -> Iterator[bytes | Piped]:
                 yield b""
                 continue
             part = _piped() if is_pipe else os.read(0, STDIN_BYTES)
-            size = part.size_bytes if isinstance(part, Piped) else len(part)
+            size = part.size_bytes if isinstance(part, PipeChunk) else len(part)
             if not size:
                 return
             yield part
@@ -451,10 +451,10 @@ def _stdin_parts(bar: ProgressBar) -> Iterator[bytes | Piped]:
         ) from error
 
 
-def _piped() -> Piped:
+def _piped() -> PipeChunk:
     """The bytes that wait in the pipe on stdin: none once all writers have closed the pipe."""
     size_bytes = fcntl.ioctl(0, termios.FIONREAD, bytes(4))
-    return Piped(0, int.from_bytes(size_bytes, sys.byteorder))
+    return PipeChunk(0, int.from_bytes(size_bytes, sys.byteorder))
 
 
 def _import_line(path: str, result: dict[str, Any]) -> list[str]:

@@ -19,7 +19,7 @@ from gossipcache.cli import (
     task_name,
     tell_if_absent,
 )
-from gossipcache.client.api import naming, task_path
+from gossipcache.client.api import task_path, task_query_fields
 from gossipcache.errors import PartialFailure, UsageError
 from gossipcache.model.units import counted
 from gossipcache.requests import TaskQuery
@@ -54,7 +54,7 @@ def push_command(
         raise UsageError(
             "no node is named", "add --to all, --to NODE or --to zone=Z; see `gossipcache members`"
         )
-    wanted = naming(task) | {"to": chosen, "no_wait": no_wait, "timeout_s": timeout}
+    wanted = task_query_fields(task) | {"to": chosen, "no_wait": no_wait, "timeout_s": timeout}
     with ProgressBar("copying", enabled=shared.shows_progress, say=shared.say) as bar:
         result = shared.client().run(task_path(task.cid, "push"), body=wanted, on_progress=bar)
     shared.show(result, lambda: map(_push_line, result["copies"]))

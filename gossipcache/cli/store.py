@@ -18,7 +18,7 @@ from gossipcache.cli import (
     task_argument,
     task_name,
 )
-from gossipcache.client.api import naming, task_path
+from gossipcache.client.api import task_path, task_query_fields
 from gossipcache.errors import IntegrityError, NotPermitted, PartialFailure, from_code
 from gossipcache.model.units import counted, format_age, format_size, format_utc
 from gossipcache.requests import TaskQuery
@@ -90,11 +90,14 @@ def gc_command(shared: Shared, dry_run: bool) -> None:
     Also removes your outputs of `Cache.get` whose content is no longer in the store, even if a
     program is using them. On a system-wide node, users other than root can do only this (exit 10).
     """
-    from gossipcache.client.arguments import outputs_of
-    from gossipcache.client.checkout_cache import KeptOutputs, look_up_tasks
+    from gossipcache.client.arguments import find_checkout_root
+    from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
 
     client, verb = shared.client(), "would remove" if dry_run else "removed"
-    outputs, look_up = KeptOutputs(outputs_of(shared.home)), partial(look_up_tasks, client)
+    outputs, look_up = (
+        CheckoutCache(find_checkout_root(shared.home)),
+        partial(look_up_tasks, client),
+    )
 
     def remove_outputs() -> tuple[dict[str, int], str]:
         sizes = [output.size_bytes for output in outputs.remove_orphans(look_up, dry_run=dry_run)]
@@ -148,7 +151,7 @@ def verify_command(shared: Shared, task: TaskQuery | None) -> None:
 
 
 def _set_pin(shared: Shared, method: str, task: TaskQuery) -> None:
-    result = shared.client().call(method, task_path(task.cid, "pin"), query=naming(task))
+    result = shared.client().call(method, task_path(task.cid, "pin"), query=task_query_fields(task))
     state = "pinned" if result["pinned"] else "not pinned"
     shared.show(result, lambda: [f"{result['cid']}: {state}"])
 

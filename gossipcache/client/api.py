@@ -17,8 +17,15 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote, urlencode
 
-from gossipcache.client.http import CONTINUE, Answer, Connection, Connections, NoHttp, NotServed
-from gossipcache.client.sources import Source, attributes
+from gossipcache.client.http import (
+    CONTINUE,
+    ConnectionPool,
+    HttpConnection,
+    HttpResponse,
+    MalformedResponse,
+    StaleConnection,
+)
+from gossipcache.client.sources import ImportSource, file_attribute_fields
 from gossipcache.errors import (
     Busy,
     GossipcacheError,
@@ -37,19 +44,19 @@ if TYPE_CHECKING:
     from gossipcache.client.http import Part
 
 Fields = Mapping[str, object]
-OnProgress = Callable[[dict[str, Any]], None]
+RawProgressCallback = Callable[[dict[str, Any]], None]
 
 JSON_TYPE = "application/json"
 NDJSON_TYPE = "application/x-ndjson"
-OCTETS_TYPE = "application/octet-stream"
+OCTET_STREAM_TYPE = "application/octet-stream"
 FRAMED_TYPE = "application/vnd.gossipcache.framed"
-SLACK_S = 5.0
+RESPONSE_GRACE_S = 5.0
 """The client waits this much longer for an answer than the node's own time limit."""
-AWAIT_S = 30.0
+LONG_POLL_TIMEOUT_S = 30.0
 """How long one request waits for a later version."""
-CALL_AGAIN_S = 0.5
-COPY_BYTES = 1024 * 1024
-ATTEMPTS = 10
+RECONNECT_DELAY_S = 0.5
+COPY_BUFFER_BYTES = 1024 * 1024
+MAX_SEND_ATTEMPTS = 10
 """How many times a request is sent if the node closes the connection without reading it."""
 
 
@@ -57,47 +64,47 @@ class ControlClient:
     """Calls the node that runs on `home`, or the node of the machine (`Connection.connect`).
     Several threads may use it."""
 
-    def __init__(self, home: Home, connections: Connections | None = None) -> None:
+    def __init__(self, home: Home, pool: ConnectionPool | None = None) -> None:
         """`connections` can be shared with other clients of this home."""
         self.home = home
-        self._connections = connections if connections is not None else Connections(home)
-        self._busy: list[Connection] = []
+        self._pool = pool if pool is not None else ConnectionPool(home)
+        self._active: list[HttpConnection] = []
         self.is_aborted = False
-        self.is_to_machine = False
+        self.uses_system_node = False
         """Whether the last call went to the node of the machine, since the user has named no home
         and no node runs on the user's own one."""
 
     def abort(self) -> None:
         """Ends the calls of other threads. These and all later calls raise `NodeUnreachable`."""
         self.is_aborted = True
-        for connection in list(self._busy):
+        for connection in list(self._active):
             connection.shut_down()
 
     def is_listening(self) -> bool:
         """Whether a node listens on the home's socket; the next call uses the same connection."""
         if self.is_connected():
             return True
-        connection = Connection(self.home)
+        connection = HttpConnection(self.home)
         try:
-            connection.connect(SLACK_S)
+            connection.connect(RESPONSE_GRACE_S)
         except OSError:
             connection.close()
             return False
-        self.is_to_machine = connection.is_to_machine
-        self._connections.keep(connection)
+        self.uses_system_node = connection.is_to_machine
+        self._pool.release(connection)
         return True
 
     def is_connected(self) -> bool:
         """Whether a connection from an earlier call is still good. Never blocks."""
-        connection = self._connections.take()
+        connection = self._pool.acquire()
         if connection is None:
             return False
-        self._connections.keep(connection)
+        self._pool.release(connection)
         return True
 
     def close(self) -> None:
         """Closes idle connections."""
-        self._connections.close()
+        self._pool.close()
 
     def call(
         self,
@@ -110,20 +117,20 @@ class ControlClient:
     ) -> dict[str, Any]:
         """Sends one request and returns its JSON answer. `timeout_s`: the node's own limit, None
         for none."""
-        with closing(self._send(method, path, query, body, timeout_s=timeout_s)) as reply:
-            return _json(reply.read())
+        with closing(self._send(method, path, query, body, timeout_s=timeout_s)) as response:
+            return _parse_json_object(response.read())
 
     def list_cluster(self, prefix: str) -> dict[str, Any]:
         """The `tasks` of the whole cluster whose cid begins with `prefix`, and the schedulers that
         were `silent`."""
         tasks: list[dict[str, Any]] = []
         silent: dict[str, dict[str, Any]] = {}
-        for page in self.list_pages(prefix):
+        for page in self.iter_cluster_pages(prefix):
             tasks += page["tasks"]
-            silent |= {one["node"]: one for one in page["silent"]}
+            silent |= {scheduler["node"]: scheduler for scheduler in page["silent"]}
         return {"tasks": tasks, "silent": list(silent.values())}
 
-    def list_pages(self, prefix: str = "") -> Iterator[dict[str, Any]]:
+    def iter_cluster_pages(self, prefix: str = "") -> Iterator[dict[str, Any]]:
         """The same page by page, as the caller asks for the next one."""
         after = None, None
         while after is not None:
@@ -137,19 +144,19 @@ class ControlClient:
         path: str,
         *,
         body: Fields,
-        on_progress: OnProgress | None = None,
+        on_progress: RawProgressCallback | None = None,
         file: int | None = None,
     ) -> dict[str, Any]:
         """Runs a long verb and returns its result. Calls `on_progress` with each progress line. An
         open `file` goes along with the request."""
-        with closing(self._send("POST", path, None, body, file=file)) as reply:
-            return _result(reply.last_line(on_progress))
+        with closing(self._send("POST", path, None, body, file=file)) as response:
+            return _unwrap_result(response.read_final_line(on_progress))
 
     def fetch(
         self,
         request: FetchRequest,
-        on_progress: OnProgress | None = None,
-        room: int | None = None,
+        on_progress: RawProgressCallback | None = None,
+        scratch_fd: int | None = None,
     ) -> tuple[dict[str, Any], int | None]:
         """The whole content of a task in an open file, which the caller closes. Also returns the
         fields of a `FetchResult`.
@@ -158,21 +165,23 @@ class ControlClient:
         caller. Raises `NoSpace` without `room`.
         """
         path = task_path(request.task.cid, "fetch")
-        with closing(self._send("POST", path, None, fields_of(request), file=room)) as reply:
-            return _result(reply.last_line(on_progress)), reply.take_file()
+        with closing(
+            self._send("POST", path, None, request_fields(request), file=scratch_fd)
+        ) as response:
+            return _unwrap_result(response.read_final_line(on_progress)), response.take_fd()
 
     def import_path(
-        self, request: ImportRequest, on_progress: OnProgress | None = None
+        self, request: ImportRequest, on_progress: RawProgressCallback | None = None
     ) -> dict[str, Any]:
         """Imports the file or folder that this process sees at the path: a plain file as an open
         one, everything else as a stream. Raises `UsageError` if nothing is there."""
-        source, fields = Source.at(str(request.path)), fields_of(request)
-        if source.is_plain:
+        source, fields = ImportSource.from_path(str(request.path)), request_fields(request)
+        if source.is_regular_file:
             with source.open() as file:
-                body = {**fields, **attributes(os.fstat(file.fileno()))}
+                body = {**fields, **file_attribute_fields(os.fstat(file.fileno()))}
                 return self.run("/v1/tasks", body=body, on_progress=on_progress, file=file.fileno())
-        stream = source.stream(follow_links=request.follow_links)
-        query = {**fields, "is_tree": source.is_folder, "times": stream.times}
+        stream = source.open_stream(follow_links=request.follow_links)
+        query = {**fields, "is_tree": source.is_directory, "times": stream.times}
         result = self.upload("/v1/tasks", query=query, parts=stream.parts, on_progress=on_progress)
         return result | {"skipped": stream.skipped}
 
@@ -182,14 +191,15 @@ class ControlClient:
         """Runs a verb for many entries, each with its content. Yields the result of each entry,
         and the content that came with it."""
         data = b"".join(
-            json.dumps(_given(fields)).encode() + b"\n" + content for fields, content in entries
+            json.dumps(_encode_fields(fields)).encode() + b"\n" + content
+            for fields, content in entries
         )
         headers = {"Content-Type": NDJSON_TYPE}
-        with closing(self._send("POST", path, None, data, headers)) as reply:
-            while "entry" in (line := reply.line()):
-                yield line, b"".join(reply.parts(int(line.get("bytes", 0))))
-            _result(line)
-            reply.finish()
+        with closing(self._send("POST", path, None, data, headers)) as response:
+            while "entry" in (line := response.read_json_line()):
+                yield line, b"".join(response.iter_bytes(int(line.get("bytes", 0))))
+            _unwrap_result(line)
+            response.finish()
 
     def upload(
         self,
@@ -197,30 +207,32 @@ class ControlClient:
         *,
         query: Fields,
         parts: Iterable[Part],
-        on_progress: OnProgress | None = None,
+        on_progress: RawProgressCallback | None = None,
     ) -> dict[str, Any]:
         """The same with the content in `parts`, which are sent as they come."""
-        headers = {"Content-Type": OCTETS_TYPE}
-        with closing(self._send("POST", path, query, parts, headers)) as reply:
-            return _result(reply.last_line(on_progress))
+        headers = {"Content-Type": OCTET_STREAM_TYPE}
+        with closing(self._send("POST", path, query, parts, headers)) as response:
+            return _unwrap_result(response.read_final_line(on_progress))
 
-    def await_version(self, task: TaskQuery, after: int) -> dict[str, Any]:
+    def wait_for_version(self, task: TaskQuery, after: int) -> dict[str, Any]:
         """The fields of the newest `Version` of the task, as soon as it is later than `after`; 0:
         any. If the node ends meanwhile, waits until it is back."""
-        query = naming(task) | {"after": after, "timeout_s": AWAIT_S}
+        query = task_query_fields(task) | {"after": after, "timeout_s": LONG_POLL_TIMEOUT_S}
         path = task_path(task.cid, "next")
         while True:
             try:
-                found = self.call("GET", path, query=query, timeout_s=AWAIT_S)["version"]
+                version = self.call("GET", path, query=query, timeout_s=LONG_POLL_TIMEOUT_S)[
+                    "version"
+                ]
             except (Interrupted, NodeUnreachable, TimedOut):
                 if self.is_aborted:
                     raise
-                time.sleep(CALL_AGAIN_S)
+                time.sleep(RECONNECT_DELAY_S)
             else:
-                if found is not None:
-                    return cast("dict[str, Any]", found)
+                if version is not None:
+                    return cast("dict[str, Any]", version)
 
-    def content(
+    def stream_content(
         self,
         path: str,
         *,
@@ -228,8 +240,8 @@ class ControlClient:
         start: int = 0,
         stop: int | None = None,
         digest: str | None = None,
-        on_progress: OnProgress | None = None,
-    ) -> Content:
+        on_progress: RawProgressCallback | None = None,
+    ) -> ContentStream:
         """A task's content in order, from `start` to before `stop` or the end. The node verifies
         each part, and an error ends the content. With `digest`, raises `Conflict` if the task has
         other content by now."""
@@ -238,11 +250,11 @@ class ControlClient:
             headers["Range"] = f"bytes={start}-{'' if stop is None else stop - 1}"
         if digest is not None:
             headers["If-Match"] = f'"{digest}"'
-        reply = self._send("GET", path, query, None, headers)
+        response = self._send("GET", path, query, None, headers)
         try:
-            return Content(reply, on_progress)
+            return ContentStream(response, on_progress)
         except BaseException:
-            reply.close()
+            response.close()
             raise
 
     def _send(
@@ -255,45 +267,47 @@ class ControlClient:
         *,
         timeout_s: float | None = None,
         file: int | None = None,
-    ) -> _Reply:
+    ) -> _ApiResponse:
         """Sends a request. `body` is bytes, parts that are sent as they come, or the fields of a
         JSON object. Raises the node's error if it answers with one, and errors of the parts."""
         if isinstance(body, Mapping):
-            body, headers = json.dumps(_given(body)).encode(), {"Content-Type": JSON_TYPE}
-        wait_s = None if timeout_s is None else timeout_s + SLACK_S
-        target = _target(path, query)
-        for _ in range(ATTEMPTS):
-            connection = self._connections.take() or self._connected(wait_s)
-            self._busy.append(connection)
-            self.is_to_machine = connection.is_to_machine
+            body, headers = json.dumps(_encode_fields(body)).encode(), {"Content-Type": JSON_TYPE}
+        socket_timeout_s = None if timeout_s is None else timeout_s + RESPONSE_GRACE_S
+        target = _build_target(path, query)
+        for _ in range(MAX_SEND_ATTEMPTS):
+            connection = self._pool.acquire() or self._open_connection(socket_timeout_s)
+            self._active.append(connection)
+            self.uses_system_node = connection.is_to_machine
             try:
                 if self.is_aborted:
                     raise NodeUnreachable("the call was broken off")
-                answer = _asked(connection, method, target, body, headers, wait_s, file)
-            except NotServed:  # the node closed this idle connection to make room for another
-                self._end(connection, False)
+                http_response = _send_request(
+                    connection, method, target, body, headers, socket_timeout_s, file
+                )
+            except StaleConnection:  # the node closed this idle connection to make room for another
+                self._release(connection, False)
             except BaseException:
-                self._end(connection, False)
+                self._release(connection, False)
                 raise
             else:
-                reply = _Reply(connection, answer, self._end)
-                if answer.status < 400:
-                    return reply
-                with closing(reply):
-                    _result(_json(reply.read()))
-                raise NodeUnreachable(f"the node answered with HTTP status {answer.status}")
+                response = _ApiResponse(connection, http_response, self._release)
+                if http_response.status < 400:
+                    return response
+                with closing(response):
+                    _unwrap_result(_parse_json_object(response.read()))
+                raise NodeUnreachable(f"the node answered with HTTP status {http_response.status}")
         raise Busy("the node closes each connection at once, since too many programs call it")
 
-    def _end(self, connection: Connection, reusable: bool) -> None:
-        if connection in self._busy:
-            self._busy.remove(connection)
+    def _release(self, connection: HttpConnection, reusable: bool) -> None:
+        if connection in self._active:
+            self._active.remove(connection)
         if reusable and not self.is_aborted:
-            self._connections.keep(connection)
+            self._pool.release(connection)
         else:
             connection.close()
 
-    def _connected(self, timeout_s: float | None) -> Connection:
-        connection = Connection(self.home)
+    def _open_connection(self, timeout_s: float | None) -> HttpConnection:
+        connection = HttpConnection(self.home)
         try:
             self._connect(connection, timeout_s)
         except BaseException:
@@ -301,7 +315,7 @@ class ControlClient:
             raise
         return connection
 
-    def _connect(self, connection: Connection, timeout_s: float | None) -> None:
+    def _connect(self, connection: HttpConnection, timeout_s: float | None) -> None:
         try:
             connection.connect(timeout_s)
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError) as error:
@@ -317,83 +331,90 @@ class ControlClient:
             ) from error
 
 
-def _asked(
-    connection: Connection,
+def _send_request(
+    connection: HttpConnection,
     method: str,
     target: str,
     body: bytes | Iterable[Part] | None,
     headers: Mapping[str, str],
-    wait_s: float | None,
+    socket_timeout_s: float | None,
     file: int | None,
-) -> Answer:
+) -> HttpResponse:
     if body is None or isinstance(body, bytes):
-        with _typed_errors():
-            return connection.ask(method, target, body, headers, wait_s, file=file)
-    with _typed_errors():
-        answer = connection.ask(method, target, None, headers, wait_s, parts_follow=True)
-    if answer.status != CONTINUE:
-        return answer
-    connection.send_parts(body)  # Errors of the parts are raised unchanged.
-    with _typed_errors():
-        return connection.answer()
+        with _map_connection_errors():
+            return connection.send_request(
+                method, target, body, headers, socket_timeout_s, file=file
+            )
+    with _map_connection_errors():
+        response = connection.send_request(
+            method, target, None, headers, socket_timeout_s, expect_continue=True
+        )
+    if response.status != CONTINUE:
+        return response
+    connection.send_chunked_body(body)  # Errors of the parts are raised unchanged.
+    with _map_connection_errors():
+        return connection.read_response()
 
 
 @contextmanager
-def _typed_errors() -> Iterator[None]:
+def _map_connection_errors() -> Iterator[None]:
     """Raises errors of a connection as errors of this package."""
     try:
         yield
     except TimeoutError as error:
         raise TimedOut("the node did not answer in time") from error
-    except (OSError, NoHttp, ValueError) as error:
+    except (OSError, MalformedResponse, ValueError) as error:
         raise NodeUnreachable(
             "the connection to the node broke before its answer was whole",
             "see `gossipcache node status` and the node's log",
         ) from error
 
 
-class _Reply:
+class _ApiResponse:
     """The answer on a connection."""
 
     def __init__(
-        self, connection: Connection, answer: Answer, end: Callable[[Connection, bool], None]
+        self,
+        connection: HttpConnection,
+        response: HttpResponse,
+        release: Callable[[HttpConnection, bool], None],
     ) -> None:
         """`end` is called once, with the connection and whether it can be used again."""
         self._connection = connection
-        self._answer = answer
-        self._end = end
+        self._response = response
+        self._release = release
         self._is_open = True
 
-    def take_file(self) -> int | None:
+    def take_fd(self) -> int | None:
         """The descriptor that came with the answer, for the caller to close."""
         return self._connection.files.pop(0) if self._connection.files else None
 
     def read(self, count: int | None = None) -> bytes:
-        with _typed_errors():
-            return self._answer.read(count)
+        with _map_connection_errors():
+            return self._response.read(count)
 
-    def parts(self, count: int) -> Iterator[bytes]:
+    def iter_bytes(self, count: int) -> Iterator[bytes]:
         """The next `count` bytes."""
         while count:
-            part = self.read(min(count, COPY_BYTES))
+            part = self.read(min(count, COPY_BUFFER_BYTES))
             if not part:
                 raise NodeUnreachable("the node ended in the middle of its answer")
             count -= len(part)
             yield part
 
-    def line(self) -> dict[str, Any]:
+    def read_json_line(self) -> dict[str, Any]:
         """The JSON object in the next line."""
-        with _typed_errors():
-            text = self._answer.read_line()
+        with _map_connection_errors():
+            text = self._response.read_line()
         if not text.endswith(b"\n"):
             raise NodeUnreachable(
                 "the node ended while it worked on this", "start it again and repeat the command"
             )
-        return _json(text)
+        return _parse_json_object(text)
 
-    def last_line(self, on_progress: OnProgress | None) -> dict[str, Any]:
+    def read_final_line(self, on_progress: RawProgressCallback | None) -> dict[str, Any]:
         """The line after those with progress."""
-        while "progress" in (line := self.line()):
+        while "progress" in (line := self.read_json_line()):
             if on_progress is not None:
                 on_progress(line["progress"])
         if "error" not in line:
@@ -402,37 +423,37 @@ class _Reply:
 
     def finish(self) -> None:
         """Reads the end of the answer, so that the connection can be used again."""
-        with suppress(OSError, NoHttp):  # what was asked for is here
-            self._answer.finish()
+        with suppress(OSError, MalformedResponse):  # what was asked for is here
+            self._response.finish()
 
     def close(self) -> None:
         if self._is_open:
             self._is_open = False
-            self._end(self._connection, self._answer.whole and self._connection.reusable)
+            self._release(self._connection, self._response.whole and self._connection.reusable)
 
 
-class Content:
+class ContentStream:
     """The content of a task, in verified parts. Read to the end, or use a `with` block."""
 
-    def __init__(self, reply: _Reply, on_progress: OnProgress | None) -> None:
-        self._reply = reply
+    def __init__(self, response: _ApiResponse, on_progress: RawProgressCallback | None) -> None:
+        self._response = response
         self._on_progress = on_progress
         self._done_bytes = 0
         self._frame = self._next_frame()
         if "bytes" not in self._frame:
-            _result(self._frame)
+            _unwrap_result(self._frame)
         first = self._frame.get("result", self._frame)
         self.kind: str = first["kind"]
         """`file`, or `tree`: the content is then a tar archive of the folder."""
         self.size = int(first["total"])
         """Length in bytes."""
-        self._parts = self._read()
+        self._parts = self._iter_chunks()
 
-    def __enter__(self) -> Content:
+    def __enter__(self) -> ContentStream:
         return self
 
     def __exit__(self, *_error: object) -> None:
-        self._reply.close()
+        self._response.close()
 
     def __iter__(self) -> Iterator[bytes]:
         return self._parts
@@ -442,43 +463,43 @@ class Content:
         is not whole."""
         for _ in self._parts:
             pass
-        return _result(self._frame)
+        return _unwrap_result(self._frame)
 
     def _next_frame(self) -> dict[str, Any]:
-        while "waits_for" in (line := self._reply.line()):
-            self._tell(line | {"total_bytes": None})
+        while "waits_for" in (line := self._response.read_json_line()):
+            self._report_progress(line | {"total_bytes": None})
         return line
 
-    def _tell(self, event: dict[str, Any]) -> None:
+    def _report_progress(self, event: dict[str, Any]) -> None:
         if self._on_progress is not None:
             self._on_progress(event | {"done_bytes": self._done_bytes})
 
-    def _read(self) -> Iterator[bytes]:
-        with closing(self._reply):
+    def _iter_chunks(self) -> Iterator[bytes]:
+        with closing(self._response):
             while "bytes" in self._frame:
-                for part in self._reply.parts(int(self._frame["bytes"])):
+                for part in self._response.iter_bytes(int(self._frame["bytes"])):
                     self._done_bytes += len(part)
                     yield part
-                self._tell({"phase": "export", "total_bytes": self.size})
+                self._report_progress({"phase": "export", "total_bytes": self.size})
                 self._frame = self._next_frame()
-            _result(self._frame)
-            self._reply.finish()
+            _unwrap_result(self._frame)
+            self._response.finish()
 
 
-def fields_of(request: ImportRequest | FetchRequest) -> dict[str, object]:
+def request_fields(request: ImportRequest | FetchRequest) -> dict[str, object]:
     """The fields of a request in the control API. Those of the task stand beside the others,
     without the cid, which is in the path."""
     fields = request._asdict()
     if isinstance(request, FetchRequest):
         del fields["task"]
-        fields |= naming(request.task) | {"umask": f"{request.umask:03o}"}
+        fields |= task_query_fields(request.task) | {"umask": f"{request.umask:03o}"}
     elif request.path is not None:
         # The node uses the path in messages only.
         fields["path"] = os.fsencode(request.path).decode(errors="replace")
     return fields
 
 
-def naming(task: TaskQuery) -> dict[str, object]:
+def task_query_fields(task: TaskQuery) -> dict[str, object]:
     """What names a task besides its cid."""
     return {"tag": task.tag, "digest": task.digest, "publisher": task.publisher}
 
@@ -490,15 +511,17 @@ def task_path(cid: str, *parts: str) -> str:
     return "/".join(("/v1/tasks", quote(cid, safe=""), *parts))
 
 
-def _target(path: str, query: Fields | None) -> str:
-    given = {name: _query_text(value) for name, value in _given(query or {}).items()}
+def _build_target(path: str, query: Fields | None) -> str:
+    params = {
+        name: _format_query_value(value) for name, value in _encode_fields(query or {}).items()
+    }
     try:
-        return f"{path}?{urlencode(given)}" if given else path
+        return f"{path}?{urlencode(params)}" if params else path
     except UnicodeEncodeError as error:
         raise UsageError(f"{error.object!a} is not valid Unicode text") from error
 
 
-def _given(fields: Fields) -> dict[str, object]:
+def _encode_fields(fields: Fields) -> dict[str, object]:
     """The fields without None and False. Bytes are written as base64."""
     return {
         name: b2a_base64(value, newline=False).decode() if isinstance(value, bytes) else value
@@ -507,11 +530,11 @@ def _given(fields: Fields) -> dict[str, object]:
     }
 
 
-def _query_text(value: object) -> str:
+def _format_query_value(value: object) -> str:
     return "true" if value is True else str(value)
 
 
-def _json(text: bytes) -> dict[str, Any]:
+def _parse_json_object(text: bytes) -> dict[str, Any]:
     try:
         value = json.loads(text)
     except ValueError as error:
@@ -523,18 +546,18 @@ def _json(text: bytes) -> dict[str, Any]:
     return value
 
 
-def error_of(fields: Mapping[str, object]) -> GossipcacheError:
+def decode_error(fields: Mapping[str, object]) -> GossipcacheError:
     """The node's error in these fields."""
     return from_code(
         str(fields.get("code")), str(fields.get("message")), str(fields.get("hint") or "")
     )
 
 
-def _result(line: dict[str, Any]) -> dict[str, Any]:
+def _unwrap_result(line: dict[str, Any]) -> dict[str, Any]:
     """The result in `line`. Raises the error in it."""
     error = line.get("error")
     if isinstance(error, dict):
-        raise error_of(error)
+        raise decode_error(error)
     result = line.get("result")
     if not isinstance(result, dict):
         raise NodeUnreachable("the node gave an answer without a result")

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, Union
 
-from gossipcache.client.exports import own_umask
+from gossipcache.client.exports import get_umask
 from gossipcache.errors import GossipcacheError, UsageError, WrongType
-from gossipcache.home.directory import Home, absolute_path, can_be_made
-from gossipcache.home.directory import home_of as chosen_home
+from gossipcache.home.directory import Home, absolute_path, can_create_directory
+from gossipcache.home.directory import resolve_home as chosen_home
 from gossipcache.model.results import ExportResult, ImportResult
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
 
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 AnyPath = str | os.PathLike[str]
 AnyContent = Union["ReadableBuffer", IO[bytes], Iterable["ReadableBuffer"]]
 """Content that is no file on disk: `bytes` or any other buffer, an open binary file, or buffers."""
-PART_BYTES = 2**20
+CHUNK_BYTES = 2**20
 """What is read of a file at once, and how much of small parts is sent at once."""
-SMALL_PART_BYTES = 64 * 1024
-BATCH_ENTRIES = 10_000
+COALESCE_BELOW_BYTES = 64 * 1024
+MAX_PENDING_REQUESTS = 10_000
 """How many files are asked for in one exchange with the node; more are never in memory."""
 
 T = TypeVar("T")
@@ -42,7 +42,7 @@ def home_of(home: AnyPath | None) -> Home:
     return chosen_home(None if home is None else os.fspath(home))
 
 
-def outputs_of(home: Home) -> Path:
+def find_checkout_root(home: Home) -> Path:
     """Where `Cache.get` keeps its outputs. If the user chose the home, they are on the disk of the
     home, so that they can be hard links."""
     # Hosts must not share outputs, because each node prunes them according to its own store.
@@ -50,13 +50,13 @@ def outputs_of(home: Home) -> Path:
         import platformdirs
 
         with suppress(RuntimeError):  # neither HOME nor an entry in the list of users
-            folder = platformdirs.user_cache_dir("gossipcache", appauthor=False)
-            if can_be_made(folder):
-                return Path(folder)
+            directory = platformdirs.user_cache_dir("gossipcache", appauthor=False)
+            if can_create_directory(directory):
+                return Path(directory)
     return home.outputs_path
 
 
-def absolute(path: AnyPath) -> PurePath:
+def to_absolute_path(path: AnyPath) -> PurePath:
     """`path` from the root on; `~` is the user's folder, and links are kept. Raises `WrongType`."""
     if not isinstance(path, str | os.PathLike):
         raise WrongType(
@@ -65,7 +65,7 @@ def absolute(path: AnyPath) -> PurePath:
     return PurePath(absolute_path(os.path.expanduser(path)))
 
 
-def content_parts(content: AnyContent) -> Iterator[ReadableBuffer]:
+def iter_content_chunks(content: AnyContent) -> Iterator[ReadableBuffer]:
     """`content` as buffers of bytes, of which small ones are put together. A file is read from its
     present place on. Raises `WrongType`, for an item of an iterable only when its turn comes."""
     if isinstance(content, str):
@@ -74,21 +74,21 @@ def content_parts(content: AnyContent) -> Iterator[ReadableBuffer]:
         raise WrongType("the content is a path", "give the path to import_file")
     if isinstance(content, io.TextIOBase):
         raise WrongType("the content is a file in text mode", 'open the file with mode "rb"')
-    whole = _buffer(content)
-    if whole is not None:
-        return iter((whole,))
+    view = _as_byte_view(content)
+    if view is not None:
+        return iter((view,))
     read = getattr(content, "read", None)
     if callable(read):
-        return _gathered(_file_parts(content, read))
+        return _coalesce_chunks(_iter_file_chunks(content, read))
     if isinstance(content, Iterable) and not isinstance(content, Mapping):
-        return _gathered(map(_part, content))
+        return _coalesce_chunks(map(_require_byte_view, content))
     raise WrongType(
         f"the content is of type {type(content).__name__}",
         "give bytes, as from pickle.dumps, or another buffer, a file, or an iterable of buffers",
     )
 
 
-def _buffer(value: object) -> memoryview | None:
+def _as_byte_view(value: object) -> memoryview | None:
     """The bytes of a buffer in the order of its items, copied only if they do not stand in one
     piece; None for what is no buffer."""
     try:
@@ -114,31 +114,31 @@ def _buffer(value: object) -> memoryview | None:
     return PickleBuffer(value).raw()  # type: ignore[arg-type]
 
 
-def _part(part: object) -> memoryview:
-    found = _buffer(part)
-    if found is None:
+def _require_byte_view(chunk: object) -> memoryview:
+    view = _as_byte_view(chunk)
+    if view is None:
         raise WrongType(
-            f"the content has a part of type {type(part).__name__}",
+            f"the content has a part of type {type(chunk).__name__}",
             "give bytes or parts that are bytes, as from pickle.dumps",
         )
-    return found
+    return view
 
 
-def _file_parts(file: Any, read: Callable[[int], object]) -> Iterator[memoryview]:
+def _iter_file_chunks(file: Any, read: Callable[[int], object]) -> Iterator[memoryview]:
     is_first = True
     while True:
-        part = read(PART_BYTES)
-        if isinstance(part, str):
+        chunk = read(CHUNK_BYTES)
+        if isinstance(chunk, str):
             raise WrongType("the file gives text", 'open the file with mode "rb"')
-        if part is None:
+        if chunk is None:
             raise WrongType("the file has no bytes yet", "open the file in blocking mode")
-        found = _part(part)
-        if not found:
+        view = _require_byte_view(chunk)
+        if not view:
             if is_first:
                 _check_not_at_end(file)
             return
         is_first = False
-        yield found
+        yield view
 
 
 def _check_not_at_end(file: Any) -> None:
@@ -152,23 +152,23 @@ def _check_not_at_end(file: Any) -> None:
             )
 
 
-def _gathered(parts: Iterable[memoryview]) -> Iterator[ReadableBuffer]:
+def _coalesce_chunks(chunks: Iterable[memoryview]) -> Iterator[ReadableBuffer]:
     """`parts` in order, the small ones put together: one message for each line would be slow."""
-    small = bytearray()
-    for part in parts:
-        is_small = len(part) < SMALL_PART_BYTES
+    pending = bytearray()
+    for chunk in chunks:
+        is_small = len(chunk) < COALESCE_BELOW_BYTES
         if is_small:
-            small += part
-        if len(small) >= PART_BYTES or (small and not is_small):
-            yield small
-            small = bytearray()
+            pending += chunk
+        if len(pending) >= CHUNK_BYTES or (pending and not is_small):
+            yield pending
+            pending = bytearray()
         if not is_small:
-            yield part
-    yield small
+            yield chunk
+    yield pending
 
 
 @dataclass(frozen=True, slots=True)
-class Ended(Generic[R]):
+class BatchResult(Generic[R]):
     """The result or the error of one of many imports or exports."""
 
     path: PurePath
@@ -184,26 +184,28 @@ class Ended(Generic[R]):
         return self.result
 
 
-def import_requests(files: Iterable[Importable]) -> Iterator[ImportRequest]:
+def to_import_requests(files: Iterable[Importable]) -> Iterator[ImportRequest]:
     """What each of `files` asks for."""
     for file in files:
         if isinstance(file, ImportRequest):
             yield file
         elif isinstance(file, tuple):
-            yield ImportRequest(absolute(file[0]), file[1])
+            yield ImportRequest(to_absolute_path(file[0]), file[1])
         else:
-            yield ImportRequest(absolute(file))
+            yield ImportRequest(to_absolute_path(file))
 
 
-def export_request(task: TaskQuery, path: AnyPath, **options: Any) -> ExportRequest:
+def build_export_request(task: TaskQuery, path: AnyPath, **options: Any) -> ExportRequest:
     """The request of this process to export `task` to `path`. `options` are fields of
     `ExportRequest`."""
-    whole, umask = absolute(path), own_umask()
-    for_folder = os.fspath(path).endswith("/")
-    return ExportRequest(task, whole, umask=umask, for_folder=for_folder, **options)
+    absolute, umask = to_absolute_path(path), get_umask()
+    requires_directory = os.fspath(path).endswith("/")
+    return ExportRequest(
+        task, absolute, umask=umask, requires_directory=requires_directory, **options
+    )
 
 
-def export_requests(
+def to_export_requests(
     tasks: Iterable[Exportable], *, overwrite: bool, sync: bool
 ) -> Iterator[ExportRequest]:
     """What each of `tasks` asks for."""
@@ -211,15 +213,15 @@ def export_requests(
         if isinstance(task, ExportRequest):
             yield task
         else:
-            yield export_request(TaskQuery(task[0]), task[1], overwrite=overwrite, sync=sync)
+            yield build_export_request(TaskQuery(task[0]), task[1], overwrite=overwrite, sync=sync)
 
 
-def cut(items: Iterable[T]) -> Iterator[list[T]]:
+def split_into_batches(items: Iterable[T]) -> Iterator[list[T]]:
     """Cuts `items` into batches, in order. Items are read only when they are needed."""
     batch: list[T] = []
     for item in items:
         batch.append(item)
-        if len(batch) == BATCH_ENTRIES:
+        if len(batch) == MAX_PENDING_REQUESTS:
             yield batch
             batch = []
     if batch:

@@ -12,12 +12,12 @@ from anyio.lowlevel import RunVar
 from gossipcache.client.api import ControlClient
 from gossipcache.client.arguments import (
     AnyPath,
-    Ended,
+    BatchResult,
     Exportable,
     Importable,
-    cut,
-    export_requests,
-    import_requests,
+    split_into_batches,
+    to_export_requests,
+    to_import_requests,
 )
 from gossipcache.client.batches import export_files, import_files
 from gossipcache.client.cache import Cache
@@ -28,24 +28,24 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
-CALLS_AT_ONCE = 40
+MAX_CONCURRENT_CALLS = 40
 """Each call has a thread. More calls wait for their turn."""
 
 _limiter: RunVar[CapacityLimiter] = RunVar("gossipcache")
 """Of each event loop. A node in the same program needs the threads of the usual limiter."""
 
 
-def _awaited(
-    verb: Callable[Concatenate[Cache, P], R],
+def _make_async(
+    sync_method: Callable[Concatenate[Cache, P], R],
 ) -> Callable[Concatenate[AsyncCache, P], Coroutine[Any, Any, R]]:
     """A method of `Cache` as one of `AsyncCache`."""
 
-    @wraps(verb)
+    @wraps(sync_method)
     async def method(self: AsyncCache, /, *args: P.args, **options: P.kwargs) -> R:
-        given: dict[str, Any] = options
-        if (progress := given.get("progress")) is not None:
-            given["progress"] = partial(from_thread.run_sync, progress)
-        return await self._call(lambda cache: verb(cache, *args, **options))
+        keywords: dict[str, Any] = options
+        if (progress := keywords.get("progress")) is not None:
+            keywords["progress"] = partial(from_thread.run_sync, progress)
+        return await self._run_in_thread(lambda cache: sync_method(cache, *args, **options))
 
     return method
 
@@ -70,52 +70,54 @@ class AsyncCache:
     def __repr__(self) -> str:
         return f"Async{self._cache!r}"
 
-    import_file = _awaited(Cache.import_file)
-    import_bytes = _awaited(Cache.import_bytes)
-    get = _awaited(Cache.get)
-    read = _awaited(Cache.read)
-    files = _awaited(Cache.files)
-    export = _awaited(Cache.export)
-    exists = _awaited(Cache.exists)
-    stat = _awaited(Cache.stat)
-    push = _awaited(Cache.push)
-    follow = _awaited(Cache.follow)
-    unfollow = _awaited(Cache.unfollow)
-    followed = _awaited(Cache.followed)
-    delete = _awaited(Cache.delete)
-    pin = _awaited(Cache.pin)
-    unpin = _awaited(Cache.unpin)
-    tasks = _awaited(Cache.tasks)
-    list_all = _awaited(Cache.list_all)
-    members = _awaited(Cache.members)
+    import_file = _make_async(Cache.import_file)
+    import_bytes = _make_async(Cache.import_bytes)
+    get = _make_async(Cache.get)
+    read = _make_async(Cache.read)
+    files = _make_async(Cache.files)
+    export = _make_async(Cache.export)
+    exists = _make_async(Cache.exists)
+    stat = _make_async(Cache.stat)
+    push = _make_async(Cache.push)
+    follow = _make_async(Cache.follow)
+    unfollow = _make_async(Cache.unfollow)
+    followed = _make_async(Cache.followed)
+    delete = _make_async(Cache.delete)
+    pin = _make_async(Cache.pin)
+    unpin = _make_async(Cache.unpin)
+    tasks = _make_async(Cache.tasks)
+    list_all = _make_async(Cache.list_all)
+    members = _make_async(Cache.members)
 
     def watch(self, cid: str, tag: str = "") -> AsyncIterator[Version]:
         """As `Cache.watch`, for `async for`."""
-        return _Versions(self, TaskQuery(cid, tag))
+        return _VersionIterator(self, TaskQuery(cid, tag))
 
-    async def import_files(self, files: Iterable[Importable]) -> AsyncIterator[Ended[ImportResult]]:
+    async def import_files(
+        self, files: Iterable[Importable]
+    ) -> AsyncIterator[BatchResult[ImportResult]]:
         """As `Cache.import_files`, for `async for`."""
-        for batch in cut(import_requests(files)):
-            for ended in await self._call(partial(_together, import_files, batch)):
-                yield ended
+        for batch in split_into_batches(to_import_requests(files)):
+            for result in await self._run_in_thread(partial(_run_batch, import_files, batch)):
+                yield result
 
     async def export_files(
         self, tasks: Iterable[Exportable], *, overwrite: bool = False, sync: bool = False
-    ) -> AsyncIterator[Ended[ExportResult]]:
+    ) -> AsyncIterator[BatchResult[ExportResult]]:
         """As `Cache.export_files`, for `async for`."""
-        for batch in cut(export_requests(tasks, overwrite=overwrite, sync=sync)):
-            for ended in await self._call(partial(_together, export_files, batch)):
-                yield ended
+        for batch in split_into_batches(to_export_requests(tasks, overwrite=overwrite, sync=sync)):
+            for result in await self._run_in_thread(partial(_run_batch, export_files, batch)):
+                yield result
 
-    async def _call(self, work: Callable[[Cache], R]) -> R:
+    async def _run_in_thread(self, work: Callable[[Cache], R]) -> R:
         """Runs `work` in a thread. A cancellation closes the connection to the node, and both the
         node and the thread end their work."""
         try:
             limiter = _limiter.get()
         except LookupError:
-            limiter = CapacityLimiter(CALLS_AT_ONCE)
+            limiter = CapacityLimiter(MAX_CONCURRENT_CALLS)
             _limiter.set(limiter)
-        cache = self._cache._for_one_call()
+        cache = self._cache._clone()
         try:
             return await to_thread.run_sync(work, cache, abandon_on_cancel=True, limiter=limiter)
         except get_cancelled_exc_class():
@@ -123,7 +125,7 @@ class AsyncCache:
             raise
 
 
-class _Versions(AsyncIterator[Version]):
+class _VersionIterator(AsyncIterator[Version]):
     """Not a generator, since Trio warns of one that a `break` leaves unfinished."""
 
     def __init__(self, cache: AsyncCache, task: TaskQuery) -> None:
@@ -131,10 +133,12 @@ class _Versions(AsyncIterator[Version]):
 
     async def __anext__(self) -> Version:
         task, last = self._task, self._last
-        found = await self._cache._call(lambda cache: cache._await_version(task, last))
-        self._last = found.version
-        return found
+        version = await self._cache._run_in_thread(
+            lambda cache: cache._wait_for_version(task, last)
+        )
+        self._last = version.version
+        return version
 
 
-def _together(verb: Callable[[ControlClient, list[T]], R], batch: list[T], cache: Cache) -> R:
-    return verb(cache._node(), batch)
+def _run_batch(operation: Callable[[ControlClient, list[T]], R], batch: list[T], cache: Cache) -> R:
+    return operation(cache._ensure_node(), batch)

@@ -27,7 +27,7 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.home.config_file import read_config_text
-from gossipcache.home.directory import MACHINE_SOCKET, Home, RunMode, open_own
+from gossipcache.home.directory import SYSTEM_SOCKET, Home, RunMode, open_private
 from gossipcache.requests import LimitsChange
 from gossipcache.system.fork_safety import close_in_children, no_fork
 
@@ -35,35 +35,35 @@ if TYPE_CHECKING:
     from gossipcache.home.settings import Settings
 
 START_TIMEOUT_S = 30.0
-MACHINE_RESTART_S = 10.0
+SYSTEM_NODE_RESTART_TIMEOUT_S = 10.0
 """How long commands wait for the node of the machine. Its socket stays while the node starts
 again."""
 MAX_REPORT_BYTES = 64 * 1024
-LIVE_KEYS = {f"transfer.{name}": name for name in LimitsChange._fields}
+LIVE_SETTINGS = {f"transfer.{name}": name for name in LimitsChange._fields}
 """The settings that a running node can change, with their names in `/v1/limits`."""
-_KEPT_VARIABLES = frozenset((
+_INHERITED_VARIABLES = frozenset((
     "HOME", "LANG", "LANGUAGE", "LD_LIBRARY_PATH", "LOGNAME", "PATH", "PYTHONDONTWRITEBYTECODE",
     "PYTHONHOME", "PYTHONPYCACHEPREFIX", "TZ", "USER",
     # The way to the internet, for `gateway.hub_origin`:
     "ALL_PROXY", "HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY",
     "all_proxy", "https_proxy", "http_proxy", "no_proxy",
 ))  # fmt: skip
-_KEPT_PATHS = frozenset(("PYTHONPATH", "SSL_CERT_DIR", "SSL_CERT_FILE"))
+_INHERITED_PATH_VARIABLES = frozenset(("PYTHONPATH", "SSL_CERT_DIR", "SSL_CERT_FILE"))
 """Variables with paths. They become absolute, since the node works in another folder."""
 
 
-class Report:
+class StartupPipe:
     """The one message from a background node to the command that started it."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor: int | None = descriptor
         os.set_inheritable(descriptor, False)
 
-    def ready(self, line: str) -> None:
+    def report_ready(self, line: str) -> None:
         """The node is ready."""
         self._send({"ready": line})
 
-    def error(self, error: GossipcacheError) -> None:
+    def report_error(self, error: GossipcacheError) -> None:
         """The node cannot start. Later errors are only in its log."""
         self._send({"code": error.code, "message": error.message, "hint": error.hint})
 
@@ -85,17 +85,17 @@ def read_settings(home: Home, flags: dict[str, object]) -> Settings:
 
 def fetch_running_settings(home: Home) -> dict[str, Any]:
     """Return the settings in effect in the node on `home`, by key; empty if none is running."""
-    running = home.running() if home.is_held() else None
+    running = home.read_running_node() if home.is_locked() else None
     if running is None:
         return {}
     limits = {}
     with suppress(NodeUnreachable, TimedOut):
         limits = ControlClient(Home(home.path)).call("GET", "/v1/limits", timeout_s=5.0)
-    return running.settings | {key: limits[name] for key, name in LIVE_KEYS.items() if limits}
+    return running.settings | {key: limits[name] for key, name in LIVE_SETTINGS.items() if limits}
 
 
 @contextmanager
-def loading() -> Iterator[None]:
+def freeze_gc_after_imports() -> Iterator[None]:
     """For the import of a node's modules. What they make stays as long as the process, and nobody
     looks for garbage in it: that took an eighth of the time of a start and an end."""
     gc.disable()
@@ -106,7 +106,7 @@ def loading() -> Iterator[None]:
         gc.enable()
 
 
-def start_background(home: Home, mode: RunMode, flags: dict[str, object]) -> str:
+def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -> str:
     """Starts a node on `home` and returns its ready line. Raises the error of the node if it cannot
     start."""
     import subprocess
@@ -121,45 +121,45 @@ def start_background(home: Home, mode: RunMode, flags: dict[str, object]) -> str
         with theirs, _open_log(home) as log:
             log_size = os.fstat(log).st_size
             # Other users can read a command line. No flag is a secret.
-            order = {
+            arguments = {
                 "home": str(home.path),
                 "mode": mode,
                 "report_fd": theirs.fileno(),
                 "flags": flags,
             }
             child = subprocess.Popen(
-                [sys.executable, "-P", "-m", "gossipcache.daemon", json.dumps(order)],
+                [sys.executable, "-P", "-m", "gossipcache.daemon", json.dumps(arguments)],
                 stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=log,
-                cwd="/", env=_environment(),
+                cwd="/", env=_build_node_environment(),
                 pass_fds=(theirs.fileno(),), start_new_session=True,
             )  # fmt: skip
-        answer = _read_report(ours)
+        report = _read_startup_report(ours)
     child.wait()  # it has handed its work to a child of its own (`leave_caller`)
-    if "ready" in answer:
-        return answer["ready"]
-    if "code" in answer:
-        raise from_code(answer["code"], answer["message"], answer["hint"])
-    told = b""
+    if "ready" in report:
+        return report["ready"]
+    if "code" in report:
+        raise from_code(report["code"], report["message"], report["hint"])
+    new_log = b""
     with suppress(OSError):
-        told = home.log_path.read_bytes()[log_size:].strip()
-    reason = told.rpartition(b"\n")[2].decode(errors="replace") or "it gave no reason"
+        new_log = home.log_path.read_bytes()[log_size:].strip()
+    reason = new_log.rpartition(b"\n")[2].decode(errors="replace") or "it gave no reason"
     raise GossipcacheError(f"the node ended while it started ({reason})", f"see {home.log_path}")
 
 
-def running_with(home: Home, settings: Settings) -> str | None:
+def find_matching_node(home: Home, settings: Settings) -> str | None:
     """The ready line of the node that runs on `home`. None if there is none, or only a lone one
     that will make room. Raises `HomeInUse` if `settings` has other flags."""
-    home.check_may_end()
-    running = home.running()
-    if running is None or running.mode == "auto" or not home.is_held():
+    home.check_node_can_be_stopped()
+    running = home.read_running_node()
+    if running is None or running.mode == "auto" or not home.is_locked():
         return None
     current = fetch_running_settings(home)
-    flags = {each.key: each.plain for each in settings if each.origin == "flag"}
-    if other := [
+    flags = {setting.key: setting.json_value for setting in settings if setting.origin == "flag"}
+    if differing := [
         f"{key}={json.dumps(new)}" for key, new in flags.items() if new != current.get(key)
     ]:
         raise HomeInUse(
-            f"process {running.pid} runs a node on {home.path} without {', '.join(other)}",
+            f"process {running.pid} runs a node on {home.path} without {', '.join(differing)}",
             "run `gossipcache node restart` with these flags, or leave them out",
         )
     return running.ready
@@ -176,81 +176,83 @@ def find_node(
     Commands and the library find their node by this function and `Connection.connect`.
     """
     home = client.home
-    if client.is_listening() or comes_up(client):
-        if not (home.is_held_back() and start and _may_start_lone(home)):
+    if client.is_listening() or wait_for_starting_node(client):
+        if not (home.has_lower_process_limits() and start and _can_autostart(home)):
             return client
-    elif not (start and _may_start_lone(home)):
-        raise NodeUnreachable(f"no node runs on the home {home.path}{why_not_machine(home)}")
+    elif not (start and _can_autostart(home)):
+        raise NodeUnreachable(
+            f"no node runs on the home {home.path}{explain_system_node_access(home)}"
+        )
     home.prepare()
-    with home.starting():
-        if client.is_listening() and home.is_held_back():
-            _end_if_idle(home)
+    with home.lock_startup():
+        if client.is_listening() and home.has_lower_process_limits():
+            _stop_if_idle(home)
         if not client.is_listening():
             if read_settings(home, {}).has_listeners:
                 announce(f"starting the node on {home.path} with its configured addresses")
             else:
                 announce(
                     f"starting a node for this user only on {home.path} (no network port)"
-                    + why_not_machine(home)
+                    + explain_system_node_access(home)
                 )
-            start_background(home, "auto", {})
+            start_background_node(home, "auto", {})
     return client
 
 
-def _end_if_idle(home: Home) -> None:
+def _stop_if_idle(home: Home) -> None:
     """Ends a lone node, unless it is busy."""
     body = {"if_idle": True}
-    answer = ControlClient(Home(home.path)).call(
+    response = ControlClient(Home(home.path)).call(
         "POST", "/v1/stop", body=body, timeout_s=START_TIMEOUT_S
     )
-    if answer["stopping"]:
-        home.wait_free(START_TIMEOUT_S)
+    if response["stopping"]:
+        home.wait_until_unlocked(START_TIMEOUT_S)
 
 
-def why_not_machine(home: Home) -> str:
+def explain_system_node_access(home: Home) -> str:
     """Why a user who has named no home does not use the node of the machine; empty if there is no
     such node."""
-    if _may_use_machine_socket(home):
+    if _can_use_system_socket(home):
         return "; the node of this machine does not answer"
-    if not home.is_default or not os.path.lexists(MACHINE_SOCKET):
+    if not home.is_default or not os.path.lexists(SYSTEM_SOCKET):
         return ""
     import grp
     import pwd
 
     try:
-        group, user = grp.getgrgid(os.lstat(MACHINE_SOCKET).st_gid), pwd.getpwuid(os.geteuid())
+        group, user = grp.getgrgid(os.lstat(SYSTEM_SOCKET).st_gid), pwd.getpwuid(os.geteuid())
     except (OSError, KeyError):  # a user or group without a name
         return "; the node of this machine is for other users"
     if group.gr_gid in os.getgrouplist(user.pw_name, user.pw_gid):
-        way = f"log in again, since you are new in its group {group.gr_name}"
+        remedy = f"log in again, since you are new in its group {group.gr_name}"
     else:
-        way = f"ask its administrator to run `usermod -aG {group.gr_name} {user.pw_name}`"
-    return f"; to use the node of this machine, {way}"
+        remedy = f"ask its administrator to run `usermod -aG {group.gr_name} {user.pw_name}`"
+    return f"; to use the node of this machine, {remedy}"
 
 
-def _may_use_machine_socket(home: Home) -> bool:
-    return home.is_default and os.access(MACHINE_SOCKET, os.W_OK)
+def _can_use_system_socket(home: Home) -> bool:
+    return home.is_default and os.access(SYSTEM_SOCKET, os.W_OK)
 
 
-def _may_start_lone(home: Home) -> bool:
+def _can_autostart(home: Home) -> bool:
     """Whether a lone node may be started: the home names no cluster."""
-    if home.cluster() is not None or home.knows_members():
+    if home.read_credentials() is not None or home.has_saved_members():
         return False
     settings = read_settings(home, {})
     # A container that sets the address in its environment is about to run its own node.
     return not settings["join"] and settings.origin("listen") != "environment"
 
 
-def comes_up(client: ControlClient) -> bool:
+def wait_for_starting_node(client: ControlClient) -> bool:
     """Wait for a node that is starting, or for the system-wide node to restart.
 
     Returns whether a node is listening. Raises `HomeInUse` if it runs on another host.
     """
-    began = time.monotonic()
+    started = time.monotonic()
     while True:
-        limit_s = START_TIMEOUT_S if client.home.is_held() else MACHINE_RESTART_S
-        is_expected = client.home.is_held() or _may_use_machine_socket(client.home)
-        if not is_expected or time.monotonic() > began + limit_s:
+        limit_s = START_TIMEOUT_S if client.home.is_locked() else SYSTEM_NODE_RESTART_TIMEOUT_S
+        is_expected = client.home.is_locked() or _can_use_system_socket(client.home)
+        if not is_expected or time.monotonic() > started + limit_s:
             return False
         if client.is_listening():
             return True
@@ -258,7 +260,7 @@ def comes_up(client: ControlClient) -> bool:
         time.sleep(0.02)
 
 
-def await_listening(client: ControlClient, timeout_s: float) -> None:
+def wait_until_listening(client: ControlClient, timeout_s: float) -> None:
     """Waits for a node to listen on the client's home. Raises `NodeUnreachable`."""
     deadline = time.monotonic() + timeout_s
     while not client.is_listening():
@@ -271,7 +273,7 @@ def await_listening(client: ControlClient, timeout_s: float) -> None:
 def _open_log(home: Home) -> Iterator[int]:
     """Opens the node's log for appending."""
     try:
-        descriptor = open_own(home.log_path, os.O_WRONLY | os.O_APPEND)
+        descriptor = open_private(home.log_path, os.O_WRONLY | os.O_APPEND)
     except OSError as error:
         if error.errno != errno.EROFS:
             raise
@@ -282,27 +284,27 @@ def _open_log(home: Home) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _environment() -> dict[str, str]:
+def _build_node_environment() -> dict[str, str]:
     """The variables that a node needs. Others may hold secrets and are left out."""
-    kept = {
+    environment = {
         name: value
         for name, value in os.environ.items()
-        if name in _KEPT_VARIABLES or name.startswith(("GOSSIPCACHE_", "LC_"))
+        if name in _INHERITED_VARIABLES or name.startswith(("GOSSIPCACHE_", "LC_"))
     }
-    if not any(os.access(folder, os.W_OK) for folder in ("/tmp", "/var/tmp")):
+    if not any(os.access(directory, os.W_OK) for directory in ("/tmp", "/var/tmp")):
         # As a rule this is left out, since the folder of a job goes with the job.
-        kept |= {name: value for name, value in os.environ.items() if name == "TMPDIR"}
-    for name in _KEPT_PATHS & os.environ.keys():
+        environment |= {name: value for name, value in os.environ.items() if name == "TMPDIR"}
+    for name in _INHERITED_PATH_VARIABLES & os.environ.keys():
         if paths := os.environ[name]:
-            kept[name] = os.pathsep.join(map(os.path.abspath, paths.split(os.pathsep)))
-    return kept
+            environment[name] = os.pathsep.join(map(os.path.abspath, paths.split(os.pathsep)))
+    return environment
 
 
-def _read_report(report: socket.socket) -> dict[str, str]:
+def _read_startup_report(report: socket.socket) -> dict[str, str]:
     """The report of the new node. Empty if it ended without one. Raises `TimedOut`."""
-    said = b""
+    data = b""
     deadline = time.monotonic() + START_TIMEOUT_S
-    while len(said) < MAX_REPORT_BYTES:
+    while len(data) < MAX_REPORT_BYTES:
         report.settimeout(max(0.001, deadline - time.monotonic()))
         try:
             part = report.recv(MAX_REPORT_BYTES)
@@ -313,5 +315,5 @@ def _read_report(report: socket.socket) -> dict[str, str]:
             ) from None
         if not part:
             break
-        said += part
-    return cast("dict[str, str]", json.loads(said)) if said else {}
+        data += part
+    return cast("dict[str, str]", json.loads(data)) if data else {}

@@ -14,15 +14,15 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from gossipcache.client.api import ControlClient, error_of, fields_of
-from gossipcache.client.arguments import Ended
-from gossipcache.client.exports import export, is_ordinary
-from gossipcache.client.sources import small_content
+from gossipcache.client.api import ControlClient, decode_error, request_fields
+from gossipcache.client.arguments import BatchResult
+from gossipcache.client.exports import export, is_regular_destination
+from gossipcache.client.sources import read_small_file
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.model.results import ExportResult, FetchResult, ImportResult
 from gossipcache.requests import (
-    MAX_SMALL_BYTES,
-    MAX_TOGETHER,
+    MAX_BATCH_ENTRIES,
+    MAX_BATCHED_FILE_BYTES,
     ExportRequest,
     ImportRequest,
 )
@@ -30,141 +30,148 @@ from gossipcache.requests import (
 T = TypeVar("T")
 Q = TypeVar("Q", ImportRequest, ExportRequest)
 B = TypeVar("B", ImportResult, ExportResult)
-BATCH_BYTES = 16 * 2**20
-AT_ONCE = 4
+MAX_BATCH_BYTES = 16 * 2**20
+MAX_CONCURRENT_REQUESTS = 4
 """Requests that run side by side."""
 
 
 def import_files(
     client: ControlClient, requests: Sequence[ImportRequest]
-) -> list[Ended[ImportResult]]:
+) -> list[BatchResult[ImportResult]]:
     """Imports the paths of the requests. Returns how each import ended, in the same order."""
-    ended: dict[int, Ended[ImportResult]] = {}
-    kept: dict[int, dict[str, object]] = {}
+    results: dict[int, BatchResult[ImportResult]] = {}
+    attributes: dict[int, dict[str, object]] = {}
 
-    def small() -> Iterator[tuple[int, bytes]]:
-        for number, request in enumerate(requests):
+    def read_small_files() -> Iterator[tuple[int, bytes]]:
+        for index, request in enumerate(requests):
             if request.link or request.timeout_s or request.replace or request.if_digest:
                 continue
-            found = small_content(str(request.path), MAX_SMALL_BYTES)
-            if found is not None:
-                data, kept[number] = found
-                yield number, data
+            small_file = read_small_file(str(request.path), MAX_BATCHED_FILE_BYTES)
+            if small_file is not None:
+                data, attributes[index] = small_file
+                yield index, data
 
     def run(batch: list[tuple[int, bytes]]) -> None:
         entries = [
-            (fields_of(requests[number]) | kept.pop(number) | {"bytes": len(data)}, data)
-            for number, data in batch
+            (request_fields(requests[index]) | attributes.pop(index) | {"bytes": len(data)}, data)
+            for index, data in batch
         ]
-        with suppress(GossipcacheError):  # `_with_others` finds the entry that is to blame.
+        with suppress(GossipcacheError):  # `_run_remaining` finds the entry that is to blame.
             for line, _ in client.run_batch("/v1/imports", entries):
-                number = batch[line["entry"]][0]
-                ended[number] = _ended(requests[number].path, line)
+                index = batch[line["entry"]][0]
+                results[index] = _parse_import_result(requests[index].path, line)
 
-    def import_alone(request: ImportRequest) -> ImportResult:
+    def import_one(request: ImportRequest) -> ImportResult:
         return msgspec.convert(client.import_path(request), ImportResult)
 
-    _side_by_side(client, run, _batches(small()))
-    return _with_others(client, requests, ended, import_alone)
+    _run_concurrently(client, run, _pack_batches(read_small_files()))
+    return _run_remaining(client, requests, results, import_one)
 
 
 def export_files(
     client: ControlClient, requests: Sequence[ExportRequest]
-) -> list[Ended[ExportResult]]:
+) -> list[BatchResult[ExportResult]]:
     """The same for exports."""
     from gossipcache.system.disk import OsDisk
     from gossipcache.transfer.files.atomic_write import OutputOptions
     from gossipcache.transfer.files.batch import Target, place_small
 
-    ended: dict[int, Ended[ExportResult]] = {}
-    numbers = (
-        number
-        for number, request in enumerate(requests)
-        if is_ordinary(str(request.path)) and not request.for_folder
+    results: dict[int, BatchResult[ExportResult]] = {}
+    indexes = (
+        index
+        for index, request in enumerate(requests)
+        if is_regular_destination(str(request.path)) and not request.requires_directory
     )
 
     def run(batch: list[tuple[int, bytes]]) -> None:
         started = time.monotonic()
-        wanted = [requests[number].fetch for number, _ in batch]
-        entries = [(fields_of(one) | {"cid": one.task.cid}, b"") for one in wanted]
-        targets, told = {}, {}
+        fetches = [requests[index].fetch_request for index, _ in batch]
+        entries = [(request_fields(fetch) | {"cid": fetch.task.cid}, b"") for fetch in fetches]
+        targets, fetched = {}, {}
         with suppress(GossipcacheError):
             for line, data in client.run_batch("/v1/contents", entries):
-                number = batch[line["entry"]][0]
-                found = told[number] = msgspec.convert(line["result"], FetchResult)
-                request = requests[number]
+                index = batch[line["entry"]][0]
+                fetch_result = fetched[index] = msgspec.convert(line["result"], FetchResult)
+                request = requests[index]
                 options = OutputOptions.of(request)
-                targets[number] = Target(
-                    data, request.path, options, executable=found.executable, times=found.times
+                targets[index] = Target(
+                    data,
+                    request.path,
+                    options,
+                    executable=fetch_result.executable,
+                    times=fetch_result.times,
                 )
         failed = place_small(OsDisk(), targets, os.urandom(8).hex())
-        for number, found in told.items():
-            path = requests[number].path
-            if number in failed:
-                ended[number] = Ended(path, None, failed[number])
+        for index, fetch_result in fetched.items():
+            path = requests[index].path
+            if index in failed:
+                results[index] = BatchResult(path, None, failed[index])
             else:
-                result = found.exported(str(path), time.monotonic() - started)
-                ended[number] = Ended(path, result, None)
+                result = fetch_result.exported(str(path), time.monotonic() - started)
+                results[index] = BatchResult(path, result, None)
 
-    def export_alone(request: ExportRequest) -> ExportResult:
+    def export_one(request: ExportRequest) -> ExportResult:
         return msgspec.convert(export(client, request), ExportResult)
 
-    _side_by_side(client, run, _batches((number, b"") for number in numbers))
-    return _with_others(client, requests, ended, export_alone)
+    _run_concurrently(client, run, _pack_batches((index, b"") for index in indexes))
+    return _run_remaining(client, requests, results, export_one)
 
 
-def _with_others(
-    client: ControlClient, requests: Sequence[Q], ended: dict[int, Ended[B]], work: Callable[[Q], B]
-) -> list[Ended[B]]:
+def _run_remaining(
+    client: ControlClient,
+    requests: Sequence[Q],
+    results: dict[int, BatchResult[B]],
+    work: Callable[[Q], B],
+) -> list[BatchResult[B]]:
     """Also runs, one by one, the requests that have not ended."""
 
-    def run(number: int) -> None:
-        path = requests[number].path
+    def run(index: int) -> None:
+        path = requests[index].path
         assert path is not None
         try:
-            ended[number] = Ended(path, work(requests[number]), None)
+            results[index] = BatchResult(path, work(requests[index]), None)
         except GossipcacheError as error:
-            ended[number] = Ended(path, None, error)
+            results[index] = BatchResult(path, None, error)
 
-    _side_by_side(client, run, [n for n in range(len(requests)) if n not in ended])
-    return [ended[number] for number in range(len(requests))]
+    _run_concurrently(client, run, [n for n in range(len(requests)) if n not in results])
+    return [results[index] for index in range(len(requests))]
 
 
-def _side_by_side(client: ControlClient, work: Callable[[T], None], items: Iterable[T]) -> None:
+def _run_concurrently(client: ControlClient, work: Callable[[T], None], items: Iterable[T]) -> None:
     """Runs `work` for each item, a few at the same time. Items are drawn when they are needed. An
     error, or Ctrl-C, ends all calls of the client."""
     running: deque[Future[None]] = deque()
-    with ThreadPoolExecutor(AT_ONCE) as threads:
+    with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as threads:
         try:
             for item in items:
                 if client.is_aborted:  # Nobody waits for the rest.
                     raise NodeUnreachable("the call was broken off")
                 running.append(threads.submit(work, item))
-                if len(running) == AT_ONCE:
+                if len(running) == MAX_CONCURRENT_REQUESTS:
                     running.popleft().result()
-            for one in running:
-                one.result()
+            for future in running:
+                future.result()
         except BaseException:
             client.abort()
             raise
 
 
-def _batches(items: Iterable[tuple[int, bytes]]) -> Iterator[list[tuple[int, bytes]]]:
+def _pack_batches(items: Iterable[tuple[int, bytes]]) -> Iterator[list[tuple[int, bytes]]]:
     """Cuts numbered contents into batches that one request can carry."""
     batch: list[tuple[int, bytes]] = []
     size = 0
-    for number, data in items:
-        if len(batch) == MAX_TOGETHER or size + len(data) > BATCH_BYTES:
+    for index, data in items:
+        if len(batch) == MAX_BATCH_ENTRIES or size + len(data) > MAX_BATCH_BYTES:
             yield batch
             batch, size = [], 0
-        batch.append((number, data))
+        batch.append((index, data))
         size += len(data)
     if batch:
         yield batch
 
 
-def _ended(path: PurePath | None, line: dict[str, Any]) -> Ended[ImportResult]:
+def _parse_import_result(path: PurePath | None, line: dict[str, Any]) -> BatchResult[ImportResult]:
     assert path is not None
     if "error" in line:
-        return Ended(path, None, error_of(line["error"]))
-    return Ended(path, msgspec.convert(line["result"], ImportResult), None)
+        return BatchResult(path, None, decode_error(line["error"]))
+    return BatchResult(path, msgspec.convert(line["result"], ImportResult), None)

@@ -16,29 +16,29 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from gossipcache.client.api import ControlClient, fields_of, naming, task_path
-from gossipcache.client.api import OnProgress as OnEvent
+from gossipcache.client.api import ControlClient, request_fields, task_path, task_query_fields
+from gossipcache.client.api import RawProgressCallback as OnEvent
 from gossipcache.client.arguments import (
     AnyContent,
     AnyPath,
-    Ended,
+    BatchResult,
     Exportable,
     Importable,
-    absolute,
-    content_parts,
-    cut,
-    export_request,
-    export_requests,
+    build_export_request,
+    find_checkout_root,
     home_of,
-    import_requests,
-    outputs_of,
+    iter_content_chunks,
+    split_into_batches,
+    to_absolute_path,
+    to_export_requests,
+    to_import_requests,
 )
 from gossipcache.client.autostart import find_node
 from gossipcache.client.batches import export_files, import_files
-from gossipcache.client.checkout_cache import KeptOutputs, look_up_tasks
+from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
 from gossipcache.client.exports import export
-from gossipcache.client.file import NO_PLACE, Content, TaskFile, read_range
-from gossipcache.client.http import Connections
+from gossipcache.client.file import OFFSET_PAST_END, ContentInfo, TaskFile, read_range
+from gossipcache.client.http import ConnectionPool
 from gossipcache.errors import Conflict, GossipcacheError, TaskNotFound, UsageError
 from gossipcache.model.results import (
     ClusterTasks,
@@ -59,13 +59,13 @@ from gossipcache.requests import ImportRequest, TaskQuery
 if TYPE_CHECKING:
     from typing import Self
 
-BUFFER_BYTES = 128 * 1024
+READ_BUFFER_BYTES = 128 * 1024
 READ_RETRIES = 20
-GET_AGAIN_S = 0.05
-REPLACED_S = 5.0
+GET_RETRY_DELAY_S = 0.05
+REPLACE_PROPAGATION_TIMEOUT_S = 5.0
 """So long after a task got other content, a node may still tell the old digest."""
 R = TypeVar("R")
-OnProgress = Callable[[Progress], None]
+ProgressCallback = Callable[[Progress], None]
 
 _OTHER_NAMES = {
     "import_file": ("add", "put", "save", "upload", "upload_file"),
@@ -107,9 +107,9 @@ class Cache:
                no cluster. With False, calls raise `NodeUnreachable` instead.
         """
         self._home = home_of(home)
-        self._outputs = outputs_of(self._home)
+        self._checkout_root = find_checkout_root(self._home)
         self._start = start
-        self._connect(Connections(self._home))
+        self._use_pool(ConnectionPool(self._home))
 
     def close(self) -> None:
         """Closes the connections to the node that are kept for later calls. A later call opens a
@@ -126,15 +126,15 @@ class Cache:
         return f"Cache({str(self._home.path)!r})"
 
     def __getstate__(self) -> dict[str, Any]:
-        tied = ("_client", "_connections")
-        return {name: value for name, value in vars(self).items() if name not in tied}
+        unpicklable = ("_client", "_pool")
+        return {name: value for name, value in vars(self).items() if name not in unpicklable}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         if self._home.is_default:  # We may be on another host, which has its own default home.
             self._home = home_of(None)
-            self._outputs = outputs_of(self._home)
-        self._connect(Connections(self._home))
+            self._checkout_root = find_checkout_root(self._home)
+        self._use_pool(ConnectionPool(self._home))
 
     if not TYPE_CHECKING:
 
@@ -159,7 +159,7 @@ class Cache:
         replace: bool = False,
         if_digest: str | None = None,
         timeout_s: float | None = None,
-        progress: OnProgress | None = None,
+        progress: ProgressCallback | None = None,
     ) -> ImportResult:
         """Puts a file or folder into the cache. Any node of the cluster can get it on return.
 
@@ -181,7 +181,7 @@ class Cache:
         is not that of the content.
         """
         request = ImportRequest(
-            absolute(path),
+            to_absolute_path(path),
             cid,
             tag,
             ttl_s,
@@ -194,7 +194,9 @@ class Cache:
             if_digest=if_digest,
         )
         try:
-            return _typed(self._node().import_path(request, _events(progress)), ImportResult)
+            return _convert(
+                self._ensure_node().import_path(request, _adapt_progress(progress)), ImportResult
+            )
         except UsageError as error:
             if cid and os.path.exists(cid) and not os.path.exists(path):
                 error.hint = f"the path comes first: import_file({cid!r}, {os.fspath(path)!r})"
@@ -212,7 +214,7 @@ class Cache:
         replace: bool = False,
         if_digest: str | None = None,
         timeout_s: float | None = None,
-        progress: OnProgress | None = None,
+        progress: ProgressCallback | None = None,
     ) -> ImportResult:
         """Puts content into the cache that is no file on disk.
 
@@ -224,7 +226,7 @@ class Cache:
         a `TypeError`, for text, and `UsageError` for a file that is not empty and is positioned at
         its end, as after writing to it without `seek(0)`.
         """
-        parts = content_parts(content)
+        parts = iter_content_chunks(content)
         request = ImportRequest(
             None,
             cid,
@@ -237,11 +239,13 @@ class Cache:
             replace=replace,
             if_digest=if_digest,
         )
-        query, on_event = fields_of(request), _events(progress)
-        found = self._node().upload("/v1/tasks", query=query, parts=parts, on_progress=on_event)
-        return _typed(found, ImportResult)
+        query, on_event = request_fields(request), _adapt_progress(progress)
+        response = self._ensure_node().upload(
+            "/v1/tasks", query=query, parts=parts, on_progress=on_event
+        )
+        return _convert(response, ImportResult)
 
-    def import_files(self, files: Iterable[Importable]) -> Iterator[Ended[ImportResult]]:
+    def import_files(self, files: Iterable[Importable]) -> Iterator[BatchResult[ImportResult]]:
         """Imports many files. Small ones cost a fraction of what `import_file` costs.
 
         files  Paths, pairs of a path and a cid, or `gossipcache.requests.ImportRequest`s. They are
@@ -250,8 +254,8 @@ class Cache:
         Yields how each import ended, in the order of `files`: `get()` gives the result, or raises
         the error. An error ends no other import. The work goes on as you draw the results.
         """
-        for batch in cut(import_requests(files)):
-            yield from import_files(self._for_one_call()._node(), batch)
+        for batch in split_into_batches(to_import_requests(files)):
+            yield from import_files(self._clone()._ensure_node(), batch)
 
     def get(
         self,
@@ -261,7 +265,7 @@ class Cache:
         digest: str | None = None,
         publisher: str | None = None,
         timeout_s: float | None = None,
-        progress: OnProgress | None = None,
+        progress: ProgressCallback | None = None,
     ) -> Path:
         """The path of a read-only file or folder with the content, for programs that take a path.
 
@@ -278,35 +282,39 @@ class Cache:
         `IntegrityError`, `NoSpace`, `TimedOut`.
         """
         task = TaskQuery(cid, tag, digest, publisher)
-        client = self._node()
+        client = self._ensure_node()
 
-        def find_content() -> Content:
+        def fetch_info() -> ContentInfo:
             # A range after the end tells the digest, and nothing is fetched for it.
-            query = naming(task) | {"sparse": True, "timeout_s": timeout_s}
-            return read_range(client, lambda _part: None, cid, query, NO_PLACE, NO_PLACE + 1)
+            query = task_query_fields(task) | {"sparse": True, "timeout_s": timeout_s}
+            return read_range(
+                client, lambda _part: None, cid, query, OFFSET_PAST_END, OFFSET_PAST_END + 1
+            )
 
-        if self._outputs != self._home.outputs_path:
+        if self._checkout_root != self._home.outputs_path:
             with suppress(OSError):  # It exists already, or this user has no node.
-                self._home.outputs_link_path.symlink_to(self._outputs)
-        outputs, look_up = KeptOutputs(self._outputs), partial(look_up_tasks, client)
-        found, give_up_at = find_content(), math.inf
+                self._home.outputs_link_path.symlink_to(self._checkout_root)
+        checkouts, look_up = CheckoutCache(self._checkout_root), partial(look_up_tasks, client)
+        info, deadline = fetch_info(), math.inf
         while True:
-            wanted = task._replace(digest=found.digest)
+            wanted = task._replace(digest=info.digest)
 
             def write(path: Path, wanted: TaskQuery = wanted) -> None:
                 # Later calls trust the file, so it must be durable before it gets its name.
-                request = export_request(wanted, path, link=True, timeout_s=timeout_s, sync=True)
-                export(client, request, _events(progress))
+                request = build_export_request(
+                    wanted, path, link=True, timeout_s=timeout_s, sync=True
+                )
+                export(client, request, _adapt_progress(progress))
 
             try:
-                return outputs.get_or_create(wanted, found.size, write, look_up, timeout_s)
+                return checkouts.get_or_create(wanted, info.size, write, look_up, timeout_s)
             except (Conflict, TaskNotFound):
                 # The task got other content meanwhile. Nodes hear of that one after the other.
-                before, found = found, find_content()
-                if found == before and time.monotonic() > give_up_at:
+                before, info = info, fetch_info()
+                if info == before and time.monotonic() > deadline:
                     raise
-                give_up_at = min(give_up_at, time.monotonic() + REPLACED_S)
-                time.sleep(GET_AGAIN_S)
+                deadline = min(deadline, time.monotonic() + REPLACE_PROPAGATION_TIMEOUT_S)
+                time.sleep(GET_RETRY_DELAY_S)
 
     def read(
         self,
@@ -332,14 +340,14 @@ class Cache:
             raise UsageError(f"the offset is {offset}", "give a place from the start on")
         if count is not None and count <= 0:
             return b""
-        query = naming(TaskQuery(cid, tag, digest, publisher))
-        query |= {"path": _inner(path), "sparse": True}
+        query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
+        query |= {"path": _normalize_member_path(path), "sparse": True}
         stop = None if count is None else offset + count
 
         def read_once() -> bytes:
-            found = io.BytesIO()  # getvalue() does not copy the buffer.
-            read_range(self._node(), found.write, cid, query, offset, stop)
-            return found.getvalue()
+            buffer = io.BytesIO()  # getvalue() does not copy the buffer.
+            read_range(self._ensure_node(), buffer.write, cid, query, offset, stop)
+            return buffer.getvalue()
 
         for _ in range(READ_RETRIES):
             with suppress(Conflict):  # The task was replaced during the read.
@@ -371,8 +379,8 @@ class Cache:
         after the first read, a later read raises `Conflict`.
         """
         task = TaskQuery(cid, tag, digest, publisher)
-        raw = TaskFile(self._node, task, _inner(path), whole=whole)
-        return io.BufferedReader(raw, BUFFER_BYTES)
+        raw = TaskFile(self._ensure_node, task, _normalize_member_path(path), whole=whole)
+        return io.BufferedReader(raw, READ_BUFFER_BYTES)
 
     def files(
         self, cid: str, tag: str = "", *, digest: str | None = None, publisher: str | None = None
@@ -381,9 +389,9 @@ class Cache:
 
         Raises `TaskNotFound`, `NodeUnreachable`.
         """
-        query = naming(TaskQuery(cid, tag, digest, publisher))
-        found = self._node().call("GET", task_path(cid, "files"), query=query)
-        return _typed(found["files"], tuple[FolderFile, ...])
+        query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
+        response = self._ensure_node().call("GET", task_path(cid, "files"), query=query)
+        return _convert(response["files"], tuple[FolderFile, ...])
 
     def export(
         self,
@@ -398,7 +406,7 @@ class Cache:
         link: bool = False,
         sync: bool = False,
         timeout_s: float | None = None,
-        progress: OnProgress | None = None,
+        progress: ProgressCallback | None = None,
     ) -> ExportResult:
         """Writes the content to a file or folder of yours, whole and verified, or not at all.
 
@@ -414,7 +422,7 @@ class Cache:
         `IntegrityError`, `NoSpace`, `NotPermitted`, `TimedOut`.
         """
         task = TaskQuery(cid, tag, digest, publisher)
-        request = export_request(
+        request = build_export_request(
             task,
             path,
             local=local,
@@ -424,7 +432,9 @@ class Cache:
             sync=sync,
         )
         try:
-            return _typed(export(self._node(), request, _events(progress)), ExportResult)
+            return _convert(
+                export(self._ensure_node(), request, _adapt_progress(progress)), ExportResult
+            )
         except TaskNotFound as error:
             other = os.fspath(path)
             with suppress(GossipcacheError):
@@ -434,15 +444,15 @@ class Cache:
 
     def export_files(
         self, tasks: Iterable[Exportable], *, overwrite: bool = False, sync: bool = False
-    ) -> Iterator[Ended[ExportResult]]:
+    ) -> Iterator[BatchResult[ExportResult]]:
         """Exports many tasks, as `import_files` imports many files.
 
         tasks  Pairs of a cid and a path, or `gossipcache.requests.ExportRequest`s.
 
         All other arguments are those of `export`.
         """
-        for batch in cut(export_requests(tasks, overwrite=overwrite, sync=sync)):
-            yield from export_files(self._for_one_call()._node(), batch)
+        for batch in split_into_batches(to_export_requests(tasks, overwrite=overwrite, sync=sync)):
+            yield from export_files(self._clone()._ensure_node(), batch)
 
     def exists(self, cid: str, tag: str = "", *, timeout_s: float = 10.0) -> bool:
         """Whether the task can be had now. Raises `TimedOut`."""
@@ -468,11 +478,11 @@ class Cache:
 
         Raises `TaskNotFound` unless the nodes that are alive together have all of it, `TimedOut`.
         """
-        query = naming(TaskQuery(cid, tag, digest, publisher))
+        query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
         query |= {"local": local, "timeout_s": timeout_s}
         limit_s = timeout_s or None
-        found = self._node().call("GET", task_path(cid), query=query, timeout_s=limit_s)
-        return _typed(found, StatResult)
+        response = self._ensure_node().call("GET", task_path(cid), query=query, timeout_s=limit_s)
+        return _convert(response, StatResult)
 
     def watch(self, cid: str, tag: str = "") -> Iterator[Version]:
         """Yields the present version of a task, and each later one as soon as it is there.
@@ -485,14 +495,14 @@ class Cache:
         """
         after = 0
         while True:
-            version = self._await_version(TaskQuery(cid, tag), after)
+            version = self._wait_for_version(TaskQuery(cid, tag), after)
             yield version
             after = version.version
 
-    def _await_version(self, task: TaskQuery, after: int) -> Version:
+    def _wait_for_version(self, task: TaskQuery, after: int) -> Version:
         # Only the first call starts a node: a later one waits until the node is back.
-        client = self._client if after else self._node()
-        return _typed(client.await_version(task, after), Version)
+        client = self._client if after else self._ensure_node()
+        return _convert(client.wait_for_version(task, after), Version)
 
     def push(
         self,
@@ -504,7 +514,7 @@ class Cache:
         publisher: str | None = None,
         wait: bool = True,
         timeout_s: float | None = None,
-        progress: OnProgress | None = None,
+        progress: ProgressCallback | None = None,
     ) -> PushResult:
         """Copies a task to chosen nodes, so that users there have it at once.
 
@@ -516,11 +526,11 @@ class Cache:
 
         Raises `TaskNotFound`, and `UsageError` if `to` names no node.
         """
-        body = naming(TaskQuery(cid, tag, digest, publisher))
+        body = task_query_fields(TaskQuery(cid, tag, digest, publisher))
         names = (to,) if isinstance(to, str) else tuple(to)
         body |= {"to": names, "no_wait": not wait, "timeout_s": timeout_s}
-        path, on_event = task_path(cid, "push"), _events(progress)
-        return _typed(self._node().run(path, body=body, on_progress=on_event), PushResult)
+        path, on_event = task_path(cid, "push"), _adapt_progress(progress)
+        return _convert(self._ensure_node().run(path, body=body, on_progress=on_event), PushResult)
 
     def follow(self, cid: str, tag: str = "") -> FollowedTask:
         """Has this node always keep the newest content of a task, so that `get` gives it at once.
@@ -528,17 +538,17 @@ class Cache:
         The node goes on with this after a restart, until `unfollow`. The task need not exist yet.
         Until new content is complete here, the node keeps the content before it.
         """
-        found = self._node().call("PUT", task_path(cid, "follow"), query={"tag": tag})
-        return _typed(found, FollowedTask)
+        response = self._ensure_node().call("PUT", task_path(cid, "follow"), query={"tag": tag})
+        return _convert(response, FollowedTask)
 
     def unfollow(self, cid: str, tag: str = "") -> None:
         """Takes back `follow`. Raises `TaskNotFound` if the node does not follow the task."""
-        self._node().call("DELETE", task_path(cid, "follow"), query={"tag": tag})
+        self._ensure_node().call("DELETE", task_path(cid, "follow"), query={"tag": tag})
 
     def followed(self) -> tuple[FollowedTask, ...]:
         """The tasks that this node follows, and whether their newest content is here."""
-        found = self._node().call("GET", "/v1/followed")
-        return _typed(found["tasks"], tuple[FollowedTask, ...])
+        response = self._ensure_node().call("GET", "/v1/followed")
+        return _convert(response["tasks"], tuple[FollowedTask, ...])
 
     def delete(
         self,
@@ -562,29 +572,31 @@ class Cache:
 
         Raises `TaskNotFound`, `NotPermitted`, `TimedOut`.
         """
-        query = naming(TaskQuery(cid, tag, digest, publisher))
+        query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
         query |= {"local": local, "force": force, "timeout_s": timeout_s}
         limit_s = 2 * timeout_s or None
-        found = self._node().call("DELETE", task_path(cid), query=query, timeout_s=limit_s)
-        KeptOutputs(self._outputs).remove_task(TaskQuery(cid, tag))
-        return _typed(found, DeleteResult)
+        response = self._ensure_node().call(
+            "DELETE", task_path(cid), query=query, timeout_s=limit_s
+        )
+        CheckoutCache(self._checkout_root).remove_task(TaskQuery(cid, tag))
+        return _convert(response, DeleteResult)
 
     def pin(self, cid: str, tag: str = "") -> None:
         """Has this node keep its copy, also if it needs room. Raises `TaskNotFound` if the node has
         no copy."""
-        self._node().call("PUT", task_path(cid, "pin"), query={"tag": tag})
+        self._ensure_node().call("PUT", task_path(cid, "pin"), query={"tag": tag})
 
     def unpin(self, cid: str, tag: str = "") -> None:
         """Takes back `pin`."""
-        self._node().call("DELETE", task_path(cid, "pin"), query={"tag": tag})
+        self._ensure_node().call("DELETE", task_path(cid, "pin"), query={"tag": tag})
 
     def tasks(self, prefix: str = "") -> tuple[LocalTask, ...]:
         """The tasks that this node has.
 
         prefix  Only those whose cid begins with this text.
         """
-        found = self._node().call("GET", "/v1/tasks", query={"prefix": prefix})
-        return _typed(found["tasks"], tuple[LocalTask, ...])
+        response = self._ensure_node().call("GET", "/v1/tasks", query={"prefix": prefix})
+        return _convert(response["tasks"], tuple[LocalTask, ...])
 
     def list_all(self, prefix: str = "") -> ClusterTasks:
         """The tasks of the whole cluster, by cid and tag.
@@ -594,57 +606,59 @@ class Cache:
         If two or more schedulers do not answer, tasks can be missing. Then `silent` of the result
         names these schedulers. Raises `TimedOut` if no scheduler answers.
         """
-        return _typed(self._node().list_cluster(prefix), ClusterTasks)
+        return _convert(self._ensure_node().list_cluster(prefix), ClusterTasks)
 
     def members(self) -> tuple[MemberView, ...]:
         """The members of the node's cluster."""
-        return _typed(self._node().call("GET", "/v1/members")["members"], tuple[MemberView, ...])
+        return _convert(
+            self._ensure_node().call("GET", "/v1/members")["members"], tuple[MemberView, ...]
+        )
 
-    def _node(self) -> ControlClient:
+    def _ensure_node(self) -> ControlClient:
         """The client of a node that runs. Starts one if that is necessary and allowed."""
         if not self._client.is_connected():
-            self._check_thread()
+            self._check_not_on_node_thread()
             announce = partial(print, file=sys.stderr)
             find_node(self._client, start=self._start, announce=announce)
         return self._client
 
-    def _check_thread(self) -> None:
+    def _check_not_on_node_thread(self) -> None:
         """Raises `UsageError` in the thread that runs the node: it would wait for itself."""
         trio = sys.modules.get("trio")
         if trio is None or not trio.lowlevel.in_trio_run():
             return
-        holder = self._home.find_holder()
+        holder = self._home.find_lock_holder()
         if holder is not None and holder.pid == os.getpid() and holder.is_alive_here():
             raise UsageError(
                 "this thread runs the node, so it cannot wait for an answer",
                 "await the methods of the cache that `open_node` gives",
             )
 
-    def _connect(self, connections: Connections) -> None:
-        self._connections = connections
-        self._client = ControlClient(self._home, connections)
+    def _use_pool(self, pool: ConnectionPool) -> None:
+        self._pool = pool
+        self._client = ControlClient(self._home, pool)
 
-    def _for_one_call(self) -> Self:
+    def _clone(self) -> Self:
         """The same cache over the same connections. `_abort` ends only its own calls."""
-        one = copy(self)
-        one._connect(self._connections)
-        return one
+        clone = copy(self)
+        clone._use_pool(self._pool)
+        return clone
 
     def _abort(self) -> None:
         """Ends the calls of other threads, in the node too. Later calls fail."""
         self._client.abort()
 
 
-def _typed(value: object, kind: type[R]) -> R:
+def _convert(value: object, kind: type[R]) -> R:
     return msgspec.convert(value, kind)
 
 
-def _events(progress: OnProgress | None) -> OnEvent | None:
+def _adapt_progress(progress: ProgressCallback | None) -> OnEvent | None:
     if progress is None:
         return None
     return lambda event: progress(msgspec.convert(event, Progress))
 
 
-def _inner(path: str | PurePath | None) -> str | None:
+def _normalize_member_path(path: str | PurePath | None) -> str | None:
     """The path of a file in a folder, as a node takes it."""
     return None if path is None else str(PurePosixPath(path))

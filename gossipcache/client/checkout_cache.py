@@ -31,7 +31,7 @@ from gossipcache.errors import GossipcacheError, NoSpace, TimedOut, from_os_erro
 from gossipcache.home.directory import FileLock
 from gossipcache.model.ids import task_id_of
 from gossipcache.model.results import StoreLookup
-from gossipcache.requests import MAX_TOGETHER, TaskQuery
+from gossipcache.requests import MAX_BATCH_ENTRIES, TaskQuery
 
 ORPHAN_TTL_S = 3600.0
 MAX_VERSIONS = 2
@@ -39,14 +39,14 @@ MAX_TASKS_OVER_QUOTA = 2
 PRUNE_INTERVAL_S = 10.0
 MAX_TASKS_ALWAYS_SCANNED = 100
 _TRASH_PREFIX = ".trash-"
-_WRITERS = 0o222
+_WRITE_BITS = 0o222
 
-LookUp = Callable[[Sequence[str]], StoreLookup]
+LookUpTasks = Callable[[Sequence[str]], StoreLookup]
 """Look up task ids, in hex, in the node's store."""
 
 
 @dataclass(frozen=True, slots=True)
-class KeptOutput:
+class Checkout:
     """One version of one task."""
 
     directory: Path
@@ -57,7 +57,7 @@ class KeptOutput:
     is_complete: bool
 
 
-class KeptOutputs:
+class CheckoutCache:
     """The outputs in one directory."""
 
     def __init__(self, path: Path) -> None:
@@ -68,7 +68,7 @@ class KeptOutputs:
         task: TaskQuery,
         size_bytes: int,
         write: Callable[[Path], object],
-        look_up: LookUp,
+        look_up: LookUpTasks,
         timeout_s: float | None,
     ) -> Path:
         """Return the output with `task.digest`, and prune the others.
@@ -86,7 +86,7 @@ class KeptOutputs:
                     staged = directory / ".staged"
                     _remove(staged)  # A killed process may have left it behind.
                     write(staged)
-                    _protect(staged)
+                    _make_read_only(staged)
                     (directory / ".mtime").write_text(str(staged.stat().st_mtime_ns))
                     path.unlink(missing_ok=True)  # rename(2) ignores two links to one file.
                     staged.rename(path)
@@ -101,75 +101,77 @@ class KeptOutputs:
         self._prune_after_get(task_id, look_up, is_new=is_new)
         return path
 
-    def _prune_after_get(self, task_id: str, look_up: LookUp, *, is_new: bool) -> None:
+    def _prune_after_get(self, task_id: str, look_up: LookUpTasks, *, is_new: bool) -> None:
         # A scan after every call would make getting many small files quadratic.
         with suppress(GossipcacheError, OSError):
             stamp = self.path / ".pruned"
             is_due = not stamp.exists() or abs(_age_s(stamp)) >= PRUNE_INTERVAL_S
             if is_due or (is_new and len(os.listdir(self.path)) <= MAX_TASKS_ALWAYS_SCANNED):
-                outputs = self.scan()
+                checkouts = self.scan()
                 with suppress(OSError):  # A full disk must not prevent pruning.
                     _touch(stamp)
             elif is_new:
-                outputs = self._scan_task(task_id)
+                checkouts = self._scan_task(task_id)
             else:
                 return
-            self.prune(outputs, look_up(list_task_ids(outputs)))
+            self.prune(checkouts, look_up(list_task_ids(checkouts)))
 
-    def scan(self) -> list[KeptOutput]:
+    def scan(self) -> list[Checkout]:
         """Return all outputs, including those that are still being written."""
-        task_ids = (name for name in _list(self.path) if re.fullmatch("[0-9a-f]{64}", name))
-        return [output for task_id in task_ids for output in self._scan_task(task_id)]
+        task_ids = (
+            name for name in _list_directory(self.path) if re.fullmatch("[0-9a-f]{64}", name)
+        )
+        return [checkout for task_id in task_ids for checkout in self._scan_task(task_id)]
 
-    def _scan_task(self, task_id: str) -> list[KeptOutput]:
-        outputs = []
-        for name in _list(self.path / task_id):
+    def _scan_task(self, task_id: str) -> list[Checkout]:
+        checkouts = []
+        for name in _list_directory(self.path / task_id):
             if (match := re.fullmatch("([0-9a-f]+)-([0-9]+)", name)) is None:
                 continue
             directory, last_get_ns = self.path / task_id / name, 0
             with suppress(FileNotFoundError):
                 last_get_ns = (directory / ".lock").stat().st_mtime_ns
-            is_complete = any(not entry.startswith(".") for entry in _list(directory))
-            outputs.append(
-                KeptOutput(directory, task_id, match[1], int(match[2]), last_get_ns, is_complete)
+            is_complete = any(not entry.startswith(".") for entry in _list_directory(directory))
+            checkouts.append(
+                Checkout(directory, task_id, match[1], int(match[2]), last_get_ns, is_complete)
             )
-        return outputs
+        return checkouts
 
-    def prune(self, outputs: Sequence[KeptOutput], store: StoreLookup) -> None:
+    def prune(self, checkouts: Sequence[Checkout], store: StoreLookup) -> None:
         """Remove those of `outputs` that have expired. Look up `store` after the scan."""
-        self._remove_outputs(_select_expired(outputs, store))
+        self._remove_checkouts(_select_expired(checkouts, store))
 
-    def remove_orphans(self, look_up: LookUp, *, dry_run: bool = False) -> list[KeptOutput]:
+    def remove_orphans(self, look_up: LookUpTasks, *, dry_run: bool = False) -> list[Checkout]:
         """Remove and return all outputs whose content is not in the store."""
-        outputs = self.scan()
-        store = look_up(list_task_ids(outputs))
-        orphans = [output for output in outputs if not _is_stored(output, store)]
+        checkouts = self.scan()
+        store = look_up(list_task_ids(checkouts))
+        orphans = [checkout for checkout in checkouts if not _is_stored(checkout, store)]
         if not dry_run:
             self._empty_trash()  # A killed process may have left some.
-            orphans = self._remove_outputs(orphans)
-        return [output for output in orphans if output.is_complete]
+            orphans = self._remove_checkouts(orphans)
+        return [checkout for checkout in orphans if checkout.is_complete]
 
     def remove_task(self, task: TaskQuery) -> None:
         """Remove all versions of a task."""
-        self._remove_outputs(self._scan_task(task_id_of(task.cid, task.tag).hex()))
+        self._remove_checkouts(self._scan_task(task_id_of(task.cid, task.tag).hex()))
 
-    def _remove_outputs(self, outputs: Iterable[KeptOutput]) -> list[KeptOutput]:
+    def _remove_checkouts(self, checkouts: Iterable[Checkout]) -> list[Checkout]:
         """Remove and return those outputs that no `get` has used since the scan."""
         removed = []
-        for output in outputs:
-            directory = output.directory
+        for checkout in checkouts:
+            directory = checkout.directory
             with suppress(GossipcacheError, OSError), _lock(directory, 0):
-                if output.last_get_ns in (0, (directory / ".lock").stat().st_mtime_ns):
+                if checkout.last_get_ns in (0, (directory / ".lock").stat().st_mtime_ns):
                     # Rename first, so that `get` never finds a half-removed directory.
                     directory.rename(self.path / f"{_TRASH_PREFIX}{os.urandom(8).hex()}")
-                    removed.append(output)
+                    removed.append(checkout)
                     directory.parent.rmdir()
         if removed:
             self._empty_trash()
         return removed
 
     def _empty_trash(self) -> None:
-        for name in _list(self.path):
+        for name in _list_directory(self.path):
             if name.startswith(_TRASH_PREFIX):
                 shutil.rmtree(self.path / name, ignore_errors=True)
 
@@ -179,8 +181,8 @@ def look_up_tasks(client: ControlClient, task_ids: Sequence[str]) -> StoreLookup
     digests: dict[str, str] = {}
     deleted: tuple[str, ...] = ()
     quota_bytes = 0
-    for start in range(0, len(task_ids), MAX_TOGETHER):
-        body = {"task_ids": task_ids[start : start + MAX_TOGETHER]}
+    for start in range(0, len(task_ids), MAX_BATCH_ENTRIES):
+        body = {"task_ids": task_ids[start : start + MAX_BATCH_ENTRIES]}
         page = msgspec.convert(client.call("POST", "/v1/lookup", body=body), StoreLookup)
         digests |= page.digests
         deleted += page.deleted
@@ -188,32 +190,32 @@ def look_up_tasks(client: ControlClient, task_ids: Sequence[str]) -> StoreLookup
     return StoreLookup(digests, quota_bytes, deleted)
 
 
-def _select_expired(outputs: Sequence[KeptOutput], store: StoreLookup) -> Iterator[KeptOutput]:
+def _select_expired(checkouts: Sequence[Checkout], store: StoreLookup) -> Iterator[Checkout]:
     """Yield the outputs to remove, and start the clock for new orphans."""
     versions = Counter[str]()
     over_quota: set[str] = set()
     free_bytes = store.quota_bytes
-    for output in sorted(outputs, key=lambda output: output.last_get_ns, reverse=True):
-        if not output.is_complete or output.task_id in store.deleted:
-            yield output
+    for checkout in sorted(checkouts, key=lambda checkout: checkout.last_get_ns, reverse=True):
+        if not checkout.is_complete or checkout.task_id in store.deleted:
+            yield checkout
             continue
-        versions[output.task_id] += 1
-        marker = output.directory / ".orphaned"
-        if _is_stored(output, store):
+        versions[checkout.task_id] += 1
+        marker = checkout.directory / ".orphaned"
+        if _is_stored(checkout, store):
             with suppress(OSError):
                 marker.unlink()
-            free_bytes -= output.size_bytes
+            free_bytes -= checkout.size_bytes
             continue
         # Content larger than the quota is never stored, so its absence means nothing.
-        has_ttl = output.size_bytes <= store.quota_bytes or versions[output.task_id] > 1
-        if versions[output.task_id] > MAX_VERSIONS or (has_ttl and _has_expired(marker)):
-            yield output
-        elif output.size_bytes <= free_bytes:
-            free_bytes -= output.size_bytes
-        elif output.task_id in over_quota or len(over_quota) < MAX_TASKS_OVER_QUOTA:
-            over_quota.add(output.task_id)
+        has_ttl = checkout.size_bytes <= store.quota_bytes or versions[checkout.task_id] > 1
+        if versions[checkout.task_id] > MAX_VERSIONS or (has_ttl and _has_expired(marker)):
+            yield checkout
+        elif checkout.size_bytes <= free_bytes:
+            free_bytes -= checkout.size_bytes
+        elif checkout.task_id in over_quota or len(over_quota) < MAX_TASKS_OVER_QUOTA:
+            over_quota.add(checkout.task_id)
         else:
-            yield output
+            yield checkout
 
 
 def _has_expired(marker: Path) -> bool:
@@ -224,13 +226,13 @@ def _has_expired(marker: Path) -> bool:
     return False
 
 
-def _is_stored(output: KeptOutput, store: StoreLookup) -> bool:
-    return _shorten_digest(store.digests.get(output.task_id, "")) == output.digest_prefix
+def _is_stored(checkout: Checkout, store: StoreLookup) -> bool:
+    return _shorten_digest(store.digests.get(checkout.task_id, "")) == checkout.digest_prefix
 
 
-def list_task_ids(outputs: Iterable[KeptOutput]) -> list[str]:
+def list_task_ids(checkouts: Iterable[Checkout]) -> list[str]:
     """Return the task ids of these outputs, each once."""
-    return list(dict.fromkeys(output.task_id for output in outputs))
+    return list(dict.fromkeys(checkout.task_id for checkout in checkouts))
 
 
 def _shorten_digest(digest: str) -> str:
@@ -258,7 +260,7 @@ def _lock(directory: Path, timeout_s: float) -> Iterator[None]:
                 return
 
 
-def _list(directory: Path) -> list[str]:
+def _list_directory(directory: Path) -> list[str]:
     try:
         return os.listdir(directory)
     except OSError:
@@ -289,13 +291,13 @@ def _is_intact(path: Path) -> bool:
         return False
 
 
-def _protect(output: Path) -> None:
+def _make_read_only(checkout: Path) -> None:
     """Makes all files of an output read-only, but not the folders, so that users can delete the
     output."""
-    for path in output.rglob("*") if output.is_dir() else (output,):
+    for path in checkout.rglob("*") if checkout.is_dir() else (checkout,):
         mode = path.lstat().st_mode
-        if path.is_file() and not path.is_symlink() and mode & _WRITERS:
-            path.chmod(mode & ~_WRITERS)
+        if path.is_file() and not path.is_symlink() and mode & _WRITE_BITS:
+            path.chmod(mode & ~_WRITE_BITS)
 
 
 def _remove(path: Path) -> None:

@@ -19,7 +19,13 @@ from pathlib import PurePath
 from threading import Thread
 from typing import TYPE_CHECKING, Any, BinaryIO
 
-from gossipcache.client.api import COPY_BYTES, ControlClient, OnProgress, naming, task_path
+from gossipcache.client.api import (
+    COPY_BUFFER_BYTES,
+    ControlClient,
+    RawProgressCallback,
+    task_path,
+    task_query_fields,
+)
 from gossipcache.errors import Conflict, NoSpace, NotPermitted, UsageError, from_os_error
 from gossipcache.home.directory import absolute_path
 from gossipcache.requests import ExportRequest, FetchRequest
@@ -27,15 +33,15 @@ from gossipcache.requests import ExportRequest, FetchRequest
 if TYPE_CHECKING:
     from gossipcache.system.filesystem import DiskFile
 
-NO_TIMES = (
+NO_TIMES_WARNING = (
     "the files have the present time, since their own one is not known: the content came from a"
     " stream, or has too many files"
 )
-_MAX_LINKS = 40
+_MAX_SYMLINK_DEPTH = 40
 
 
 def export(
-    client: ControlClient, request: ExportRequest, on_progress: OnProgress | None = None
+    client: ControlClient, request: ExportRequest, on_progress: RawProgressCallback | None = None
 ) -> dict[str, Any]:
     """Writes a task to the path of the request; `-` is stdout. Returns the fields of an
     `ExportResult`.
@@ -43,53 +49,56 @@ def export(
     Raises the errors of the node, `Conflict`, `UsageError`, `NotPermitted` and `NoSpace`.
     """
     started = time.monotonic()
-    target = f"{request.path}/" if request.for_folder else str(request.path)
+    target = f"{request.path}/" if request.requires_directory else str(request.path)
     try:
-        if (stream := open_stream(target, overwrite=request.overwrite)) is not None:
+        if (stream := open_output_stream(target, overwrite=request.overwrite)) is not None:
             with open(stream, "wb") as file:
-                told, method = _write_stream(client, file, request, on_progress), "copy"
+                result, method = _export_to_stream(client, file, request, on_progress), "copy"
                 if request.sync and stat.S_ISBLK(os.fstat(stream).st_mode):
                     file.flush()
                     os.fsync(stream)
         else:
-            if request.for_folder or os.path.isdir(target):
-                _check_is_folder(client, target, request)
+            if request.requires_directory or os.path.isdir(target):
+                _check_task_is_directory(client, target, request)
             target = absolute_path(target)
-            told, method = _write_path(client, target, request, on_progress)
+            result, method = _export_to_path(client, target, request, on_progress)
     except BrokenPipeError:
         raise
     except OSError as error:
         raise from_os_error(error) from error
     return {
         "path": target,
-        "size": told["size"],
+        "size": result["size"],
         "seconds": time.monotonic() - started,
-        "bytes_by_source": {one["node"]: one["size_bytes"] for one in told["sources"]},
-        "resumed_bytes": told["resumed_bytes"],
-        "digest": told["digest"],
-        "sources": told["sources"],
-        "warnings": told.get("warnings", []),
+        "bytes_by_source": {source["node"]: source["size_bytes"] for source in result["sources"]},
+        "resumed_bytes": result["resumed_bytes"],
+        "digest": result["digest"],
+        "sources": result["sources"],
+        "warnings": result.get("warnings", []),
         "method": method,
     }
 
 
-def _write_path(
-    client: ControlClient, path: str, request: ExportRequest, on_progress: OnProgress | None
+def _export_to_path(
+    client: ControlClient,
+    path: str,
+    request: ExportRequest,
+    on_progress: RawProgressCallback | None,
 ) -> tuple[dict[str, Any], str]:
     """Puts the content at `path`. Returns what the node told, and how the output was made."""
-    mounted = _only_writable_file(path, overwrite=request.overwrite)
+    mounted = _open_for_in_place_overwrite(path, overwrite=request.overwrite)
     if mounted is not None:
         with mounted:
-            return _write_into(client, mounted, path, request, on_progress), "copy"
-    check_place(path, overwrite=request.overwrite)
+            return _overwrite_in_place(client, mounted, path, request, on_progress), "copy"
+    check_destination(path, overwrite=request.overwrite)
     # These modules load while the node works.
     Thread(
         target=import_module, args=("gossipcache.transfer.files.materialize",), daemon=True
     ).start()
     try:
-        told, number = client.fetch(request.fetch, on_progress)
+        result, fd = client.fetch(request.fetch_request, on_progress)
     except NoSpace:
-        number = None
+        fd = None
     from gossipcache.system.disk import OsDisk, OsFile
     from gossipcache.transfer.files.atomic_write import OutputOptions
     from gossipcache.transfer.files.materialize import OpenContent, output_beside, place
@@ -97,41 +106,44 @@ def _write_path(
     disk, target, token = OsDisk(), PurePath(path), os.urandom(8).hex()
     with ExitStack() as stack:
         file: DiskFile
-        if number is None:  # The output may go to another disk than that of the store.
-            beside = stack.enter_context(closing(output_beside(disk, target, f"{token}-room")))
-            file = stack.enter_context(closing(beside.spare_file()))
-            told, number = client.fetch(request.fetch, on_progress, file.fileno())
-        if number is not None:
-            file = stack.enter_context(closing(OsFile(number, target)))
+        if fd is None:  # The output may go to another disk than that of the store.
+            output = stack.enter_context(closing(output_beside(disk, target, f"{token}-room")))
+            file = stack.enter_context(closing(output.spare_file()))
+            result, fd = client.fetch(request.fetch_request, on_progress, file.fileno())
+        if fd is not None:
+            file = stack.enter_context(closing(OsFile(fd, target)))
         content = OpenContent(
             file,
-            told["size"],
-            told["listing_size"],
-            is_tree=told["digest"].startswith("tree:"),
-            is_own=number is None,
-            executable=told["executable"],
-            times=a2b_base64(told["times"]),
-            verified_mtime_ns=told["verified_mtime_ns"],
+            result["size"],
+            result["listing_size"],
+            is_tree=result["digest"].startswith("tree:"),
+            is_own=fd is None,
+            executable=result["executable"],
+            times=a2b_base64(result["times"]),
+            verified_mtime_ns=result["verified_mtime_ns"],
         )
         # The owner of a linked file could change the output later.
-        is_mine = number is None or os.fstat(number).st_uid == os.geteuid()
-        link, how = told["may_link"] and is_mine, OutputOptions.of(request)
-        method = place(disk, content, target, how, token=token, link=link)
+        is_owned = fd is None or os.fstat(fd).st_uid == os.geteuid()
+        link, options = result["may_link"] and is_owned, OutputOptions.of(request)
+        method = place(disk, content, target, options, token=token, link=link)
     if request.times and not content.times:
-        told["warnings"] = [*told["warnings"], NO_TIMES]
-    return told, method
+        result["warnings"] = [*result["warnings"], NO_TIMES_WARNING]
+    return result, method
 
 
-def _reading(request: ExportRequest) -> dict[str, object]:
+def _content_query(request: ExportRequest) -> dict[str, object]:
     """What the control API has to know to find and read the content."""
     limits = {"local": request.local, "timeout_s": request.timeout_s}
-    return naming(request.task) | limits
+    return task_query_fields(request.task) | limits
 
 
-def _check_is_folder(client: ControlClient, target: str, request: ExportRequest) -> None:
+def _check_task_is_directory(client: ControlClient, target: str, request: ExportRequest) -> None:
     """Raises `Conflict` if the task is a file, before its content is fetched. `target` is a folder,
     or ends with a slash: like `cp`, an export writes no file to `folder/`."""
-    if client.call("GET", task_path(request.task.cid), query=_reading(request))["kind"] == "file":
+    if (
+        client.call("GET", task_path(request.task.cid), query=_content_query(request))["kind"]
+        == "file"
+    ):
         from gossipcache.system.disk import OsDisk
         from gossipcache.transfer.files.atomic_write import check_is_no_folder
 
@@ -142,25 +154,25 @@ def _check_is_folder(client: ControlClient, target: str, request: ExportRequest)
         )
 
 
-def check_place(path: str, *, overwrite: bool) -> None:
+def check_destination(path: str, *, overwrite: bool) -> None:
     """Raises errors that can be found before the content is fetched."""
-    folder = path if os.path.isdir(path) else os.path.dirname(path)
-    if not os.path.isdir(folder):
-        if os.path.lexists(folder):
-            raise UsageError(f"{folder} is not a folder", "name another output")
-        raise UsageError(f"the folder {folder} does not exist", "make it first")
-    if folder != path and os.path.lexists(path) and not overwrite:
+    directory = path if os.path.isdir(path) else os.path.dirname(path)
+    if not os.path.isdir(directory):
+        if os.path.lexists(directory):
+            raise UsageError(f"{directory} is not a folder", "name another output")
+        raise UsageError(f"the folder {directory} does not exist", "make it first")
+    if directory != path and os.path.lexists(path) and not overwrite:
         raise Conflict(
             f"{path} exists", "add --overwrite to replace this file, or name another output"
         )
-    if not os.access(folder, os.W_OK | os.X_OK, effective_ids=True):
+    if not os.access(directory, os.W_OK | os.X_OK, effective_ids=True):
         raise NotPermitted(
-            f"{folder} cannot be written to",
+            f"{directory} cannot be written to",
             "check the owner and mode of this folder, or name another output",
         )
 
 
-def own_umask() -> int:
+def get_umask() -> int:
     """The umask of this process."""
     with suppress(OSError), open("/proc/self/status", encoding="ascii", errors="replace") as status:
         for line in status:
@@ -179,10 +191,10 @@ def is_stdout(target: str) -> bool:
         return False
 
 
-def is_ordinary(path: str) -> bool:
+def is_regular_destination(path: str) -> bool:
     """Whether `path` is a place for a file or folder: no pipe, device or open descriptor."""
     may_be_descriptor = path.startswith(("/dev/", "/proc/")) or os.path.islink(path)
-    if may_be_descriptor and _descriptor(path) is not None:
+    if may_be_descriptor and _resolve_fd_path(path) is not None:
         return False
     try:
         mode = os.stat(path).st_mode
@@ -191,36 +203,41 @@ def is_ordinary(path: str) -> bool:
     return stat.S_ISREG(mode) or stat.S_ISDIR(mode)
 
 
-def _write_stream(
-    client: ControlClient, file: BinaryIO, request: ExportRequest, on_progress: OnProgress | None
+def _export_to_stream(
+    client: ControlClient,
+    file: BinaryIO,
+    request: ExportRequest,
+    on_progress: RawProgressCallback | None,
 ) -> dict[str, Any]:
     """Writes the content, a folder as a tar archive. Returns what the node told."""
     path = task_path(request.task.cid, "content")
     try:
-        content = client.content(path, query=_reading(request), on_progress=on_progress)
+        content = client.stream_content(
+            path, query=_content_query(request), on_progress=on_progress
+        )
     except NoSpace:  # of the node's store; nothing has been written yet
         from gossipcache.system.disk import OsFile
         from gossipcache.transfer.files.materialize import check_unmodified
 
-        told, number = _fetch(client, _plain(request), on_progress)
+        result, fd = _fetch_to_file(client, _unlinked_fetch_request(request), on_progress)
         size = 0
-        with closing(OsFile(number, request.path)) as whole:
-            for part in _parts(whole, told):
+        with closing(OsFile(fd, request.path)) as source:
+            for part in _iter_content(source, result):
                 file.write(part)
                 size += len(part)
-            check_unmodified(whole, told["verified_mtime_ns"])
-        return told | {"size": size}
+            check_unmodified(source, result["verified_mtime_ns"])
+        return result | {"size": size}
     with content:
         file.writelines(content)
         return content.finish()
 
 
-def _write_into(
+def _overwrite_in_place(
     client: ControlClient,
     file: BinaryIO,
     path: str,
     request: ExportRequest,
-    on_progress: OnProgress | None,
+    on_progress: RawProgressCallback | None,
 ) -> dict[str, Any]:
     """Replaces the bytes of an open file. This cannot be taken back. So the node first gets and
     verifies all of the content."""
@@ -228,37 +245,37 @@ def _write_into(
     from gossipcache.transfer.files.atomic_write import write_into
     from gossipcache.transfer.files.materialize import check_unmodified
 
-    told, number = _fetch(client, _plain(request), on_progress)
-    with closing(OsFile(number, PurePath(path))) as content:
-        if told["digest"].startswith("tree:"):
+    result, fd = _fetch_to_file(client, _unlinked_fetch_request(request), on_progress)
+    with closing(OsFile(fd, PurePath(path))) as content:
+        if result["digest"].startswith("tree:"):
             raise Conflict(f"{path} is a file, and the task is a folder", "name another output")
         with closing(OsFile(os.dup(file.fileno()), PurePath(path))) as output:
             write_into(content, output, sync=request.sync)
-        check_unmodified(content, told["verified_mtime_ns"])
-    return told
+        check_unmodified(content, result["verified_mtime_ns"])
+    return result
 
 
-def _fetch(
-    client: ControlClient, wanted: FetchRequest, on_progress: OnProgress | None
+def _fetch_to_file(
+    client: ControlClient, request: FetchRequest, on_progress: RawProgressCallback | None
 ) -> tuple[dict[str, Any], int]:
     """The whole content in an open file, which the caller closes, and what the node told."""
     try:
-        told, number = client.fetch(wanted, on_progress)
-        assert number is not None
+        result, fd = client.fetch(request, on_progress)
+        assert fd is not None
     except NoSpace:
-        with spare_file() as room:
-            told, number = client.fetch(wanted, on_progress, room.fileno())
-            if number is None:
-                number = os.dup(room.fileno())
-    return told, number
+        with open_scratch_file() as scratch:
+            result, fd = client.fetch(request, on_progress, scratch.fileno())
+            if fd is None:
+                fd = os.dup(scratch.fileno())
+    return result, fd
 
 
-def _plain(request: ExportRequest) -> FetchRequest:
+def _unlinked_fetch_request(request: ExportRequest) -> FetchRequest:
     """Asks for the content, and for no link to it."""
     return FetchRequest(request.task, local=request.local, timeout_s=request.timeout_s)
 
 
-def spare_file() -> BinaryIO:
+def open_scratch_file() -> BinaryIO:
     """A temporary file without a name, for content that has no other place."""
     import tempfile
 
@@ -266,35 +283,35 @@ def spare_file() -> BinaryIO:
     return tempfile.TemporaryFile(dir=os.environ.get("TMPDIR") or "/var/tmp", buffering=0)
 
 
-def _parts(file: DiskFile, told: dict[str, Any]) -> Iterator[bytes]:
+def _iter_content(file: DiskFile, result: dict[str, Any]) -> Iterator[bytes]:
     """The content in `file` as a stream."""
-    if not told["listing_size"]:
-        yield from _read(file, 0, told["size"])
+    if not result["listing_size"]:
+        yield from _iter_range(file, 0, result["size"])
         return
     from gossipcache.transfer.files.listing import decode_listing
     from gossipcache.transfer.files.tar import Archive
 
-    listing = decode_listing(file.read_at(0, told["listing_size"]))
-    archive = Archive(listing, told["listing_size"])
+    listing = decode_listing(file.read_at(0, result["listing_size"]))
+    archive = Archive(listing, result["listing_size"])
     for part in archive.parts(0, archive.size):
         if isinstance(part, bytes):
             yield part
         else:
-            yield from _read(file, part.offset, part.size)
+            yield from _iter_range(file, part.offset, part.size)
 
 
-def _read(file: DiskFile, start: int, size: int) -> Iterator[bytes]:
+def _iter_range(file: DiskFile, start: int, size: int) -> Iterator[bytes]:
     end = start + size
-    for offset in range(start, end, COPY_BYTES):
-        yield file.read_at(offset, min(COPY_BYTES, end - offset))
+    for offset in range(start, end, COPY_BUFFER_BYTES):
+        yield file.read_at(offset, min(COPY_BUFFER_BYTES, end - offset))
 
 
-def open_stream(target: str, *, overwrite: bool) -> int | None:
+def open_output_stream(target: str, *, overwrite: bool) -> int | None:
     """A new descriptor that writes into `target`; `-` is stdout. None for a place for a file or
     folder. Raises `UsageError`, and `Conflict` for a disk without `overwrite`."""
-    if target != "-" and is_ordinary(target):
+    if target != "-" and is_regular_destination(target):
         return None
-    descriptor = 1 if target == "-" else _descriptor(target)
+    descriptor = 1 if target == "-" else _resolve_fd_path(target)
     if descriptor is not None:
         try:
             # The same open file: what was written to it before stays.
@@ -306,42 +323,42 @@ def open_stream(target: str, *, overwrite: bool) -> int | None:
         raise UsageError(f"{target} is a socket", "name a file, a folder or a pipe")
     if stat.S_ISBLK(mode) and not overwrite:
         raise Conflict(f"{target} is a disk", "add --overwrite to replace what is on it")
-    return _opened_as(target, os.O_WRONLY, stat.S_IFMT(mode))
+    return _open_checking_type(target, os.O_WRONLY, stat.S_IFMT(mode))
 
 
-def _descriptor(path: str) -> int | None:
+def _resolve_fd_path(path: str) -> int | None:
     """The number of the open descriptor that `path` names, as /dev/stdout and /dev/fd/3 do."""
-    own = f"/proc/{os.getpid()}/fd"
-    for _ in range(_MAX_LINKS):
-        folder, name = os.path.split(path)
-        folder = os.path.realpath(folder)
-        if folder == own and name.isdigit():
+    fd_directory = f"/proc/{os.getpid()}/fd"
+    for _ in range(_MAX_SYMLINK_DEPTH):
+        directory, name = os.path.split(path)
+        directory = os.path.realpath(directory)
+        if directory == fd_directory and name.isdigit():
             return int(name)
-        path = os.path.join(folder, name)
+        path = os.path.join(directory, name)
         if not os.path.islink(path):
             return None
-        path = os.path.join(folder, os.readlink(path))
+        path = os.path.join(directory, os.readlink(path))
     return None
 
 
-def _only_writable_file(path: str, *, overwrite: bool) -> BinaryIO | None:
+def _open_for_in_place_overwrite(path: str, *, overwrite: bool) -> BinaryIO | None:
     """The file at `path`, if it is to be overwritten in a folder that this user cannot write to.
 
     So a single file can be mounted into a container whose other files are read-only. The file stays
     open during the export: the owner of the folder could put a link to another file there.
     """
-    folder = os.path.dirname(path)
-    if not overwrite or os.access(folder, os.W_OK, effective_ids=True):
+    directory = os.path.dirname(path)
+    if not overwrite or os.access(directory, os.W_OK, effective_ids=True):
         return None
     if os.path.islink(path) or not os.path.isfile(path):
         return None
-    return open(_opened_as(path, os.O_RDWR | os.O_NOFOLLOW, stat.S_IFREG), "r+b")
+    return open(_open_checking_type(path, os.O_RDWR | os.O_NOFOLLOW, stat.S_IFREG), "r+b")
 
 
-def _opened_as(path: str, flags: int, kind: int) -> int:
+def _open_checking_type(path: str, flags: int, file_type: int) -> int:
     """A descriptor of what stands at `path`. Raises `Conflict` if that is of another `kind`."""
     descriptor = os.open(path, flags | os.O_CLOEXEC | os.O_NOCTTY)
-    if stat.S_IFMT(os.fstat(descriptor).st_mode) != kind:
+    if stat.S_IFMT(os.fstat(descriptor).st_mode) != file_type:
         os.close(descriptor)
         raise Conflict(f"something else was put at {path} just now", "run it again")
     return descriptor

@@ -7,21 +7,21 @@ import os
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from gossipcache.client.api import ControlClient, naming, task_path
+from gossipcache.client.api import ControlClient, task_path, task_query_fields
 from gossipcache.requests import TaskQuery
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
-FIRST_WINDOW_BYTES = 256 * 1024
+MIN_READAHEAD_BYTES = 256 * 1024
 """How much is read for the first small read."""
-MAX_WINDOW_BYTES = 8 * 2**20
+MAX_READAHEAD_BYTES = 8 * 2**20
 """How much is read ahead for small reads in a row."""
-NO_PLACE = 2**62
+OFFSET_PAST_END = 2**62
 """No content is this long."""
 
 
-class Content(NamedTuple):
+class ContentInfo(NamedTuple):
     """What a range was read from."""
 
     size: int
@@ -36,15 +36,15 @@ def read_range(
     start: int,
     stop: int | None,
     digest: str | None = None,
-) -> Content:
+) -> ContentInfo:
     """Hands the bytes from `start` to before `stop` to `write`, part by part. `query`: see
     docs/control.md. Raises `Conflict` if the content of the task does not have this `digest`."""
     path = task_path(cid, "content")
-    with client.content(path, query=query, start=start, stop=stop, digest=digest) as content:
+    with client.stream_content(path, query=query, start=start, stop=stop, digest=digest) as content:
         for part in content:
             write(part)
-        ended = content.finish()
-        return Content(ended["total"], ended["digest"])
+        result = content.finish()
+        return ContentInfo(result["total"], result["digest"])
 
 
 class TaskFile(io.RawIOBase):
@@ -72,17 +72,17 @@ class TaskFile(io.RawIOBase):
         self._offset = 0
         self._window = memoryview(b"")
         self._window_start = 0
-        self._window_bytes = FIRST_WINDOW_BYTES
+        self._window_bytes = MIN_READAHEAD_BYTES
         """How much the next window holds."""
-        self._read_to = 0
+        self._last_request_end = 0
         """Where the last request ended."""
-        self._content: Content | None = None
-        self._is_seen = False
+        self._content: ContentInfo | None = None
+        self._is_version_pinned = False
         """Whether the user knows the size or any byte. Until then the task may be replaced."""
         if whole:  # This begins to fetch the content. The first read waits for it.
             self._load_window(at_once=True)
         else:  # A range after the end tells the size, and nothing has to be fetched for it.
-            self._request(lambda _part: None, NO_PLACE, NO_PLACE + 1)
+            self._request(lambda _part: None, OFFSET_PAST_END, OFFSET_PAST_END + 1)
 
     def readable(self) -> bool:
         """True."""
@@ -101,7 +101,7 @@ class TaskFile(io.RawIOBase):
         bases = {os.SEEK_SET: 0, os.SEEK_CUR: self._offset, os.SEEK_END: self._size}
         if whence not in bases or bases[whence] + offset < 0:
             raise ValueError(f"cannot seek to {offset} with whence {whence}")
-        self._is_seen |= whence == os.SEEK_END
+        self._is_version_pinned |= whence == os.SEEK_END
         self._offset = bases[whence] + offset
         return self._offset
 
@@ -116,31 +116,31 @@ class TaskFile(io.RawIOBase):
         if not count:
             return 0
         if not 0 <= self._offset - self._window_start < len(self._window):
-            follows = 0 < self._offset == self._read_to
-            window_bytes = 2 * self._window_bytes if follows else FIRST_WINDOW_BYTES
-            self._window_bytes = min(window_bytes, MAX_WINDOW_BYTES)
+            is_sequential = 0 < self._offset == self._last_request_end
+            window_bytes = 2 * self._window_bytes if is_sequential else MIN_READAHEAD_BYTES
+            self._window_bytes = min(window_bytes, MAX_READAHEAD_BYTES)
             if count >= self._window_bytes:
-                return self._read_long(view[:count])
+                return self._read_unbuffered(view[:count])
             self._load_window()
         start = self._offset - self._window_start
-        found = self._window[start : start + count]
-        view[: len(found)] = found
-        return self._given(len(found))
+        data = self._window[start : start + count]
+        view[: len(data)] = data
+        return self._advance(len(data))
 
     def readall(self) -> bytes:
         """All from the place reached to the end."""
-        found = io.BytesIO()  # it gives its bytes away without a copy
+        buffer = io.BytesIO()  # it gives its bytes away without a copy
         if self._offset < self._size:
-            self._request(found.write, self._offset, None)
-            self._given(found.tell())
-        return found.getvalue()
+            self._request(buffer.write, self._offset, None)
+            self._advance(buffer.tell())
+        return buffer.getvalue()
 
     @property
     def _size(self) -> int:
         assert self._content is not None
         return self._content.size
 
-    def _read_long(self, view: memoryview) -> int:
+    def _read_unbuffered(self, view: memoryview) -> int:
         filled = 0
 
         def write(part: bytes) -> None:
@@ -149,18 +149,18 @@ class TaskFile(io.RawIOBase):
             filled += len(part)
 
         self._request(write, self._offset, self._offset + len(view))
-        return self._given(filled)
+        return self._advance(filled)
 
-    def _given(self, count: int) -> int:
+    def _advance(self, count: int) -> int:
         self._offset += count
-        self._is_seen = True
+        self._is_version_pinned = True
         return count
 
     def _load_window(self, *, at_once: bool = False) -> None:
-        found = io.BytesIO()
+        buffer = io.BytesIO()
         stop = self._offset + self._window_bytes
-        self._request(found.write, self._offset, stop, at_once=at_once)
-        self._window, self._window_start = found.getbuffer(), self._offset
+        self._request(buffer.write, self._offset, stop, at_once=at_once)
+        self._window, self._window_start = buffer.getbuffer(), self._offset
 
     def _request(
         self,
@@ -171,12 +171,12 @@ class TaskFile(io.RawIOBase):
         at_once: bool = False,
     ) -> None:
         """Reads from `start` to before `stop` or the end. All requests read the same content."""
-        known = self._content
-        digest = known.digest if self._is_seen and known else None
-        query = naming(self._task)
+        previous = self._content
+        digest = previous.digest if self._is_version_pinned and previous else None
+        query = task_query_fields(self._task)
         query |= {"path": self._path, "sparse": not self._whole, "at_once": at_once}
         client, cid = self._find_node(), self._task.cid
         self._content = read_range(client, write, cid, query, start, stop, digest)
-        if known is not None and known.digest != self._content.digest:
+        if previous is not None and previous.digest != self._content.digest:
             self._window = memoryview(b"")  # of the replaced content
-        self._read_to = self._size if stop is None else stop
+        self._last_request_end = self._size if stop is None else stop

@@ -42,27 +42,27 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         super().__init__(**options)
         self._cache = Cache(home, start=start)
         self._whole = whole
-        self._folders: set[tuple[str, str]] = set()
+        self._known_directories: set[tuple[str, str]] = set()
         """The cids and tags of folders that were read. Their files are looked for there first."""
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
         """Some libraries put a `/` before the name."""
-        found = super()._strip_protocol(path)
-        return found.lstrip("/") if isinstance(found, str) else found
+        stripped = super()._strip_protocol(path)
+        return stripped.lstrip("/") if isinstance(stripped, str) else stripped
 
     def ls(self, path: str, detail: bool = True, **_options: Any) -> list[Any]:
         """The files and folders in `path`, a folder or the beginning of names up to a `/`."""
         path = self._strip_protocol(path)
-        whole, tag = _parsed(path)
+        base, tag = _split_tag(path)
         sizes: dict[str, int] = {}
         with suppress(FileNotFoundError):
-            task, inner = self._find(whole, tag)
-            sizes = self._sizes(task, inner)
+            task, member = self._resolve(base, tag)
+            sizes = self._file_sizes(task, member)
             if "" in sizes:
                 return [_file_info(path, task, sizes[""]) if detail else path]
-        sizes = self._tasks_below(whole, tag) | sizes
-        if not sizes and whole:
+        sizes = self._task_sizes_under(base, tag) | sizes
+        if not sizes and base:
             raise FileNotFoundError(path)
         entries: dict[str, dict[str, Any]] = {}
         for name, size in sizes.items():
@@ -75,30 +75,30 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
     def info(self, path: str, **_options: Any) -> dict[str, Any]:
         """The size and type of `path`, and for a task its digest. Raises `FileNotFoundError`."""
         path = self._strip_protocol(path)
-        whole, tag = _parsed(path)
-        folder = {"name": path, "size": 0, "type": "directory"}
+        name, tag = _split_tag(path)
+        directory = {"name": path, "size": 0, "type": "directory"}
         try:
-            task, inner = self._find(whole, tag)
+            task, member = self._resolve(name, tag)
         except FileNotFoundError:
-            if whole and not self._tasks_below(whole, tag):
+            if name and not self._task_sizes_under(name, tag):
                 raise
-            return folder
-        sizes = self._sizes(task, inner)
+            return directory
+        sizes = self._file_sizes(task, member)
         if "" in sizes:
             return _file_info(path, task, sizes[""])
-        if inner and not sizes:
+        if member and not sizes:
             raise FileNotFoundError(path)
-        return folder | {"digest": task.digest}
+        return directory | {"digest": task.digest}
 
     def ukey(self, path: str) -> str:
         """Changes with the content, and with that of the whole folder if `path` is in one. fsspec's
         file cache compares it."""
-        whole, tag = _parsed(self._strip_protocol(path))
+        name, tag = _split_tag(self._strip_protocol(path))
         try:
-            task, inner = self._find(whole, tag)
+            task, member = self._resolve(name, tag)
         except FileNotFoundError:
             return str(self.info(path))
-        return f"{task.digest}/{inner}"
+        return f"{task.digest}/{member}"
 
     def cat_file(
         self, path: str, start: int | None = None, end: int | None = None, **_options: Any
@@ -106,23 +106,23 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """The bytes from `start` to before `end`. Negative places count from the end."""
         if (start or 0) < 0 or (end or 0) < 0:
             # One open file, so that the size and the bytes belong to the same version.
-            with self._open(self._strip_protocol(path)) as file, _file_errors(path):
+            with self._open(self._strip_protocol(path)) as file, _map_not_found(path):
                 start, end, _step = slice(start, end).indices(file.seek(0, os.SEEK_END))
                 file.seek(start)
                 return file.read(max(0, end - start))
-        whole, tag = _parsed(self._strip_protocol(path))
-        task, inner = self._find(whole, tag)
+        name, tag = _split_tag(self._strip_protocol(path))
+        task, member = self._resolve(name, tag)
         first = start or 0
         count = None if end is None else max(0, end - first)
-        with _file_errors(path):
-            return self._cache.read(task.cid, tag, path=inner or None, offset=first, count=count)
+        with _map_not_found(path):
+            return self._cache.read(task.cid, tag, path=member or None, offset=first, count=count)
 
     def put_file(self, lpath: str, rpath: str, **_options: Any) -> None:
         """Imports a file."""
         if os.path.isdir(lpath):
             return  # fsspec puts the files in it one by one
-        whole, tag = _parsed(self._strip_protocol(rpath))
-        self._cache.import_file(lpath, whole, tag, replace=True)
+        name, tag = _split_tag(self._strip_protocol(rpath))
+        self._cache.import_file(lpath, name, tag, replace=True)
 
     def cp_file(self, path1: str, path2: str, **_options: Any) -> None:
         """Gives the content another name too."""
@@ -145,13 +145,13 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """Deletes tasks on all nodes; with `recursive` also those below `path`. A file in a folder
         cannot be deleted alone. Raises `FileNotFoundError`."""
         paths = [path] if isinstance(path, str) else path
-        for one in [found for each in paths for found in self._matches(each)]:
-            whole, tag = _parsed(self._strip_protocol(one))
-            cids = [task.cid for task in self._list_tasks(whole) if task.tag == tag]
-            named = [cid for cid in cids if cid == whole or (recursive and cid[len(whole)] == "/")]
-            if not named:
-                raise FileNotFoundError(one)
-            for cid in named:
+        for target in [match for pattern in paths for match in self._expand_glob(pattern)]:
+            name, tag = _split_tag(self._strip_protocol(target))
+            cids = [task.cid for task in self._list_tasks(name) if task.tag == tag]
+            selected = [cid for cid in cids if cid == name or (recursive and cid[len(name)] == "/")]
+            if not selected:
+                raise FileNotFoundError(target)
+            for cid in selected:
                 self._cache.delete(cid, tag)
 
     def rm_file(self, path: str) -> None:
@@ -163,69 +163,71 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
     ) -> list[str]:
         """As in fsspec, which takes the `?` of a tag for a pattern."""
         paths = [path] if isinstance(path, str) else list(path)
-        tagged = {self._strip_protocol(one) for one in paths if "?tag=" in one and "*" not in one}
-        found = {self.info(one)["name"] for one in tagged}
+        tagged = {
+            self._strip_protocol(item) for item in paths if "?tag=" in item and "*" not in item
+        }
+        expanded = {self.info(item)["name"] for item in tagged}
         if recursive:
-            for one in tagged:
-                found |= set(self.find(one, maxdepth=maxdepth, withdirs=True))
-        if others := [one for one in paths if self._strip_protocol(one) not in tagged]:
-            found |= set(super().expand_path(others, recursive, maxdepth, **options))
-        return sorted(found)
+            for item in tagged:
+                expanded |= set(self.find(item, maxdepth=maxdepth, withdirs=True))
+        if others := [item for item in paths if self._strip_protocol(item) not in tagged]:
+            expanded |= set(super().expand_path(others, recursive, maxdepth, **options))
+        return sorted(expanded)
 
-    def _matches(self, path: str) -> list[str]:
+    def _expand_glob(self, path: str) -> list[str]:
         return list(self.glob(path)) if "*" in path else [path]
 
     def _open(
         self, path: str, mode: str = "rb", autocommit: bool = True, **_options: Any
     ) -> io.BufferedIOBase:
-        whole, tag = _parsed(path)
+        name, tag = _split_tag(path)
         if mode in ("wb", "xb"):
             is_new = mode == "xb"
-            return _NewFile(self._cache, whole, tag, is_new=is_new, autocommit=autocommit)
+            return _StagedUpload(self._cache, name, tag, is_new=is_new, autocommit=autocommit)
         if mode != "rb":
             raise UsageError(f"the cache has no mode {mode!r}", "use rb, wb or xb")
-        task, inner = self._find(whole, tag)
-        with _file_errors(path):
-            return self._cache.open(task.cid, tag, path=inner or None, whole=self._whole)
+        task, member = self._resolve(name, tag)
+        with _map_not_found(path):
+            return self._cache.open(task.cid, tag, path=member or None, whole=self._whole)
 
-    def _find(self, whole: str, tag: str) -> tuple[StatResult, str]:
+    def _resolve(self, name: str, tag: str) -> tuple[StatResult, str]:
         """Splits `whole` into a task and, for a folder, the path inside. Raises
         `FileNotFoundError`."""
-        parts = whole.split("/")
+        parts = name.split("/")
         cuts = sorted(
             range(len(parts), 0, -1),
-            key=lambda cut: ("/".join(parts[:cut]), tag) not in self._folders,
+            key=lambda cut: ("/".join(parts[:cut]), tag) not in self._known_directories,
         )
         cause = None
         for cut in cuts:
-            cid, inner = "/".join(parts[:cut]), "/".join(parts[cut:])
+            cid, member = "/".join(parts[:cut]), "/".join(parts[cut:])
             if not cid:
                 continue
             try:
                 task = self._cache.stat(cid, tag)
             except TaskNotFound as error:
-                if not inner:
+                if not member:
                     cause = error
                 continue
             if task.kind != "file":
-                self._folders.add((cid, tag))
-                return task, inner
-            if not inner:
-                return task, inner
-        path = whole if not tag else f"{whole}?tag={tag}"
+                self._known_directories.add((cid, tag))
+                return task, member
+            if not member:
+                return task, member
+        path = name if not tag else f"{name}?tag={tag}"
         raise FileNotFoundError(errno.ENOENT, str(cause or "no such task"), path)
 
-    def _sizes(self, task: StatResult, inner: str) -> dict[str, int]:
+    def _file_sizes(self, task: StatResult, member: str) -> dict[str, int]:
         """The sizes of the files at `inner` in a task, by their paths from there on. "" is the file
         that stands at `inner` itself."""
         if task.kind == "file":
             return {"": task.size}
         files = self._cache.files(task.cid, task.tag)
-        start = f"{inner}/" if inner else ""
+        start = f"{member}/" if member else ""
         return {
             file.path[len(start) :]: file.size
             for file in files
-            if file.path == inner or file.path.startswith(start)
+            if file.path == member or file.path.startswith(start)
         }
 
     def _list_tasks(self, prefix: str) -> tuple[ClusterTask, ...]:
@@ -239,14 +241,14 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             )
         return listing.tasks
 
-    def _tasks_below(self, whole: str, tag: str) -> dict[str, int]:
+    def _task_sizes_under(self, name: str, tag: str) -> dict[str, int]:
         """The sizes of all tasks whose names begin with `whole` and a `/`, by the rest of them."""
-        prefix = f"{whole}/" if whole else ""
+        prefix = f"{name}/" if name else ""
         tasks = self._list_tasks(prefix)
         return {task.cid.removeprefix(prefix): task.size for task in tasks if task.tag == tag}
 
 
-class _NewFile(io.BufferedRandom):
+class _StagedUpload(io.BufferedRandom):
     """A file that is being written. `close` imports the content, unless a transaction does that."""
 
     def __init__(self, cache: Cache, cid: str, tag: str, *, is_new: bool, autocommit: bool) -> None:
@@ -255,7 +257,7 @@ class _NewFile(io.BufferedRandom):
         self._cache, self._cid, self._tag = cache, cid, tag
         self._if_digest = "none" if is_new else None
         self._autocommit = autocommit
-        self._handled = sys.exc_info()[1]
+        self._error_at_open = sys.exc_info()[1]
 
     def close(self) -> None:
         """Imports the content, or drops it if an error ends the `with` block: fsspec closes a file
@@ -268,7 +270,7 @@ class _NewFile(io.BufferedRandom):
         except BaseException:
             self.discard()
             raise
-        if error is not None and error is not self._handled:
+        if error is not None and error is not self._error_at_open:
             # A file that is closed in an `except` block looks the same. There the error goes no
             # further, so the user has to be told here.
             _log.warning("%r was not imported, since an error came: %r", self._cid, error)
@@ -304,7 +306,7 @@ def _file_info(path: str, task: StatResult, size: int) -> dict[str, Any]:
 
 
 @contextmanager
-def _file_errors(path: str) -> Iterator[None]:
+def _map_not_found(path: str) -> Iterator[None]:
     """Libraries look for the missing files of their formats by `FileNotFoundError`."""
     try:
         yield
@@ -312,8 +314,8 @@ def _file_errors(path: str) -> Iterator[None]:
         raise FileNotFoundError(errno.ENOENT, error.message, path) from error
 
 
-def _parsed(path: str) -> tuple[str, str]:
+def _split_tag(path: str) -> tuple[str, str]:
     """The name of the task, with the path in it if it is a folder, and the tag."""
-    whole, found, rest = path.partition("?tag=")
-    tag, _, inner = rest.partition("/")
-    return (f"{whole}/{inner}" if inner else whole), unquote(tag) if found else ""
+    name, separator, rest = path.partition("?tag=")
+    tag, _, member = rest.partition("/")
+    return (f"{name}/{member}" if member else name), unquote(tag) if separator else ""

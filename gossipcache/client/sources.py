@@ -15,33 +15,33 @@ from typing import BinaryIO, NamedTuple
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
 from gossipcache.transfer.files.mtimes import pack_times
 
-PART_BYTES = 1024 * 1024
+READ_CHUNK_BYTES = 1024 * 1024
 
 
-class Source(NamedTuple):
+class ImportSource(NamedTuple):
     """A file or folder as the caller sees it. Links are followed."""
 
     path: str
-    is_folder: bool
-    is_plain: bool
+    is_directory: bool
+    is_regular_file: bool
     """Whether it is a regular file. False also for files of /proc and /sys, whose length differs
     from the one in stat(2)."""
 
     @classmethod
-    def at(cls, path: str) -> Source:
+    def from_path(cls, path: str) -> ImportSource:
         """The file or folder at `path`. Raises `UsageError` if there is none, `NotPermitted`."""
         try:
-            found = os.stat(path)
-            if stat.S_ISSOCK(found.st_mode):
+            status = os.stat(path)
+            if stat.S_ISSOCK(status.st_mode):
                 raise UsageError(f"{path} is a socket", "name a file or folder, or `-` for stdin")
-            is_folder = stat.S_ISDIR(found.st_mode)
-            is_plain = stat.S_ISREG(found.st_mode) and _has_its_length(path, found)
+            is_directory = stat.S_ISDIR(status.st_mode)
+            is_regular_file = stat.S_ISREG(status.st_mode) and _has_accurate_size(path, status)
         except (FileNotFoundError, NotADirectoryError) as error:
-            what = "is a link that leads nowhere" if os.path.islink(path) else "does not exist"
-            raise UsageError(f"{path} {what}", "check the path") from error
+            problem = "is a link that leads nowhere" if os.path.islink(path) else "does not exist"
+            raise UsageError(f"{path} {problem}", "check the path") from error
         except OSError as error:
             raise from_os_error(error) from error
-        return cls(path, is_folder, is_plain)
+        return cls(path, is_directory, is_regular_file)
 
     def open(self) -> BinaryIO:
         """The file, open for reading. Raises `NotPermitted`."""
@@ -54,11 +54,11 @@ class Source(NamedTuple):
         except OSError as error:
             raise from_os_error(error) from error
 
-    def stream(self, *, follow_links: bool) -> SourceStream:
+    def open_stream(self, *, follow_links: bool) -> SourceStream:
         """The content as a stream. Raises `SourceChanged`, `NotPermitted`, `UsageError`, also while
         the stream is read."""
-        if not self.is_folder:
-            return SourceStream(_typed(self._file_parts()))
+        if not self.is_directory:
+            return SourceStream(_map_os_errors(self._iter_file_chunks()))
         # Only these imports need the modules that hash and encode.
         from pathlib import PurePath
 
@@ -67,19 +67,19 @@ class Source(NamedTuple):
 
         disk, path = OsDisk(), PurePath(self.path)
         try:
-            found = find_tree(disk, path, follow_links=follow_links)
+            tree = find_tree(disk, path, follow_links=follow_links)
         except OSError as error:
             raise from_os_error(error) from error
-        parts = tree_parts(disk, path, found, follow_links=follow_links)
-        return SourceStream(_typed(parts), found.times, found.skipped)
+        parts = tree_parts(disk, path, tree, follow_links=follow_links)
+        return SourceStream(_map_os_errors(parts), tree.times, tree.skipped)
 
-    def _file_parts(self) -> Iterator[bytes]:
+    def _iter_file_chunks(self) -> Iterator[bytes]:
         with self.open() as file:
-            while part := file.read(PART_BYTES):
+            while part := file.read(READ_CHUNK_BYTES):
                 yield part
 
 
-def _typed(parts: Iterator[bytes]) -> Iterator[bytes]:
+def _map_os_errors(parts: Iterator[bytes]) -> Iterator[bytes]:
     """The same parts. Raises what the system refuses as an error of this package."""
     try:
         yield from parts
@@ -108,15 +108,15 @@ def check_stdin_position() -> None:
             )
 
 
-def attributes(found: os.stat_result) -> dict[str, object]:
+def file_attribute_fields(status: os.stat_result) -> dict[str, object]:
     """The mode and time of a file, as fields of an `ImportRequest`."""
     return {
-        "executable": bool(found.st_mode & stat.S_IXUSR),
-        "times": pack_times([found.st_mtime_ns]),
+        "executable": bool(status.st_mode & stat.S_IXUSR),
+        "times": pack_times([status.st_mtime_ns]),
     }
 
 
-def small_content(path: str, limit_bytes: int) -> tuple[bytes, dict[str, object]] | None:
+def read_small_file(path: str, limit_bytes: int) -> tuple[bytes, dict[str, object]] | None:
     """The content of a small regular file, and its `attributes`. None for everything else, and for
     a file that changes or cannot be read: `Source` then says why."""
     try:
@@ -129,15 +129,15 @@ def small_content(path: str, limit_bytes: int) -> tuple[bytes, dict[str, object]
     except OSError:
         return None
     is_same = (before.st_size, before.st_mtime_ns) == (after.st_size, after.st_mtime_ns)
-    return (data, attributes(after)) if is_same and len(data) == before.st_size else None
+    return (data, file_attribute_fields(after)) if is_same and len(data) == before.st_size else None
 
 
-def _has_its_length(path: str, found: os.stat_result) -> bool:
+def _has_accurate_size(path: str, status: os.stat_result) -> bool:
     """Whether a regular file is as long as stat(2) says."""
-    if found.st_blocks or found.st_size > PART_BYTES:
+    if status.st_blocks or status.st_size > READ_CHUNK_BYTES:
         return True
     try:
         with open(path, "rb", buffering=0) as file:
-            return len(file.read(found.st_size + 1)) == found.st_size
+            return len(file.read(status.st_size + 1)) == status.st_size
     except OSError:
         return True  # The node says why it cannot be read.

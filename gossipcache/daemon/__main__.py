@@ -2,9 +2,9 @@
 
 import sys
 
-from gossipcache.client.autostart import loading
+from gossipcache.client.autostart import freeze_gc_after_imports
 
 if __name__ == "__main__":
-    with loading():
+    with freeze_gc_after_imports():
         from gossipcache.daemon.process import main
     sys.exit(main())

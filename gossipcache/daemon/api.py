@@ -65,7 +65,7 @@ from gossipcache.node.commands.export import Provided
 from gossipcache.node.commands.read import TaskReader
 from gossipcache.node.node import Node
 from gossipcache.requests import (
-    MAX_TOGETHER,
+    MAX_BATCH_ENTRIES,
     FetchRequest,
     ImportRequest,
     TaskLimitsChange,
@@ -333,7 +333,7 @@ class ControlApi:
             end = body.find(b"\n", at) + 1 or len(body)
             values = _json_object(body[at:end])
             at = end + _value(_Parameter("bytes", int), values.pop("bytes", None))
-            if at > len(body) or len(requests) == MAX_TOGETHER:
+            if at > len(body) or len(requests) == MAX_BATCH_ENTRIES:
                 raise UsageError("the batch is too long, or ends early")
             requests.append(_read(ImportRequest, exchange.request, values))
             contents.append(body[end:at])
@@ -349,8 +349,10 @@ class ControlApi:
     async def _fetch_many(self, exchange: Exchange) -> None:
         """Answers with the content of small tasks, and leaves out all others."""
         lines = (await exchange.read_body(MAX_BATCH_BYTES)).splitlines()
-        if len(lines) > MAX_TOGETHER:
-            raise UsageError(f"the request has {len(lines)} lines", f"send {MAX_TOGETHER} at most")
+        if len(lines) > MAX_BATCH_ENTRIES:
+            raise UsageError(
+                f"the request has {len(lines)} lines", f"send {MAX_BATCH_ENTRIES} at most"
+            )
         wanted = [_read(FetchRequest, exchange.request, _json_object(line)) for line in lines]
         found = await self._node.export_inline(list(enumerate(wanted)))
         await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)

@@ -20,7 +20,7 @@ import trio
 from gossipcache.auth.credentials import Credentials
 from gossipcache.client.arguments import AnyPath, home_of
 from gossipcache.client.autostart import read_settings
-from gossipcache.client.checkout_cache import KeptOutputs, list_task_ids
+from gossipcache.client.checkout_cache import CheckoutCache, list_task_ids
 from gossipcache.daemon.listeners import ControlServer
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError, from_os_error
 from gossipcache.home.directory import Home, RunningNode
@@ -50,7 +50,7 @@ def prepare_home(home: Home, settings: Settings) -> Credentials | None:
     """Makes or checks the home, and checks the settings. Returns the cluster of the home."""
     home.prepare()
     home.warn_if_store_is_remote()
-    cluster = home.cluster()
+    cluster = home.read_credentials()
     check_exposure(settings, in_cluster=cluster is not None)
     return cluster
 
@@ -64,7 +64,7 @@ async def running_node(
     `networked=False`: without a network port. The caller must hold the lock of the home. The home
     keeps a port that the system picked for the next start.
     """
-    credentials, identity = prepare_home(home, settings), Identity(home.node_seed())
+    credentials, identity = prepare_home(home, settings), Identity(home.ensure_node_seed())
     if credentials is not None:
         admission = unchecked_admission(credentials.admission)
         if admission is None or admission.node_id != identity.node_id:
@@ -72,7 +72,7 @@ async def running_node(
                 f"{home.cluster_path} admits another key than {home.key_path}",
                 "run `gossipcache join CODE` with a new code of `gossipcache cluster invite`",
             )
-    config = settings.node_config(home.path, host_name=platform.node(), networked=networked)
+    config = settings.to_node_config(home.path, host_name=platform.node(), networked=networked)
     if credentials is not None:
         if not config.roles & set(credentials.roles):
             requested, granted = ",".join(config.roles), ",".join(credentials.roles)
@@ -123,7 +123,7 @@ async def _prune_checkouts(home: Home, node: Node) -> None:
     while True:
         await trio.sleep(PRUNE_CHECKOUTS_INTERVAL_S)
         for path in (home.outputs_path, home.outputs_link_path):
-            checkouts = KeptOutputs(path)
+            checkouts = CheckoutCache(path)
             if found := await trio.to_thread.run_sync(checkouts.scan, abandon_on_cancel=True):
                 store = await node.look_up(list_task_ids(found))
                 await trio.to_thread.run_sync(checkouts.prune, found, store, abandon_on_cancel=True)
@@ -195,12 +195,12 @@ async def open_node(
     resolved = read_settings(node_home, flags)
     node_home.prepare()
     try:
-        with node_home.locked():
+        with node_home.lock_node():
             with suppress(OSError):  # on a full disk
-                node_home.write_running(
+                node_home.write_running_node(
                     RunningNode(os.getpid(), "embedded", "", resolved.to_json())
                 )
-            networked = resolved.names_cluster
+            networked = resolved.has_cluster_address
             async with (
                 running_node(node_home, resolved, networked=networked) as node,
                 trio.open_nursery() as nursery,

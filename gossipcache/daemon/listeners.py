@@ -21,7 +21,7 @@ import trio
 from gossipcache.daemon.api import ControlApi
 from gossipcache.errors import NotPermitted, TaskNotFound, UsageError
 from gossipcache.gateway.auth import Right, check_token_length, has_credentials, read_tokens
-from gossipcache.home.directory import Home, socket_name
+from gossipcache.home.directory import Home, short_socket_path
 from gossipcache.httpd.cross_site import check_host, check_same_origin
 from gossipcache.httpd.server import Exchange, HttpRequest, HttpServer
 from gossipcache.model.config import GatewayConfig
@@ -83,7 +83,7 @@ class ControlServer:
                 if shared is not None:
                     max_per_user = max(1, max_connections // SHARED_SOCKET_LIMIT_DIVISOR)
                     await self._start_unix(nursery, _listen_shared(shared), max_per_user)
-                private = _listen_unix(self._home.new_control_path(), PRIVATE_SOCKET_MODE)
+                private = _listen_unix(self._home.prepare_control_path(), PRIVATE_SOCKET_MODE)
                 await self._start_unix(nursery, private, max_connections)
                 task_status.started()
         finally:
@@ -185,7 +185,7 @@ def _listen_shared(path: Path) -> trio.SocketListener:
         if path.is_socket():
             with suppress(ConnectionRefusedError), socket.socket(socket.AF_UNIX) as probe:
                 probe.settimeout(PROBE_TIMEOUT_S)  # That node may hang.
-                with socket_name(path) as name:
+                with short_socket_path(path) as name:
                     probe.connect(name)
                 raise UsageError(
                     f"another node serves its users at {path}",
@@ -206,7 +206,7 @@ def _listen_shared(path: Path) -> trio.SocketListener:
 def _listen_unix(path: Path, mode: int) -> trio.SocketListener:
     sock = socket.socket(socket.AF_UNIX)
     try:
-        with socket_name(path) as name:
+        with short_socket_path(path) as name:
             sock.bind(name)
         os.chmod(path, mode)
         sock.listen(LISTEN_BACKLOG)

@@ -22,7 +22,7 @@ from pathlib import Path
 import trio
 
 from gossipcache.client.api import ControlClient
-from gossipcache.client.autostart import Report, read_settings
+from gossipcache.client.autostart import StartupPipe, read_settings
 from gossipcache.daemon.embedded import prepare_home, running_node
 from gossipcache.daemon.listeners import ControlServer, TcpEndpoint, serve_gateway
 from gossipcache.daemon.log import STDOUT, LineWriter, configure_logging, flush_log, quote_logfmt
@@ -113,7 +113,7 @@ def run_process(home: Home, settings: Settings, mode: RunMode, on_ready: OnReady
     prepare_home(home, settings)
     if mode != "auto":
         stop_autostarted_node(home)
-    with home.locked():
+    with home.lock_node():
         try:
             trio.run(partial(_serve, home, settings, mode, on_ready, limits))
         except BaseExceptionGroup as group:
@@ -123,13 +123,13 @@ def run_process(home: Home, settings: Settings, mode: RunMode, on_ready: OnReady
 def stop_autostarted_node(home: Home) -> None:
     """Ends the auto-started node on `home`, if one runs."""
     home.check_host()
-    running = home.running()
-    if running is None or running.mode != "auto" or not home.is_held():
+    running = home.read_running_node()
+    if running is None or running.mode != "auto" or not home.is_locked():
         return
     _log.info("taking over from an auto-started node", extra={"fields": {"pid": running.pid}})
     with suppress(GossipcacheError):
         ControlClient(Home(home.path)).call("POST", "/v1/stop", timeout_s=TAKEOVER_TIMEOUT_S)
-    if not home.wait_free(TAKEOVER_TIMEOUT_S):
+    if not home.wait_until_unlocked(TAKEOVER_TIMEOUT_S):
         raise HomeInUse(f"the auto-started node {running.pid} on {home.path} does not end")
 
 
@@ -142,7 +142,7 @@ async def _serve(
         outer.start_soon(_enforce_shutdown_deadline, stopping, serving, outer.cancel_scope)
         async with (
             running_node(
-                home, settings, networked=mode != "auto" or settings.names_cluster
+                home, settings, networked=mode != "auto" or settings.has_cluster_address
             ) as node,
             trio.open_nursery() as nursery,
         ):
@@ -171,7 +171,7 @@ async def _serve(
             )
             running = RunningNode(os.getpid(), mode, ready, settings.to_json(), limits)
             try:
-                home.write_running(running)
+                home.write_running_node(running)
             except OSError:  # on a full disk it is written as soon as there is room
                 write = partial(_write_running, home, running)
                 nursery.start_soon(supervise, node.metrics, "writing node.json", write)
@@ -201,7 +201,7 @@ async def _report_ready(node: Node, ready: str, on_ready: OnReady) -> None:
 
 
 async def _write_running(home: Home, running: RunningNode) -> None:
-    home.write_running(running)
+    home.write_running_node(running)
 
 
 async def _enforce_shutdown_deadline(
@@ -255,11 +255,11 @@ def _exit_now(code: int) -> None:
 def _tcp_endpoint(home: Home, settings: Settings) -> TcpEndpoint | None:
     if settings["http"] is None:
         return None
-    return TcpEndpoint(settings["http"], home.http_token())
+    return TcpEndpoint(settings["http"], home.ensure_http_token())
 
 
 def _format_ready_line(**fields: object) -> str:
-    """`ready node=… listen=… control=…`, for scripts and `ready_fields`."""
+    """`ready node=… listen=… control=…`, for scripts and `parse_ready_line`."""
     pairs = [f"{name}={quote_logfmt(value)}" for name, value in fields.items() if value is not None]
     return " ".join(("ready", *pairs))
 
@@ -267,18 +267,20 @@ def _format_ready_line(**fields: object) -> str:
 def main() -> int:
     """Runs the background node that the order on the command line asks for."""
     launch_args = json.loads(sys.argv[1])
-    startup_pipe = Report(launch_args["report_fd"])
+    startup_pipe = StartupPipe(launch_args["report_fd"])
     leave_caller()
     home = Home(Path(launch_args["home"]))
     try:
         settings = _load_settings_and_configure_logging(home, launch_args["flags"], home.log_path)
-        run_process(home, settings, launch_args["mode"], startup_pipe.ready)
+        run_process(home, settings, launch_args["mode"], startup_pipe.report_ready)
     except GossipcacheError as error:
         _log.error(error.message)
-        startup_pipe.error(error)
+        startup_pipe.report_error(error)
         return error.exit_code
     except BaseException as error:
         _log.critical("the node failed", exc_info=error)
-        startup_pipe.error(GossipcacheError(f"the node failed ({type(error).__name__}: {error})"))
+        startup_pipe.report_error(
+            GossipcacheError(f"the node failed ({type(error).__name__}: {error})")
+        )
         return 1
     return 0

@@ -21,8 +21,8 @@ from typing import Any
 
 import trio
 
-from gossipcache.client.api import OnProgress
-from gossipcache.client.exports import NO_TIMES, check_place
+from gossipcache.client.api import RawProgressCallback
+from gossipcache.client.exports import NO_TIMES_WARNING, check_destination
 from gossipcache.direct.rendezvous import Partner, event
 from gossipcache.errors import Conflict, NoSpace, ProtocolError, SourceChanged, UsageError
 from gossipcache.home.directory import absolute_path
@@ -187,7 +187,7 @@ async def take(
     partner: Partner,
     output: str | None,
     options: OutputOptions,
-    progress: OnProgress,
+    progress: RawProgressCallback,
     *,
     merge: bool = False,
 ) -> dict[str, Any]:
@@ -232,7 +232,7 @@ async def take(
         "seconds": time.monotonic() - started,
         "resumed_bytes": resumed_bytes,
         "sender": partner.name,
-        "warnings": [NO_TIMES] if options.times and not offer.times else [],
+        "warnings": [NO_TIMES_WARNING] if options.times and not offer.times else [],
     }
 
 
@@ -269,7 +269,9 @@ class Pipe:
             unwritten = unwritten[count:]
 
 
-async def take_stream(partner: Partner, output: Pipe, progress: OnProgress) -> dict[str, Any]:
+async def take_stream(
+    partner: Partner, output: Pipe, progress: RawProgressCallback
+) -> dict[str, Any]:
     """Receives a file, and writes it into `output`. Raises `UsageError` for a folder, and
     `SourceChanged` if the sender cannot read the file any more."""
     started = time.monotonic()
@@ -329,7 +331,7 @@ def _check_tree(listing: Listing, target: PurePath, options: OutputOptions) -> N
 
 
 async def _receive_parts(
-    partner: Partner, offer: TransferOffer, arrival: Arrival, progress: OnProgress
+    partner: Partner, offer: TransferOffer, arrival: Arrival, progress: RawProgressCallback
 ) -> int:
     """Report the parts that we hold and receive the others. Return the number of bytes reused."""
     held_bytes = arrival.file.size()
@@ -403,5 +405,5 @@ def _target(offer: TransferOffer, output: str | None, *, overwrite: bool, merge:
     if os.path.lexists(path) and os.path.isdir(path) != (offer.listing_size > 0):
         kinds = ("a folder", "a file") if os.path.isdir(path) else ("a file", "a folder")
         raise Conflict(f"{path} is {kinds[0]}, and {kinds[1]} comes", "name another output")
-    check_place(path, overwrite=overwrite)
+    check_destination(path, overwrite=overwrite)
     return path

@@ -15,9 +15,9 @@ from typing import BinaryIO
 
 import trio
 
-from gossipcache.client.api import OnProgress
-from gossipcache.client.exports import spare_file
-from gossipcache.client.sources import Source, check_stdin_position
+from gossipcache.client.api import RawProgressCallback
+from gossipcache.client.exports import open_scratch_file
+from gossipcache.client.sources import ImportSource, check_stdin_position
 from gossipcache.direct.rendezvous import HEARTBEAT_INTERVAL_S, Partner, event
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, SourceChanged, UsageError
 from gossipcache.home.directory import absolute_path
@@ -44,11 +44,11 @@ from gossipcache.transfer.merkle import piece_digest
 _ZEROS = bytes(PART_BYTES)
 
 
-def read_stdin(progress: OnProgress) -> BinaryIO:
+def read_stdin(progress: RawProgressCallback) -> BinaryIO:
     """All that comes from stdin, in a temporary file: a connection may break, and the content is
     then sent again. Raises `NoSpace`."""
     check_stdin_position()
-    file, size = spare_file(), 0
+    file, size = open_scratch_file(), 0
     try:
         while part := os.read(0, PART_BYTES):
             size += len(part)
@@ -80,7 +80,7 @@ class Parcel:
         """Paths that are left out of a folder: sockets, pipes and devices."""
         if self._stdin is not None:
             path, files = "stdin", [(PurePath("stdin"), self._stdin.stat())]
-        elif (source := Source.at(path)).is_folder:
+        elif (source := ImportSource.from_path(path)).is_directory:
             found = find_tree(disk, PurePath(path), follow_links=follow_links)
             self.listing, self.skipped = encode_listing(found.draft), found.skipped
             times = found.times
@@ -89,7 +89,7 @@ class Parcel:
         else:
             real_path = PurePath(os.path.realpath(path))
             stamp = disk.stat(real_path)
-            if stamp is None or not source.is_plain:
+            if stamp is None or not source.is_regular_file:
                 raise UsageError(f"{path} is no plain file", "name a file or folder")
             files, times = [(real_path, stamp)], pack_times([stamp.mtime_ns])
         for file, _ in files:
@@ -195,7 +195,7 @@ class Reader:
         return self._opened[1]
 
 
-async def give(partner: Partner, parcel: Parcel, progress: OnProgress) -> str:
+async def give(partner: Partner, parcel: Parcel, progress: RawProgressCallback) -> str:
     """Sends the parcel. Returns the name of the receiver. Raises `SourceChanged`, `NotPermitted`
     and `ConnectionLost`."""
     await partner.send(parcel.offer, parcel.listing)

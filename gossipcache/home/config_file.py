@@ -35,7 +35,7 @@ def update_config(
     """
     name = str(home.config_path)
     values = {key: to_toml_value(key, value) for key, value in changes.items() if value is not None}
-    with home.editing_config():
+    with home.lock_config():
         old_text = read_config_text(home)
         old = parse_config(old_text, name)
         new = {key: value for key, value in old.items() if key not in changes} | values

@@ -47,18 +47,20 @@ from gossipcache.system.fork_safety import close_in_children, no_fork
 HOME_VERSION = 1
 SEED_BYTES = 32
 CONTROL_SOCKET = "control.sock"
-MACHINE_SOCKET = Path("/run/gossipcache/control.sock")
+SYSTEM_SOCKET = Path("/run/gossipcache/control.sock")
 """The socket of the node that serves all users of this machine; see docs/machine.md."""
 MAX_SOCKET_PATH_BYTES = 100
 _PER_HOST_PREFIX = "host-"
-PROBE_GRACE_S = 0.2
+NODE_LOCK_TIMEOUT_S = 0.2
 """A look at who holds a home takes its lock for a moment. A starting node waits for that."""
-START_LOCK_TIMEOUT_S = 60.0
+COMMAND_LOCK_TIMEOUT_S = 60.0
 """A start takes up to 30 s. This is enough for two."""
 
-NOBODY = 65534
+NOBODY_UID = 65534
 """The owner of files whose user does not exist in this container."""
-OF_VOLUMES = frozenset(("lost+found", ".snapshot", ".snapshots", ".Trash-0", ".Trash-1000"))
+EMPTY_VOLUME_ENTRIES = frozenset(
+    ("lost+found", ".snapshot", ".snapshots", ".Trash-0", ".Trash-1000")
+)
 """Names that file systems and their servers put into empty volumes."""
 
 RunMode = Literal["auto", "background", "foreground", "embedded"]
@@ -79,7 +81,7 @@ class RunningNode:
     """The result of `inherited.lasting_limits` in its process."""
 
 
-def ready_fields(ready: str) -> dict[str, str]:
+def parse_ready_line(ready: str) -> dict[str, str]:
     """What a ready line says of a node, such as the address for `listen` and for `gateway`."""
     fields = re.findall(r' (\w+)=(?:"((?:[^"\\]|\\.)*)"|(\S*))', ready)
     return {name: re.sub(r"\\(.)", r"\1", quoted) or plain for name, quoted, plain in fields}
@@ -98,8 +100,8 @@ class Home:
         self.cluster_path = self.path / FILE_NAME
         self.log_path = self.path / "node.log"
         self.token_path = self.path / "http.token"
-        self.outputs_path = self.path / "files"
-        self.outputs_link_path = self.path / "files.link"
+        self.checkouts_path = self.path / "files"
+        self.checkouts_link_path = self.path / "files.link"
         """A symlink to the outputs of `Cache.get` if they are elsewhere, for the node to prune."""
         self.members_path = self.path / "members.json"
         """The members of the last run; see `gossipcache.dht.membership.snapshot`."""
@@ -116,34 +118,34 @@ class Home:
     @property
     def is_per_host(self) -> bool:
         """Whether this is the default home of one of several hosts that share `$HOME`."""
-        return self.is_default and self.path.name == _name_per_host_home()
+        return self.is_default and self.path.name == _per_host_home_name()
 
     @property
     def control_path(self) -> Path:
         """The socket of the node. If the home is on a read-only disk, the socket is among the
         temporary files, unless another user took that place."""
         with suppress(FileNotFoundError, NotPermitted):
-            if (spare := self._spare_control_path()).exists():
-                return spare
+            if (fallback := self._fallback_control_path()).exists():
+                return fallback
         return self.path / CONTROL_SOCKET
 
-    def new_control_path(self) -> Path:
+    def prepare_control_path(self) -> Path:
         """Where a starting node makes its socket. Removes the socket of an earlier node."""
-        usual = self.path / CONTROL_SOCKET
+        default = self.path / CONTROL_SOCKET
         if not os.statvfs(self.path).f_flag & os.ST_RDONLY:
             self.control_path.unlink(missing_ok=True)
-            usual.unlink(missing_ok=True)
-            return usual
-        _make_folders(self._spare_control_path().parent)
+            default.unlink(missing_ok=True)
+            return default
+        make_private_directories(self._fallback_control_path().parent)
         # Only now no other user can make this folder any more.
-        spare = self._spare_control_path()
-        spare.unlink(missing_ok=True)
-        return spare
+        fallback = self._fallback_control_path()
+        fallback.unlink(missing_ok=True)
+        return fallback
 
-    def _spare_control_path(self) -> Path:
+    def _fallback_control_path(self) -> Path:
         status = self.path.stat()
-        folder = _own(f"{_temporary_folder()}-sockets")
-        return Path(folder, f"{status.st_dev:x}-{status.st_ino:x}")
+        directory = _require_owned(f"{_user_temp_path()}-sockets")
+        return Path(directory, f"{status.st_dev:x}-{status.st_ino:x}")
 
     def prepare(self) -> None:
         """Makes the folder (0700) and its version file, or checks them.
@@ -155,7 +157,7 @@ class Home:
         if self.is_per_host and not self.path.exists():
             warn_once(f"creating the home {self.path} for this host, as other hosts share $HOME")
         try:
-            _make_folders(self.path)
+            make_private_directories(self.path)
         except (FileExistsError, NotADirectoryError) as error:
             raise UsageError(f"{self.path} is not a folder", "give another --home") from error
         except OSError as error:
@@ -167,9 +169,9 @@ class Home:
         self._check_owner()
         self.check_version()
         if not self._version_path.exists():
-            self._mark_version()
+            self._write_version()
 
-    def _mark_version(self) -> None:
+    def _write_version(self) -> None:
         try:
             write_private(self._version_path, f"{HOME_VERSION}\n".encode())
         except OSError as error:
@@ -197,51 +199,54 @@ class Home:
         status = self.path.stat()
         if not stat.S_ISDIR(status.st_mode):
             raise UsageError(f"{self.path} is not a folder", "give another --home")
-        if not self._may_use(status):
+        if not self._is_usable(status):
             raise NotPermitted(
                 f"the home {self.path} belongs to another user",
                 "give a --home of your own, or run the command as that user",
             )
         if not status.st_mode & 0o077:
             return
-        self._check_purpose()
+        self._check_looks_like_home()
         with suppress(OSError):
             os.chmod(self.path, 0o700)
         if self.path.stat().st_mode & 0o077:
             warn_once(f"other users may open the home {self.path}: its mode cannot be changed")
 
-    def _may_use(self, folder: os.stat_result) -> bool:
+    def _is_usable(self, directory: os.stat_result) -> bool:
         """Whether this user may run a node here.
 
         A container's volume often belongs to root or to an earlier container's user, but its group
         or mode lets this user in. Root may use any new folder, but not the home of another user:
         this user could no longer use it.
         """
-        me = os.geteuid()
-        if folder.st_uid == me:
+        uid = os.geteuid()
+        if directory.st_uid == uid:
             return True
-        if me == 0:
+        if uid == 0:
             with suppress(FileNotFoundError):
                 return self._version_path.stat().st_uid == 0
             return True
-        by_group = folder.st_mode & 0o020 and folder.st_gid in (os.getegid(), *os.getgroups())
+        is_group_writable = directory.st_mode & 0o020 and directory.st_gid in (
+            os.getegid(),
+            *os.getgroups(),
+        )
         if self.path.parent.stat().st_mode & stat.S_ISVTX:
-            by_group = False  # in /tmp any user of the group can make such a folder
-        is_given = by_group or folder.st_uid in (0, NOBODY)
-        return bool(is_given) and os.access(self.path, os.W_OK | os.X_OK)
+            is_group_writable = False  # in /tmp any user of the group can make such a folder
+        is_provided = is_group_writable or directory.st_uid in (0, NOBODY_UID)
+        return bool(is_provided) and os.access(self.path, os.W_OK | os.X_OK)
 
-    def _check_purpose(self) -> None:
+    def _check_looks_like_home(self) -> None:
         """Raises `NotPermitted` for a folder with unknown files that other users can open."""
-        names = set(os.listdir(self.path)) - OF_VOLUMES
+        names = set(os.listdir(self.path)) - EMPTY_VOLUME_ENTRIES
         files = [path for path in vars(self).values() if isinstance(path, Path)]
-        own = {path.name for path in files if path != self.path}
-        if names and not names & {"store", *own}:
+        expected = {path.name for path in files if path != self.path}
+        if names and not names & {"store", *expected}:
             raise NotPermitted(
                 f"others can open {self.path}, and it is not a home of gossipcache",
                 "give a --home that is empty or new",
             )
 
-    def node_seed(self) -> bytes:
+    def ensure_node_seed(self) -> bytes:
         """The secret half of the node's key (32 bytes). The first call makes it.
 
         Raises `NotPermitted` if other users can read the key, `IntegrityError` for a damaged one.
@@ -252,13 +257,13 @@ class Home:
             self.key_path, "put it back from a backup, or remove it to become a new node"
         )
 
-    def cluster(self) -> Credentials | None:
+    def read_credentials(self) -> Credentials | None:
         """The credentials of this node in the cluster, or None."""
         if not self.cluster_path.exists():
             return None
         return decode_credentials(read_private(self.cluster_path), str(self.cluster_path))
 
-    def write_cluster(self, credentials: Credentials) -> None:
+    def write_credentials(self, credentials: Credentials) -> None:
         """Stores `credentials` (0600). The next start uses them. A node that was in no cluster
         forgets the known nodes on loopback."""
         is_new = not self.cluster_path.exists()
@@ -271,7 +276,7 @@ class Home:
         self.members_path.unlink(missing_ok=True)
         self._seeds_path.unlink(missing_ok=True)
 
-    def http_token(self) -> str:
+    def ensure_http_token(self) -> str:
         """The token for the HTTP port on TCP. The first call makes it."""
         if not self.token_path.exists():
             write_private(self.token_path, os.urandom(32).hex().encode())
@@ -279,7 +284,7 @@ class Home:
 
     def read_port(self) -> int:
         """Return the port that the system last picked for the node, or 0."""
-        port = _read_fields(self._port_path).get("port")
+        port = _read_json_object(self._port_path).get("port")
         return port if isinstance(port, int) and 0 < port < 2**16 else 0
 
     def write_port(self, port: int) -> None:
@@ -289,28 +294,30 @@ class Home:
 
     def read_seeds(self) -> list[str]:
         """Return the addresses received on joining, unless the node has met members since."""
-        return [] if self.knows_members() else _read_fields(self._seeds_path).get("seeds", [])
+        return (
+            [] if self.has_saved_members() else _read_json_object(self._seeds_path).get("seeds", [])
+        )
 
     def write_seeds(self, seeds: list[str]) -> None:
         """Record the addresses of members that a scheduler sent when this node joined."""
         write_private(self._seeds_path, json.dumps({"seeds": seeds}).encode())
 
-    def knows_members(self) -> bool:
+    def has_saved_members(self) -> bool:
         """Whether the next start can call members of the last run."""
-        return bool(_read_fields(self.members_path).get("members"))
+        return bool(_read_json_object(self.members_path).get("members"))
 
     @contextmanager
-    def locked(self) -> Iterator[None]:
+    def lock_node(self) -> Iterator[None]:
         """Locks the home for one node process. Raises `HomeInUse`."""
         with FileLock(self._lock_path) as lock:
-            if not lock.acquire(PROBE_GRACE_S):
+            if not lock.acquire(NODE_LOCK_TIMEOUT_S):
                 self.check_host()
-                running = self.running()
-                who = f"process {running.pid}" if running else "another process"
-                raise HomeInUse(f"{who} runs a node on {self.path}")
-            self._forget_running()  # A killed node has left it. Another process may have its id.
+                running = self.read_running_node()
+                holder = f"process {running.pid}" if running else "another process"
+                raise HomeInUse(f"{holder} runs a node on {self.path}")
+            self._remove_running_file()  # A killed node has left it. Another process may have its id.
             with suppress(OSError):  # A node also runs on a full or read-only disk.
-                self._record_holder({})
+                self._record_lock_holder({})
                 if not self.has_run_on_this_host():
                     hosts = (*self._read_hosts(), get_host_name())
                     write_private(self._hosts_path, "".join(f"{host}\n" for host in hosts).encode())
@@ -318,84 +325,84 @@ class Home:
                 yield
             finally:
                 if lock.is_open:  # a forked child that leaves this block never held the home
-                    self._forget_running()
+                    self._remove_running_file()
 
-    def _forget_running(self) -> None:
+    def _remove_running_file(self) -> None:
         with suppress(OSError):  # on a read-only disk
             self._running_path.unlink(missing_ok=True)
 
     @contextmanager
-    def starting(self) -> Iterator[None]:
+    def lock_startup(self) -> Iterator[None]:
         """Locks the start of a node, so that two commands do not start two. Raises `TimedOut` if
         another process holds this lock for too long."""
         with FileLock(self._start_lock_path) as lock:
-            if not lock.acquire(START_LOCK_TIMEOUT_S):
+            if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
                 raise TimedOut(
                     f"another process has been starting a node on {self.path}"
-                    f" for {START_LOCK_TIMEOUT_S:.0f} s",
+                    f" for {COMMAND_LOCK_TIMEOUT_S:.0f} s",
                     f"look at {self.log_path}, or give another --home",
                 )
             yield
 
-    def is_held(self) -> bool:
+    def is_locked(self) -> bool:
         """Whether a node process uses this home now."""
         if not self._lock_path.exists():
             return False
         with FileLock(self._lock_path) as lock:
             return not lock.acquire(0.0, shared=True)  # Others may look at the same moment.
 
-    def wait_free(self, timeout_s: float) -> bool:
+    def wait_until_unlocked(self, timeout_s: float) -> bool:
         """Waits until no process uses the home. Returns False if one still does after
         `timeout_s`."""
         deadline = time.monotonic() + timeout_s
-        while self.is_held():
+        while self.is_locked():
             if time.monotonic() >= deadline:
                 return False
             time.sleep(0.02)
         return True
 
     @contextmanager
-    def entering_cluster(self) -> Iterator[None]:
+    def lock_enrollment(self) -> Iterator[None]:
         """Locks the cluster of this home, so that of two commands one does not remove or replace
         what the other one has made. Raises `TimedOut` as `starting` does."""
         with FileLock(self._cluster_lock_path) as lock:
-            if not lock.acquire(START_LOCK_TIMEOUT_S):
+            if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
                 raise TimedOut(
                     f"another command has been putting the node on {self.path} into a cluster"
-                    f" for {START_LOCK_TIMEOUT_S:.0f} s",
+                    f" for {COMMAND_LOCK_TIMEOUT_S:.0f} s",
                     "wait for its end, and run this one again",
                 )
             yield
 
     @contextmanager
-    def editing_config(self) -> Iterator[None]:
+    def lock_config(self) -> Iterator[None]:
         """Lock `config.toml` against other commands. Raise `TimedOut` as `starting` does."""
         with FileLock(self._config_lock_path) as lock:
-            if not lock.acquire(START_LOCK_TIMEOUT_S):
+            if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
                 raise TimedOut(
                     f"cannot edit {self.config_path}: another command is editing it",
                     "wait for that command, then run this one again",
                 )
             yield
 
-    def write_running(self, node: RunningNode) -> None:
+    def write_running_node(self, node: RunningNode) -> None:
         """Notes which node uses this home. Only the holder of the lock calls this."""
-        self._record_holder(asdict(node))
+        self._record_lock_holder(asdict(node))
 
-    def _record_holder(self, details: dict[str, Any]) -> None:
+    def _record_lock_holder(self, details: dict[str, Any]) -> None:
         record = identify_process(os.getpid())._asdict() | details
         write_private(self._running_path, json.dumps(record).encode())
 
-    def find_holder(self) -> ProcessIdentity | None:
+    def find_lock_holder(self) -> ProcessIdentity | None:
         """Return the process that holds this home, even if its node is still starting."""
-        record = _read_fields(self._running_path)
-        if not record.keys() >= set(ProcessIdentity._fields) or not self.is_held():
+        record = _read_json_object(self._running_path)
+        if not record.keys() >= set(ProcessIdentity._fields) or not self.is_locked():
             return None
         return ProcessIdentity(*(record[name] for name in ProcessIdentity._fields))
 
     def find_other_host(self) -> str | None:
         """Return the name of the host that runs a node on this home, unless it is this host."""
-        holder = self.find_holder()
+        holder = self.find_lock_holder()
         if holder is None or holder.is_on_this_host():
             return None
         if holder.host == get_host_name() and os.statvfs(self.path).f_flag & os.ST_RDONLY:
@@ -428,38 +435,38 @@ class Home:
                 " loads the file server; set GOSSIPCACHE_HOME to a directory on a local disk"
             )
 
-    def running(self) -> RunningNode | None:
+    def read_running_node(self) -> RunningNode | None:
         """What the last node noted. It may have ended (see `is_held`)."""
-        record = _read_fields(self._running_path)
+        record = _read_json_object(self._running_path)
         try:
             return RunningNode(*(record[item.name] for item in fields(RunningNode)))
         except KeyError:
             return None
 
-    def check_may_end(self) -> None:
+    def check_node_can_be_stopped(self) -> None:
         """Raise `HomeInUse` if the node runs on another host, or inside a program."""
         self.check_host()
-        running = self.running()
-        if running is not None and running.mode == "embedded" and self.is_held():
+        running = self.read_running_node()
+        if running is not None and running.mode == "embedded" and self.is_locked():
             raise HomeInUse(
                 f"the node on {self.path} runs inside another program (process {running.pid})",
                 "end that program, or give another --home",
             )
 
-    def is_held_back(self) -> bool:
+    def has_lower_process_limits(self) -> bool:
         """Whether a lone node runs here with lower limits than this process has, since it could not
         raise the limits of the program that started it."""
-        running = self.running()
+        running = self.read_running_node()
         if running is None or running.mode != "auto" or not running.limits:
             return False
         from gossipcache.system.daemonize import lasting_limits  # not needed as a rule
 
         own = lasting_limits()
         is_lower = any(own.get(name, math.inf) > limit for name, limit in running.limits.items())
-        return is_lower and self.is_held() and self.find_other_host() is None
+        return is_lower and self.is_locked() and self.find_other_host() is None
 
 
-def _read_fields(path: Path) -> dict[str, Any]:
+def _read_json_object(path: Path) -> dict[str, Any]:
     """The JSON object in a file; empty if the file is missing or damaged."""
     try:
         fields = json.loads(path.read_bytes())
@@ -468,11 +475,11 @@ def _read_fields(path: Path) -> dict[str, Any]:
     return fields if isinstance(fields, dict) else {}
 
 
-def home_of(given: str | None) -> Home:
+def resolve_home(path: str | None) -> Home:
     """The home in the folder `given`, in `GOSSIPCACHE_HOME`, or this user's default one. `~` is the
     user's folder: shells leave it in `--home=~/x`."""
-    if named := given or os.environ.get("GOSSIPCACHE_HOME"):
-        return Home(Path(os.path.expanduser(named)))
+    if chosen := path or os.environ.get("GOSSIPCACHE_HOME"):
+        return Home(Path(os.path.expanduser(chosen)))
     return _choose_default_home()
 
 
@@ -483,21 +490,21 @@ def _choose_default_home() -> Home:
     hosts are running. An idle home on a local disk is adopted, because that is what a renamed host
     or a recreated container finds.
     """
-    usual = Home(Path(_default_folder()), is_default=True)
-    per_host = Home(usual.path / _name_per_host_home(), is_default=True)
+    default = Home(Path(_default_home_path()), is_default=True)
+    per_host = Home(default.path / _per_host_home_name(), is_default=True)
     if os.path.isdir(per_host.path):
         return per_host
-    if usual.has_run_on_this_host():
-        return usual
+    if default.has_run_on_this_host():
+        return default
     is_shared = (
-        is_on_network_file_system(usual.path)
-        or usual.find_other_host() is not None
-        or any(usual.path.glob(f"{_PER_HOST_PREFIX}*"))
+        is_on_network_file_system(default.path)
+        or default.find_other_host() is not None
+        or any(default.path.glob(f"{_PER_HOST_PREFIX}*"))
     )
-    return per_host if is_shared else usual
+    return per_host if is_shared else default
 
 
-def _name_per_host_home() -> str:
+def _per_host_home_name() -> str:
     return f"{_PER_HOST_PREFIX}{get_host_name()}"
 
 
@@ -511,19 +518,21 @@ def absolute_path(path: str) -> str:
     return os.path.abspath(path)
 
 
-def _default_folder() -> str:
+def _default_home_path() -> str:
     """The platform's folder for this user's data, or a temporary folder for a user without a home
     folder, as in some containers."""
     import platformdirs
 
     with suppress(RuntimeError):  # neither HOME nor an entry in the list of users
-        folder = platformdirs.user_data_dir("gossipcache", appauthor=False)
-        if os.path.isabs(folder) and (os.path.isdir(folder) or can_be_made(folder)):
-            return folder
-    return _own(_temporary_folder())
+        directory = platformdirs.user_data_dir("gossipcache", appauthor=False)
+        if os.path.isabs(directory) and (
+            os.path.isdir(directory) or can_create_directory(directory)
+        ):
+            return directory
+    return _require_owned(_user_temp_path())
 
 
-def _temporary_folder() -> str:
+def _user_temp_path() -> str:
     """The path of a folder for this user, perhaps not made yet, where all users may write."""
     for parent in ("/var/tmp", "/tmp", "/dev/shm"):
         if os.access(parent, os.W_OK | os.X_OK):
@@ -535,30 +544,30 @@ def _temporary_folder() -> str:
     return os.path.join(parent, f"gossipcache-{os.geteuid()}")
 
 
-def _own(folder: str) -> str:
+def _require_owned(directory: str) -> str:
     """`folder`. Raises `NotPermitted` if another user has made it."""
     with suppress(FileNotFoundError):
-        if os.lstat(folder).st_uid != os.geteuid():
-            raise NotPermitted(f"{folder} belongs to another user", "give a --home of your own")
-    return folder
+        if os.lstat(directory).st_uid != os.geteuid():
+            raise NotPermitted(f"{directory} belongs to another user", "give a --home of your own")
+    return directory
 
 
-def can_be_made(folder: str) -> bool:
+def can_create_directory(directory: str) -> bool:
     """Whether this user can make `folder`, or it is there. False for a relative path: it would name
     another folder wherever a program runs."""
-    if not os.path.isabs(folder):
+    if not os.path.isabs(directory):
         return False
-    while not os.path.lexists(folder):
-        folder = os.path.dirname(folder)
-    return os.path.isdir(folder) and os.access(folder, os.W_OK | os.X_OK)
+    while not os.path.lexists(directory):
+        directory = os.path.dirname(directory)
+    return os.path.isdir(directory) and os.access(directory, os.W_OK | os.X_OK)
 
 
-def _make_folders(path: Path) -> None:
+def make_private_directories(path: Path) -> None:
     """Makes `path` and its missing parents, 0700 whatever the umask is."""
     if path.is_dir():
         return
     if path != path.parent:
-        _make_folders(path.parent)
+        make_private_directories(path.parent)
     with suppress(FileExistsError):  # another command made it just now, or it is a file
         os.mkdir(path, 0o700)
         os.chmod(path, 0o700)
@@ -566,7 +575,7 @@ def _make_folders(path: Path) -> None:
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
 
 
-def open_own(path: Path, flags: int) -> int:
+def open_private(path: Path, flags: int) -> int:
     """Opens a file of the node, or makes it, 0600 whatever the umask is."""
     descriptor = os.open(path, flags | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     if os.fstat(descriptor).st_mode & 0o600 != 0o600:
@@ -576,7 +585,7 @@ def open_own(path: Path, flags: int) -> int:
 
 
 @contextmanager
-def socket_name(path: Path) -> Iterator[str]:
+def short_socket_path(path: Path) -> Iterator[str]:
     """A name for the Unix socket at `path` that is short enough to bind or connect.
 
     A socket address holds 107 bytes on Linux and 103 elsewhere. A longer path is reached through a
@@ -585,13 +594,13 @@ def socket_name(path: Path) -> Iterator[str]:
     if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
         yield str(path)
         return
-    folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        if os.path.isdir(f"/proc/self/fd/{folder}"):
-            yield f"/proc/self/fd/{folder}/{path.name}"
+        if os.path.isdir(f"/proc/self/fd/{directory}"):
+            yield f"/proc/self/fd/{directory}/{path.name}"
             return
     finally:
-        os.close(folder)
+        os.close(directory)
     import tempfile
 
     with tempfile.TemporaryDirectory(prefix="gc-") as short:
@@ -617,11 +626,11 @@ def write_private(path: Path, data: bytes) -> None:
         error.filename = error.filename or str(path)
         raise
     with suppress(OSError):  # Some file systems cannot do this, and some folders cannot be opened.
-        folder = os.open(path.parent, os.O_RDONLY | os.O_CLOEXEC)
+        directory = os.open(path.parent, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            os.fsync(folder)
+            os.fsync(directory)
         finally:
-            os.close(folder)
+            os.close(directory)
 
 
 def read_private(path: Path) -> bytes:
@@ -635,18 +644,18 @@ def read_private(path: Path) -> bytes:
         ) from error
     with os.fdopen(descriptor, "rb") as file:
         if os.fstat(descriptor).st_mode & 0o077:
-            _close_to_others(descriptor, path)
+            _restrict_secret_mode(descriptor, path)
         return file.read(64 * 1024)
 
 
-def _close_to_others(descriptor: int, path: Path) -> None:
+def _restrict_secret_mode(descriptor: int, path: Path) -> None:
     """Kubernetes opens all files of a volume to a group (`fsGroup`) each time it mounts it."""
     with suppress(OSError):
         os.fchmod(descriptor, 0o600)
     mode = os.fstat(descriptor).st_mode
     if not mode & 0o077:
         warn_once(f"other users could read the secret {path}: its mode is 600 now")
-    elif mode & 0o004 and path.parent.stat().st_mode & 0o001 and _has_modes(path.parent):
+    elif mode & 0o004 and path.parent.stat().st_mode & 0o001 and _supports_file_modes(path.parent):
         raise NotPermitted(
             f"others can read the secret {path}",
             f"run: chmod 600 {path}; a Kubernetes secret needs defaultMode 0440 and an fsGroup",
@@ -655,10 +664,10 @@ def _close_to_others(descriptor: int, path: Path) -> None:
         warn_once(f"other users may be able to read the secret {path}: its mode cannot be changed")
 
 
-def _has_modes(folder: Path) -> bool:
+def _supports_file_modes(directory: Path) -> bool:
     """Whether the file system of `folder` keeps the modes of files; some volumes have one mode
     for all."""
-    probe = folder / f".mode.{os.getpid()}"
+    probe = directory / f".mode.{os.getpid()}"
     try:
         descriptor = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     except OSError:
@@ -702,10 +711,10 @@ class FileLock:
     """
 
     def __init__(self, path: Path) -> None:
-        _make_folders(path.parent)
+        make_private_directories(path.parent)
         with no_fork:
             try:
-                self._descriptor = open_own(path, os.O_RDWR)
+                self._descriptor = open_private(path, os.O_RDWR)
             except OSError as error:
                 if error.errno == errno.EACCES:
                     raise NotPermitted(
@@ -715,8 +724,8 @@ class FileLock:
                 if error.errno != errno.EROFS:
                     raise
                 # Without a lock file, and on a read-only disk, the folder is locked instead.
-                standing = path if path.exists() else path.parent
-                self._descriptor = os.open(standing, os.O_RDONLY | os.O_CLOEXEC)
+                target = path if path.exists() else path.parent
+                self._descriptor = os.open(target, os.O_RDONLY | os.O_CLOEXEC)
             close_in_children(self)
 
     @property
@@ -724,14 +733,14 @@ class FileLock:
         """False after the block, and in a forked child."""
         return self._descriptor >= 0
 
-    def acquire(self, wait_s: float, *, shared: bool = False) -> bool:
+    def acquire(self, timeout_s: float, *, shared: bool = False) -> bool:
         """Tries to get the lock within `wait_s` seconds. Returns whether it did. Several processes
         can have a `shared` lock."""
-        kind = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
-        deadline = time.monotonic() + wait_s
+        operation = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
+        deadline = time.monotonic() + timeout_s
         while True:
             try:
-                fcntl.flock(self._descriptor, kind | fcntl.LOCK_NB)
+                fcntl.flock(self._descriptor, operation | fcntl.LOCK_NB)
                 return True
             except BlockingIOError:
                 if time.monotonic() >= deadline:

@@ -47,7 +47,7 @@ Origin = Literal["flag", "environment", "file", "default"]
 Parser = Callable[[object], Any]
 
 # Read by the command line itself, before any setting is looked up.
-_OTHER_ENVIRONMENT = {"HOME", "FORMAT"}
+_CLI_VARIABLES = {"HOME", "FORMAT"}
 
 _SERVICE_LINK = re.compile(r"(tcp|udp|sctp)://")
 """Kubernetes and Docker set such variables for a service named `gossipcache`, for example
@@ -67,7 +67,7 @@ class Setting:
     """The variable or file with the value. Empty for flags and defaults."""
 
     @property
-    def plain(self) -> Any:
+    def json_value(self) -> Any:
         """The value as JSON can carry it."""
         if isinstance(self.value, tuple | frozenset):
             return sorted(map(str, self.value))
@@ -75,13 +75,13 @@ class Setting:
 
 
 @dataclass(frozen=True, slots=True)
-class _Key:
+class _SettingSpec:
     name: str
     parse: Parser
     default: Any
 
     @property
-    def variable(self) -> str:
+    def env_var(self) -> str:
         return ENV_PREFIX + self.name.replace(".", "_").upper()
 
 
@@ -101,7 +101,7 @@ class Settings:
 
     def lookup(self, key: str) -> Setting:
         """Return the setting `key`. Raise `UsageError` if there is no such setting."""
-        return self._resolved[_find_key(key).name]
+        return self._resolved[_find_spec(key).name]
 
     def origin(self, key: str) -> Origin:
         """Where a value comes from."""
@@ -120,7 +120,7 @@ class Settings:
         return warning + (f"; did you mean {closest}?" if closest else "")
 
     @property
-    def names_cluster(self) -> bool:
+    def has_cluster_address(self) -> bool:
         """Whether the user configured an address to listen on or to join."""
         return any(self.origin(key) != "default" for key in ("listen", "join"))
 
@@ -128,13 +128,13 @@ class Settings:
     def has_listeners(self) -> bool:
         """Whether the node is configured to serve more than its own user's commands."""
         keys = ("http", "metrics", "shared_socket", "gateway.listen")
-        return self.names_cluster or any(self[key] is not None for key in keys)
+        return self.has_cluster_address or any(self[key] is not None for key in keys)
 
     def to_json(self) -> dict[str, Any]:
         """Return all values by key, as JSON can carry them."""
-        return {setting.key: setting.plain for setting in self}
+        return {setting.key: setting.json_value for setting in self}
 
-    def node_config(
+    def to_node_config(
         self,
         home: PurePath,
         *,
@@ -144,33 +144,33 @@ class Settings:
         """The configuration of the node. `networked=False`: without a network port."""
         return NodeConfig(
             home=home,
-            name=self["name"] or _short_name(host_name),
+            name=self["name"] or _default_node_name(host_name),
             listen=self["listen"] if networked else None,
             join=self["join"] if networked else (),
             advertise=self["advertise"] if networked else None,
             roles=self["roles"],
             zone=self["zone"],
-            **{table: self._group(table, kind) for table, kind in _GROUPS.items()},
+            **{table: self._build_section(table, kind) for table, kind in _SECTIONS.items()},
         )
 
-    def _group(self, table: str, kind: type[Any]) -> Any:
+    def _build_section(self, table: str, kind: type[Any]) -> Any:
         return kind(**{item.name: self[f"{table}.{item.name}"] for item in fields(kind)})
 
 
 def check_exposure(settings: Settings, *, in_cluster: bool) -> None:
     """Raises `NotPermitted` if the node would listen on a network without a cluster, and
     `UsageError` if it would join others that cannot reach it."""
-    faced = [settings["listen"], settings["advertise"], *settings["join"]]
-    open_to = [address for address in faced if address is not None and not address.is_loopback]
-    if open_to and not in_cluster:
+    addresses = [settings["listen"], settings["advertise"], *settings["join"]]
+    exposed = [address for address in addresses if address is not None and not address.is_loopback]
+    if exposed and not in_cluster:
         raise NotPermitted(
-            f"{open_to[0]} is not loopback, and this node belongs to no cluster",
+            f"{exposed[0]} is not loopback, and this node belongs to no cluster",
             "run `gossipcache cluster init` on one machine, and `gossipcache join CODE` on others",
         )
     own: Address = settings["advertise"] or settings["listen"]
     # A single name may be one of this machine. `dns:` is for clusters of several machines.
-    named = [seed for seed in settings["join"] if is_numeric(seed.host) or seed.is_dns]
-    seeds = [seed for seed in named if not seed.is_loopback]
+    resolvable = [seed for seed in settings["join"] if is_numeric(seed.host) or seed.is_dns]
+    seeds = [seed for seed in resolvable if not seed.is_loopback]
     if seeds and own.is_loopback:
         raise UsageError(
             f"{seeds[0]} could not reach this node, which would listen on {own.host} only",
@@ -207,13 +207,13 @@ def load_settings(
     config file of a newer format. Unknown variables are ignored (see `Settings.warning`), since
     Kubernetes sets `GOSSIPCACHE_SERVICE_HOST` and others.
     """
-    filed = parse_config(config_text, config_name)
-    for name in filed:
-        _find_key(name, config_name)
+    file_values = parse_config(config_text, config_name)
+    for name in file_values:
+        _find_spec(name, config_name)
     variables, ignored = _read_environment(environ)
     resolved: dict[str, Setting] = {}
-    for key in _KEYS.values():
-        resolved[key.name] = _resolve(key, flags, variables, filed, config_name)
+    for key in _SPECS.values():
+        resolved[key.name] = _resolve(key, flags, variables, file_values, config_name)
     return Settings(resolved, ignored)
 
 
@@ -222,44 +222,50 @@ def to_toml_value(key: str, value: object) -> object:
 
     Raises `UsageError` for an unknown key or an invalid value.
     """
-    setting = Setting(key, _parsed(_find_key(key), value, "the command line"), "flag", "")
+    setting = Setting(key, _parse_value(_find_spec(key), value, "the command line"), "flag", "")
     is_bare_number = _is_number(setting.value) and str(setting.value) == value
-    return setting.plain if is_bare_number or isinstance(setting.plain, list | bool) else value
+    return (
+        setting.json_value
+        if is_bare_number or isinstance(setting.json_value, list | bool)
+        else value
+    )
 
 
 def is_path_setting(key: str) -> bool:
     """Return whether `key` names a file. Raise `UsageError` if there is no such setting."""
-    return _find_key(key).parse is _path
+    return _find_spec(key).parse is _path
 
 
 def _resolve(
-    key: _Key,
+    key: _SettingSpec,
     flags: Mapping[str, object],
     variables: Mapping[str, str],
-    filed: Mapping[str, object],
+    file_values: Mapping[str, object],
     config_name: str,
 ) -> Setting:
     flag = flags.get(key.name)
     if flag not in (None, (), []) and flag is not False:
-        return Setting(key.name, _parsed(key, flag, "the command line"), "flag", "")
-    if key.variable in variables:
-        value = _parsed(key, variables[key.variable], key.variable)
-        return Setting(key.name, value, "environment", key.variable)
-    if key.name in filed:
-        return Setting(key.name, _parsed(key, filed[key.name], config_name), "file", config_name)
+        return Setting(key.name, _parse_value(key, flag, "the command line"), "flag", "")
+    if key.env_var in variables:
+        value = _parse_value(key, variables[key.env_var], key.env_var)
+        return Setting(key.name, value, "environment", key.env_var)
+    if key.name in file_values:
+        return Setting(
+            key.name, _parse_value(key, file_values[key.name], config_name), "file", config_name
+        )
     return Setting(key.name, key.default, "default", "")
 
 
-def _parsed(key: _Key, value: object, where: str) -> Any:
+def _parse_value(key: _SettingSpec, value: object, source: str) -> Any:
     try:
         return key.parse(value)
     except UsageError as error:
         hint = error.hint
         if value in ("none", "off") and key.default is None:
             hint = f"turn it off with `gossipcache config unset {key.name}`"
-        raise UsageError(f"{key.name} in {where}: {error.message}", hint) from error
+        raise UsageError(f"{key.name} in {source}: {error.message}", hint) from error
     except (TypeError, ValueError, OverflowError) as error:
-        raise UsageError(f"{key.name} in {where}: {value!r} does not fit") from error
+        raise UsageError(f"{key.name} in {source}: {value!r} does not fit") from error
 
 
 def parse_config(text: str, name: str) -> dict[str, object]:
@@ -273,29 +279,29 @@ def parse_config(text: str, name: str) -> dict[str, object]:
         raise UnsupportedVersion(
             f"{name} has version {version!r}, this program knows up to {CONFIG_VERSION}"
         )
-    found: dict[str, object] = {}
+    values: dict[str, object] = {}
     for key, value in document.items():
-        if isinstance(value, dict) and key in _GROUPS:
-            found.update({f"{key}.{inner}": inner_value for inner, inner_value in value.items()})
+        if isinstance(value, dict) and key in _SECTIONS:
+            values.update({f"{key}.{inner}": inner_value for inner, inner_value in value.items()})
         else:
-            found[key] = value
-    return found
+            values[key] = value
+    return values
 
 
 def _read_environment(environ: Mapping[str, str]) -> tuple[dict[str, str], tuple[str, ...]]:
     """The settings in the environment, and the names of unknown variables that look like
     settings."""
-    known = {key.variable for key in _KEYS.values()}
-    found: dict[str, str] = {}
+    known = {key.env_var for key in _SPECS.values()}
+    values: dict[str, str] = {}
     ignored: list[str] = []
     for variable, value in environ.items():
         if not variable.startswith(ENV_PREFIX) or not value:
             continue
         if variable in known and not _is_service_link(variable, value):
-            found[variable] = value
-        elif variable.removeprefix(ENV_PREFIX) not in _OTHER_ENVIRONMENT:
+            values[variable] = value
+        elif variable.removeprefix(ENV_PREFIX) not in _CLI_VARIABLES:
             ignored.append(variable)
-    return found, tuple(sorted(ignored))
+    return values, tuple(sorted(ignored))
 
 
 def _is_service_link(variable: str, value: str) -> bool:
@@ -305,15 +311,15 @@ def _is_service_link(variable: str, value: str) -> bool:
     return is_path or _SERVICE_LINK.match(value) is not None
 
 
-def _find_key(key: str, file_name: str = "") -> _Key:
-    if key in _KEYS:
-        return _KEYS[key]
+def _find_spec(key: str, file_name: str = "") -> _SettingSpec:
+    if key in _SPECS:
+        return _SPECS[key]
     import difflib
 
     close = [
-        name for name in _KEYS if name == f"{key}.listen" or f".{key.replace('-', '_')}" in name
+        name for name in _SPECS if name == f"{key}.listen" or f".{key.replace('-', '_')}" in name
     ]
-    close = close or difflib.get_close_matches(key, _KEYS, n=1)
+    close = close or difflib.get_close_matches(key, _SPECS, n=1)
     suggestion = f"did you mean {close[0]}" if close else None
     if file_name:
         hint = suggestion or f"remove it with `gossipcache config unset {key}`"
@@ -326,7 +332,7 @@ def _closest(variable: str) -> str:
     """The variable that the user probably meant. Empty if a service made this one."""
     import difflib
 
-    names = [key.variable for key in _KEYS.values()]
+    names = [key.env_var for key in _SPECS.values()]
     if variable in names or _OF_A_SERVICE.search(variable):
         return ""
     return next(iter(difflib.get_close_matches(variable, names, n=1, cutoff=0.85)), "")
@@ -352,7 +358,7 @@ def _zone(value: object) -> str:
     return zone
 
 
-def _short_name(host_name: str) -> str:
+def _default_node_name(host_name: str) -> str:
     """The first label of the machine's name, cut to what a member's name may be."""
     return host_name.partition(".")[0].encode()[:MAX_NAME_BYTES].decode(errors="ignore") or "node"
 
@@ -492,7 +498,7 @@ def _tunable(item: Field[Any]) -> Parser:
     return _at_least(_number, 1.0) if "float" in str(item.type) else _at_least(_integer, 1)
 
 
-_GROUPS: dict[str, type[Any]] = {
+_SECTIONS: dict[str, type[Any]] = {
     "swim": SwimConfig,
     "records": RecordConfig,
     "schedule": ScheduleConfig,
@@ -502,25 +508,25 @@ _GROUPS: dict[str, type[Any]] = {
 }
 
 _PLAIN_KEYS = (
-    _Key("name", _name, None),
-    _Key("listen", _address, Address("127.0.0.1", 0)),
-    _Key("join", _addresses, ()),
-    _Key("forget_members", _flag, False),
-    _Key("advertise", _own_address, None),
-    _Key("roles", _roles, ALL_ROLES),
-    _Key("zone", _zone, ""),
-    _Key("http", _address, None),
-    _Key("metrics", _address, None),
-    _Key("shared_socket", _path, None),
-    _Key("insecure_plaintext", _flag, False),
-    _Key("idle_end_s", _at_least(_seconds, 0.1), 1800.0),
-    _Key("log_level", _one_of(LOG_LEVELS), "info"),
-    _Key("log_format", _one_of(LOG_FORMATS), "human"),
+    _SettingSpec("name", _name, None),
+    _SettingSpec("listen", _address, Address("127.0.0.1", 0)),
+    _SettingSpec("join", _addresses, ()),
+    _SettingSpec("forget_members", _flag, False),
+    _SettingSpec("advertise", _own_address, None),
+    _SettingSpec("roles", _roles, ALL_ROLES),
+    _SettingSpec("zone", _zone, ""),
+    _SettingSpec("http", _address, None),
+    _SettingSpec("metrics", _address, None),
+    _SettingSpec("shared_socket", _path, None),
+    _SettingSpec("insecure_plaintext", _flag, False),
+    _SettingSpec("idle_end_s", _at_least(_seconds, 0.1), 1800.0),
+    _SettingSpec("log_level", _one_of(LOG_LEVELS), "info"),
+    _SettingSpec("log_format", _one_of(LOG_FORMATS), "human"),
 )
 
-_KEYS: dict[str, _Key] = {key.name: key for key in _PLAIN_KEYS}
-for _table, _kind in _GROUPS.items():
+_SPECS: dict[str, _SettingSpec] = {key.name: key for key in _PLAIN_KEYS}
+for _table, _kind in _SECTIONS.items():
     for _item in fields(_kind):
         assert _item.default is not MISSING
         _name_in_file = f"{_table}.{_item.name}"
-        _KEYS[_name_in_file] = _Key(_name_in_file, _tunable(_item), _item.default)
+        _SPECS[_name_in_file] = _SettingSpec(_name_in_file, _tunable(_item), _item.default)

@@ -18,7 +18,7 @@ from gossipcache.node.commands.export import Provided
 from gossipcache.node.commands.import_ import Source
 from gossipcache.node.commands.import_batch import SINGLES_AT_ONCE
 from gossipcache.node.node import Node
-from gossipcache.requests import MAX_SMALL_BYTES, ExportRequest, FetchRequest, ImportRequest
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, FetchRequest, ImportRequest
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.filesystem import Buffer, Disk, FileStat
 from gossipcache.transfer.files.atomic_write import OutputOptions
@@ -184,7 +184,7 @@ def _small_files(
     for number, request in enumerate(requests):
         assert request.path is not None
         path, stamp = found_at(disk, request.path)
-        if stamp is not None and stamp.kind == "file" and stamp.size <= MAX_SMALL_BYTES:
+        if stamp is not None and stamp.kind == "file" and stamp.size <= MAX_BATCHED_FILE_BYTES:
             with closing(open_source(disk, path)) as file:
                 data = file.read_at(0, stamp.size)
             found[number] = _with_attributes(request, stamp), data

@@ -154,13 +154,13 @@ def test_limits_that_make_no_sense_are_refused(run: Run, fake: Served, wrong: st
 @pytest.mark.parametrize("command", ["pin x", "gc", "verify", "limits", "members", "ring"])
 def test_housekeeping_starts_no_node(run: Run, home: Home, command: str) -> None:
     assert run(*command.split()).code == 4
-    assert not home.is_held()
+    assert not home.is_locked()
 
 
 def test_no_start_is_respected(run: Run, home: Home) -> None:
     for command in ("stat x", "ls", "delete x", "export x y", "import README.md"):
         assert run(*command.split(), "--no-start").code == 4
-    assert not home.is_held()
+    assert not home.is_locked()
 
 
 def test_a_home_that_names_a_cluster_gets_no_lone_node(run: Run, home: Home) -> None:
@@ -174,14 +174,14 @@ def test_a_mistyped_code_is_named_before_anything_is_asked(run: Run, home: Home)
     done = run("join", code[:20] + ("b" if code[20] != "b" else "c") + code[21:])
     assert done.code == 2
     assert "typing error" in done.err
-    assert home.cluster() is None
+    assert home.read_credentials() is None
 
 
 def test_a_code_whose_scheduler_is_gone_exits_4(run: Run, home: Home) -> None:
     done = run("join", write_code(bytes(32), bytes(26), [Address("127.0.0.1", 1)]))
     assert done.code == 4
     assert "127.0.0.1:1" in done.err
-    assert home.cluster() is None
+    assert home.read_credentials() is None
 
 
 def test_config_show_tells_where_values_come_from(

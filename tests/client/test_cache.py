@@ -30,13 +30,7 @@ from gossipcache import AsyncCache, Cache
 from gossipcache.client.api import ControlClient
 from gossipcache.client.arguments import AnyContent
 from gossipcache.client.batches import import_files
-from gossipcache.errors import (
-    Conflict,
-    IntegrityError,
-    NodeUnreachable,
-    TaskNotFound,
-    UsageError,
-)
+from gossipcache.errors import Conflict, IntegrityError, NodeUnreachable, TaskNotFound, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.model.results import ExportResult, Holder, ImportResult, Progress, StatResult
 from gossipcache.node.commands.export import Provided
@@ -259,7 +253,7 @@ def test_content_that_is_replaced_meanwhile_is_got_at_the_next_try(
 ) -> None:
     """The node tells the old digest for a moment longer than it gives the old content. This can
     come out late, at the end of a long transfer."""
-    monkeypatch.setattr("gossipcache.client.cache.REPLACED_S", 0.3)
+    monkeypatch.setattr("gossipcache.client.cache.REPLACE_PROPAGATION_TIMEOUT_S", 0.3)
     provide, refusals = fake.node.open_export, [TaskNotFound("other content stands there")]
 
     async def provide_later(*request: Any, **how: Any) -> Provided:
@@ -567,5 +561,5 @@ def test_list_all_names_schedulers_when_silent_for_one_page_only(
 ) -> None:
     silent = [{"node": name, "name": name} for name in "cd"]
     pages = [{"tasks": [], "silent": nodes} for nodes in ([], silent, [])]
-    monkeypatch.setattr(ControlClient, "list_pages", lambda *_: iter(pages))
+    monkeypatch.setattr(ControlClient, "iter_cluster_pages", lambda *_: iter(pages))
     assert [node.name for node in cache.list_all().silent] == ["c", "d"]

@@ -16,9 +16,9 @@ import trio
 
 from gossipcache import AsyncCache, open_node
 from gossipcache.client.api import ControlClient
-from gossipcache.client.arguments import home_of, outputs_of
-from gossipcache.client.checkout_cache import ORPHAN_TTL_S, KeptOutputs
-from gossipcache.client.exports import own_umask
+from gossipcache.client.arguments import find_checkout_root, home_of
+from gossipcache.client.checkout_cache import ORPHAN_TTL_S, CheckoutCache
+from gossipcache.client.exports import get_umask
 from gossipcache.daemon import embedded
 from gossipcache.errors import Conflict, TaskNotFound, TimedOut, UsageError
 from gossipcache.home.directory import FileLock, Home
@@ -120,7 +120,7 @@ def keep(
     root: Path, cid: str, create: Callable[[Path], None] = write, timeout_s: float | None = None
 ) -> Path:
     task, store = TaskQuery(cid, digest="blake3:01"), StoreLookup({}, 100)
-    return KeptOutputs(root).get_or_create(task, 4, create, lambda _ids: store, timeout_s)
+    return CheckoutCache(root).get_or_create(task, 4, create, lambda _ids: store, timeout_s)
 
 
 def test_the_work_of_a_killed_process_is_done_again(tmp_path: Path) -> None:
@@ -170,12 +170,12 @@ def test_a_relative_cache_folder_is_not_used(monkeypatch: pytest.MonkeyPatch) ->
     """Some versions of platformdirs give one if XDG_CACHE_HOME is relative."""
     monkeypatch.setattr("platformdirs.user_cache_dir", lambda *_name, **_how: "none/gossipcache")
     home = Home(Path("/h"), is_default=True)
-    assert outputs_of(home) == Path("/h/files")
+    assert find_checkout_root(home) == Path("/h/files")
 
 
 def test_outputs_are_in_home_when_hosts_share_user_directory(tmp_path: Path) -> None:
     home = Home(tmp_path / f"host-{get_host_name()}", is_default=True)
-    assert outputs_of(home) == home.path / "files"
+    assert find_checkout_root(home) == home.path / "files"
 
 
 def run_json(home: Path, *arguments: str) -> Any:
@@ -260,7 +260,7 @@ async def test_get_keeps_two_outputs_when_content_exceeds_quota(tmp_path: Path) 
 def test_prune_removes_output_one_hour_after_content_left_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    outputs, now = KeptOutputs(tmp_path), time.time()
+    outputs, now = CheckoutCache(tmp_path), time.time()
     stored = StoreLookup({task_id_of("x", "").hex(): "blake3:01"}, 100)
     evicted, too_large = StoreLookup({}, 100), StoreLookup({}, 1)
     path = keep(tmp_path, "x")
@@ -281,7 +281,7 @@ def test_prune_removes_output_one_hour_after_content_left_store(
 
 
 def test_prune_spares_output_when_get_returns_it_after_scan(tmp_path: Path) -> None:
-    outputs, path = KeptOutputs(tmp_path), keep(tmp_path, "x")
+    outputs, path = CheckoutCache(tmp_path), keep(tmp_path, "x")
     scanned = outputs.scan()
     keep(tmp_path, "x")
     outputs.prune(scanned, StoreLookup({}, 100, deleted=(scanned[0].task_id,)))
@@ -293,7 +293,7 @@ async def test_get_replaces_output_when_linked_source_was_modified(
 ) -> None:
     source = tmp_path / "source"
     source.write_bytes(BIG)
-    source.chmod(0o666 & ~own_umask())
+    source.chmod(0o666 & ~get_umask())
     await cache.import_file(source, "weights", link=True)
     assert (await cache.get("weights")).samefile(source)
     source.chmod(0o600)

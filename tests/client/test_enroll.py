@@ -14,7 +14,7 @@ import pytest
 
 from gossipcache.auth.invites import TOKEN_BYTES, Code
 from gossipcache.client import enroll
-from gossipcache.client.enroll import ALPN, admitted
+from gossipcache.client.enroll import ALPN, request_admission
 from gossipcache.errors import ClusterMismatch, NodeUnreachable
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import Address
@@ -71,12 +71,12 @@ def stranger(folder: Path, answer: Message, *, pause_s: float = 0.0) -> Iterator
 def test_a_stranger_at_one_address_does_not_hide_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: Message, pause_s: float, reason: str
 ) -> None:
-    monkeypatch.setattr(enroll, "TIMEOUT_S", 0.5)
+    monkeypatch.setattr(enroll, "REQUEST_TIMEOUT_S", 0.5)
     home = Home(tmp_path / "home")
     home.prepare()
     with stranger(tmp_path, answer, pause_s=pause_s) as address:
         with pytest.raises(NodeUnreachable) as caught:
-            admitted(home, Code(b"r" * 16, bytes(TOKEN_BYTES), (address, NOBODY)))
+            request_admission(home, Code(b"r" * 16, bytes(TOKEN_BYTES), (address, NOBODY)))
         assert reason in caught.value.message
         assert f"{NOBODY}: Connection refused" in caught.value.message
 
@@ -88,4 +88,4 @@ def test_who_has_only_an_address_of_another_cluster_hears_so(tmp_path: Path) -> 
         stranger(tmp_path, OTHER) as address,
         pytest.raises(ClusterMismatch, match="than the code"),
     ):
-        admitted(home, Code(b"r" * 16, bytes(TOKEN_BYTES), (address,)))
+        request_admission(home, Code(b"r" * 16, bytes(TOKEN_BYTES), (address,)))

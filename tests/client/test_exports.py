@@ -51,7 +51,7 @@ def put_out(fake: Served, target: str | Path, **options: Any) -> dict[str, Any]:
     try:
         is_folder = str(target).endswith("/")
         request = ExportRequest(
-            TaskQuery("x"), Path(target), umask=0o027, for_folder=is_folder, **options
+            TaskQuery("x"), Path(target), umask=0o027, requires_directory=is_folder, **options
         )
         return export(client, request)
     finally:
@@ -175,7 +175,7 @@ def test_a_store_that_gets_room_again_gives_the_content(
     if target == "only file":
         monkeypatch.setattr(os, "access", lambda *_args, **_options: False)
     if target == "stream":
-        monkeypatch.setattr(ControlClient, "content", fetch_nothing)
+        monkeypatch.setattr(ControlClient, "stream_content", fetch_nothing)
         with out.open("wb") as file:
             put_out(fake, f"/dev/fd/{file.fileno()}")
     else:
@@ -266,7 +266,7 @@ def test_without_room_in_the_store_a_stream_passes_through_a_temporary_file(
     if is_tree:
         keep_tree(fake, a=CONTENT)
     monkeypatch.setenv("TMPDIR", str(folder))
-    monkeypatch.setattr(ControlClient, "content", fetch_nothing)
+    monkeypatch.setattr(ControlClient, "stream_content", fetch_nothing)
     fake.node.is_full = True
     with tempfile.TemporaryFile() as log:
         size = put_out(fake, f"/dev/fd/{log.fileno()}")["size"]

@@ -13,18 +13,18 @@ from gossipcache.client.api import ControlClient
 from gossipcache.client.fsspec import CacheFileSystem
 from gossipcache.errors import Conflict, TimedOut
 from gossipcache.home.directory import Home
-from gossipcache.testing import Node, cluster
+from gossipcache.testing import LocalNode, cluster
 from tests.fakes.served import served
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[Node]:
+def node() -> Iterator[LocalNode]:
     with cluster(nodes=1) as (only,):
         yield only
 
 
 @pytest.fixture
-def files(node: Node) -> Iterator[Any]:
+def files(node: LocalNode) -> Iterator[Any]:
     """An empty cache as a file system."""
     files = CacheFileSystem(str(node.home), start=False)
     yield files
@@ -32,7 +32,7 @@ def files(node: Node) -> Iterator[Any]:
         node.delete(task.cid, task.tag)
 
 
-def test_what_is_written_can_be_read_on_any_node(files: Any, node: Node) -> None:
+def test_what_is_written_can_be_read_on_any_node(files: Any, node: LocalNode) -> None:
     with files.open("gossipcache://tables/a.csv?tag=v1", "w") as file:
         file.write("x,y\n1,2\n")
     assert node.read("tables/a.csv", "v1") == b"x,y\n1,2\n"
@@ -54,9 +54,9 @@ def test_writing_again_replaces_the_content(files: Any) -> None:
 
 
 def test_what_is_replaced_just_now_can_be_opened_and_listed(
-    files: Any, node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    files: Any, node: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    find = files._find
+    find = files._resolve
 
     def write(text: str) -> None:
         (tmp_path / "a").write_text(text)
@@ -68,7 +68,7 @@ def test_what_is_replaced_just_now_can_be_opened_and_listed(
         return found
 
     write("old")
-    monkeypatch.setattr(files, "_find", find_slowly)
+    monkeypatch.setattr(files, "_resolve", find_slowly)
     assert files.open("set/a").read() == b"newest"
     write("old")
     assert files.info("set/a")["size"] == 6
@@ -87,7 +87,7 @@ def test_an_open_file_may_be_replaced_until_something_of_it_is_read(files: Any) 
         assert file.read() == b"4" * 1_000_001
 
 
-def test_an_open_file_never_mixes_old_and_new_content(files: Any, node: Node) -> None:
+def test_an_open_file_never_mixes_old_and_new_content(files: Any, node: LocalNode) -> None:
     files.pipe_file("x", b"1" * 4_000_000)
     with node.open("x") as file:
         files.pipe_file("x", b"2" * 4_000_000)
@@ -130,7 +130,9 @@ def test_names_with_slashes_are_folders(files: Any) -> None:
         files.rm("data")
 
 
-def test_a_folder_is_copied_and_moved_file_by_file(files: Any, node: Node, tmp_path: Path) -> None:
+def test_a_folder_is_copied_and_moved_file_by_file(
+    files: Any, node: LocalNode, tmp_path: Path
+) -> None:
     (tmp_path / "a").write_bytes(b"1")
     node.import_file(tmp_path, "set")
     files.copy("set", "copy", recursive=True)
@@ -140,7 +142,9 @@ def test_a_folder_is_copied_and_moved_file_by_file(files: Any, node: Node, tmp_p
 
 
 @pytest.mark.parametrize("name", ["set?tag=v1/sub/b", "set/sub/b?tag=v1"])
-def test_files_of_an_imported_folder(files: Any, node: Node, tmp_path: Path, name: str) -> None:
+def test_files_of_an_imported_folder(
+    files: Any, node: LocalNode, tmp_path: Path, name: str
+) -> None:
     (tmp_path / "sub").mkdir()
     (tmp_path / "a").write_bytes(b"1")
     (tmp_path / "sub" / "b").write_bytes(b"23")
@@ -154,7 +158,9 @@ def test_files_of_an_imported_folder(files: Any, node: Node, tmp_path: Path, nam
     assert (tmp_path / "copy" / "sub" / "b").read_bytes() == b"23"
 
 
-def test_the_file_cache_of_fsspec_sees_new_content(files: Any, node: Node, tmp_path: Path) -> None:
+def test_the_file_cache_of_fsspec_sees_new_content(
+    files: Any, node: LocalNode, tmp_path: Path
+) -> None:
     folder, copies = tmp_path / "folder", str(tmp_path / "copies")
     folder.mkdir()
     for content in (b"old", b"new"):  # Of one size.
@@ -166,17 +172,17 @@ def test_the_file_cache_of_fsspec_sees_new_content(files: Any, node: Node, tmp_p
 
 
 def test_cat_file_returns_tail_of_one_version_when_file_is_replaced(
-    files: Any, node: Node, monkeypatch: pytest.MonkeyPatch
+    files: Any, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.import_bytes(b"old-tail", "x")
-    content = ControlClient.content
+    content = ControlClient.stream_content
 
     def replace_and_read(*args: Any, **options: Any) -> Any:
         monkeypatch.undo()
         node.import_bytes(b"a longer version-TAIL", "x", replace=True)
         return content(*args, **options)
 
-    monkeypatch.setattr(ControlClient, "content", replace_and_read)
+    monkeypatch.setattr(ControlClient, "stream_content", replace_and_read)
     assert files.cat_file("x", -4) == b"TAIL"
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.client.api import ControlClient, task_path
-from gossipcache.client.http import Connection, NoHttp
+from gossipcache.client.http import HttpConnection, MalformedResponse
 from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, TaskNotFound
 from gossipcache.home.directory import Home
 from gossipcache.requests import FetchRequest, ImportRequest, TaskQuery
@@ -189,9 +189,9 @@ def test_lines_may_be_split_over_chunks_in_any_way(tmp_path: Path) -> None:
     body = b'{"result":\n'
     chunks = b"".join(b"1\r\n%c\r\n" % byte for byte in body) + b"4;x=y\r\n1}\nz\r\n0\r\n\r\n"
     with scripted(home, (head + chunks,)):
-        connection = Connection(home)
+        connection = HttpConnection(home)
         connection.connect(10)
-        answer = connection.ask("GET", "/", None, {}, 10)
+        answer = connection.send_request("GET", "/", None, {}, 10)
         assert [answer.read_line() for _ in range(4)] == [body, b"1}\n", b"z", b""]
         assert answer.whole
         assert connection.reusable
@@ -219,7 +219,7 @@ def test_errors_and_long_answers_leave_the_connection_good(tmp_path: Path) -> No
         with pytest.raises(TaskNotFound):
             client.call("GET", task_path("y"))
         assert client.is_connected()
-        content = b"".join(client.content(task_path("x", "content"), query={}))
+        content = b"".join(client.stream_content(task_path("x", "content"), query={}))
         assert content == bytes(3_000_000)
         assert client.is_connected()
         assert client.import_path(ImportRequest(Path(__file__)))["size"]
@@ -260,10 +260,10 @@ def test_an_aborted_client_gives_no_connection_back(tmp_path: Path) -> None:
 def test_half_a_head_is_no_answer(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     with scripted(home, (b"HTTP/1.1 200",)):
-        connection = Connection(home)
+        connection = HttpConnection(home)
         connection.connect(10)
-        with pytest.raises(NoHttp):
-            connection.ask("GET", "/", None, {}, 10)
+        with pytest.raises(MalformedResponse):
+            connection.send_request("GET", "/", None, {}, 10)
         connection.close()
 
 
@@ -316,6 +316,6 @@ def test_the_node_of_the_machine_answers_while_the_user_runs_none(
         with served(own):
             assert asked(own) == "user"
         assert asked(own) == "machine"
-        with own.locked():
+        with own.lock_node():
             assert asked(own) == "none", "the node of the user is about to serve"
     assert asked(own) == "none"

@@ -14,10 +14,10 @@ import pytest
 
 from gossipcache import Cache
 from gossipcache.client.arguments import Importable
-from gossipcache.client.sources import Source
+from gossipcache.client.sources import ImportSource
 from gossipcache.errors import NotPermitted, UsageError
 from gossipcache.home.directory import Home
-from gossipcache.requests import MAX_SMALL_BYTES, ImportRequest
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
 from gossipcache.system.disk import OsDisk
 from gossipcache.transfer.files.mtimes import pack_times
 from tests.fakes.served import Served, served
@@ -30,7 +30,7 @@ def fake(tmp_path: Path) -> Iterator[Served]:
 
 
 def content(path: str | Path) -> bytes:
-    return b"".join(Source.at(str(path)).stream(follow_links=False).parts)
+    return b"".join(ImportSource.from_path(str(path)).open_stream(follow_links=False).parts)
 
 
 def test_ordinary_files_are_opened_for_the_node(tmp_path: Path) -> None:
@@ -38,17 +38,17 @@ def test_ordinary_files_are_opened_for_the_node(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"x" * 5000)
     (tmp_path / "link").symlink_to("file")
     for name, size in (("empty", 0), ("file", 5000), ("link", 5000)):
-        source = Source.at(str(tmp_path / name))
-        assert source.is_plain
+        source = ImportSource.from_path(str(tmp_path / name))
+        assert source.is_regular_file
         with source.open() as file:
             assert os.fstat(file.fileno()).st_size == size
-    assert Source.at(str(tmp_path)).is_folder
+    assert ImportSource.from_path(str(tmp_path)).is_directory
 
 
 def test_files_of_the_kernel_are_read_whole() -> None:
-    assert not Source.at("/proc/version").is_plain
+    assert not ImportSource.from_path("/proc/version").is_regular_file
     assert content("/proc/version") == Path("/proc/version").read_bytes() != b""
-    assert not Source.at("/sys/kernel/mm/transparent_hugepage/enabled").is_plain
+    assert not ImportSource.from_path("/sys/kernel/mm/transparent_hugepage/enabled").is_regular_file
 
 
 def test_a_pipe_is_read_to_its_end(tmp_path: Path) -> None:
@@ -63,20 +63,20 @@ def test_a_socket_is_refused_by_name(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(tmp_path / "socket"))
         with pytest.raises(UsageError, match="is a socket"):
-            Source.at(str(tmp_path / "socket"))
+            ImportSource.from_path(str(tmp_path / "socket"))
 
 
 def test_what_is_not_there_is_named(tmp_path: Path) -> None:
     (tmp_path / "dangling").symlink_to("nothing")
     with pytest.raises(UsageError, match="does not exist"):
-        Source.at(str(tmp_path / "missing"))
+        ImportSource.from_path(str(tmp_path / "missing"))
     with pytest.raises(UsageError, match="leads nowhere"):
-        Source.at(str(tmp_path / "dangling"))
+        ImportSource.from_path(str(tmp_path / "dangling"))
 
 
 def test_the_library_imports_all_kinds_of_files(fake: Served, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"mine")
-    (tmp_path / "large").write_bytes(bytes(MAX_SMALL_BYTES + 1))
+    (tmp_path / "large").write_bytes(bytes(MAX_BATCHED_FILE_BYTES + 1))
     cache = Cache(fake.home.path)
     cache.import_file(tmp_path / "file", "one", link=True)
     batch: list[Importable] = [
@@ -92,7 +92,7 @@ def test_the_library_imports_all_kinds_of_files(fake: Served, tmp_path: Path) ->
         ("one", ""): b"mine",
         ("two", ""): b"mine",
         ("three", ""): Path("/proc/version").read_bytes(),
-        ("five", ""): bytes(MAX_SMALL_BYTES + 1),
+        ("five", ""): bytes(MAX_BATCHED_FILE_BYTES + 1),
     }
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.home.directory import ready_fields
+from gossipcache.home.directory import parse_ready_line
 from gossipcache.testing import cluster
 from tests.browser import Page, browser
 from tests.e2e.cluster import Node, cluster_in, wait_until
@@ -59,9 +59,9 @@ def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
 @pytest.fixture
 def page(nodes: dict[str, Node], window: Page) -> Iterator[Page]:
     """The console of the first node."""
-    running = nodes["gpu-01"].home.running()
+    running = nodes["gpu-01"].home.read_running_node()
     assert running is not None
-    address = ready_fields(running.ready)["gateway"]
+    address = parse_ready_line(running.ready)["gateway"]
     window.look(*WIDE)
     window.open("about:blank")
     window.open(f"http://{address}/ui")

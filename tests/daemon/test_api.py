@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from gossipcache.client.api import ControlClient, fields_of, task_path
+from gossipcache.client.api import ControlClient, request_fields, task_path
 from gossipcache.daemon.api import MAX_TIMEOUT_S
 from gossipcache.daemon.listeners import FIRST_REQUEST_WAIT_S, ControlServer, TcpRequestGuard
 from gossipcache.errors import (
@@ -159,7 +159,10 @@ def test_an_upload_that_breaks_off_is_cancelled(fake: Served, client: ControlCli
 
 def test_content_comes_framed_and_whole(fake: Served, client: ControlClient) -> None:
     put(fake, bytes(range(256)) * 20)
-    assert b"".join(client.content(task_path("x", "content"), query={})) == bytes(range(256)) * 20
+    assert (
+        b"".join(client.stream_content(task_path("x", "content"), query={}))
+        == bytes(range(256)) * 20
+    )
 
 
 def test_content_that_turns_bad_in_the_middle_ends_in_a_typed_error(
@@ -167,7 +170,7 @@ def test_content_that_turns_bad_in_the_middle_ends_in_a_typed_error(
 ) -> None:
     put(fake, bytes(5000))
     fake.node.fail_after = 2000
-    parts = iter(client.content(task_path("x", "content"), query={}))
+    parts = iter(client.stream_content(task_path("x", "content"), query={}))
     assert [next(parts), next(parts)] == [bytes(1000), bytes(1000)]
     with pytest.raises(IntegrityError, match="piece"):
         next(parts)
@@ -179,7 +182,7 @@ def test_a_reader_that_is_too_slow_gets_the_error_and_no_false_bytes(
     data = bytes(range(256)) * 2**15
     monkeypatch.setattr("tests.fakes.node.CHUNK_BYTES", len(data))
     put(fake, data)
-    content = client.content(task_path("x", "content"), query={"timeout_s": 0.05})
+    content = client.stream_content(task_path("x", "content"), query={"timeout_s": 0.05})
     fake.wait_for(fake.node.read_ended)
     received = io.BytesIO()
     with pytest.raises(TimedOut):
@@ -195,7 +198,7 @@ def test_ranges_give_what_a_slice_gives(
 ) -> None:
     data = bytes(n % 251 for n in range(5000))
     put(fake, data)
-    content = client.content(task_path("x", "content"), query={}, start=start, stop=stop)
+    content = client.stream_content(task_path("x", "content"), query={}, start=start, stop=stop)
     assert b"".join(content) == data[start:stop]
     status, body = get_content(fake, {"Range": f"bytes={start}-{stop - 1}"})
     assert (status, body) == ((206, data[start:stop]) if start < 5000 else (416, b""))
@@ -284,7 +287,7 @@ def test_a_request_reaches_the_node_as_its_fields_say(fake: Served, client: Cont
     fetched = FetchRequest(TaskQuery("x", digest="blake3:00"), link=True, umask=0o022)
     client.fetch(fetched._replace(timeout_s=0.0))
     imported = ImportRequest(None, "y", copies=2, times=b"ab")
-    client.upload("/v1/tasks", query=fields_of(imported), parts=[b"data"])
+    client.upload("/v1/tasks", query=request_fields(imported), parts=[b"data"])
     client.call("DELETE", task_path("y"), query={"local": True, "timeout_s": 0})
     assert fake.node.requests == [
         fetched,

@@ -170,8 +170,8 @@ async def test_a_network_is_not_faced_without_a_secret(tmp_path: Path) -> None:
 async def test_a_node_without_the_right_to_its_only_role_does_not_start(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     home.prepare()
-    credentials = FakeCluster().credentials(Identity(home.node_seed()))
-    home.write_cluster(credentials._replace(roles=("peer",)))
+    credentials = FakeCluster().credentials(Identity(home.ensure_node_seed()))
+    home.write_credentials(credentials._replace(roles=("peer",)))
     with pytest.raises(NotPermitted, match="as peer only, not as scheduler"):
         async with open_node(home.path, settings={"roles": ["scheduler"]}):
             pytest.fail("runs without any role")

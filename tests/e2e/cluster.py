@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from gossipcache.client.api import ControlClient, task_path
-from gossipcache.client.autostart import await_listening
+from gossipcache.client.autostart import wait_until_listening
 from gossipcache.client.exports import export
 from gossipcache.errors import NodeUnreachable
 from gossipcache.home.directory import Home
@@ -75,7 +75,7 @@ class Node:
 
     def await_ready(self) -> None:
         try:
-            await_listening(self.client, LIMIT_S)
+            wait_until_listening(self.client, LIMIT_S)
         except NodeUnreachable as error:
             raise AssertionError(self.home.log_path.read_text(errors="replace")) from error
         status = self.client.call("GET", "/v1/status", timeout_s=LIMIT_S)

@@ -41,14 +41,14 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
 
 def secrets(home: Home) -> Iterator[bytes]:
     """The seeds of all keys as they are, in hex and in base64, and the tokens."""
-    credentials = home.cluster()
+    credentials = home.read_credentials()
     assert credentials is not None
     assert credentials.signing_seed is not None
     recovery = (home.path / "recovery.key").read_text().split()
-    for seed in (home.node_seed(), credentials.signing_seed):
+    for seed in (home.ensure_node_seed(), credentials.signing_seed):
         yield from (seed, seed.hex().encode(), b64encode(seed)[:-1])
     yield from (word.encode() for word in recovery if len(word) > 30)
-    yield from (home.http_token().encode(), TOKEN.encode(), CONTENT)
+    yield from (home.ensure_http_token().encode(), TOKEN.encode(), CONTENT)
 
 
 def test_no_key_token_code_or_content_is_in_the_archive(machine: Machine, tmp_path: Path) -> None:
@@ -65,7 +65,9 @@ def test_no_key_token_code_or_content_is_in_the_archive(machine: Machine, tmp_pa
     with tokens.open("a") as file_of_tokens:
         file_of_tokens.write("a wrong line\n")
     with machine.home.log_path.open("a") as log:  # as a future mistake might write them
-        log.write(f"join {code}\nhttp://user:password@host/ {machine.home.http_token()} {TOKEN}\n")
+        log.write(
+            f"join {code}\nhttp://user:password@host/ {machine.home.ensure_http_token()} {TOKEN}\n"
+        )
 
     done = machine.run("doctor", "-i", "task", "--bundle", str(bundle))
     assert done.returncode == 0, done.stdout + done.stderr

@@ -16,7 +16,7 @@ import pytest
 
 from bench.netns import GOSSIPCACHE, Machine, network_of
 from gossipcache.cli import main
-from gossipcache.client.autostart import start_background
+from gossipcache.client.autostart import start_background_node
 from gossipcache.errors import TimedOut
 from gossipcache.home.directory import read_seed
 from gossipcache.protocol.signing import Identity
@@ -223,7 +223,7 @@ def test_of_two_inits_at_once_one_makes_the_cluster(tmp_path: Path) -> None:
         init += ["--listen", "127.0.0.1:0"]
         both = [subprocess.Popen(init, stderr=subprocess.DEVNULL) for _ in range(2)]
         assert sorted(each.wait(60) for each in both) == [0, 8]
-        credentials = node.home.cluster()
+        credentials = node.home.read_credentials()
         assert credentials is not None
         root = Identity(read_seed(node.home.path / "recovery.key", ""))
         assert root.public_key == credentials.root_key
@@ -239,7 +239,7 @@ def test_a_start_that_fails_leaves_the_node_as_it_was(tmp_path: Path) -> None:
             (node, ["join", made["code"]]),
             (cluster.make(), ["cluster", "init"]),
         ):
-            if not one.home.is_held():
+            if not one.home.is_locked():
                 call(one, "node", "start", "--quota", "77MB", "--listen", "127.0.0.1:0")
             call(one, *command, "--listen", "nowhere", exit_code=2)
             refused = 10 if command == ["node", "restart"] else 2  # It is in no cluster yet.
@@ -255,23 +255,23 @@ def test_a_slow_start_leaves_the_new_cluster_and_its_recovery_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def start_slowly(*arguments: Any) -> str:
-        start_background(*arguments)
+        start_background_node(*arguments)
         raise TimedOut("the node did not start in time")
 
-    monkeypatch.setattr("gossipcache.client.autostart.start_background", start_slowly)
+    monkeypatch.setattr("gossipcache.client.autostart.start_background_node", start_slowly)
     with cluster_in(tmp_path) as cluster:
         node = cluster.make()
         init = ["--home", str(node.home.path), "cluster", "init", "--listen", "127.0.0.1:0"]
         assert main(init) == TimedOut.exit_code
         assert (node.home.path / "recovery.key").exists()
-        assert node.home.cluster() is not None
+        assert node.home.read_credentials() is not None
         assert "127.0.0.1:0" in node.home.config_path.read_text()
         call(node, "cluster", "invite")
         call(node, "node", "stop")
 
 
 def read_quota_bytes(node: Node) -> object:
-    running = node.home.running()
+    running = node.home.read_running_node()
     assert running is not None
     return running.settings["store.quota_bytes"]
 
@@ -392,7 +392,7 @@ def received(machine: Machine) -> int:
 
 
 def has_signing_key(node: Node) -> bool:
-    credentials = node.home.cluster()
+    credentials = node.home.read_credentials()
     return credentials is not None and bool(credentials.signing_seed)
 
 

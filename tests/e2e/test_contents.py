@@ -155,7 +155,7 @@ def test_a_pipe_in_a_tree_is_skipped_and_a_link_that_leads_out_is_refused(
 
 
 def content(node: Node, cid: str) -> bytes:
-    return b"".join(node.client.content(task_path(cid, "content"), query={}))
+    return b"".join(node.client.stream_content(task_path(cid, "content"), query={}))
 
 
 def test_streams_in_and_out(a: Node, b: Node, cid: str) -> None:

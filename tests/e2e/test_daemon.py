@@ -21,8 +21,8 @@ import pytest
 
 from gossipcache.cli.node import end_node
 from gossipcache.client.api import ControlClient
-from gossipcache.client.autostart import await_listening
-from gossipcache.home.directory import Home, ready_fields
+from gossipcache.client.autostart import wait_until_listening
+from gossipcache.home.directory import Home, parse_ready_line
 from gossipcache.system.daemonize import STACK_BYTES, SYSTEM_CALLS
 from tests.e2e.cluster import LIMIT_S, open_links
 
@@ -39,7 +39,7 @@ def command(home: Home, *arguments: str) -> list[str]:
 def home(tmp_path: Path) -> Iterator[Home]:
     home = Home(tmp_path / "home")
     yield home
-    if home.is_held():
+    if home.is_locked():
         subprocess.run(command(home, "node", "stop"), check=True, capture_output=True)
 
 
@@ -83,7 +83,7 @@ def test_run_says_ready_and_ends_in_order(
     foreground.send_signal(number)
     assert foreground.wait(LIMIT_S) == 0
     assert not home.control_path.exists()
-    assert home.running() is None
+    assert home.read_running_node() is None
 
 
 def test_a_node_works_and_ends_while_nobody_reads_what_it_prints(home: Home, run: Run) -> None:
@@ -95,7 +95,7 @@ def test_a_node_works_and_ends_while_nobody_reads_what_it_prints(home: Home, run
     os.set_blocking(writing, True)
     arguments = command(home, "node", "run", "--listen", "127.0.0.1:0", "--log-level", "debug")
     with subprocess.Popen(arguments, stdout=writing, stderr=writing) as node:
-        await_listening(ControlClient(home), LIMIT_S)
+        wait_until_listening(ControlClient(home), LIMIT_S)
         assert run("node", "status").returncode == 0
         node.send_signal(signal.SIGTERM)
         assert node.wait(LIMIT_S) == 0
@@ -140,7 +140,7 @@ def test_start_status_stop(run: Run, home: Home) -> None:
     assert run("node", "status").returncode == 4
     events = [json.loads(line) for line in home.log_path.read_text().splitlines()]
     assert {"ready", "stopping"} <= {event["event"] for event in events}
-    seed = home.node_seed().hex()
+    seed = home.ensure_node_seed().hex()
     assert seed not in home.log_path.read_text()
 
 
@@ -165,14 +165,14 @@ def test_a_lone_node_starts_by_itself_and_gives_way(run: Run, home: Home, tmp_pa
     imported = run("--format", "json", "import", "-i", "x", "file")
     assert imported.returncode == 0, imported.stderr
     assert imported.stderr.startswith("starting a node")
-    running = home.running()
+    running = home.read_running_node()
     assert running is not None
     assert running.mode == "auto"
-    assert ready_fields(running.ready)["listen"] == "none"
+    assert parse_ready_line(running.ready)["listen"] == "none"
     assert not inherited(running.pid, tmp_path)
 
     assert run("node", "start").returncode == 0
-    taken = home.running()
+    taken = home.read_running_node()
     assert taken is not None
     assert taken.mode == "background"
     exported = run("export", "-i", "x", "-O", "out")
@@ -221,7 +221,7 @@ def test_a_background_node_inherits_nothing_from_its_caller(home: Home) -> None:
         env=os.environ | {"TOKEN": "secret"}, capture_output=True, text=True, check=True,
     )  # fmt: skip
     assert done.stdout == "no child is left to wait for\n"
-    running = home.running()
+    running = home.read_running_node()
     assert running is not None
     process = Path(f"/proc/{running.pid}")
     status = dict(line.split(":\t", 1) for line in (process / "status").read_text().splitlines())
@@ -249,7 +249,7 @@ def test_a_background_node_knows_the_way_to_the_internet(home: Home, tmp_path: P
     """It downloads public models. So it needs the proxy and the authorities of its caller."""
     given = {"HTTPS_PROXY": "http://proxy:3128", "SSL_CERT_FILE": "ca.pem"}
     subprocess.run(command(home, "ls"), env=os.environ | given, cwd=tmp_path, check=True)
-    running = home.running()
+    running = home.read_running_node()
     assert running is not None
     variables = Path(f"/proc/{running.pid}/environ").read_text().split("\0")
     assert "HTTPS_PROXY=http://proxy:3128" in variables
@@ -297,7 +297,7 @@ def test_commands_at_the_same_time_start_one_node(home: Home, others: list[str])
 
 def test_a_node_that_is_just_starting_ends_in_order(home: Home) -> None:
     with subprocess.Popen(command(home, "node", "start"), stdout=subprocess.DEVNULL) as starting:
-        while not home.is_held():
+        while not home.is_locked():
             assert starting.poll() is None
         end_node(home)
     assert "daemon: stopping" in home.log_path.read_text()
@@ -307,15 +307,15 @@ def test_a_lone_node_ends_when_idle(home: Home) -> None:
     environment = os.environ | {"GOSSIPCACHE_IDLE_END_S": "200ms"}
     done = subprocess.run(command(home, "ls"), env=environment, capture_output=True, check=False)
     assert done.returncode == 0
-    assert home.wait_free(LIMIT_S)
+    assert home.wait_until_unlocked(LIMIT_S)
 
 
 def test_a_killed_node_leaves_a_home_that_starts_again(run: Run, home: Home) -> None:
     assert run("node", "start").returncode == 0
-    running = home.running()
+    running = home.read_running_node()
     assert running is not None
     os.kill(running.pid, signal.SIGKILL)
-    assert home.wait_free(LIMIT_S)
+    assert home.wait_until_unlocked(LIMIT_S)
     assert run("node", "status").returncode == 4
     assert run("node", "start").returncode == 0
 
@@ -330,10 +330,10 @@ def test_http_on_tcp_needs_token_and_host(run: Run, home: Home) -> None:
     import http.client
 
     assert run("node", "start", "--http", "127.0.0.1:0").returncode == 0
-    running = home.running()
+    running = home.read_running_node()
     assert running is not None
-    address = ready_fields(running.ready)["http"]
-    token = {"Authorization": f"Bearer {home.http_token()}"}
+    address = parse_ready_line(running.ready)["http"]
+    token = {"Authorization": f"Bearer {home.ensure_http_token()}"}
 
     def get(path: str, headers: dict[str, str], method: str = "GET", body: Any = None) -> int:
         connection = http.client.HTTPConnection(address, timeout=LIMIT_S)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from gossipcache import testing
-from gossipcache.client.autostart import start_background
+from gossipcache.client.autostart import start_background_node
 from gossipcache.errors import NoSpace, NotPermitted
 from tests.e2e.cluster import LIMIT_S, Node, cluster_in, random_file, wait_until
 
@@ -63,7 +63,9 @@ def test_on_a_full_disk_a_node_starts_exports_to_other_disks_and_deletes(
             node.import_file(random_file(tmp_path / "other", MIB), "other")
         node.delete("big")
         node.import_file(tmp_path / "other", "other")
-        wait_until(lambda: node.home.running() is not None, "node.json is written at last")
+        wait_until(
+            lambda: node.home.read_running_node() is not None, "node.json is written at last"
+        )
 
 
 def remount(folder: Path, mode: str) -> None:
@@ -79,7 +81,7 @@ def test_a_node_starts_on_a_read_only_disk_and_writes_when_it_can(
         node.import_file(source, "old")
         node.kill()
         remount(small_disk, "ro")
-        start_background(node.home, "background", {"listen": "127.0.0.1:0"})
+        start_background_node(node.home, "background", {"listen": "127.0.0.1:0"})
         try:
             assert [task["cid"] for task in node.list()] == ["old"]
             node.export("old", tmp_path / "out")
@@ -89,7 +91,7 @@ def test_a_node_starts_on_a_read_only_disk_and_writes_when_it_can(
             node.import_file(source, "new")
         finally:
             node.client.call("POST", "/v1/stop")
-            assert node.home.wait_free(LIMIT_S)
+            assert node.home.wait_until_unlocked(LIMIT_S)
 
 
 def test_remote_content_reaches_another_disk_while_the_store_is_full(

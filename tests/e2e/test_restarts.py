@@ -40,10 +40,10 @@ class Machine:
         return ready
 
     def kill(self) -> None:
-        running = self.home.running()
-        if running is not None and self.home.is_held():
+        running = self.home.read_running_node()
+        if running is not None and self.home.is_locked():
             os.kill(running.pid, signal.SIGKILL)
-            assert self.home.wait_free(LIMIT_S)
+            assert self.home.wait_until_unlocked(LIMIT_S)
 
     def names_when(self, count: int) -> set[str]:
         """The names of the live members, once there are `count`."""

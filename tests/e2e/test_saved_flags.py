@@ -16,7 +16,7 @@ from gossipcache.cli import main, shared_options
 from gossipcache.cli.node import restart_command, start_command
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
-from gossipcache.home.directory import Home, ready_fields
+from gossipcache.home.directory import Home, parse_ready_line
 from tests.e2e.test_restarts import Machine
 from tests.gateway.test_tls import certificate
 
@@ -65,9 +65,9 @@ def run(home: Home, *arguments: str) -> int:
 
 def read_running(home: Home) -> tuple[dict[str, Any], dict[str, str]]:
     """Return the settings and the ready line of the running node."""
-    running = home.running()
+    running = home.read_running_node()
     assert running is not None
-    return running.settings, ready_fields(running.ready)
+    return running.settings, parse_ready_line(running.ready)
 
 
 @pytest.mark.parametrize("command", [start_command, restart_command])

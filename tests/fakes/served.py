@@ -31,11 +31,11 @@ class Served:
 
     async def _main(self, http: TcpEndpoint | None) -> None:
         self._token = trio.lowlevel.current_trio_token()
-        with self.home.locked(), self._scope:
+        with self.home.lock_node(), self._scope:
             async with trio.open_nursery() as nursery:
                 server = ControlServer(self.home, self.node, self._scope.cancel)
                 await nursery.start(server.serve, http)
-                self.home.write_running(RunningNode(os.getpid(), "foreground"))
+                self.home.write_running_node(RunningNode(os.getpid(), "foreground"))
                 self._ready.set()
         self.stopped.set()
 

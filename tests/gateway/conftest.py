@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.home.directory import Home, ready_fields
-from gossipcache.testing import Node, cluster
+from gossipcache.home.directory import Home, parse_ready_line
+from gossipcache.testing import LocalNode, cluster
 from tests.e2e.cluster import wait_until
 
 LIMIT_S = 30.0
@@ -37,13 +37,13 @@ class Answer:
 class Door:
     """The gateway of a node."""
 
-    def __init__(self, node: Node, listener: str = "gateway") -> None:
+    def __init__(self, node: LocalNode, listener: str = "gateway") -> None:
         self.node = node
         home = Home(node.home)
-        wait_until(lambda: home.running() is not None, "the node has told its addresses")
-        running = home.running()
+        wait_until(lambda: home.read_running_node() is not None, "the node has told its addresses")
+        running = home.read_running_node()
         assert running is not None
-        self.address = ready_fields(running.ready)[listener]
+        self.address = parse_ready_line(running.ready)[listener]
 
     def __call__(
         self,

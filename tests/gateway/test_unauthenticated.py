@@ -136,7 +136,7 @@ def test_listeners_stay_available_when_unauthenticated_connections_stall(tmp_pat
     with cluster(1, settings | {"gateway.tokens": str(tmp_path / "tokens")}) as (node,):
         for listener, stalled, path, token in (
             ("gateway", "POST /ui/save", "/cache/", READ_TOKEN),
-            ("http", "GET /health", "/v1/status", Home(node.home).http_token()),
+            ("http", "GET /health", "/v1/status", Home(node.home).ensure_http_token()),
             ("metrics", "GET /health", "/metrics", ""),
         ):
             door = Door(node, listener)

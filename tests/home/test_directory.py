@@ -17,7 +17,7 @@ from gossipcache.auth.credentials import decode_credentials
 from gossipcache.auth.trust import replace_signing_key
 from gossipcache.errors import HomeInUse, IntegrityError, NotPermitted, UsageError
 from gossipcache.errors import UnsupportedVersion as Newer
-from gossipcache.home.directory import Home, RunningNode, home_of, write_private
+from gossipcache.home.directory import Home, RunningNode, resolve_home, write_private
 from gossipcache.protocol.codec import decode, encode
 from gossipcache.protocol.policy import MAX_REVOKED, SigningKeys
 from gossipcache.protocol.signing import Identity, Signed
@@ -41,9 +41,9 @@ def mode(path: Path) -> int:
 def test_what_is_made_is_for_the_owner_only(home: Home) -> None:
     previous = os.umask(0)
     try:
-        home.node_seed()
-        home.write_cluster(CREDENTIALS)
-        home.http_token()
+        home.ensure_node_seed()
+        home.write_credentials(CREDENTIALS)
+        home.ensure_http_token()
     finally:
         os.umask(previous)
     assert mode(home.path) == 0o700
@@ -72,27 +72,27 @@ def test_a_folder_with_another_purpose_is_left_alone(tmp_path: Path) -> None:
 
 
 def test_the_key_is_made_once_and_stays(home: Home) -> None:
-    seed = home.node_seed()
+    seed = home.ensure_node_seed()
     assert len(seed) == 32
-    assert home.node_seed() == seed
+    assert home.ensure_node_seed() == seed
 
 
 def test_a_key_that_others_can_read_is_closed_to_them(
     home: Home, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Kubernetes opens all files of a volume to a group each time it mounts it."""
-    seed = home.node_seed()
+    seed = home.ensure_node_seed()
     home.key_path.chmod(0o660)
-    assert home.node_seed() == seed
+    assert home.ensure_node_seed() == seed
     assert mode(home.key_path) == 0o600
     assert str(home.key_path) in caplog.text
-    home.node_seed()
+    home.ensure_node_seed()
     assert len(caplog.records) == 1
 
 
 def open_for_good(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     """All may read the home and its key, and chmod does nothing."""
-    home.node_seed()
+    home.ensure_node_seed()
     home.path.chmod(0o755)
     home.key_path.chmod(0o644)
     monkeypatch.setattr(os, "fchmod", lambda *_: None)
@@ -103,9 +103,9 @@ def test_a_volume_without_modes_is_used_with_a_warning(
     home: Home, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     open_for_good(home, monkeypatch)
-    monkeypatch.setattr("gossipcache.home.directory._has_modes", lambda _folder: False)
+    monkeypatch.setattr("gossipcache.home.directory._supports_file_modes", lambda _folder: False)
     home.prepare()
-    assert len(home.node_seed()) == 32
+    assert len(home.ensure_node_seed()) == 32
     assert len(caplog.records) == 2
 
 
@@ -114,7 +114,7 @@ def test_a_secret_that_all_can_read_is_refused_if_it_cannot_be_closed(
 ) -> None:
     open_for_good(home, monkeypatch)
     with pytest.raises(NotPermitted, match="others can read") as caught:
-        home.node_seed()
+        home.ensure_node_seed()
     assert "chmod 600" in caught.value.hint
 
 
@@ -130,7 +130,7 @@ def test_a_umask_that_forbids_everything_closes_nothing_to_the_owner(tmp_path: P
     previous = os.umask(0o777)
     try:
         home.prepare()
-        with home.starting(), home.locked():
+        with home.lock_startup(), home.lock_node():
             pass
     finally:
         os.umask(previous)
@@ -141,7 +141,7 @@ def test_a_umask_that_forbids_everything_closes_nothing_to_the_owner(tmp_path: P
 def test_a_tilde_is_the_folder_of_the_user(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/me")
     monkeypatch.setenv("GOSSIPCACHE_HOME", "~/cache")
-    assert home_of(None).path == home_of("~/cache").path == Path("/home/me/cache")
+    assert resolve_home(None).path == resolve_home("~/cache").path == Path("/home/me/cache")
 
 
 @pytest.mark.parametrize("folder", [None, "/nonexistent", "/proc"])
@@ -154,8 +154,8 @@ def test_a_user_without_a_home_folder_gets_a_home(
         monkeypatch.setenv("HOME", folder)
     monkeypatch.setattr(os, "access", lambda path, _mode: str(path).startswith("/var/tmp"))
     monkeypatch.setattr("pwd.getpwuid", dict[int, object]().__getitem__)
-    assert home_of(None).path == Path(f"/var/tmp/gossipcache-{os.geteuid()}")
-    assert home_of("/given").path == Path("/given")
+    assert resolve_home(None).path == Path(f"/var/tmp/gossipcache-{os.geteuid()}")
+    assert resolve_home("/given").path == Path("/given")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives a folder to another user")
@@ -163,17 +163,17 @@ def test_another_user_cannot_take_the_place_of_the_control_socket(
     home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "gossipcache.home.directory._temporary_folder", lambda: str(tmp_path / "shared")
+        "gossipcache.home.directory._user_temp_path", lambda: str(tmp_path / "shared")
     )
     taken = tmp_path / "shared-sockets"
     taken.mkdir()
     status = home.path.stat()
     (taken / f"{status.st_dev:x}-{status.st_ino:x}").touch()
     os.chown(taken, 12345, 12345)
-    assert home.control_path == home.new_control_path() == home.path / "control.sock"
+    assert home.control_path == home.prepare_control_path() == home.path / "control.sock"
     monkeypatch.setattr(os, "statvfs", lambda _path: SimpleNamespace(f_flag=os.ST_RDONLY))
     with pytest.raises(NotPermitted, match="belongs to another user"):
-        home.new_control_path()
+        home.prepare_control_path()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives a folder to another user")
@@ -199,11 +199,11 @@ def test_the_home_of_another_user_is_named(home: Home, monkeypatch: pytest.Monke
     def refuse(path: Path, _flags: int) -> int:
         raise PermissionError(errno.EACCES, "Permission denied", str(path))
 
-    with home.locked():
+    with home.lock_node():
         pass
-    monkeypatch.setattr("gossipcache.home.directory.open_own", refuse)
+    monkeypatch.setattr("gossipcache.home.directory.open_private", refuse)
     with pytest.raises(NotPermitted, match=f"the home {home.path} belongs to another user"):
-        home.is_held()
+        home.is_locked()
 
 
 def test_a_home_whose_disk_has_become_read_only_can_be_locked(
@@ -212,11 +212,11 @@ def test_a_home_whose_disk_has_become_read_only_can_be_locked(
     def refuse(_path: Path, _flags: int) -> int:
         raise OSError(errno.EROFS, "Read-only file system")
 
-    with home.locked():  # by `node run`, which makes no other lock
+    with home.lock_node():  # by `node run`, which makes no other lock
         pass
-    monkeypatch.setattr("gossipcache.home.directory.open_own", refuse)
-    with home.starting(), home.locked():
-        assert home.is_held()
+    monkeypatch.setattr("gossipcache.home.directory.open_private", refuse)
+    with home.lock_startup(), home.lock_node():
+        assert home.is_locked()
 
 
 def test_a_new_key_survives_a_power_cut(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -225,7 +225,7 @@ def test_a_new_key_survives_a_power_cut(home: Home, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(
         os, "fsync", lambda descriptor: synced.append(stat.S_IFMT(os.fstat(descriptor).st_mode))
     )
-    home.node_seed()
+    home.ensure_node_seed()
     assert synced == [stat.S_IFREG, stat.S_IFDIR]
 
 
@@ -247,7 +247,7 @@ def test_a_key_can_be_written_into_a_folder_that_cannot_be_listed(
 def test_a_damaged_key_is_no_new_identity(home: Home) -> None:
     write_private(home.key_path, b"half a k")
     with pytest.raises(IntegrityError):
-        home.node_seed()
+        home.ensure_node_seed()
 
 
 def test_threads_may_prepare_a_new_home_at_once(tmp_path: Path) -> None:
@@ -275,50 +275,50 @@ def test_a_file_is_no_home(tmp_path: Path) -> None:
 
 
 def test_one_node_at_a_time(home: Home) -> None:
-    assert not home.is_held()
-    with home.locked():
-        home.write_running(RunningNode(4242, "foreground"))
-        assert home.is_held()
-        with pytest.raises(HomeInUse, match="4242"), home.locked():
+    assert not home.is_locked()
+    with home.lock_node():
+        home.write_running_node(RunningNode(4242, "foreground"))
+        assert home.is_locked()
+        with pytest.raises(HomeInUse, match="4242"), home.lock_node():
             pass
-    assert not home.is_held()
-    assert home.running() is None
+    assert not home.is_locked()
+    assert home.read_running_node() is None
 
 
 def test_a_starting_node_is_not_taken_for_the_killed_one_before(home: Home) -> None:
-    home.write_running(RunningNode(4242, "background", "ready listen=127.0.0.1:1"))
-    with home.locked():
-        assert home.running() is None
+    home.write_running_node(RunningNode(4242, "background", "ready listen=127.0.0.1:1"))
+    with home.lock_node():
+        assert home.read_running_node() is None
 
 
 def test_a_lock_ends_with_its_process_and_not_with_forked_children(home: Home) -> None:
     with ExitStack() as children:
-        with home.locked(), home.starting():
+        with home.lock_node(), home.lock_startup():
             children.enter_context(forked_child())
-            assert home.is_held()
-        assert home.wait_free(10)
-        with home.locked(), home.starting():
+            assert home.is_locked()
+        assert home.wait_until_unlocked(10)
+        with home.lock_node(), home.lock_startup():
             pass
 
 
 def test_a_forked_child_that_leaves_the_block_changes_nothing(home: Home) -> None:
     try:
-        with home.locked():
-            home.write_running(RunningNode(4242, "foreground"))
+        with home.lock_node():
+            home.write_running_node(RunningNode(4242, "foreground"))
             pid = os.fork()
             if not pid:
                 raise ChildProcessError
             assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
-            assert home.is_held()
-            assert home.running() is not None
+            assert home.is_locked()
+            assert home.read_running_node() is not None
     except ChildProcessError:
         os._exit(0)
 
 
 def test_credentials_read_back(home: Home) -> None:
-    assert home.cluster() is None
-    home.write_cluster(CREDENTIALS)
-    assert home.cluster() == CREDENTIALS
+    assert home.read_credentials() is None
+    home.write_credentials(CREDENTIALS)
+    assert home.read_credentials() == CREDENTIALS
 
 
 @pytest.mark.parametrize(
@@ -342,5 +342,5 @@ def test_credentials_with_the_most_revocations_are_read_back(home: Home) -> None
     keys = decode(decode(credentials.signing_keys, Signed).payload, SigningKeys)
     new = replace_signing_key(b"cluster root".ljust(32, b"."), b"k" * 32, keys)
     full = credentials._replace(signing_keys=encode(new.both), code=bytes(8))
-    home.write_cluster(full)
-    assert home.cluster() == full
+    home.write_credentials(full)
+    assert home.read_credentials() == full

@@ -15,7 +15,7 @@ from gossipcache import Cache
 from gossipcache.cli import main
 from gossipcache.errors import HomeInUse
 from gossipcache.home import host
-from gossipcache.home.directory import Home, RunningNode, home_of
+from gossipcache.home.directory import Home, RunningNode, resolve_home
 
 SwitchHost = Callable[[str], None]
 
@@ -46,9 +46,9 @@ def mount(path: Path, kind: str) -> None:
 
 
 def run_node_once() -> Path:
-    home = home_of(None)
+    home = resolve_home(None)
     home.prepare()
-    with home.locked():
+    with home.lock_node():
         return home.path
 
 
@@ -78,26 +78,26 @@ def test_default_home_is_usual_when_local_disk_is_mounted_below_nfs(usual: Path)
 def test_default_home_stays_when_moved_to_network_file_system(usual: Path) -> None:
     run_node_once()
     mount(usual.parent, "nfs")
-    assert home_of(None).path == usual
+    assert resolve_home(None).path == usual
 
 
 def test_default_home_stays_per_host_when_other_host_stops(
     usual: Path, switch_host: SwitchHost
 ) -> None:
     switch_host("one")
-    with home_of(None).locked():
+    with resolve_home(None).lock_node():
         switch_host("two")
         assert run_node_once() == usual / "host-two"
-    assert home_of(None).path == usual / "host-two"
+    assert resolve_home(None).path == usual / "host-two"
     switch_host("one")
-    assert home_of(None).path == usual
+    assert resolve_home(None).path == usual
 
 
 def test_default_home_is_per_host_when_another_host_has_one(
     usual: Path, switch_host: SwitchHost
 ) -> None:
     switch_host("one")
-    with home_of(None).locked():
+    with resolve_home(None).lock_node():
         switch_host("two")
         run_node_once()
     switch_host("three")
@@ -113,7 +113,7 @@ def test_default_home_stays_when_host_is_renamed(usual: Path, switch_host: Switc
 
 def test_running_node_is_local_when_host_is_renamed(usual: Path) -> None:
     home = Home(usual)
-    with home.locked():
+    with home.lock_node():
         forge_holder(home, host="old")
         home.check_host()
 
@@ -122,7 +122,7 @@ def test_member_is_refused_when_other_host_took_its_home(switch_host: SwitchHost
     switch_host("one")
     run_node_once()
     switch_host("two")
-    with home_of(None).locked():
+    with resolve_home(None).lock_node():
         switch_host("one")
         with pytest.raises(HomeInUse):
             Cache().tasks()
@@ -155,8 +155,8 @@ def test_command_is_refused_when_host_of_same_name_holds_home(
     usual: Path, capsys: pytest.CaptureFixture[str], command: str
 ) -> None:
     home = Home(usual)
-    with home.locked():
-        home.write_running(RunningNode(os.getpid(), "background", "ready"))
+    with home.lock_node():
+        home.write_running_node(RunningNode(os.getpid(), "background", "ready"))
         forge_holder(home, boot_id="another", pid=2**22 + 1)
         assert main(["--home", str(usual), "--json", *command.split()]) == HomeInUse.exit_code
     assert json.loads(capsys.readouterr().err.splitlines()[-1])["error"]["code"] == HomeInUse.code
@@ -177,8 +177,8 @@ def test_stop_spares_process_when_only_pid_matches(
     monkeypatch.setattr("gossipcache.client.autostart.START_TIMEOUT_S", 0.0)
     monkeypatch.setattr("gossipcache.cli.node.KILL_WITHIN_S", 0.1)
     home = Home(usual)
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as bystander, home.locked():
-        home.write_running(RunningNode(bystander.pid, "background"))
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as bystander, home.lock_node():
+        home.write_running_node(RunningNode(bystander.pid, "background"))
         forge_holder(home, **host.identify_process(bystander.pid)._asdict() | difference)
         assert main(["--home", str(usual), "node", "stop"]) == HomeInUse.exit_code
     assert bystander.returncode == 0

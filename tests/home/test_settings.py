@@ -61,7 +61,7 @@ def test_tables_hold_the_tunables_with_units() -> None:
     probe_interval_s = 0.5
     indirect_probes = 5
     """
-    config = load(text).node_config(PurePath("/h"), host_name="box.example", networked=True)
+    config = load(text).to_node_config(PurePath("/h"), host_name="box.example", networked=True)
     assert config.store.quota_bytes == 1_500_000_000
     assert config.store.idle_ttl_s == 7 * 86400
     assert config.swim.probe_interval_s == 0.5
@@ -87,7 +87,7 @@ def test_the_environment_spells_lists_with_commas_and_tables_with_underscores() 
 
 def test_a_node_without_network_has_no_address_and_joins_nobody() -> None:
     settings = load('listen = "127.0.0.1:1"\njoin = ["127.0.0.1:2"]')
-    config = settings.node_config(PurePath("/h"), host_name="box", networked=False)
+    config = settings.to_node_config(PurePath("/h"), host_name="box", networked=False)
     assert config.listen is None
     assert config.join == ()
 

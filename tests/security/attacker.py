@@ -116,7 +116,7 @@ def boxes(identity: Identity) -> Boxes:
 
 def key_of(node: Node) -> PublicKey:
     """The public key of a node."""
-    return Identity(node.home.node_seed()).public_key
+    return Identity(node.home.ensure_node_seed()).public_key
 
 
 def gossip(identity: Identity, *records: Signed, cluster_id: bytes = LOOPBACK.cluster_id) -> bytes:

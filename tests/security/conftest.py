@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.home.directory import ready_fields
+from gossipcache.home.directory import parse_ready_line
 from tests.e2e.cluster import Node, cluster_in, random_file
 from tests.security.attacker import MIB, rss_bytes
 
@@ -28,9 +28,9 @@ class Target:
     @property
     def http(self) -> str:
         """Where the victim's control API listens on TCP."""
-        running = self.victim.home.running()
+        running = self.victim.home.read_running_node()
         assert running is not None
-        return ready_fields(running.ready)["http"]
+        return parse_ready_line(running.ready)["http"]
 
     def assert_serving(self) -> None:
         """The friend gets the task's bytes from the victim."""

@@ -96,7 +96,7 @@ def test_announcements_without_sense_make_no_holder(target: Target) -> None:
 
 
 def test_replica_rejects_announcement_when_another_node_signed_it(target: Target) -> None:
-    holder = Identity(target.friend.home.node_seed())
+    holder = Identity(target.friend.home.ensure_node_seed())
     before = target.victim.metric("announcements_forged")
 
     async def relay() -> None:

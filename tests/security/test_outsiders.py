@@ -68,7 +68,7 @@ def admitted(cluster: Nodes, name: str, members: FakeCluster) -> Node:
     node = Node(cluster.folder, name, {})
     cluster.nodes.append(node)
     node.home.prepare()
-    node.home.write_cluster(members.credentials(Identity(node.home.node_seed())))
+    node.home.write_credentials(members.credentials(Identity(node.home.ensure_node_seed())))
     return node
 
 
@@ -200,7 +200,10 @@ def test_without_a_cluster_a_node_faces_no_network(tmp_path: Path, address: str)
 
 
 def test_nothing_that_a_node_shows_tells_a_key(sealed: Sealed) -> None:
-    hidden = [sealed.cluster.authority.signing_key.seed.hex(), sealed.one.home.node_seed().hex()]
+    hidden = [
+        sealed.cluster.authority.signing_key.seed.hex(),
+        sealed.one.home.ensure_node_seed().hex(),
+    ]
     shown = [
         sealed.one.home.log_path.read_text(),
         Path(f"/proc/{sealed.one.pid}/cmdline").read_text(),

@@ -9,7 +9,7 @@ import cbor2
 import pytest
 
 from gossipcache.auth.trust import LOOPBACK
-from gossipcache.home.directory import socket_name
+from gossipcache.home.directory import short_socket_path
 from gossipcache.protocol.signing import Identity
 from tests.e2e.cluster import LIMIT_S, wait_until
 from tests.net.test_hostile import HOSTILE, TLS_HELLO, UPGRADE
@@ -54,7 +54,7 @@ def test_the_control_socket_and_the_http_port(target: Target, what: str) -> None
         with ExitStack() as stack:
             local = stack.enter_context(socket.socket(socket.AF_UNIX))
             local.settimeout(LIMIT_S)
-            local.connect(stack.enter_context(socket_name(target.victim.home.control_path)))
+            local.connect(stack.enter_context(short_socket_path(target.victim.home.control_path)))
             remote = stack.enter_context(tcp(http))
             for connection in (local, remote):
                 pour(connection, HTTP[what])

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.client.api import ControlClient
-from gossipcache.client.http import Connection
+from gossipcache.client.http import HttpConnection
 from gossipcache.direct.sender import Parcel, Reader
 from gossipcache.errors import NotPermitted, SourceChanged
 from gossipcache.home.directory import Home
@@ -55,11 +55,11 @@ def test_a_file_that_cannot_be_closed_holds_up_nobody_else(
         close(descriptor)
 
     monkeypatch.setattr("os.close", close_or_hang)
-    attacker = Connection(fake.home)
+    attacker = HttpConnection(fake.home)
     attacker.connect(10)
     try:
         with (tmp_path / "f").open() as file:
-            attacker.ask("GET", "/health", None, {}, 10, file=file.fileno())
+            attacker.send_request("GET", "/health", None, {}, 10, file=file.fileno())
         assert hangs.wait(10)
         assert ControlClient(fake.home).call("GET", "/health", timeout_s=1) == {"status": "ok"}
     finally:

@@ -68,11 +68,11 @@ from gossipcache.httpd.server import (
     status_for_error,
 )
 from gossipcache.model.ids import task_id_of
-from gossipcache.requests import MAX_SMALL_BYTES, MAX_TOGETHER
+from gossipcache.requests import MAX_BATCH_ENTRIES, MAX_BATCHED_FILE_BYTES
 from gossipcache.system.filesystem import Buffer
 
 JSON = ("content-type", "application/json; charset=utf-8")
-MAX_LINE_BYTES = 2 * MAX_SMALL_BYTES
+MAX_LINE_BYTES = 2 * MAX_BATCHED_FILE_BYTES
 """Of a commit. A line has a small file in base64."""
 BATCH_BYTES = 16 * 2**20
 """Small files that are stored together."""
@@ -250,7 +250,8 @@ class Hub(Dialect):
                 raise _too_many()
             data = await self.contents.read(content)
             commit = await self._aside(
-                partial(_verify_commit, data, value.digest), is_long=len(data) > MAX_SMALL_BYTES
+                partial(_verify_commit, data, value.digest),
+                is_long=len(data) > MAX_BATCHED_FILE_BYTES,
             )
         self._commits[value.digest] = commit
         while len(self._commits) > KEPT_COMMITS or (
@@ -415,7 +416,7 @@ class Hub(Dialect):
         answers = []
         for file in plan.files:
             # `push_to_hub` of datasets deletes its Parquet files before the commit.
-            is_small = file.size <= MAX_SMALL_BYTES and not file.path.endswith(".parquet")
+            is_small = file.size <= MAX_BATCHED_FILE_BYTES and not file.path.endswith(".parquet")
             mode = "regular" if is_small else "lfs"
             answer = {"path": file.path, "uploadMode": mode, "shouldIgnore": False}
             if (present := commit.files.get(file.path)) is not None:
@@ -456,7 +457,7 @@ class Hub(Dialect):
                 changes.note(_decode(line, _Line))
                 if not changes.count % MANY_FILES:
                     await trio.lowlevel.checkpoint()
-                if changes.small_bytes > BATCH_BYTES or len(changes.small) >= MAX_TOGETHER:
+                if changes.small_bytes > BATCH_BYTES or len(changes.small) >= MAX_BATCH_ENTRIES:
                     await self._store_small(changes)
         await self._store_small(changes)
         found = await self.contents.find_all(changes.large.values())

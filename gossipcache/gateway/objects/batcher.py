@@ -16,7 +16,7 @@ from gossipcache.gateway.objects.gc import Room
 from gossipcache.model.ids import checked_name
 from gossipcache.model.results import ImportResult, Outcome
 from gossipcache.node.node import Node
-from gossipcache.requests import MAX_TOGETHER, FetchRequest, ImportRequest, TaskQuery
+from gossipcache.requests import MAX_BATCH_ENTRIES, FetchRequest, ImportRequest, TaskQuery
 from gossipcache.system.concurrency import run_and_log_errors
 from gossipcache.system.metrics import Metrics
 
@@ -107,7 +107,7 @@ class _Rounds(Generic[Q, R]):
         """Works on one round after the other. `what`: see `attempt`."""
         async for first in self._waiting:
             batch = [first]
-            while len(batch) < MAX_TOGETHER:
+            while len(batch) < MAX_BATCH_ENTRIES:
                 try:
                     batch.append(self._waiting.receive_nowait())
                 except trio.WouldBlock:

@@ -30,7 +30,7 @@ from gossipcache.model.ids import TaskId
 from gossipcache.model.results import ImportResult
 from gossipcache.node.node import Node
 from gossipcache.protocol.messages.transfer import MAX_INLINE_CONTENT_BYTES
-from gossipcache.requests import MAX_SMALL_BYTES, ImportRequest, TaskQuery
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest, TaskQuery
 from gossipcache.system.concurrency import run_and_log_errors
 from gossipcache.system.filesystem import Buffer, BytesFile
 
@@ -81,9 +81,9 @@ class Contents:
                    None: it is never deleted to make room.
         """
         length = exchange.request.headers.get("content-length", "")
-        if length.isdecimal() and int(length) <= MAX_SMALL_BYTES:
+        if length.isdecimal() and int(length) <= MAX_BATCHED_FILE_BYTES:
             return await self.put_small(
-                await exchange.read_body(MAX_SMALL_BYTES), digest, needed_by
+                await exchange.read_body(MAX_BATCHED_FILE_BYTES), digest, needed_by
             )
         async with aclosing(exchange.iter_body()) as body:
             return await self.put(body, digest, needed_by)
@@ -101,7 +101,7 @@ class Contents:
         first = bytearray()
         async for part in parts:
             first += part
-            if len(first) > MAX_SMALL_BYTES:
+            if len(first) > MAX_BATCHED_FILE_BYTES:
                 break
         else:
             return await self.put_small(bytes(first), digest, needed_by)
@@ -119,7 +119,7 @@ class Contents:
         self, data: bytes, digest: str | None = None, needed_by: Needers = None
     ) -> Content:
         """The same for content in memory."""
-        if len(data) <= MAX_SMALL_BYTES:
+        if len(data) <= MAX_BATCHED_FILE_BYTES:
             return await self.put_small(data, digest, needed_by)
         await self._room.make(len(data))
         request = self._request(digest, needed_by)
@@ -136,7 +136,7 @@ class Contents:
     async def put_small(
         self, data: bytes, digest: str | None = None, needed_by: Needers = None
     ) -> Content:
-        """Puts content of at most `MAX_SMALL_BYTES` into the cache, together with all other small
+        """Puts content of at most `MAX_BATCHED_FILE_BYTES` into the cache, together with all other small
         content that comes while an earlier round is being written."""
         request = self._request(digest, needed_by)
         return await self._received(request, await self._small.write(request, data))

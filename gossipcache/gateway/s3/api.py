@@ -58,7 +58,7 @@ from gossipcache.httpd.server import (
 )
 from gossipcache.model.ids import TaskId, task_id_of
 from gossipcache.model.units import format_utc
-from gossipcache.requests import MAX_SMALL_BYTES
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES
 from gossipcache.system.concurrency import for_each_concurrent
 from gossipcache.system.filesystem import Buffer
 
@@ -446,7 +446,7 @@ class S3(Dialect):
         headers = _headers(exchange)
         payload_hash = headers.get("x-amz-content-sha256", "")
         digest = f"sha256:{payload_hash}" if _SHA256.fullmatch(payload_hash) else None
-        is_large = int(headers.get("content-length", 0)) > MAX_SMALL_BYTES
+        is_large = int(headers.get("content-length", 0)) > MAX_BATCHED_FILE_BYTES
         is_optional = is_large and "expect" in headers  # The client waits, and need not send it.
         if digest and is_optional and (kept := await self.contents.kept(digest)):
             await self._verify_stored([kept], headers)

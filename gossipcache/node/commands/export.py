@@ -39,7 +39,7 @@ from gossipcache.node.content.fetch import (
 )
 from gossipcache.node.context import OMIT_LOCAL_HINT, NodeContext, ProgressTracker, not_found_error
 from gossipcache.protocol.manifest import Manifest, SignedManifest
-from gossipcache.requests import MAX_SMALL_BYTES, FetchRequest
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES, FetchRequest
 from gossipcache.system.concurrency import result_or_error
 from gossipcache.system.filesystem import BytesFile, DiskFile
 from gossipcache.transfer.download.progress import DownloadOutcome
@@ -355,7 +355,7 @@ def _is_at_hand(request: FetchRequest, stored: StoredTask) -> bool:
         stored.complete
         and (request.task.digest is None or stored.digest_checked)
         and not stored.suspect
-        and stored.size <= MAX_SMALL_BYTES
+        and stored.size <= MAX_BATCHED_FILE_BYTES
         and stored.signed.manifest.kind == "file"
         and not request.link
         and stored.expires_at is None

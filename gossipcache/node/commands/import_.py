@@ -56,7 +56,7 @@ from gossipcache.protocol.manifest import (
     renew,
     sign_manifest,
 )
-from gossipcache.requests import MAX_SMALL_BYTES, ImportRequest
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
 from gossipcache.system.concurrency import log_errors
 from gossipcache.system.filesystem import Buffer, DiskFile
 from gossipcache.transfer.files.ingest import (
@@ -609,7 +609,7 @@ def _is_as_good(store: Store, content: Content) -> bool:
     out; it is faster to replace a large one."""
     stored = store.require(content.task_id)
     is_linked, wants_link = stored.linked is not None, content.ingested.linked is not None
-    if not stored.complete or stored.size > MAX_SMALL_BYTES or is_linked != wants_link:
+    if not stored.complete or stored.size > MAX_BATCHED_FILE_BYTES or is_linked != wants_link:
         return False
     try:
         store.tree(stored.signed)

@@ -35,7 +35,7 @@ from gossipcache.node.commands.import_ import (
 )
 from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest, sign_manifests
-from gossipcache.requests import MAX_SMALL_BYTES, ImportRequest
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
 from gossipcache.schedule.client import not_announced
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.filesystem import BytesFile
@@ -147,7 +147,12 @@ class _Batch:
     def _hashed(self, request: ImportRequest, data: bytes) -> Content | None:
         """None if the file has to be imported alone."""
         services = self.services
-        if request.link or request.timeout_s or request.if_digest or len(data) > MAX_SMALL_BYTES:
+        if (
+            request.link
+            or request.timeout_s
+            or request.if_digest
+            or len(data) > MAX_BATCHED_FILE_BYTES
+        ):
             return None
         ingested = ingest_small(
             data,

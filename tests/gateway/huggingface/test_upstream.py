@@ -25,7 +25,7 @@ from gossipcache.gateway.huggingface import upstream as origin_module
 from gossipcache.gateway.huggingface.commits import File, Repository
 from gossipcache.gateway.huggingface.upstream import TRIES, Origin, check_target
 from gossipcache.httpd.server import Exchange, HttpServer
-from gossipcache.testing import Node, cluster
+from gossipcache.testing import LocalNode, cluster
 from tests.gateway.conftest import Door
 from tests.gateway.huggingface.test_api import commit, commit_id, git_id, small
 from tests.gateway.test_tls import certificate
@@ -254,7 +254,7 @@ def test_origin_receives_nothing_when_request_is_cross_site(hub: CountingHub) ->
         assert door("GET", path, headers=navigation | {"Sec-Fetch-Site": "none"}).status == 200
 
 
-def make_old(node: Node) -> None:
+def make_old(node: LocalNode) -> None:
     """Lets the cluster ask the origin again for the branch."""
     branch = "hub/models/me/model", "main"
     value = json.loads(node.read(*branch)) | {"modified_at": 1}
