@@ -36,7 +36,7 @@ from gossipcache.model.ids import Address, parse_address
 from gossipcache.node.node import Node
 from gossipcache.protocol.signing import SEED_BYTES, Identity
 from gossipcache.system.real_env import real_env
-from sim.whole.security import Authority, PlainSecurity
+from sim.cluster.security import Authority, PlainSecurity
 
 AUTHORITY = Authority(random.Random(1))
 POLL_S = 0.1

@@ -5,13 +5,13 @@ from __future__ import annotations
 
 import click
 
-from sim.commands.bench import bench
-from sim.commands.determinism import check_determinism
-from sim.commands.many import swarm
-from sim.commands.mutants import mutants
-from sim.commands.narrowing import report, shrink
-from sim.commands.ring import ring
-from sim.commands.single import list_scenarios, replay, run
+from sim.cli.bench import bench
+from sim.cli.determinism import check_determinism
+from sim.cli.mutants import mutants
+from sim.cli.ring import ring
+from sim.cli.run import list_scenarios, replay, run
+from sim.cli.shrink import report, shrink
+from sim.cli.swarm import swarm
 
 COMMANDS = (
     list_scenarios,

@@ -1,32 +1,15 @@
 """The fault catalogue, as data: a schedule is a list of these, in JSON, and replays a run.
 
 A kind is a class here, in the module of its theme, and a function in the module of the same
-name in `sim.injection`, which applies it and tells whether it bit.
+name in `sim.faults.injection`, which applies it and tells whether it bit.
 """
 
 from __future__ import annotations
 
 from typing import get_args
 
-from sim.faults.disk import (
-    BitRot,
-    DiskFault,
-    DiskFull,
-    LostWrite,
-    MisdirectedWrite,
-    ReadError,
-    ReadOnlyDisk,
-    SlowSync,
-    SyncError,
-    TornWrite,
-    VanishedFile,
-    WriteError,
-)
-from sim.faults.fault import (
-    Fault,
-    kind_of,
-)
-from sim.faults.liars import (
+from sim.faults.base import Fault, kind_of
+from sim.faults.byzantine import (
     BadSignature,
     CborBomb,
     EndlessPromise,
@@ -46,6 +29,21 @@ from sim.faults.liars import (
     RivalManifest,
     TruncatedPiece,
     WrongLength,
+)
+from sim.faults.clock import ClockDrift, ClockSkew, ClockStepBack, ClockStepForward, TimeFault
+from sim.faults.disk import (
+    BitRot,
+    DiskFault,
+    DiskFull,
+    LostWrite,
+    MisdirectedWrite,
+    ReadError,
+    ReadOnlyDisk,
+    SlowSync,
+    SyncError,
+    TornWrite,
+    VanishedFile,
+    WriteError,
 )
 from sim.faults.network import (
     AddressChange,
@@ -72,7 +70,7 @@ from sim.faults.network import (
     SlowLoris,
     StreamsBlocked,
 )
-from sim.faults.nodes import (
+from sim.faults.process import (
     ClonedKey,
     CrashLoop,
     FlashJoin,
@@ -87,13 +85,6 @@ from sim.faults.nodes import (
     SchedulerDeath,
     SlowCpu,
     Stall,
-)
-from sim.faults.time import (
-    ClockDrift,
-    ClockSkew,
-    ClockStepBack,
-    ClockStepForward,
-    TimeFault,
 )
 
 AnyFault = NodeFault | NetworkFault | TimeFault | DiskFault | LiarFault

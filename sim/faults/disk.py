@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sim.faults.fault import Fault
+from sim.faults.base import Fault
 
 
 class DiskFull(Fault, frozen=True, kw_only=True, tag="disk-full"):

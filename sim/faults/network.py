@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sim.faults.fault import Fault
+from sim.faults.base import Fault
 from sim.network.impairment import Carrier
 
 

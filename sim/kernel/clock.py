@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 import trio
 
-from sim.kernel.heap import EventHeap, Timer
+from sim.kernel.event_heap import EventHeap, Timer
 
 
 class Runner(Protocol):

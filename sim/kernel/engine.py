@@ -20,7 +20,7 @@ from trio._core import _run as trio_run
 
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import Streams, controlled
-from sim.kernel.guard import LeakGuard, NoSockets
+from sim.kernel.leak_guard import LeakGuard, NoSockets
 from sim.kernel.process import PROCESS, ProcessQueue, current_runner
 
 R = TypeVar("R")

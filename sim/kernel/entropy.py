@@ -3,7 +3,7 @@
 A stream is named by what draws from it (`node/n1`, `link/10.0.0.1/10.0.0.2`, `workload`), so
 that one more draw in one place changes nothing in another. `controlled()` also takes over what
 libraries reach for behind our back: `os.urandom` (websocket masks and keys, `uuid4`,
-`secrets`), the global `random`, the wall clock and threads. `sim.kernel.guard` refuses the rest.
+`secrets`), the global `random`, the wall clock and threads. `sim.kernel.leak_guard` refuses the rest.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from unittest import mock
 import trio
 
 from sim.kernel.clock import SimClock
-from sim.kernel.guard import LeakGuard
+from sim.kernel.leak_guard import LeakGuard
 
 R = TypeVar("R")
 

@@ -13,7 +13,7 @@ import trio
 from trio._core import _run as trio_run
 
 from sim.kernel.clock import SimClock
-from sim.kernel.heap import Timer
+from sim.kernel.event_heap import Timer
 
 
 class Process:

@@ -25,11 +25,11 @@ from gossipcache.system.env import ByteStream, DatagramSocket
 from gossipcache.system.filesystem import DiskFile
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import Streams
+from sim.kernel.trace import Trace
 from sim.network.datagrams import SimDatagrams
 from sim.network.impairment import Carrier, Draw, Impairment, Packet
 from sim.network.pipe import SEGMENT_BYTES, Pipe
 from sim.network.stream import SimStream
-from sim.trace import Trace
 
 _CONTROL_BYTES = 64
 _LARGE_BYTES = 2**17

@@ -1,1 +1,1 @@
-"""The scenarios, one module a theme. `sim.registry` finds them by itself."""
+"""The scenarios, one module a theme. `sim.harness.registry` finds them by itself."""

@@ -16,11 +16,11 @@ import trio
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.results import ExportResult
 from gossipcache.transfer.download import runner
+from sim.cluster.cluster import World
+from sim.cluster.machine import NodeKilled
 from sim.faults import Kill
+from sim.harness.scenario import Stage, scenario
 from sim.network.fabric import LinkProfile
-from sim.whole.machine import NodeKilled
-from sim.whole.scenario import Stage, scenario
-from sim.whole.world import World
 
 CID = "broadcast"
 SCHEDULERS = 9

@@ -6,8 +6,6 @@ import random
 from collections.abc import Sequence
 from typing import get_args
 
-from sim.chaos.draws import DRAWS
-from sim.chaos.storm import storm
 from sim.faults import (
     KINDS,
     DiskFault,
@@ -19,8 +17,10 @@ from sim.faults import (
     Restart,
     TimeFault,
 )
-from sim.registry import register
-from sim.whole.scenario import Stage, play, scenario
+from sim.harness.chaos.generators import DRAWS
+from sim.harness.chaos.nemesis import storm
+from sim.harness.registry import register
+from sim.harness.scenario import Stage, play, scenario
 
 NODES = 7
 STRIKES = 8

@@ -5,10 +5,10 @@ from __future__ import annotations
 import trio
 
 from gossipcache.errors import NotPermitted, TaskNotFound
+from sim.cluster.cluster import PIECE_BYTES, World
+from sim.cluster.invariants import final_checks
 from sim.faults import Kill, Partition, Restart
-from sim.whole import check
-from sim.whole.scenario import Stage, scenario
-from sim.whole.world import PIECE_BYTES, World
+from sim.harness.scenario import Stage, scenario
 
 CID = "dataset.tar"
 SIZE = 40 * PIECE_BYTES + 5
@@ -92,8 +92,8 @@ async def delete_last_copies(stage: Stage) -> None:
     if len(refused) != 1:
         world.report(f"{len(refused)} of the last two holders were refused: {refused}")
     child = await world.export("n2", CID)
-    check.each_byte_once(world, child, SIZE)
-    check.only_from(world, child, refused)
+    final_checks.each_byte_once(world, child, SIZE)
+    final_checks.only_from(world, child, refused)
 
 
 @scenario("one-to-many", nodes=10)
@@ -110,7 +110,7 @@ async def one_to_many(stage: Stage) -> None:
     async def export(name: str) -> None:
         nonlocal from_seed
         result = await world.export(name, CID)
-        check.each_byte_once(world, result, size)
+        final_checks.each_byte_once(world, result, size)
         from_seed += result.bytes_by_source.get(world.machines["n0"].identity.node_id.hex(), 0)
 
     async with trio.open_nursery() as nursery:

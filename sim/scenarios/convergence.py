@@ -10,10 +10,10 @@ from gossipcache.dht.membership.member import accuse
 from gossipcache.model.ids import Address
 from gossipcache.protocol.messages.membership import Accusation, SyncPush
 from gossipcache.protocol.signing import Signed
+from sim.cluster.cluster import PORT, World
+from sim.cluster.machine import Machine
 from sim.faults import Kill, Partition, Restart
-from sim.whole.machine import Machine
-from sim.whole.scenario import Stage, scenario
-from sim.whole.world import PORT, World
+from sim.harness.scenario import Stage, scenario
 
 
 @scenario("join-storm", nodes=100, members_only=True)

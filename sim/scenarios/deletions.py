@@ -11,10 +11,10 @@ import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound
 from gossipcache.model.ids import TaskId, task_id_of
+from sim.cluster.cluster import World
+from sim.cluster.machine import NodeKilled
 from sim.faults import AnyFault, Kill, OldSnapshot, Partition, Pause, Restart
-from sim.whole.machine import NodeKilled
-from sim.whole.scenario import Stage, scenario
-from sim.whole.world import World
+from sim.harness.scenario import Stage, scenario
 
 SIZE = 2000
 KINDS = ("spared", "cut off", "paused", "away", "wiped", "wiped", "set back")

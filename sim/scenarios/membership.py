@@ -5,10 +5,10 @@ from __future__ import annotations
 import trio
 
 from gossipcache.model.results import ExportResult
+from sim.cluster.cluster import PIECE_BYTES
+from sim.cluster.invariants import final_checks
 from sim.faults import Kill, Loss, Partition, Pause, Restart
-from sim.whole import check
-from sim.whole.scenario import Stage, scenario
-from sim.whole.world import PIECE_BYTES
+from sim.harness.scenario import Stage, scenario
 
 CID = "model.bin"
 SIZE = 120 * PIECE_BYTES + 1
@@ -30,10 +30,10 @@ async def scheduler_join(stage: Stage) -> None:
         for _ in range(3):
             await trio.sleep(0.02)
             await world.start(world.add_machine().name)
-    check.each_byte_once(world, done[0], SIZE)
+    final_checks.each_byte_once(world, done[0], SIZE)
     await world.wait_views(stage.nodes + 3)
     result = await world.export(f"n{stage.nodes}", CID)
-    check.each_byte_once(world, result, SIZE)
+    final_checks.each_byte_once(world, result, SIZE)
 
 
 @scenario("partition-heal", nodes=6)
@@ -57,7 +57,7 @@ async def partition_heal(stage: Stage) -> None:
     await trio.sleep_until(struck + 60.0)
     await world.wait_views(stage.nodes)
     for name in island:
-        check.each_byte_once(world, await world.export(name, CID), SIZE)
+        final_checks.each_byte_once(world, await world.export(name, CID), SIZE)
 
 
 @scenario("mass-restart")
@@ -75,7 +75,7 @@ async def mass_restart(stage: Stage) -> None:
             nursery.start_soon(stage.faults.inject, Restart(node=name))
     await world.wait_views(stage.nodes)
     started = world.clock.now
-    check.each_byte_once(world, await world.export(names[-1], CID), SIZE)
+    final_checks.each_byte_once(world, await world.export(names[-1], CID), SIZE)
     world.metrics["export after restart s"] = round(world.clock.now - started, 3)
     await world.export(names[-2], "second")
 
@@ -87,7 +87,7 @@ async def lossy_network(stage: Stage) -> None:
     await world.start_cluster(stage.nodes)
     await world.import_content("n0", CID, SIZE // 4)
     await stage.faults.inject(Loss(probability=0.05, for_s=60.0))
-    check.each_byte_once(world, await world.export("n1", CID), SIZE // 4)
+    final_checks.each_byte_once(world, await world.export("n1", CID), SIZE // 4)
     everybody = set(world.machines)
     for _ in range(60):
         await trio.sleep(1)

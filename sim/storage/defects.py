@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from sim.storage.medium import SECTOR_BYTES, Defect, FileInode, FolderInode, files_in
+from sim.storage.inodes import SECTOR_BYTES, Defect, FileInode, FolderInode, files_in
 
 _SHIFT_BYTES = 8 * SECTOR_BYTES
 

@@ -20,11 +20,11 @@ from typing import Literal
 
 from gossipcache.errors import NoSpace
 from gossipcache.system.filesystem import DiskFile, FileStat, OpenMode
-from sim.storage import tree
-from sim.storage.condition import DEFAULT_CAPACITY_BYTES, DiskCondition
+from sim.storage import paths as tree
+from sim.storage.directory import SimFolder
+from sim.storage.fault_state import DEFAULT_CAPACITY_BYTES, DiskCondition
 from sim.storage.file import SimFile
-from sim.storage.folder import SimFolder
-from sim.storage.medium import (
+from sim.storage.inodes import (
     FIRST_INSTANT_NS,
     Defect,
     DiskTiming,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from gossipcache.errors import IntegrityError
 from gossipcache.system.filesystem import Buffer, DiskFile, FileStat
-from sim.storage.medium import FileInode
+from sim.storage.inodes import FileInode
 
 if TYPE_CHECKING:
     from sim.storage.disk import SimDisk

@@ -8,7 +8,7 @@ from gossipcache.cli.forecast import Broadcast, forecast
 from gossipcache.errors import UsageError
 from sim.scenarios.broadcast import RATE_BYTES_S, ZONES
 from tests.cli.conftest import Run
-from tests.sim.test_broadcasts import played
+from tests.sim.scenarios.test_broadcast import played
 
 GIB = 2**30
 

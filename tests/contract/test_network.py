@@ -22,9 +22,9 @@ from gossipcache.system.sockets import PATIENCE_S, TrioNetwork
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import Streams
+from sim.kernel.trace import Trace
 from sim.network.fabric import Fabric
 from sim.storage.disk import SimDisk
-from sim.trace import Trace
 
 
 @dataclass

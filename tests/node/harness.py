@@ -10,13 +10,13 @@ import trio
 from gossipcache.model.config import WritePolicy
 from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
 from gossipcache.system.concurrency import only_error
+from sim.cluster.cluster import PIECE_BYTES, World
+from sim.cluster.machine import DATA
+from sim.cluster.security import Authority
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import Streams
-from sim.trace import Trace
-from sim.whole.machine import DATA
-from sim.whole.security import Authority
-from sim.whole.world import PIECE_BYTES, World
+from sim.kernel.trace import Trace
 
 __all__ = [
     "DATA",

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from gossipcache.requests import PushRequest
-from sim.whole.caller import CalledNode
+from sim.cluster.client import CalledNode
 from tests.node.harness import World, forget, importing, in_cluster, query
 
 

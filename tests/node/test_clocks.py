@@ -13,10 +13,10 @@ import trio
 from gossipcache.errors import TaskNotFound
 from gossipcache.model.config import ALL_ROLES, Role, StoreConfig
 from gossipcache.model.results import ImportResult, Outcome
+from sim.cluster.client import CalledNode
+from sim.cluster.security import Authority
 from sim.faults import Isolation
-from sim.injection.injector import Injector
-from sim.whole.caller import CalledNode
-from sim.whole.security import Authority
+from sim.faults.injection.injector import Injector
 from tests.node.commands.test_drain import add_peer, drain
 from tests.node.content.test_eviction import held
 from tests.node.harness import PIECE_BYTES, World, exporting, importing, in_cluster, query, read

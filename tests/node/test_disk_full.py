@@ -13,8 +13,8 @@ from gossipcache.model.ids import task_id_of
 from gossipcache.model.results import ExportResult, Outcome
 from gossipcache.node.commands.export import NOT_KEPT
 from gossipcache.requests import ExportRequest
-from sim.storage.medium import Defect
-from sim.whole.world import HOME
+from sim.cluster.cluster import HOME
+from sim.storage.inodes import Defect
 from tests.node.harness import (
     DATA,
     PIECE_BYTES,

@@ -14,7 +14,7 @@ from gossipcache.errors import GossipcacheError, NoSpace, TaskNotFound
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.results import ImportResult, NamedNode, Outcome
 from gossipcache.protocol.messages.transfer import InlineContentRequest, InlineContentResponse
-from sim.whole.caller import CalledNode
+from sim.cluster.client import CalledNode
 from tests.node.harness import (
     PIECE_BYTES,
     World,

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from gossipcache.errors import TaskNotFound
-from sim.whole.caller import CalledNode
+from sim.cluster.client import CalledNode
 from tests.node.harness import PIECE_BYTES, World, importing, in_cluster, node_id, query
 
 CONTENT = b"x" * 3 * PIECE_BYTES

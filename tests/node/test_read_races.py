@@ -21,7 +21,7 @@ from gossipcache.model.ids import task_id_of
 from gossipcache.protocol.manifest import sign_manifest
 from gossipcache.requests import FetchRequest
 from gossipcache.transfer.merkle import DigestTree
-from sim.whole.caller import CalledNode
+from sim.cluster.client import CalledNode
 from tests.node.harness import PIECE_BYTES, World, exporting, importing, in_cluster, query, read
 
 OLD, NEW = b"o" * 2 * PIECE_BYTES, b"n" * 2 * PIECE_BYTES

@@ -13,8 +13,8 @@ from gossipcache.errors import Conflict
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import TaskId
 from gossipcache.node.content.fetch import find_one
-from sim.whole.caller import CalledNode
-from sim.whole.world import PIECE_BYTES, World
+from sim.cluster.client import CalledNode
+from sim.cluster.cluster import PIECE_BYTES, World
 from tests.node.commands.test_replace import content, move, seen_by
 from tests.node.harness import in_cluster, query
 

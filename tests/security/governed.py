@@ -11,9 +11,9 @@ from gossipcache.model.config import Role
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.enrollment import PolicyUpdate
-from sim.whole.caller import CalledNode
-from sim.whole.machine import Machine
-from sim.whole.world import World
+from sim.cluster.client import CalledNode
+from sim.cluster.cluster import World
+from sim.cluster.machine import Machine
 from tests.node.harness import in_cluster
 
 SIZE = 3000

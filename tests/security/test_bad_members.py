@@ -33,7 +33,7 @@ from gossipcache.protocol.messages.records import (
 )
 from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
 from gossipcache.protocol.signing import Identity, Signed
-from sim.whole.machine import Machine
+from sim.cluster.machine import Machine
 from tests.node.harness import forget
 from tests.security.governed import CID, SIZE, Governed, governed
 

@@ -22,9 +22,9 @@ from gossipcache.protocol.messages.records import (
 )
 from gossipcache.protocol.signing import Signed
 from gossipcache.system.rate_limit import BURST_CHECKS, CHECKS_PER_S, VOID_COST
-from sim.whole.caller import CalledNode
-from sim.whole.machine import Machine
-from sim.whole.world import PORT
+from sim.cluster.client import CalledNode
+from sim.cluster.cluster import PORT
+from sim.cluster.machine import Machine
 from tests.security.governed import CID, SIZE, Governed, governed
 
 VOIDS = BURST_CHECKS // VOID_COST

@@ -25,7 +25,7 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsResponse,
 )
 from gossipcache.protocol.policy import amended, first_policy, sign_policy
-from sim.whole.machine import Machine
+from sim.cluster.machine import Machine
 from tests.node.harness import forget
 from tests.security.governed import CID, SIZE, Governed, governed
 

@@ -13,7 +13,7 @@ from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import task_id_of
 from gossipcache.node.content.replication import bring
 from gossipcache.requests import PushRequest
-from sim.whole.caller import CalledNode
+from sim.cluster.client import CalledNode
 from tests.node.harness import PIECE_BYTES, query
 from tests.security.governed import Governed, governed
 

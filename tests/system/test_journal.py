@@ -13,7 +13,7 @@ from gossipcache.errors import IntegrityError, NoSpace, UnsupportedVersion, Usag
 from gossipcache.system import journal as journal_module
 from gossipcache.system.journal import MAX_KEY_BYTES, Change, Journal
 from sim.storage.disk import SimDisk, SimFile
-from sim.storage.medium import Defect
+from sim.storage.inodes import Defect
 
 PATH = PurePath("/home/records/journal")
 BAD = PurePath("/home/records/journal.bad")

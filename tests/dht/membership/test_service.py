@@ -47,7 +47,7 @@ from gossipcache.protocol.policy import amended, sign_policy
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.system.env import DatagramRefused
 from gossipcache.system.metrics import Metrics
-from sim.whole.security import Authority
+from sim.cluster.security import Authority
 from tests.fakes.env import START_S, fake_env
 from tests.fakes.identities import identity, node_id
 from tests.fakes.links import FakeLinks, Switchboard

@@ -37,7 +37,7 @@ from gossipcache.protocol.messages.records import (
     RecordValue,
 )
 from gossipcache.protocol.signing import Signed
-from sim.histories import Seen, check
+from sim.harness.linearizability import Seen, check
 from tests.fakes.env import START_S
 
 LOSS = 0.05

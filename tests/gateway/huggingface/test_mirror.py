@@ -25,7 +25,7 @@ from gossipcache.gateway.server import Gateway
 from gossipcache.httpd.server import Exchange, Headers, HttpRequest
 from gossipcache.model.config import ALL_ROLES, GatewayConfig, Role, WritePolicy
 from gossipcache.model.ids import Address
-from sim.whole.caller import CalledNode
+from sim.cluster.client import CalledNode
 from tests.node.content.test_replication_queue import hold, lie_of, publish
 from tests.security.governed import Governed, governed
 

@@ -10,9 +10,9 @@ import trio
 from gossipcache.errors import Busy
 from gossipcache.model.ids import Address
 from gossipcache.protocol.messages.diagnostics import NONCE_BYTES, DialBackRequest, DialBackResponse
+from sim.cluster.client import CalledNode
+from sim.faults.injection.injector import Injector
 from sim.faults.network import DatagramsBlocked
-from sim.injection.injector import Injector
-from sim.whole.caller import CalledNode
 from tests.node.harness import World, importing, in_cluster
 
 

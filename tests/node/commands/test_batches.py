@@ -11,7 +11,7 @@ import trio
 from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, TimedOut, UsageError
 from gossipcache.model.results import ExportResult, ImportResult, Outcome
 from gossipcache.requests import ExportRequest, ImportRequest
-from sim.whole.caller import CalledNode
+from sim.cluster.client import CalledNode
 from tests.node.harness import World, exporting, forget, importing, in_cluster, read
 
 FILES = 300

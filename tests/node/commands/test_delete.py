@@ -13,9 +13,9 @@ from gossipcache.model.config import WritePolicy
 from gossipcache.model.ids import task_id_of
 from gossipcache.protocol.manifest import sign_manifest, sign_tombstone
 from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
-from sim.faults.nodes import OldSnapshot, Pause
-from sim.injection.injector import Injector
-from sim.whole.machine import DATA
+from sim.cluster.machine import DATA
+from sim.faults.injection.injector import Injector
+from sim.faults.process import OldSnapshot, Pause
 from tests.node.harness import (
     PIECE_BYTES,
     World,

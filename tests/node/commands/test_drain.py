@@ -12,7 +12,7 @@ from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.results import DrainResult, Progress
 from gossipcache.net.interface import Peer
 from gossipcache.schedule.server import SchedulerService
-from sim.whole.caller import CalledNode
+from sim.cluster.client import CalledNode
 from tests.node.harness import PIECE_BYTES, World, forget, in_cluster
 
 SIZE = 3 * PIECE_BYTES

@@ -27,7 +27,7 @@ from gossipcache.requests import ExportRequest, FetchRequest
 from gossipcache.transfer.files import ingest_tree
 from gossipcache.transfer.files.ingest import Ingested
 from gossipcache.transfer.files.listing import Listing, TreeEntry, listing_of
-from sim.whole.caller import CalledNode
+from sim.cluster.client import CalledNode
 from tests.node.harness import (
     DATA,
     PIECE_BYTES,

@@ -28,10 +28,10 @@ from gossipcache.model.results import ImportResult, Outcome
 from gossipcache.node.commands.import_ import MAX_COPIED_BYTES, piece_size
 from gossipcache.requests import ImportRequest
 from gossipcache.transfer.files.ingest import Ingested
+from sim.cluster.client import CalledNode
+from sim.cluster.machine import NodeKilled
 from sim.storage.disk import SimDisk
-from sim.storage.medium import FileInode, FolderInode
-from sim.whole.caller import CalledNode
-from sim.whole.machine import NodeKilled
+from sim.storage.inodes import FileInode, FolderInode
 from tests.node.harness import (
     DATA,
     PIECE_BYTES,

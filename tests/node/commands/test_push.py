@@ -15,7 +15,7 @@ from gossipcache.node.content.replication import SILENT_S, bring
 from gossipcache.node.content.replication_queue import FETCHES_AT_ONCE, MAX_WAITING
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.requests import PushRequest
-from sim.whole.caller import CalledNode
+from sim.cluster.client import CalledNode
 from tests.node.commands.test_replace import content, move
 from tests.node.harness import PIECE_BYTES, World, in_cluster, query
 

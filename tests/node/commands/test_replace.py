@@ -15,9 +15,9 @@ from gossipcache.errors import Conflict, TimedOut
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.results import ImportResult
 from gossipcache.node.content.fetch import find_one
-from sim.whole.caller import CalledNode
-from sim.whole.machine import NodeKilled
-from sim.whole.world import PIECE_BYTES, World
+from sim.cluster.client import CalledNode
+from sim.cluster.cluster import PIECE_BYTES, World
+from sim.cluster.machine import NodeKilled
 from tests.node.harness import exporting, importing, in_cluster, query, read
 
 SIZE = 3 * PIECE_BYTES

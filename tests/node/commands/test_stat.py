@@ -14,7 +14,7 @@ from gossipcache.model.results import Change
 from gossipcache.net.interface import Peer
 from gossipcache.protocol.messages.records import ListTasksRequest
 from gossipcache.requests import PushRequest
-from sim.whole.caller import CalledNode
+from sim.cluster.client import CalledNode
 from tests.node.commands.test_push import LONG, SLOW
 from tests.node.commands.test_replace import content, move
 from tests.node.harness import PIECE_BYTES, World, exporting, forget, importing, in_cluster, query

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from gossipcache.model.results import Version
-from sim.storage.medium import DiskTiming
-from sim.whole.world import World
+from sim.cluster.cluster import World
+from sim.storage.inodes import DiskTiming
 from tests.node.commands.test_replace import content, move
 from tests.node.harness import in_cluster, query
 

@@ -20,11 +20,11 @@ from gossipcache.node.context import NodeContext
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import HolderInfo
 from sim.faults import AnyFault
+from sim.faults.clock import ClockSkew
 from sim.faults.disk import ReadError
+from sim.faults.injection.injector import Injector
 from sim.faults.network import Isolation, StreamsBlocked
-from sim.faults.nodes import Kill, Pause
-from sim.faults.time import ClockSkew
-from sim.injection.injector import Injector
+from sim.faults.process import Kill, Pause
 from tests.node.harness import PIECE_BYTES, World, exporting, forget, in_cluster, query, read
 
 SIZE = 4 * PIECE_BYTES

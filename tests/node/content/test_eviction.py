@@ -11,8 +11,8 @@ from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.results import ImportResult, Outcome
 from gossipcache.node.commands.export import NOT_KEPT
-from sim.storage.medium import Defect
-from sim.whole.caller import CalledNode
+from sim.cluster.client import CalledNode
+from sim.storage.inodes import Defect
 from tests.node.commands.test_replace import content, move, seen_by
 from tests.node.harness import PIECE_BYTES, World, importing, in_cluster, query
 

@@ -25,9 +25,9 @@ from gossipcache.protocol.messages.transfer import (
     InlineContentResponse,
 )
 from gossipcache.requests import ExportRequest, TaskQuery
+from sim.cluster.client import CalledNode
+from sim.cluster.invariants.oracle import put_tree
 from sim.network.fabric import LinkProfile
-from sim.whole.caller import CalledNode
-from sim.whole.witness import put_tree
 from tests.node.harness import (
     DATA,
     PIECE_BYTES,

@@ -19,8 +19,8 @@ from gossipcache.protocol.messages.records import (
 )
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.transfer.store.store import Store
-from sim.whole.caller import CalledNode
-from sim.whole.machine import Machine
+from sim.cluster.client import CalledNode
+from sim.cluster.machine import Machine
 from tests.fakes.env import START_S
 from tests.fakes.manifests import manifest_for, tree_of
 from tests.node.harness import PIECE_BYTES

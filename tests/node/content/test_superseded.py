@@ -12,9 +12,9 @@ import trio
 from gossipcache.errors import TaskNotFound
 from gossipcache.model.config import StoreConfig
 from gossipcache.node.content import eviction
-from sim.storage.medium import Defect
-from sim.whole.caller import CalledNode
-from sim.whole.witness import Tree, put_tree
+from sim.cluster.client import CalledNode
+from sim.cluster.invariants.oracle import Tree, put_tree
+from sim.storage.inodes import Defect
 from tests.node.commands.test_replace import SIZE, content, move, seen_by
 from tests.node.harness import DATA, PIECE_BYTES, World, exporting, importing, in_cluster, query
 

@@ -17,7 +17,7 @@ from sim.kernel import engine
 from sim.kernel.clock import SimClock
 from sim.kernel.engine import WorldStopped
 from sim.kernel.entropy import Streams
-from sim.kernel.guard import LeakedReality
+from sim.kernel.leak_guard import LeakedReality
 from sim.kernel.process import PROCESS, Process
 
 

@@ -6,10 +6,10 @@ from importlib import import_module
 
 import pytest
 
-from sim.mutation.catalogue import MUTANTS
-from sim.mutation.hunt import hunt_all, innocent
+from sim.mutation.campaign import hunt_all, innocent
 from sim.mutation.mutant import Mutant, MutantError, plant
-from sim.registry import scenarios
+from sim.mutation.registry import MUTANTS
+from sim.runner.discovery import scenarios
 
 SOME = ("piece-not-verified", "conflict-not-seen")
 

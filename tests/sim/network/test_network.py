@@ -12,9 +12,9 @@ from gossipcache.system.env import BoundPort, ByteStream, DatagramRefused
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import Streams
+from sim.kernel.trace import Trace
 from sim.network.fabric import Fabric, LinkProfile, SimHost
 from sim.network.impairment import Impairment
-from sim.trace import Trace
 
 AT_B = Address("10.0.0.2", 7100)
 PROFILE = LinkProfile(latency_s=0.01, jitter_s=0.0, host_bytes_per_s=1e6)

@@ -9,7 +9,7 @@ import pytest
 
 from sim.storage.defects import LostWrite, MisdirectedWrite, TornWrite
 from sim.storage.disk import SimDisk
-from sim.storage.medium import Defect
+from sim.storage.inodes import Defect
 
 FILE = PurePath("/file")
 

@@ -20,8 +20,8 @@ from gossipcache.transfer.files.atomic_write import (
     check_is_no_folder,
     write_into,
 )
+from sim.storage.directory import SimFolder
 from sim.storage.disk import SimDisk
-from sim.storage.folder import SimFolder
 from tests.fakes.manifests import PIECE, TASK, content_of
 from tests.transfer.samples import Shop, put_out
 

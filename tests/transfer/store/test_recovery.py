@@ -22,7 +22,7 @@ from gossipcache.transfer.files.atomic_write import OutputOptions
 from gossipcache.transfer.files.materialize import OpenContent, place
 from gossipcache.transfer.store.index import COMING, coming_id
 from sim.storage.disk import DiskCrashed, SimDisk
-from sim.storage.medium import Defect
+from sim.storage.inodes import Defect
 from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for, tombstone_of, tree_of
 from tests.transfer.samples import Shop
 

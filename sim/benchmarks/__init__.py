@@ -1,0 +1,1 @@
+"""Benchmarks of simulator speed (`speed`) and hash ring balance (`ring_balance`)."""

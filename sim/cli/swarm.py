@@ -1,0 +1,120 @@
+"""`swarm`: many runs in several processes."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from dataclasses import asdict
+from pathlib import Path
+
+import click
+
+from gossipcache.model.units import format_age
+from sim.cli.options import (
+    failures_option,
+    jobs_option,
+    json_option,
+    nodes_option,
+    runs_of,
+    scenarios_option,
+    seeds_option,
+)
+from sim.cli.output import keep
+from sim.runner.swarm import Summary, play_all
+
+QUIET_S = 10.0
+"""How often progress is told where stderr is no terminal."""
+
+
+@click.command()
+@seeds_option("1..10")
+@scenarios_option
+@nodes_option
+@jobs_option
+@json_option
+@failures_option
+def swarm(
+    seeds: str,
+    names: tuple[str, ...],
+    nodes: int | None,
+    jobs: int,
+    as_json: bool,
+    failures: Path,
+) -> None:
+    """Runs scenarios × seeds; exit 1 if an invariant was violated in one of the runs."""
+    wanted = runs_of(names, seeds, nodes)
+    summaries: dict[str, Summary] = {}
+    digests = []
+    progress = Progress(len(wanted))
+    progress.show()
+    for report in play_all(wanted, jobs):
+        progress.count(is_failed=bool(report.violations))
+        summary = summaries.setdefault(report.scenario, Summary(report.scenario))
+        summary.add(report)
+        digests.append([report.scenario, report.seed, report.digest])
+        if summary.runs == len(wanted) // len({each.scenario for each in wanted}) and not as_json:
+            _print_summary(summary)
+        for violation in report.violations:
+            click.echo(f"{report.scenario} seed {report.seed}: {violation}", err=True)
+        keep(report, failures)
+        progress.show()
+    progress.clear()
+    failed = sum(len(each.failed) for each in summaries.values())
+    if as_json:
+        told = [{**asdict(each), "metrics": each.spread()} for each in summaries.values()]
+        click.echo(
+            json.dumps(
+                {"runs": len(wanted), "failed": failed, "scenarios": told, "digests": digests}
+            )
+        )
+    else:
+        click.echo(f"{len(wanted)} runs, {failed} failed")
+    sys.exit(1 if failed else 0)
+
+
+class Progress:
+    """A line on stderr: runs done, failures, time left. On a terminal the line is always there,
+    elsewhere a new one comes every ten seconds."""
+
+    def __init__(self, total: int) -> None:
+        self._total = total
+        self._done = self._failed = 0
+        self._started_at = self._shown_at = time.monotonic()
+        self._is_live = sys.stderr.isatty()
+
+    def count(self, *, is_failed: bool) -> None:
+        """A run has ended. Takes the line away, so that others can be printed."""
+        self._done += 1
+        self._failed += is_failed
+        self.clear()
+
+    def show(self) -> None:
+        """Shows the line."""
+        now = time.monotonic()
+        if self._is_live:
+            click.echo(self.line(now - self._started_at), err=True, nl=False)
+        elif now >= self._shown_at + QUIET_S:
+            self._shown_at = now
+            click.echo(self.line(now - self._started_at), err=True)
+
+    def clear(self) -> None:
+        """Takes the line away."""
+        if self._is_live:
+            click.echo("\r\x1b[K", err=True, nl=False)
+
+    def line(self, passed_s: float) -> str:
+        """The text after so many seconds."""
+        text = f"{self._done}/{self._total} runs, {self._failed} failed"
+        if not self._done:
+            return text
+        left_s = passed_s / self._done * (self._total - self._done)
+        return f"{text}, about {format_age(left_s)} left"
+
+
+def _print_summary(each: Summary) -> None:
+    verdict = f"{len(each.failed)} FAILED" if each.failed else "all held"
+    click.echo(
+        f"{each.scenario:27} {each.runs:4} runs  {verdict:10} {len(each.vacuous):3} vacuous  "
+        f"{each.virtual_s:8.0f} s virtual in {each.wall_s:6.1f} s"
+    )

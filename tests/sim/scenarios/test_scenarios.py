@@ -1,0 +1,71 @@
+"""Every scenario holds its invariants, takes effect, and is its seed's."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from sim.__main__ import main
+from sim.harness.registry import run
+from sim.runner.discovery import find, scenarios
+
+MOST_NODES = 8
+"""Larger clusters are played by `make soak`."""
+NODES = {
+    # They would take long even so.
+    "bad-links": 5, "foca-31-phantom-members": 6, "heavy-loss": 4, "idle-traffic": 5,
+    "long-partition": 5, "one-to-many": 5,
+    # Fewer nodes do not show what these are about.
+    "consul-5928-gossip-storm": 16, "foca-25-refutation-flood": 16,
+    "ringpop-143-perpetual-full-sync": 16,
+}  # fmt: skip
+
+APART = {"chaos", "broadcast"}
+"""These are below, and in `test_broadcasts.py`."""
+
+
+@pytest.mark.parametrize(
+    "name", [name for name in scenarios() if name.partition("-")[0] not in APART]
+)
+def test_scenario(name: str) -> None:
+    scenario = find(name)
+    nodes = NODES.get(name, min(scenario.nodes, MOST_NODES))
+    report = run(scenario, seed=1, nodes=nodes)
+    assert report.violations == []
+    assert not report.vacuous
+
+
+@pytest.mark.parametrize("name", ["chaos", "chaos-one-machine"])
+def test_storm(name: str) -> None:
+    """`make soak` plays storms of one theme too. Above, each of their faults strikes alone."""
+    report = run(find(name), seed=1, nodes=4)
+    assert report.violations == []
+    armed = sum(count["armed"] for count in report.faults.values())
+    bit = sum(count["bit"] for count in report.faults.values())
+    assert bit >= armed / 2, "what is drawn by chance may meet nobody, but not most of it"
+
+
+def test_an_unknown_scenario_is_a_usage_error() -> None:
+    result = CliRunner().invoke(main, ["run", "--scenario", "nope"])
+    assert result.exit_code == 2
+    assert "TRY:" in result.output
+
+
+def test_the_list_can_be_searched() -> None:
+    result = CliRunner().invoke(main, ["list", "Owner", "export", "--json"])
+    found = {each["name"]: each for each in json.loads(result.stdout)["scenarios"]}
+    assert "owner-death-during-export" in found
+    assert "parent-death" not in found
+    assert found["owner-death-during-export"]["theme"].startswith("Nodes die")
+    assert CliRunner().invoke(main, ["list", "no-such-word"]).exit_code == 0
+
+
+def test_the_list_tells_each_story() -> None:
+    result = CliRunner().invoke(main, ["list"])
+    assert result.exit_code == 0
+    for name, each in scenarios().items():
+        assert len(each.summary) > 30
+        assert f"{name} " in result.output
+        assert each.summary in result.output
