@@ -14,37 +14,37 @@ from pathlib import Path
 import click
 
 import gossipcache
-from bench.gateway import s3
-from bench.large_store import large_store
-from bench.local import local
+from bench.gateway import measure_s3
+from bench.large_store import measure_large_store
+from bench.local import measure_local
 from bench.measure import MIB
-from bench.membership import crash_noticed, join_storm, long_partition
-from bench.netns import reason_against
-from bench.profile import profile
+from bench.membership import measure_crash_detection, measure_join_storm, measure_long_partition
+from bench.netns import diagnose_namespaces
+from bench.profile import profile_export
 from bench.report import Job, Report
-from bench.seek import seek
-from bench.small_files import small_files
-from bench.stat import stat
-from bench.transfers import one_to_four, one_to_twenty, two_hosts
-from bench.watchers import watchers
+from bench.seek import measure_seek
+from bench.small_files import measure_small_files
+from bench.stat import measure_latency
+from bench.transfers import measure_one_to_four, measure_one_to_twenty, measure_two_hosts
+from bench.watchers import measure_watchers
 
 BENCHMARKS: dict[str, Callable[[Job], Report]] = {
-    "two-hosts": two_hosts,
-    "one-to-four": one_to_four,
-    "one-to-twenty": one_to_twenty,
-    "profile": profile,
-    "local": local,
-    "small-files": small_files,
-    "stat": stat,
-    "seek": seek,
-    "watchers": watchers,
-    "s3": s3,
-    "large-store": large_store,
-    "crash-detection": crash_noticed,
-    "join-storm": join_storm,
-    "long-partition": long_partition,
+    "two-hosts": measure_two_hosts,
+    "one-to-four": measure_one_to_four,
+    "one-to-twenty": measure_one_to_twenty,
+    "profile": profile_export,
+    "local": measure_local,
+    "small-files": measure_small_files,
+    "stat": measure_latency,
+    "seek": measure_seek,
+    "watchers": measure_watchers,
+    "s3": measure_s3,
+    "large-store": measure_large_store,
+    "crash-detection": measure_crash_detection,
+    "join-storm": measure_join_storm,
+    "long-partition": measure_long_partition,
 }
-ON_SEVERAL_MACHINES = {
+NEEDS_NAMESPACES = {
     "two-hosts",
     "one-to-four",
     "one-to-twenty",
@@ -52,7 +52,7 @@ ON_SEVERAL_MACHINES = {
     "seek",
     "long-partition",
 }
-SIZES_MIB = {"one-to-twenty": 256}
+DEFAULT_SIZES_MIB = {"one-to-twenty": 256}
 
 
 @click.command()
@@ -68,10 +68,10 @@ SIZES_MIB = {"one-to-twenty": 256}
 def main(name: str, runs: int, size_mib: int | None, directory: Path | None, as_json: bool) -> None:
     """Run the benchmark NAME and print its results, or `list` the benchmarks."""
     if name == "list":
-        for each, benchmark in BENCHMARKS.items():
-            click.echo(f"{each:<16} {(benchmark.__doc__ or '').splitlines()[0]}")
+        for benchmark_name, benchmark in BENCHMARKS.items():
+            click.echo(f"{benchmark_name:<16} {(benchmark.__doc__ or '').splitlines()[0]}")
         return
-    if name in ON_SEVERAL_MACHINES and (reason := reason_against()):
+    if name in NEEDS_NAMESPACES and (reason := diagnose_namespaces()):
         raise click.ClickException(f"cannot run {name}: {reason}")
 
     def log(line: str) -> None:
@@ -81,13 +81,15 @@ def main(name: str, runs: int, size_mib: int | None, directory: Path | None, as_
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
     # Compile up front, as pip does, so that commands are not timed with compilation.
     compileall.compile_dir(Path(gossipcache.__file__).parent, quiet=1)
-    with tempfile.TemporaryDirectory(dir=directory, prefix="gossipcache-bench-") as work:
-        size_bytes = (size_mib or SIZES_MIB.get(name, 1024)) * MIB
-        found = BENCHMARKS[name](Job(Path(work).resolve(), size_bytes, runs, log))
-    click.echo(json.dumps(found.as_json()) if as_json else f"{_commit()}\n\n{found.as_tables()}")
+    with tempfile.TemporaryDirectory(dir=directory, prefix="gossipcache-bench-") as work_dir:
+        size_bytes = (size_mib or DEFAULT_SIZES_MIB.get(name, 1024)) * MIB
+        report = BENCHMARKS[name](Job(Path(work_dir).resolve(), size_bytes, runs, log))
+    click.echo(
+        json.dumps(report.as_json()) if as_json else f"{_describe_commit()}\n\n{report.as_tables()}"
+    )
 
 
-def _commit() -> str:
+def _describe_commit() -> str:
     command = ["git", "-C", str(Path(__file__).parent), "rev-parse", "--short", "HEAD"]
     output = subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
     return f"Commit {output or 'unknown'}."

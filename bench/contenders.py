@@ -17,15 +17,15 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from bench.measure import MIB, Contender, Process, Sample, make_file, run_together
+from bench.measure import MIB, Contender, Process, Sample, run_concurrently, write_random_file
 from bench.netns import Machine
-from bench.nodes import nodes_on, run_beside
+from bench.nodes import run_cluster, time_commands
 
 HTTP_PORT, HTTPS_PORT, SSH_PORT, NODE_PORT, TORRENT_PORT = 8080, 8443, 2222, 7101, 6881
-LIBTORRENT = "libtorrent==2.1.1"
+LIBTORRENT_REQUIREMENT = "libtorrent==2.1.1"
 _ROOT = Path(__file__).resolve().parent.parent
 
-_NGINX = """
+_NGINX_CONFIG = """
 daemon off; master_process off; pid {directory}/nginx.pid; error_log {directory}/error.log;
 events {{}}
 http {{
@@ -36,7 +36,7 @@ http {{
   server {{ listen {http}; listen {https} ssl; root {root}; }}
 }}
 """
-_SSHD = """
+_SSHD_CONFIG = """
 ListenAddress {ip}:{port}
 HostKey {directory}/host
 AuthorizedKeysFile {directory}/user.pub
@@ -49,7 +49,7 @@ Subsystem sftp internal-sftp
 
 
 @contextmanager
-def gossipcache(
+def start_gossipcache(
     file: Path, directory: Path, machines: Sequence[Machine], *, encrypted: bool = True
 ) -> Iterator[Callable[..., Sample]]:
     """Start a cluster and yield a function that times `export` on all receivers.
@@ -58,7 +58,7 @@ def gossipcache(
     `include_import=True` it also times the `import` on the sender.
     """
     port = NODE_PORT + (not encrypted)
-    with nodes_on(machines, directory, port, encrypted=encrypted) as nodes:
+    with run_cluster(machines, directory, port, encrypted=encrypted) as nodes:
         sender, *receivers = nodes
         sender.call("import", "-i", "bench", str(file))
         outputs = [directory / f"{receiver.home.name}-output" for receiver in receivers]
@@ -72,12 +72,12 @@ def gossipcache(
             if include_import:
                 # Unique content, because the cache would deduplicate a second import of `file`.
                 source = directory / "source"
-                make_file(source, file.stat().st_size)
-                imported = run_beside(nodes, [sender.command("import", "-i", name, str(source))])
+                write_random_file(source, file.stat().st_size)
+                imported = time_commands(nodes, [sender.command("import", "-i", name, str(source))])
             else:
                 source, imported = file, Sample(0.0, 0.0)
-                _read_all(sender.home)
-            sample = run_beside(nodes, exports)
+                _warm_page_cache(sender.home)
+            sample = time_commands(nodes, exports)
             for receiver, output in zip(receivers, outputs, strict=True):
                 subprocess.run(["cmp", str(source), str(output)], check=True)
                 output.unlink()
@@ -94,7 +94,7 @@ def gossipcache(
         yield run
 
 
-def _read_all(directory: Path) -> None:
+def _warm_page_cache(directory: Path) -> None:
     """Load all files below `directory` into the page cache, where the other tools' source is
     too."""
     for path in directory.rglob("*"):
@@ -105,7 +105,7 @@ def _read_all(directory: Path) -> None:
 
 
 @contextmanager
-def web(
+def start_nginx(
     file: Path, directory: Path, sender: Machine, receiver: Machine
 ) -> Iterator[Mapping[str, Contender]]:
     """Serve `file` from one nginx process and yield curl contenders for HTTP and TLS 1.3."""
@@ -116,7 +116,7 @@ def web(
     subprocess.run(key, check=True, capture_output=True)
     config = directory / "nginx.conf"
     config.write_text(
-        _NGINX.format(
+        _NGINX_CONFIG.format(
             directory=directory,
             http=f"{sender.address}:{HTTP_PORT}",
             https=f"{sender.address}:{HTTPS_PORT}",
@@ -140,21 +140,24 @@ def web(
             "-e",
             str(directory / "error.log"),
         ]
-        server = _started(stack, [*sender.enter, *command])
-        yield {name: partial(_fetch, server, output, [*curl, url]) for name, url in urls.items()}
+        server = _start_process(stack, [*sender.enter, *command])
+        yield {
+            name: partial(_time_download, server, output, [*curl, url])
+            for name, url in urls.items()
+        }
 
 
 @contextmanager
-def ssh(
+def start_sshd(
     file: Path, directory: Path, sender: Machine, receiver: Machine
 ) -> Iterator[Mapping[str, Contender]]:
     """Start sshd and yield scp and rsync contenders that use the default ciphers."""
     directory.mkdir()
     for name in ("host", "user"):
-        make = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(directory / name)]
-        subprocess.run(make, check=True)
+        keygen = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(directory / name)]
+        subprocess.run(keygen, check=True)
     config = directory / "sshd.conf"
-    config.write_text(_SSHD.format(ip=sender.address, port=SSH_PORT, directory=directory))
+    config.write_text(_SSHD_CONFIG.format(ip=sender.address, port=SSH_PORT, directory=directory))
     Path("/run/sshd").mkdir(exist_ok=True)  # sshd's privilege separation directory
     output = directory / "copy"
     options = ["-i", str(directory / "user"), "-o", "StrictHostKeyChecking=no"]
@@ -167,47 +170,51 @@ def ssh(
     }
     with ExitStack() as stack:
         sshd = shutil.which("sshd") or "/usr/sbin/sshd"
-        server = _started(stack, [*sender.enter, sshd, "-D", "-e", "-f", str(config)])
+        server = _start_process(stack, [*sender.enter, sshd, "-D", "-e", "-f", str(config)])
         yield {
-            name: partial(_fetch, server, output, [*receiver.enter, *command])
+            name: partial(_time_download, server, output, [*receiver.enter, *command])
             for name, command in commands.items()
         }
 
 
 @contextmanager
-def libtorrent(file: Path, directory: Path, machines: Sequence[Machine]) -> Iterator[Contender]:
+def start_libtorrent(
+    file: Path, directory: Path, machines: Sequence[Machine]
+) -> Iterator[Contender]:
     """Start one seeder and a leecher on each other machine, and yield the contender.
 
     Each leecher connects to the seeder and to the leechers started before it.
     """
     directory.mkdir()
-    script = [_python_with_libtorrent(), "-W", "ignore", str(_ROOT / "bench/rivals/torrent.py")]
+    script = [_ensure_libtorrent_venv(), "-W", "ignore", str(_ROOT / "bench/rivals/torrent.py")]
     addresses = [f"{machine.address}:{TORRENT_PORT}" for machine in machines]
     with ExitStack() as stack:
-        seeder = _started(stack, [*machines[0].enter, *script, "seed", str(file), addresses[0]])
+        seeder = _start_process(
+            stack, [*machines[0].enter, *script, "seed", str(file), addresses[0]]
+        )
         torrent = seeder.read_line().split()[1]
         leechers = []
         for machine, address in zip(machines[1:], addresses[1:], strict=True):
-            place = directory / machine.name
-            place.mkdir()
-            command = [*machine.enter, *script, "leech", str(place), address]
-            leechers.append(_started(stack, command))
+            download_dir = directory / machine.name
+            download_dir.mkdir()
+            command = [*machine.enter, *script, "leech", str(download_dir), address]
+            leechers.append(_start_process(stack, command))
             leechers[-1].read_line()
 
         def run() -> Sample:
-            everybody = [seeder, *leechers]
-            for process in everybody:
+            processes = [seeder, *leechers]
+            for process in processes:
                 process.reset_peak()
-            cpu_before_s, started = sum(each.cpu_s() for each in everybody), time.perf_counter()
+            cpu_before_s, started = sum(peer.cpu_s() for peer in processes), time.perf_counter()
             for number, leecher in enumerate(leechers, start=1):
                 leecher.write_line(f"{','.join(addresses[:number])} {torrent}")
             for leecher in leechers:
                 leecher.read_line()
             sample = Sample(
                 time.perf_counter() - started,
-                sum(each.cpu_s() for each in everybody) - cpu_before_s,
+                sum(peer.cpu_s() for peer in processes) - cpu_before_s,
                 seeder.peak_mib(),
-                max(each.peak_mib() for each in leechers),
+                max(peer.peak_mib() for peer in leechers),
             )
             for leecher in leechers:
                 leecher.write_line("clear")
@@ -217,7 +224,7 @@ def libtorrent(file: Path, directory: Path, machines: Sequence[Machine]) -> Iter
         yield run
 
 
-def disk(path: Path, size_bytes: int) -> Sample:
+def time_disk_write(path: Path, size_bytes: int) -> Sample:
     """Time a sequential write and fsync, as a baseline for the disk."""
     block = memoryview(bytearray(4 * MIB))
     started, cpu_before_s = time.perf_counter(), time.process_time()
@@ -230,18 +237,18 @@ def disk(path: Path, size_bytes: int) -> Sample:
     return sample
 
 
-def _fetch(server: Process, output: Path, command: list[str]) -> Sample:
+def _time_download(server: Process, output: Path, command: list[str]) -> Sample:
     """Time one download command and remove its output."""
     server.reset_peak()
     cpu_before_s = server.cpu_s()
-    result = run_together([command])
+    result = run_concurrently([command])
     output.unlink()
-    _await_children(server)
+    _wait_for_children(server)
     cpu_s = result.cpu_s + server.cpu_s() - cpu_before_s
-    return replace(result, cpu_s=cpu_s, up_mib=server.peak_mib())
+    return replace(result, cpu_s=cpu_s, sender_peak_mib=server.peak_mib())
 
 
-def _await_children(server: Process) -> None:
+def _wait_for_children(server: Process) -> None:
     """Wait until the server has reaped its children, so that their CPU time is counted."""
     children = Path(f"/proc/{server.pid}/task/{server.pid}/children")
     deadline = time.monotonic() + 2.0
@@ -249,18 +256,20 @@ def _await_children(server: Process) -> None:
         time.sleep(0.01)
 
 
-def _started(stack: ExitStack, command: list[str]) -> Process:
+def _start_process(stack: ExitStack, command: list[str]) -> Process:
     process = Process(command)
     stack.callback(process.stop)
     return process
 
 
-def _python_with_libtorrent() -> str:
+def _ensure_libtorrent_venv() -> str:
     """Return the interpreter of a virtual environment with libtorrent, creating it if needed."""
     home = _ROOT / ".venv-bench"
     python, marker = home / "bin" / "python", home / ".installed"
-    if not marker.exists() or marker.read_text() != LIBTORRENT:
+    if not marker.exists() or marker.read_text() != LIBTORRENT_REQUIREMENT:
         venv.create(home, with_pip=True, clear=True)
-        subprocess.run([python, "-m", "pip", "install", "--quiet", LIBTORRENT], check=True)
-        marker.write_text(LIBTORRENT)
+        subprocess.run(
+            [python, "-m", "pip", "install", "--quiet", LIBTORRENT_REQUIREMENT], check=True
+        )
+        marker.write_text(LIBTORRENT_REQUIREMENT)
     return str(python)

@@ -13,35 +13,35 @@ from pathlib import Path
 from statistics import median
 from threading import local
 
-from bench.measure import make_file, run_together
+from bench.measure import run_concurrently, write_random_file
 from bench.report import Figure, Job, Report
 from gossipcache.home.directory import Home, parse_ready_line
 from gossipcache.requests import ImportRequest
 from gossipcache.testing import LocalNode, cluster
 
 FILE_BYTES = 100 * 10**6
-OBJECTS = 1000
+OBJECTS_PER_RUN = 1000
 OBJECT_BYTES = 4096
 CLIENTS = 64
-LIMIT_S = 60.0
+HTTP_TIMEOUT_S = 60.0
 MAX_FILE_RATIO, MAX_OBJECTS_RATIO = 1.3, 3.0
 """Goals for the duration of an S3 operation relative to its native equivalent."""
 
 
-def s3(job: Job) -> Report:
+def measure_s3(job: Job) -> Report:
     """Put and get a 100 MB file and many small objects, through S3 and natively.
 
     Objects are written on one node with two copies, then read for the first time on the other.
     """
-    found: dict[str, list[float]] = {}
-    with cluster(2, {"gateway.listen": "127.0.0.1:0"}) as (one, two):
+    durations_s: dict[str, list[float]] = {}
+    with cluster(2, {"gateway.listen": "127.0.0.1:0"}) as (writer, reader):
         for run in range(job.runs):
-            for name, work in _work(job.directory, one, two, run):
+            for name, work in _iter_steps(job.directory, writer, reader, run):
                 started = time.monotonic()
                 work()
-                found.setdefault(name, []).append(time.monotonic() - started)
-                job.log(f"{name}: {found[name][-1]:.2f} s")
-    medians = {name: median(seconds) for name, seconds in found.items()}
+                durations_s.setdefault(name, []).append(time.monotonic() - started)
+                job.log(f"{name}: {durations_s[name][-1]:.2f} s")
+    medians = {name: median(seconds) for name, seconds in durations_s.items()}
 
     def ratio(name: str) -> float:
         return medians[f"{name} via S3"] / medians[f"{name} natively"]
@@ -57,67 +57,71 @@ def s3(job: Job) -> Report:
     ])  # fmt: skip
 
 
-def _work(
-    directory: Path, one: LocalNode, two: LocalNode, run: int
+def _iter_steps(
+    directory: Path, writer: LocalNode, reader: LocalNode, run: int
 ) -> Iterable[tuple[str, Callable[[], object]]]:
     """Yield the name and function of each timed step, in order."""
     files = [directory / f"{way}-{run}" for way in ("s3", "native")]
     for file in files:
-        make_file(file, FILE_BYTES)
+        write_random_file(file, FILE_BYTES)
     by_s3, natively = files
     url = f"s3/bench/{by_s3.name}"
-    names = [f"{run}-{number}" for number in range(OBJECTS)]
-    requests = [ImportRequest(_small(directory / name), name, copies=2) for name in names]
+    names = [f"{run}-{number}" for number in range(OBJECTS_PER_RUN)]
+    requests = [
+        ImportRequest(_write_small_file(directory / name), name, copies=2) for name in names
+    ]
     contents = {name: os.urandom(OBJECT_BYTES) for name in names}
-    yield "put a file via S3", partial(_curl, one, url, "-T", by_s3)
+    yield "put a file via S3", partial(_run_curl, writer, url, "-T", by_s3)
     yield (
         "put a file natively",
-        partial(_command, one, "import", "-i", natively.name, "--copies", "2", natively),
+        partial(_run_cli, writer, "import", "-i", natively.name, "--copies", "2", natively),
     )
-    yield "get a file via S3", partial(_curl, two, url, "-o", directory / "got")
+    yield "get a file via S3", partial(_run_curl, reader, url, "-o", directory / "got")
     yield (
         "get a file natively",
-        partial(_command, two, "export", natively.name, directory / f"out-{run}"),
+        partial(_run_cli, reader, "export", natively.name, directory / f"out-{run}"),
     )
-    yield "put objects via S3", partial(_each, one, "PUT", contents)
-    yield "put objects natively", lambda: [each.get() for each in one.import_files(requests)]
-    yield "get objects via S3", partial(_each, two, "GET", dict.fromkeys(names, b""))
+    yield "put objects via S3", partial(_send_requests, writer, "PUT", contents)
+    yield "put objects natively", lambda: [result.get() for result in writer.import_files(requests)]
+    yield "get objects via S3", partial(_send_requests, reader, "GET", dict.fromkeys(names, b""))
     outputs = [(name, directory / f"{name}.out") for name in names]
-    yield "get objects natively", lambda: [each.get() for each in two.export_files(outputs)]
+    yield "get objects natively", lambda: [result.get() for result in reader.export_files(outputs)]
 
 
-def _small(path: Path) -> Path:
+def _write_small_file(path: Path) -> Path:
     path.write_bytes(os.urandom(OBJECT_BYTES))
     return path
 
 
-def _address(node: LocalNode) -> str:
+def _get_gateway_address(node: LocalNode) -> str:
     while (running := Home(node.home).read_running_node()) is None:
         time.sleep(0.05)  # The node records its addresses shortly after it becomes reachable.
     return parse_ready_line(running.ready)["gateway"]
 
 
-def _curl(node: LocalNode, path: str, *options: str | Path) -> None:
-    run_together([["curl", "-sSf", *map(str, options), f"http://{_address(node)}/{path}"]])
+def _run_curl(node: LocalNode, path: str, *options: str | Path) -> None:
+    run_concurrently(
+        [["curl", "-sSf", *map(str, options), f"http://{_get_gateway_address(node)}/{path}"]]
+    )
 
 
-def _command(node: LocalNode, *words: str | Path) -> None:
+def _run_cli(node: LocalNode, *args: str | Path) -> None:
     command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(node.home)]
-    run_together([[*command, *map(str, words)]])
+    run_concurrently([[*command, *map(str, args)]])
 
 
-def _each(node: LocalNode, method: str, bodies: dict[str, bytes]) -> None:
+def _send_requests(node: LocalNode, method: str, bodies: dict[str, bytes]) -> None:
     """Send one request per object from `CLIENTS` concurrent connections."""
-    address, mine = _address(node), local()
+    address, thread_state = _get_gateway_address(node), local()
 
     def send(name: str) -> None:
-        if not hasattr(mine, "connection"):
-            mine.connection = HTTPConnection(address, timeout=LIMIT_S)
-        mine.connection.request(method, f"/s3/bench/{name}", bodies[name] or None)
-        answer = mine.connection.getresponse()
-        answer.read()
-        if answer.status != 200:
-            raise RuntimeError(f"{method} {name}: {answer.status} {answer.reason}")
+        if not hasattr(thread_state, "connection"):
+            thread_state.connection = HTTPConnection(address, timeout=HTTP_TIMEOUT_S)
+        thread_state.connection.request(method, f"/s3/bench/{name}", bodies[name] or None)
+        response = thread_state.connection.getresponse()
+        response.read()
+        if response.status != 200:
+            raise RuntimeError(f"{method} {name}: {response.status} {response.reason}")
 
     with ThreadPoolExecutor(CLIENTS) as pool:
         list(pool.map(send, bodies))

@@ -22,42 +22,42 @@ from gossipcache.transfer.merkle import DigestTree, piece_digest
 from gossipcache.transfer.store.recovery import open_store
 from gossipcache.transfer.store.store import Store
 
-TASKS = 100_000
-FEW_TASKS = 1_000
-BATCH = 1_000
+LARGE_STORE_TASKS = 100_000
+SMALL_STORE_TASKS = 1_000
+BATCH_SIZE = 1_000
 PIECE_BYTES = 4 * 2**20
 LOOKUPS = 200_000
-OPENS_IN_S = 2.0
-RSS_MIB = 200.0
+OPEN_GOAL_S = 2.0
+MEMORY_GOAL_MIB = 200.0
 
 
-def large_store(job: Job) -> Report:
+def measure_large_store(job: Job) -> Report:
     """Measure open time, memory and lookup cost of a store with 100,000 tasks.
 
     Each run opens the store in a fresh process, without a node. A small store serves as the
     control, to show whether lookups depend on the number of tasks.
     """
-    found: dict[str, list[float]] = {}
-    for count in (FEW_TASKS, TASKS):
+    samples: dict[str, list[float]] = {}
+    for count in (SMALL_STORE_TASKS, LARGE_STORE_TASKS):
         root = job.directory / f"store-{count}"
         started = time.perf_counter()
-        _fill(root, count)
+        _fill_store(root, count)
         job.log(f"created {count} tasks in {time.perf_counter() - started:.1f} s")
         for _ in range(job.runs):
             command = [sys.executable, "-m", "bench.large_store", str(root)]
             result = subprocess.run(command, check=True, capture_output=True, text=True)
             for name, value in json.loads(result.stdout).items():
-                found.setdefault(f"{count} tasks: {name}", []).append(value)
+                samples.setdefault(f"{count} tasks: {name}", []).append(value)
             job.log(f"{count} tasks: {result.stdout.strip()}")
     goals = {
-        f"{TASKS} tasks: open (CPU)": OPENS_IN_S,
-        f"{TASKS} tasks: open": OPENS_IN_S,
-        f"{TASKS} tasks: peak memory": RSS_MIB,
+        f"{LARGE_STORE_TASKS} tasks: open (CPU)": OPEN_GOAL_S,
+        f"{LARGE_STORE_TASKS} tasks: open": OPEN_GOAL_S,
+        f"{LARGE_STORE_TASKS} tasks: peak memory": MEMORY_GOAL_MIB,
     }
     units = {"open": "s", "open (CPU)": "s", "peak memory": "MiB", "lookup": "µs"}
     figures = [
         Figure(name, median(values), units[name.partition(": ")[2]], at_most=goals.get(name))
-        for name, values in found.items()
+        for name, values in samples.items()
     ]
     return Report(figures)
 
@@ -66,11 +66,11 @@ def _open(root: Path) -> Store:
     return open_store(OsDisk(), PurePath(root), time.time, StoreConfig(quota_bytes=2**50))
 
 
-def _fill(root: Path, count: int) -> None:
+def _fill_store(root: Path, count: int) -> None:
     store, identity = _open(root), Identity(bytes(32))
-    for at in range(0, count, BATCH):
+    for at in range(0, count, BATCH_SIZE):
         packing = store.pack()
-        for number in range(at, min(count, at + BATCH)):
+        for number in range(at, min(count, at + BATCH_SIZE)):
             content, cid = os.urandom(64), f"task {number}"
             tree = DigestTree(piece_digest(content))
             manifest = Manifest(
@@ -95,11 +95,11 @@ def _fill(root: Path, count: int) -> None:
     store.close()
 
 
-def _measure(root: Path) -> dict[str, float]:
+def _measure_store(root: Path) -> dict[str, float]:
     started, cpu_started_s = time.perf_counter(), time.process_time()
     store = _open(root)
     opened_s, cpu_s = time.perf_counter() - started, time.process_time() - cpu_started_s
-    ids = [task.task_id for task in store.tasks()][:FEW_TASKS]
+    ids = [task.task_id for task in store.tasks()][:SMALL_STORE_TASKS]
     started = time.process_time()
     for number in range(LOOKUPS):
         store.require(ids[number % len(ids)])
@@ -115,4 +115,4 @@ def _measure(root: Path) -> dict[str, float]:
 
 
 if __name__ == "__main__":
-    print(json.dumps(_measure(Path(sys.argv[1]))))
+    print(json.dumps(_measure_store(Path(sys.argv[1]))))

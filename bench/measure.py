@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 MIB = 2**20
-_POPULATE_WRITE = 23
+_MADV_POPULATE_WRITE = 23
 """Added in Linux 5.14; the `mmap` module does not define it."""
 
 
@@ -69,14 +69,14 @@ class Process:
         """Send SIGKILL."""
         os.kill(self.pid, signal.SIGKILL)
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         """Send SIGTERM without waiting for the process to exit."""
         self._popen.terminate()
 
     def stop(self) -> None:
         """Terminate and reap the process, escalating to SIGKILL after 10 seconds."""
         if self._popen.poll() is None:
-            self.end()
+            self.terminate()
             try:
                 self._popen.wait(10)
             except subprocess.TimeoutExpired:
@@ -93,8 +93,8 @@ class Sample:
 
     seconds: float
     cpu_s: float
-    up_mib: float = 0.0
-    down_mib: float = 0.0
+    sender_peak_mib: float = 0.0
+    receiver_peak_mib: float = 0.0
     """With several receivers, the highest peak among them."""
 
 
@@ -108,33 +108,33 @@ class Summary:
 
     name: str
     mib_per_s: float
-    lowest: float
-    highest: float
+    min_mib_per_s: float
+    max_mib_per_s: float
     cpu_s: float
-    up_mib: float
-    down_mib: float
+    sender_peak_mib: float
+    receiver_peak_mib: float
 
 
-def summarise(samples: Mapping[str, Sequence[Sample]], size_bytes: int) -> list[Summary]:
+def summarize_samples(samples: Mapping[str, Sequence[Sample]], size_bytes: int) -> list[Summary]:
     """Aggregate the samples of each contender, given that each run transferred `size_bytes`."""
-    found = []
+    summaries = []
     for name, runs in samples.items():
         rates = [size_bytes / MIB / run.seconds for run in runs]
-        found.append(
+        summaries.append(
             Summary(
                 name=name,
                 mib_per_s=statistics.median(rates),
-                lowest=min(rates),
-                highest=max(rates),
+                min_mib_per_s=min(rates),
+                max_mib_per_s=max(rates),
                 cpu_s=statistics.median(run.cpu_s for run in runs),
-                up_mib=max(run.up_mib for run in runs),
-                down_mib=max(run.down_mib for run in runs),
+                sender_peak_mib=max(run.sender_peak_mib for run in runs),
+                receiver_peak_mib=max(run.receiver_peak_mib for run in runs),
             )
         )
-    return found
+    return summaries
 
 
-def interleave(
+def run_interleaved(
     contenders: Mapping[str, Contender],
     runs: int,
     log: Callable[[str], None],
@@ -153,7 +153,7 @@ def interleave(
     for run in range(1 + runs):
         for name in order.sample(list(contenders), len(contenders)):
             os.sync()
-            _warm_memory(_free_bytes() // 2 if warm_bytes is None else warm_bytes)
+            _warm_memory(_get_free_memory_bytes() // 2 if warm_bytes is None else warm_bytes)
             sample = contenders[name]()
             if run:
                 samples[name].append(sample)
@@ -161,7 +161,7 @@ def interleave(
     return samples
 
 
-def _free_bytes() -> int:
+def _get_free_memory_bytes() -> int:
     return os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
@@ -169,36 +169,37 @@ def _warm_memory(size_bytes: int) -> None:
     """Fault in and release anonymous memory, using huge pages because they take half the time."""
     with mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS) as memory:
         memory.madvise(mmap.MADV_HUGEPAGE)
-        memory.madvise(_POPULATE_WRITE)
+        memory.madvise(_MADV_POPULATE_WRITE)
 
 
-def ratio(samples: Mapping[str, Sequence[Sample]], ours: str, theirs: str) -> float:
+def compute_speedup(samples: Mapping[str, Sequence[Sample]], ours: str, theirs: str) -> float:
     """Return the median speedup of `ours` over `theirs` across paired runs."""
     pairs = zip(samples[ours], samples[theirs], strict=True)
     return statistics.median(other.seconds / own.seconds for own, other in pairs)
 
 
-def make_file(path: Path, size_bytes: int) -> None:
+def write_random_file(path: Path, size_bytes: int) -> None:
     """Write a file of random bytes and fsync it."""
     with path.open("wb") as file:
-        left = size_bytes
-        while left:
-            file.write(os.urandom(min(left, 4 * MIB)))
-            left -= min(left, 4 * MIB)
+        remaining = size_bytes
+        while remaining:
+            file.write(os.urandom(min(remaining, 4 * MIB)))
+            remaining -= min(remaining, 4 * MIB)
         file.flush()
         os.fsync(file.fileno())
 
 
-def run_together(commands: Sequence[list[str]]) -> Sample:
+def run_concurrently(commands: Sequence[list[str]]) -> Sample:
     """Run commands concurrently, discarding stdout, and time them until the last one exits.
 
     Raises:
         RuntimeError: A command failed.
     """
-    quietly = [(os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0)]
+    discard_stdout = [(os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0)]
     started, cpu_s, failed = time.perf_counter(), 0.0, []
     running = {
-        os.posix_spawnp(each[0], each, os.environ, file_actions=quietly): each for each in commands
+        os.posix_spawnp(argv[0], argv, os.environ, file_actions=discard_stdout): argv
+        for argv in commands
     }
     for pid, command in running.items():
         _, status, usage = os.wait4(pid, 0)

@@ -29,7 +29,7 @@ from typing import Any
 import trio
 
 from bench.measure import Process
-from bench.netns import network_of
+from bench.netns import create_network
 from bench.report import Figure, Job, Report
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, parse_address
@@ -39,40 +39,40 @@ from gossipcache.system.real_env import real_env
 from sim.cluster.security import Authority, PlainSecurity
 
 AUTHORITY = Authority(random.Random(1))
-POLL_S = 0.1
-LIMIT_S = 120.0
-CROWD = 100
-CROWD_HOSTS = 4
+POLL_INTERVAL_S = 0.1
+CONVERGENCE_TIMEOUT_S = 120.0
+CRASH_CLUSTER_SIZE = 100
+HOST_PROCESSES = 4
 """Number of processes that host the surviving nodes."""
-REST_S = 5.0
+KILL_DELAY_S = 5.0
 """Delay before each kill, to let record reconciliation after the previous one finish."""
-SETTLE_S = 20.0
+RECONCILE_DELAY_S = 20.0
 """Delay after convergence, to let the schedulers of the new ring reconcile their records."""
-STORM = 30
-ISLANDERS = 6
+JOIN_STORM_SIZE = 30
+PARTITION_CLUSTER_SIZE = 6
 PARTITION_S = 600.0
 
 
-def crash_noticed(job: Job) -> Report:
+def measure_crash_detection(job: Job) -> Report:
     """Kill one of 100 nodes and measure the time until all others have detected it."""
-    views, durations_s = Views(), []
+    views, durations_s = ViewTracker(), []
     with ExitStack() as stack:
         victims = job.runs
-        hosts = _crowd(job.directory, views, CROWD - victims, stack)
+        hosts = _start_cluster(job.directory, views, CRASH_CLUSTER_SIZE - victims, stack)
         seed = views.addresses["n0"]
-        alone = [
-            _host(stack, views, job.directory, range(number, number + 1), [seed])
-            for number in range(CROWD - victims, CROWD)
+        victim_hosts = [
+            _start_host(stack, views, job.directory, range(number, number + 1), [seed])
+            for number in range(CRASH_CLUSTER_SIZE - victims, CRASH_CLUSTER_SIZE)
         ]
-        names = [name for host in (*hosts, *alone) for name in host.names]
-        views.await_agreement(names)
+        names = [name for host in (*hosts, *victim_hosts) for name in host.names]
+        views.wait_until_converged(names)
         job.log(f"{len(names)} nodes converged")
-        time.sleep(SETTLE_S)
-        for victim in alone:
-            time.sleep(REST_S)
+        time.sleep(RECONCILE_DELAY_S)
+        for victim in victim_hosts:
+            time.sleep(KILL_DELAY_S)
             names = [name for name in names if name not in victim.names]
             killed_s = victim.kill()
-            views.await_agreement(names)
+            views.wait_until_converged(names)
             durations_s.append(views.last_change_s(names, victim.names) - killed_s)
             job.log(f"{victim.names[0]} killed: detected by all after {durations_s[-1]:.2f} s")
     return Report(
@@ -83,22 +83,22 @@ def crash_noticed(job: Job) -> Report:
     )
 
 
-def join_storm(job: Job) -> Report:
+def measure_join_storm(job: Job) -> Report:
     """Start 30 nodes concurrently from one seed and measure the time to convergence."""
     durations_s, since_start = [], []
     for run in range(job.runs):
         directory = job.directory / f"run-{run}"
-        views = Views()
+        views = ViewTracker()
         with ExitStack() as stack:
             directory.mkdir()
-            _host(stack, views, directory, range(1))
-            views.await_serving(["n0"])
+            _start_host(stack, views, directory, range(1))
+            views.wait_until_listening(["n0"])
             seed = views.addresses["n0"]
-            for number in range(1, STORM):
-                _host(stack, views, directory, range(number, number + 1), [seed])
-            names = [f"n{number}" for number in range(STORM)]
-            views.await_serving(names)
-            views.await_agreement(names)
+            for number in range(1, JOIN_STORM_SIZE):
+                _start_host(stack, views, directory, range(number, number + 1), [seed])
+            names = [f"n{number}" for number in range(JOIN_STORM_SIZE)]
+            views.wait_until_listening(names)
+            views.wait_until_converged(names)
             last_s = views.last_change_s(names, names)
             durations_s.append(max(0.0, last_s - max(views.up_s.values())))
             since_start.append(last_s - min(views.up_s.values()))
@@ -112,30 +112,30 @@ def join_storm(job: Job) -> Report:
     )
 
 
-def long_partition(job: Job) -> Report:
+def measure_long_partition(job: Job) -> Report:
     """Partition six machines for ten minutes and measure detection and recovery."""
-    views = Views()
+    views = ViewTracker()
     with ExitStack() as stack:
-        network = stack.enter_context(network_of(job.directory, ISLANDERS))
-        names = [f"n{number}" for number in range(ISLANDERS)]
+        network = stack.enter_context(create_network(job.directory, PARTITION_CLUSTER_SIZE))
+        names = [f"n{number}" for number in range(PARTITION_CLUSTER_SIZE)]
         for number, machine in enumerate(network.machines):
             seed = [views.addresses["n0"]] if number else []
             numbers = range(number, number + 1)
             ip, enter = machine.address, machine.enter
-            _host(stack, views, job.directory, numbers, seed, ip=ip, enter=enter)
-            views.await_serving([names[number]])
-        views.await_agreement(names)
-        half = ISLANDERS // 2
+            _start_host(stack, views, job.directory, numbers, seed, ip=ip, enter=enter)
+            views.wait_until_listening([names[number]])
+        views.wait_until_converged(names)
+        half = PARTITION_CLUSTER_SIZE // 2
         cut_s = time.monotonic()
         for one, other in product(network.machines[:half], network.machines[half:]):
             network.drop(one, other)
-        views.await_agreement(names[:half], names[half:])
+        views.wait_until_converged(names[:half], names[half:])
         split_s = views.last_change_s(names, names) - cut_s
         job.log(f"partition detected after {split_s:.1f} s")
         time.sleep(cut_s + PARTITION_S - time.monotonic())
         network.heal()
         healed_s = time.monotonic()
-        views.await_agreement(names)
+        views.wait_until_converged(names)
         one_view_s = views.last_change_s(names, names) - healed_s
     return Report(
         [
@@ -145,97 +145,101 @@ def long_partition(job: Job) -> Report:
     )
 
 
-def _crowd(directory: Path, views: Views, count: int, stack: ExitStack) -> list[Host]:
-    share = -(-count // CROWD_HOSTS)
-    hosts: list[Host] = []
-    for start in range(0, count, share):
+def _start_cluster(
+    directory: Path, views: ViewTracker, count: int, stack: ExitStack
+) -> list[HostProcess]:
+    nodes_per_host = -(-count // HOST_PROCESSES)
+    hosts: list[HostProcess] = []
+    for start in range(0, count, nodes_per_host):
         join = [views.addresses["n0"]] if hosts else []
-        numbers = range(start, min(start + share, count))
+        numbers = range(start, min(start + nodes_per_host, count))
         # The seed gets its own process, because its address must be known before others join.
         if not hosts:
-            hosts.append(_host(stack, views, directory, range(1)))
-            views.await_serving(["n0"])
+            hosts.append(_start_host(stack, views, directory, range(1)))
+            views.wait_until_listening(["n0"])
             join, numbers = [views.addresses["n0"]], range(1, numbers.stop)
-        hosts.append(_host(stack, views, directory, numbers, join))
+        hosts.append(_start_host(stack, views, directory, numbers, join))
     return hosts
 
 
-def _host(
+def _start_host(
     stack: ExitStack,
-    views: Views,
+    views: ViewTracker,
     directory: Path,
     numbers: range,
     join: Sequence[str] = (),
     *,
     ip: str = "127.0.0.1",
     enter: Sequence[str] = (),
-) -> Host:
-    host = Host(views, directory, numbers, ip=ip, join=join, enter=enter)
+) -> HostProcess:
+    host = HostProcess(views, directory, numbers, ip=ip, join=join, enter=enter)
     stack.callback(host.stop)
     return host
 
 
-class Views:
+class ViewTracker:
     """The membership view of every node, updated by threads that read the hosts' output."""
 
     def __init__(self) -> None:
-        self._news = threading.Condition()
+        self._changed = threading.Condition()
         self._alive: dict[str, set[str]] = {}
         self._changed_s: dict[tuple[str, str], float] = {}
-        self.up_s: dict[str, float] = {}
+        self.started_at_s: dict[str, float] = {}
         """Time of each node's first membership event."""
         self.addresses: dict[str, str] = {}
 
-    def feed(self, line: dict[str, Any]) -> None:
+    def apply_event(self, line: dict[str, Any]) -> None:
         """Apply one JSON line printed by a host process."""
-        with self._news:
+        with self._changed:
             if "viewer" in line:
-                self._see(line["viewer"], line["member"], line["state"], line["at_s"])
+                self._record_state(line["viewer"], line["member"], line["state"], line["at_s"])
             else:
                 self.addresses[line["node"]] = line["address"]
-            self._news.notify_all()
+            self._changed.notify_all()
 
-    def _see(self, viewer: str, member: str, state: str, at_s: float) -> None:
+    def _record_state(self, viewer: str, member: str, state: str, at_s: float) -> None:
         alive = self._alive.setdefault(viewer, set())
         if state == "alive":
             alive.add(member)
         else:
             alive.discard(member)
         self._changed_s[viewer, member] = at_s
-        self.up_s.setdefault(viewer, at_s)
+        self.started_at_s.setdefault(viewer, at_s)
 
-    def await_serving(self, names: Iterable[str]) -> None:
+    def wait_until_listening(self, names: Iterable[str]) -> None:
         """Block until all of `names` are listening; raise `RuntimeError` on timeout."""
         wanted = set(names)
         self._wait(f"{sorted(wanted)} to listen", lambda: wanted <= set(self.addresses))
 
-    def await_agreement(self, *groups: Sequence[str]) -> None:
+    def wait_until_converged(self, *groups: Sequence[str]) -> None:
         """Block until each node sees exactly its group as alive; raise `RuntimeError` on
         timeout."""
-        self._wait("convergence", lambda: all(self._agree(set(group)) for group in groups))
+        self._wait("convergence", lambda: all(self._is_converged(set(group)) for group in groups))
 
     def last_change_s(self, viewers: Iterable[str], members: Sequence[str]) -> float:
         """Return the last time that any of `viewers` saw any of `members` change state."""
         return max(self._changed_s[viewer, member] for viewer in viewers for member in members)
 
-    def _agree(self, names: set[str]) -> bool:
+    def _is_converged(self, names: set[str]) -> bool:
         return all(self._alive.get(name) == names for name in names)
 
-    def _wait(self, what: str, holds: Callable[[], bool]) -> None:
-        until = time.monotonic() + LIMIT_S
-        with self._news:
-            while not holds():
+    def _wait(self, what: str, predicate: Callable[[], bool]) -> None:
+        until = time.monotonic() + CONVERGENCE_TIMEOUT_S
+        with self._changed:
+            while not predicate():
                 if time.monotonic() > until:
-                    raise RuntimeError(f"timed out after {LIMIT_S} s waiting for {what}")
-                self._news.wait(POLL_S)
+                    raise RuntimeError(
+                        f"timed out after {CONVERGENCE_TIMEOUT_S} s waiting for {what}"
+                    )
+                self._changed.wait(POLL_INTERVAL_S)
 
 
-class Host:
+class HostProcess:
     """A child process that runs several nodes."""
 
     def __init__(
         self,
-        views: Views,
+        views: ViewTracker,
         directory: Path,
         numbers: range,
         *,
@@ -252,7 +256,7 @@ class Host:
         log = directory / f"{self.names[0]}.log"
         self._process = Process([*enter, *command], log=log)
         self._views = views
-        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader = threading.Thread(target=self._read_events, daemon=True)
         self._reader.start()
 
     def kill(self) -> float:
@@ -266,23 +270,23 @@ class Host:
         self._process.stop()
         self._reader.join()
 
-    def _read(self) -> None:
+    def _read_events(self) -> None:
         while True:
             try:
                 line = self._process.read_line()
             except (RuntimeError, ValueError):
                 return
-            self._views.feed(json.loads(line))
+            self._views.apply_event(json.loads(line))
 
 
-async def _serve(directory: Path, ip: str, numbers: range, join: tuple[Address, ...]) -> None:
+async def _run_nodes(directory: Path, ip: str, numbers: range, join: tuple[Address, ...]) -> None:
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_end_with_parent, nursery.cancel_scope)
+        nursery.start_soon(_exit_with_parent, nursery.cancel_scope)
         for number in numbers:
-            nursery.start_soon(_live, directory, ip, f"n{number}", join)
+            nursery.start_soon(_run_node, directory, ip, f"n{number}", join)
 
 
-async def _live(directory: Path, ip: str, name: str, join: tuple[Address, ...]) -> None:
+async def _run_node(directory: Path, ip: str, name: str, join: tuple[Address, ...]) -> None:
     home = directory / name
     home.mkdir(parents=True, exist_ok=True)
     # Skip encryption, because a hundred nodes share this machine's CPUs.
@@ -292,31 +296,31 @@ async def _live(directory: Path, ip: str, name: str, join: tuple[Address, ...]) 
     node = Node(real_env(), config, identity, credentials, PlainSecurity)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.run)
-        _say(node=name, address=str(node.address))
-        await _tell_views(node, name)
+        _print_event(node=name, address=str(node.address))
+        await _report_view_changes(node, name)
 
 
-async def _tell_views(node: Node, name: str) -> None:
+async def _report_view_changes(node: Node, name: str) -> None:
     membership = node.services.membership
-    output: dict[str, str] = {}
+    reported: dict[str, str] = {}
     seen = -1
     while True:
         seen = await membership.wait_change(seen)
         now = time.monotonic()
         for member in membership.members():
             state = "alive" if member.is_live else member.state
-            if output.get(member.name) != state:
-                output[member.name] = state
-                _say(at_s=now, viewer=name, member=member.name, state=state)
+            if reported.get(member.name) != state:
+                reported[member.name] = state
+                _print_event(at_s=now, viewer=name, member=member.name, state=state)
 
 
-async def _end_with_parent(scope: trio.CancelScope) -> None:
+async def _exit_with_parent(scope: trio.CancelScope) -> None:
     """Cancel `scope` when the parent closes our stdin."""
     await trio.lowlevel.wait_readable(sys.stdin.fileno())
     scope.cancel()
 
 
-def _say(**fields: object) -> None:
+def _print_event(**fields: object) -> None:
     print(json.dumps(fields), flush=True)
 
 
@@ -327,7 +331,7 @@ def main() -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     # The nodes form a full mesh of connections.
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    trio.run(_serve, directory, ip, range(first, first + count), join)
+    trio.run(_run_nodes, directory, ip, range(first, first + count), join)
 
 
 if __name__ == "__main__":

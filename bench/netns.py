@@ -23,14 +23,14 @@ from pathlib import Path
 from typing import Literal
 
 GOSSIPCACHE = (sys.executable, "-P", "-m", "gossipcache")
-LIMIT_S = 60.0
-_ROUTER = "10.77.0.254"
+COMMAND_TIMEOUT_S = 60.0
+_ROUTER_V4 = "10.77.0.254"
 _ROUTER_V6 = "fd77::fe"
 _BURST_BYTES = 256 * 1024
 """Token bucket size of a shaped link; it must exceed the kernel's 64 KiB segments."""
 
 # Holds the namespaces open, and kills every process in them when the parent closes stdin or dies.
-_REPLICA = """
+_HOLDER_SCRIPT = """
 import os, signal, socket, sys
 socket.sethostname(sys.argv[1])
 print("ready", flush=True)
@@ -63,17 +63,17 @@ class Machine:
 
     name: str
     address: str
-    folder: Path
+    directory: Path
     enter: list[str]
     """Command prefix that enters the machine's namespaces."""
-    _started: list[subprocess.Popen[str]] = field(default_factory=list)
+    _processes: list[subprocess.Popen[str]] = field(default_factory=list)
 
     def run(
-        self, *command: str | Path, exit_code: int | None = 0, timeout_s: float = LIMIT_S
+        self, *command: str | Path, exit_code: int | None = 0, timeout_s: float = COMMAND_TIMEOUT_S
     ) -> subprocess.CompletedProcess[str]:
         """Run a command to completion and assert its exit code, unless `exit_code` is None."""
         result = subprocess.run(
-            [*self.enter, *command], env=self._environment(), timeout=timeout_s,
+            [*self.enter, *command], env=self._build_environment(), timeout=timeout_s,
             stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False,
         )  # fmt: skip
         message = f"{self.name}: {command} exited with {result.returncode}\n{result.stdout}{result.stderr}"
@@ -81,7 +81,10 @@ class Machine:
         return result
 
     def gossipcache(
-        self, *arguments: str | Path, exit_code: int | None = 0, timeout_s: float = LIMIT_S
+        self,
+        *arguments: str | Path,
+        exit_code: int | None = 0,
+        timeout_s: float = COMMAND_TIMEOUT_S,
     ) -> subprocess.CompletedProcess[str]:
         """Run the `gossipcache` command; see `run`."""
         return self.run(*GOSSIPCACHE, *arguments, exit_code=exit_code, timeout_s=timeout_s)
@@ -89,20 +92,20 @@ class Machine:
     def start(self, *command: str | Path) -> subprocess.Popen[str]:
         """Start a command in the background; it is killed when the network is torn down."""
         process = subprocess.Popen(
-            [*self.enter, *command], env=self._environment(),
+            [*self.enter, *command], env=self._build_environment(),
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
         )  # fmt: skip
-        self._started.append(process)
+        self._processes.append(process)
         return process
 
-    def _environment(self) -> dict[str, str]:
+    def _build_environment(self) -> dict[str, str]:
         """Return our environment with the user's home and gossipcache settings replaced."""
         own = ("GOSSIPCACHE_", "XDG_", "HOME")
         kept = {key: text for key, text in os.environ.items() if not key.startswith(own)}
-        return kept | {"HOME": str(self.folder), "GOSSIPCACHE_STORE_MIN_FREE": "0"}
+        return kept | {"HOME": str(self.directory), "GOSSIPCACHE_STORE_MIN_FREE": "0"}
 
-    def _end(self) -> None:
-        for process in self._started:
+    def _kill_processes(self) -> None:
+        for process in self._processes:
             process.kill()
             process.wait()
             assert process.stdout is not None
@@ -117,96 +120,101 @@ class Network:
         self._router = router
         self._rules: list[str] = []
 
-    def drop(self, one: Machine, other: Machine) -> None:
+    def drop(self, first: Machine, second: Machine) -> None:
         """Silently drop all packets between two machines, in both directions."""
-        self.block(one, other)
-        self.block(other, one)
+        self.block(first, second)
+        self.block(second, first)
 
     def block(
         self,
         source: Machine | None,
         target: Machine,
         port: int | None = None,
-        answer: Literal["nothing", "error"] = "nothing",
+        response: Literal["nothing", "error"] = "nothing",
     ) -> None:
         """Block packets from `source` (None for any) to `target`, optionally only to one port.
 
         Packets are dropped silently, or rejected with "no route to host" if `response` is "error".
         """
-        action = "blackhole" if answer == "nothing" else "prohibit"
+        action = "blackhole" if response == "nothing" else "prohibit"
         where = f"from {source.address if source else 'all'} to {target.address}"
         protocols = [f"ipproto {each} dport {port}" for each in ("tcp", "udp")] if port else [""]
         for protocol in protocols:
             rule = f"{where} {protocol} {action}"
             if rule not in self._rules:
-                self._at_router("ip", "rule", "add", *rule.split())
+                self._run_on_router("ip", "rule", "add", *rule.split())
                 self._rules.append(rule)
 
     def heal(self) -> None:
         """Remove all rules added by `drop` and `block`."""
         while self._rules:
-            self._at_router("ip", "rule", "del", *self._rules.pop().split())
+            self._run_on_router("ip", "rule", "del", *self._rules.pop().split())
 
     def unplug(self, machine: Machine) -> None:
         """Take the machine's link down."""
-        self._at_router("ip", "link", "set", machine.name, "down")
+        self._run_on_router("ip", "link", "set", machine.name, "down")
 
     def plug(self, machine: Machine) -> None:
         """Bring the machine's link back up."""
-        self._at_router("ip", "link", "set", machine.name, "up")
-        self._at_router("ip", "route", "replace", machine.address, "dev", machine.name)
+        self._run_on_router("ip", "link", "set", machine.name, "up")
+        self._run_on_router("ip", "route", "replace", machine.address, "dev", machine.name)
 
     def readdress(self, machine: Machine, address: str) -> None:
         """Change a machine's IP address, removing all firewall rules."""
         self.heal()
-        self._at_router("ip", "route", "replace", address, "dev", machine.name)
-        self._at_router("ip", "route", "del", machine.address)
+        self._run_on_router("ip", "route", "replace", address, "dev", machine.name)
+        self._run_on_router("ip", "route", "del", machine.address)
         machine.run("ip", "address", "add", f"{address}/32", "dev", "eth0")
-        machine.run("ip", "route", "replace", "default", "via", _ROUTER, "src", address)
+        machine.run("ip", "route", "replace", "default", "via", _ROUTER_V4, "src", address)
         machine.run("ip", "address", "del", f"{machine.address}/32", "dev", "eth0")
         machine.address = address
 
     def use_ipv6(self) -> None:
         """Replace every machine's IPv4 address with an IPv6 address."""
         forward = "echo 1 > /proc/sys/net/ipv6/conf/all/forwarding"
-        self._at_router("sh", "-c", forward)
+        self._run_on_router("sh", "-c", forward)
         for number, machine in enumerate(self.machines, 1):
             address = f"fd77::{number}"
-            self._at_router("ip", "address", "add", _ROUTER_V6, "dev", machine.name, "nodad")
-            self._at_router("ip", "route", "add", address, "dev", machine.name)
+            self._run_on_router("ip", "address", "add", _ROUTER_V6, "dev", machine.name, "nodad")
+            self._run_on_router("ip", "route", "add", address, "dev", machine.name)
             machine.run("ip", "-4", "address", "flush", "dev", "eth0")
             machine.run("ip", "address", "add", address, "dev", "eth0", "nodad")
             machine.run("ip", "route", "add", _ROUTER_V6, "dev", "eth0")
             machine.run("ip", "route", "add", "default", "via", _ROUTER_V6, "src", address)
             machine.address = address
 
-    def limit(self, machine: Machine, bytes_per_s: int) -> None:
+    def limit_bandwidth(self, machine: Machine, bytes_per_s: int) -> None:
         """Limit a machine's bandwidth to `bytes_per_s` in each direction."""
         bucket = f"root tbf rate {8 * bytes_per_s}bit burst {_BURST_BYTES}b latency 100ms".split()
         machine.run("tc", "qdisc", "replace", "dev", "eth0", *bucket)
-        self._at_router("tc", "qdisc", "replace", "dev", machine.name, *bucket)
+        self._run_on_router("tc", "qdisc", "replace", "dev", machine.name, *bucket)
 
-    def add(self, name: str, folder: Path, replica: subprocess.Popen[str]) -> Machine:
+    def add_machine(self, name: str, directory: Path, holder: subprocess.Popen[str]) -> Machine:
         """Attach the namespaces of the `holder` process to the router as a new machine."""
         address = f"10.77.0.{len(self.machines) + 1}"
-        machine = Machine(name, address, folder, [*_entering(replica), "env", f"--chdir={folder}"])
-        peer = ("peer", "name", "eth0", "netns", str(replica.pid))
-        self._at_router("ip", "link", "add", "name", name, "type", "veth", *peer)
+        machine = Machine(
+            name,
+            address,
+            directory,
+            [*_build_nsenter_prefix(holder), "env", f"--chdir={directory}"],
+        )
+        peer = ("peer", "name", "eth0", "netns", str(holder.pid))
+        self._run_on_router("ip", "link", "add", "name", name, "type", "veth", *peer)
         machine.run("ip", "link", "set", "lo", "up")
         machine.run("ip", "address", "add", f"{address}/32", "dev", "eth0")
         machine.run("ip", "link", "set", "eth0", "up")
-        machine.run("ip", "route", "add", _ROUTER, "dev", "eth0")
-        machine.run("ip", "route", "add", "default", "via", _ROUTER, "src", address)
+        machine.run("ip", "route", "add", _ROUTER_V4, "dev", "eth0")
+        machine.run("ip", "route", "add", "default", "via", _ROUTER_V4, "src", address)
         self.plug(machine)
         self.machines.append(machine)
         return machine
 
-    def _at_router(self, *command: str) -> None:
+    def _run_on_router(self, *command: str) -> None:
         subprocess.run([*self._router, *command], check=True, capture_output=True, text=True)
 
 
 @contextmanager
-def network_of(folder: Path, count: int) -> Iterator[Network]:
+def create_network(directory: Path, count: int) -> Iterator[Network]:
     """Create `machine-1` to `machine-<count>`, with their home directories below `directory`.
 
     All processes on the machines are killed on exit.
@@ -214,49 +222,51 @@ def network_of(folder: Path, count: int) -> Iterator[Network]:
     Raises:
         NamespacesUnavailable: Network namespaces cannot be created here.
     """
-    if reason := reason_against():
+    if reason := diagnose_namespaces():
         raise NamespacesUnavailable(reason)
     with ExitStack() as stack:
-        router = _entering(stack.enter_context(_kept("router")))
+        router = _build_nsenter_prefix(stack.enter_context(_hold_namespaces("router")))
         network = Network(router)
         forward = "echo 1 > /proc/sys/net/ipv4/ip_forward"
         subprocess.run([*router, "sh", "-c", forward], check=True)
-        subprocess.run([*router, "ip", "address", "add", _ROUTER, "dev", "lo"], check=True)
+        subprocess.run([*router, "ip", "address", "add", _ROUTER_V4, "dev", "lo"], check=True)
         subprocess.run([*router, "ip", "link", "set", "lo", "up"], check=True)
         for number in range(1, count + 1):
             name = f"machine-{number}"
-            (folder / name).mkdir(parents=True)
-            machine = network.add(name, folder / name, stack.enter_context(_kept(name)))
-            stack.callback(machine._end)
+            (directory / name).mkdir(parents=True)
+            machine = network.add_machine(
+                name, directory / name, stack.enter_context(_hold_namespaces(name))
+            )
+            stack.callback(machine._kill_processes)
         yield network
 
 
 @contextmanager
-def _kept(name: str) -> Iterator[subprocess.Popen[str]]:
+def _hold_namespaces(name: str) -> Iterator[subprocess.Popen[str]]:
     """Start a process that holds new namespaces, in its own session so that Ctrl-C spares it."""
-    command = ["unshare", "--net", "--uts", "--mount", sys.executable, "-ISc", _REPLICA, name]
+    command = ["unshare", "--net", "--uts", "--mount", sys.executable, "-ISc", _HOLDER_SCRIPT, name]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True
-    ) as replica:
-        assert replica.stdout is not None
-        assert replica.stdout.readline() == "ready\n"
-        yield replica
+    ) as holder:
+        assert holder.stdout is not None
+        assert holder.stdout.readline() == "ready\n"
+        yield holder
 
 
-def _entering(replica: subprocess.Popen[str]) -> list[str]:
-    return ["nsenter", f"--target={replica.pid}", "--net", "--uts", "--mount"]
+def _build_nsenter_prefix(holder: subprocess.Popen[str]) -> list[str]:
+    return ["nsenter", f"--target={holder.pid}", "--net", "--uts", "--mount"]
 
 
-def reason_against() -> str | None:
+def diagnose_namespaces() -> str | None:
     """Return the reason why network namespaces cannot be used here, or None if they can."""
     if os.geteuid() != 0:
         return "network namespaces require root"
     missing = [name for name in ("ip", "tc", "nsenter", "unshare") if shutil.which(name) is None]
     if missing:
         return f"network namespaces require the {missing[0]!r} command"
-    tried = subprocess.run(
+    probe = subprocess.run(
         ["unshare", "--net", "true"], capture_output=True, text=True, check=False
     )
-    if tried.returncode != 0:
-        return f"cannot create a network namespace: {tried.stderr.strip()}"
+    if probe.returncode != 0:
+        return f"cannot create a network namespace: {probe.stderr.strip()}"
     return None

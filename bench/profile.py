@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from bench.measure import make_file
-from bench.netns import network_of
-from bench.nodes import Node, nodes_on
+from bench.measure import write_random_file
+from bench.netns import create_network
+from bench.nodes import NodeProcess, run_cluster
 from bench.report import Figure, Job, Report
 
 SAMPLES_PER_S = 997
@@ -23,8 +23,8 @@ Frame = tuple[str, str]
 """A symbol and the shared object that contains it."""
 
 _KERNEL = "[kernel.kallsyms]"
-_COPIES = re.compile(r"copy_(to|from|folio|mc|page|user)|_copy|rep_movs")
-_PARTS_OF_KERNEL = {
+_KERNEL_COPY_SYMBOLS = re.compile(r"copy_(to|from|folio|mc|page|user)|_copy|rep_movs")
+_KERNEL_CATEGORIES = {
     "kernel: memory": re.compile(r"page_fault|clear_page|munmap|madvise"),
     "kernel: disk": re.compile(
         r"ext4|xfs|btrfs|iomap|blk_|bio|virtblk|fdatasync|fsync|ksys_pwrite"
@@ -34,28 +34,28 @@ _PARTS_OF_KERNEL = {
     ),
     "kernel: threads and waits": re.compile(r"futex|schedule|epoll|wake_up|eventfd"),
 }
-_LIBRARIES = {
+_LIBRARY_CATEGORIES = {
     "hash": re.compile(r"blake3"),
     "encryption": re.compile(r"libcrypto|libssl|_ssl|cryptography"),
 }
 
 
-def part_of(stack: Sequence[Frame]) -> str:
+def classify_stack(stack: Sequence[Frame]) -> str:
     """Classify a sample by its innermost frame or, in the kernel, by its callers."""
-    symbol, place = stack[0]
-    if place == _KERNEL:
-        if _COPIES.search(symbol):
+    symbol, dso = stack[0]
+    if dso == _KERNEL:
+        if _KERNEL_COPY_SYMBOLS.search(symbol):
             return "kernel: copies"
         called = [each for each, where in stack if where == _KERNEL]
-        for name, pattern in _PARTS_OF_KERNEL.items():
+        for name, pattern in _KERNEL_CATEGORIES.items():
             if any(pattern.search(each) for each in called):
                 return name
         return "kernel: other"
-    found = (name for name, pattern in _LIBRARIES.items() if pattern.search(place))
+    found = (name for name, pattern in _LIBRARY_CATEGORIES.items() if pattern.search(dso))
     return next(found, "Python and libraries")
 
 
-def stacks(lines: Iterable[str]) -> Iterator[tuple[int, list[Frame]]]:
+def parse_stacks(lines: Iterable[str]) -> Iterator[tuple[int, list[Frame]]]:
     """Parse the output of `perf script -F pid,ip,sym,dso` into (pid, frames) pairs."""
     pid, frames = 0, list[Frame]()
     for line in lines:
@@ -64,25 +64,25 @@ def stacks(lines: Iterable[str]) -> Iterator[tuple[int, list[Frame]]]:
                 yield pid, frames
             frames = []
         elif line[0].isspace() and line.rstrip().endswith(")"):
-            symbol, _, place = line.strip().rpartition(" (")
-            frames.append((symbol.partition(" ")[2], place[:-1]))
+            symbol, _, dso = line.strip().rpartition(" (")
+            frames.append((symbol.partition(" ")[2], dso[:-1]))
         else:
             pid = int(line.split("/")[0])
     if frames:
         yield pid, frames
 
 
-def profile(job: Job) -> Report:
+def profile_export(job: Job) -> Report:
     """Break down the CPU time of an encrypted `export --link`."""
     if not shutil.which("perf"):
         raise RuntimeError("perf is not installed (Debian: linux-perf)")
     file, data = job.directory / "file", job.directory / "perf.data"
-    make_file(file, job.size_bytes)
+    write_random_file(file, job.size_bytes)
     with ExitStack() as stack:
-        machines = stack.enter_context(network_of(job.directory, 2)).machines
-        sender, receiver = stack.enter_context(nodes_on(machines, job.directory / "nodes", 7101))
+        machines = stack.enter_context(create_network(job.directory, 2)).machines
+        sender, receiver = stack.enter_context(run_cluster(machines, job.directory / "nodes", 7101))
         sender.call("import", "-i", "bench", str(file))
-        _export(receiver, job.directory / "output")
+        _time_export(receiver, job.directory / "output")
         sides = {"sender": sender.process, "receiver": receiver.process}
         before_s = {side: process.cpu_s() for side, process in sides.items()}
         pids = ",".join(str(process.pid) for process in sides.values())
@@ -90,7 +90,7 @@ def profile(job: Job) -> Report:
         recording = subprocess.Popen([*command, "-o", str(data), "-p", pids])
         time.sleep(0.5)  # perf does not signal that it has started recording.
         for run in range(job.runs):
-            elapsed_s = _export(receiver, job.directory / "output")
+            elapsed_s = _time_export(receiver, job.directory / "output")
             job.log(f"run {run + 1}/{job.runs}  {elapsed_s:.3f} s")
         recording.send_signal(signal.SIGINT)
         recording.wait()
@@ -98,7 +98,7 @@ def profile(job: Job) -> Report:
         used_s = {
             side: (process.cpu_s() - before_s[side]) / moved_gib for side, process in sides.items()
         }
-        counted = _counted(data)
+        counted = _count_samples(data)
         figures = []
         for side, process in sides.items():
             counts = counted[process.pid]
@@ -109,7 +109,7 @@ def profile(job: Job) -> Report:
         return Report(figures)
 
 
-def _export(node: Node, output: Path) -> float:
+def _time_export(node: NodeProcess, output: Path) -> float:
     started = time.perf_counter()
     node.call("export", "-i", "bench", "-O", str(output), "--link")
     elapsed_s = time.perf_counter() - started
@@ -118,10 +118,10 @@ def _export(node: Node, output: Path) -> float:
     return elapsed_s
 
 
-def _counted(data: Path) -> dict[int, Counter[str]]:
+def _count_samples(data: Path) -> dict[int, Counter[str]]:
     script = ["perf", "script", "-i", str(data), "-F", "pid,ip,sym,dso"]
     output = subprocess.run(script, capture_output=True, text=True, check=True).stdout
     counted: dict[int, Counter[str]] = {}
-    for pid, frames in stacks(output.splitlines()):
-        counted.setdefault(pid, Counter())[part_of(frames)] += 1
+    for pid, frames in parse_stacks(output.splitlines()):
+        counted.setdefault(pid, Counter())[classify_stack(frames)] += 1
     return counted

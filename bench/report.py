@@ -68,8 +68,11 @@ class Report:
             lines += ["| | MiB/s (min to max) | CPU s | peak MiB, sender / receiver |"]
             lines += ["|---|---|---|---|"]
         for each in self.contenders:
-            rates = f"{each.mib_per_s:.0f} ({each.lowest:.0f} to {each.highest:.0f})"
-            peaks = " / ".join(f"{mib:.0f}" if mib else "" for mib in (each.up_mib, each.down_mib))
+            rates = f"{each.mib_per_s:.0f} ({each.min_mib_per_s:.0f} to {each.max_mib_per_s:.0f})"
+            peaks = " / ".join(
+                f"{mib:.0f}" if mib else ""
+                for mib in (each.sender_peak_mib, each.receiver_peak_mib)
+            )
             lines.append(f"| {each.name} | {rates} | {each.cpu_s:.1f} | {peaks} |")
         if self.contenders and self.figures:
             lines.append("")

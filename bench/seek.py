@@ -5,26 +5,26 @@ from __future__ import annotations
 import time
 from contextlib import ExitStack
 
-from bench.measure import MIB, make_file
-from bench.netns import network_of
-from bench.nodes import nodes_on
+from bench.measure import MIB, write_random_file
+from bench.netns import create_network
+from bench.nodes import run_cluster
 from bench.report import Figure, Job, Report
 from gossipcache import Cache
 
-TIMES = 5
+SEEKS_PER_RUN = 5
 READ_BYTES = 64 * 1024
 SLOW_BYTES_PER_S = 40 * MIB
-UNDER_WAY_S = 1.2
+HEAD_START_S = 1.2
 
 
-def seek(job: Job) -> Report:
+def measure_seek(job: Job) -> Report:
     """Measure the time to read the last 64 KiB of a file that is still downloading."""
     file = job.directory / "file"
-    make_file(file, job.size_bytes)
+    write_random_file(file, job.size_bytes)
     figures = []
     with ExitStack() as stack:
-        network = stack.enter_context(network_of(job.directory, 2))
-        nodes = nodes_on(network.machines, job.directory / "nodes", 7101)
+        network = stack.enter_context(create_network(job.directory, 2))
+        nodes = run_cluster(network.machines, job.directory / "nodes", 7101)
         sender, receiver = stack.enter_context(nodes)
         sender.call("import", "-i", "bench", str(file))
         reader = Cache(receiver.home, start=False)
@@ -33,20 +33,22 @@ def seek(job: Job) -> Report:
             ("40 MiB/s", SLOW_BYTES_PER_S, 300.0),
         ):
             if rate is not None:
-                network.limit(network.machines[0], rate)
-            ranked_ms = sorted(_last_ms(reader, rate) for _ in range(TIMES * job.runs))
+                network.limit_bandwidth(network.machines[0], rate)
+            ranked_ms = sorted(
+                _time_tail_read_ms(reader, rate) for _ in range(SEEKS_PER_RUN * job.runs)
+            )
             job.log(f"{name:<12} {' '.join(f'{each:.0f}' for each in ranked_ms)} ms")
             figures.append(Figure(f"{name}: median", ranked_ms[len(ranked_ms) // 2], "ms"))
             figures.append(Figure(f"{name}: max", ranked_ms[-1], "ms", at_most=goal_ms))
     return Report(figures)
 
 
-def _last_ms(reader: Cache, rate: int | None) -> float:
+def _time_tail_read_ms(reader: Cache, rate: int | None) -> float:
     """Time a read at the end of the file; on a shaped link, let the download get going first."""
     with reader.open("bench") as file:
         if rate is not None:
             file.read(1)
-            time.sleep(UNDER_WAY_S)
+            time.sleep(HEAD_START_S)
         started = time.perf_counter()
         file.seek(-READ_BYTES, 2)
         assert len(file.read(READ_BYTES)) == READ_BYTES

@@ -11,7 +11,7 @@ from itertools import count
 from pathlib import Path
 from statistics import median
 
-from bench.nodes import Node, lone_node, two_nodes
+from bench.nodes import NodeProcess, run_node_pair, run_standalone_node
 from bench.report import Figure, Job, Report
 from gossipcache import Cache
 from gossipcache.client.arguments import BatchResult
@@ -19,11 +19,11 @@ from gossipcache.model.results import ExportResult, ImportResult
 
 FILES = 10_000
 FILE_BYTES = 4096
-GOAL_PER_S = 2000
-_numbers = count()
+GOAL_FILES_PER_S = 2000
+_copy_numbers = count()
 
 
-def small_files(job: Job) -> Report:
+def measure_small_files(job: Job) -> Report:
     """Import and export 10,000 files of 4 KiB, and compare with `cp -r` and `tar`.
 
     Each file is a separate task. The benchmark runs on one node and then on two; `cp` and `tar` are
@@ -33,86 +33,100 @@ def small_files(job: Job) -> Report:
     past each of them on every file creation.
     """
     source = job.directory / "source"
-    _make(source)
-    found: dict[str, list[float]] = {}
+    _create_source_files(source)
+    rates_by_name: dict[str, list[float]] = {}
     for run in range(job.runs):
-        found.setdefault("cp -r and sync", []).append(_command(job, "cp", "-r"))
-        found.setdefault("tar and sync", []).append(_command(job, "tar"))
-        with lone_node(job.directory / f"lone-{run}") as node:
-            _pass(found, "one node", node, node, source, job)
-        with two_nodes(job.directory / f"pair-{run}") as (one, other):
-            _pass(found, "two nodes", one, other, source, job)
+        rates_by_name.setdefault("cp -r and sync", []).append(_time_baseline(job, "cp", "-r"))
+        rates_by_name.setdefault("tar and sync", []).append(_time_baseline(job, "tar"))
+        with run_standalone_node(job.directory / f"lone-{run}") as node:
+            _measure_round_trip(rates_by_name, "one node", node, node, source, job)
+        with run_node_pair(job.directory / f"pair-{run}") as (one, other):
+            _measure_round_trip(rates_by_name, "two nodes", one, other, source, job)
     return Report(
         [
-            Figure(name, median(rates), "files/s", at_least=None if "sync" in name else GOAL_PER_S)
-            for name, rates in found.items()
+            Figure(
+                name,
+                median(rates),
+                "files/s",
+                at_least=None if "sync" in name else GOAL_FILES_PER_S,
+            )
+            for name, rates in rates_by_name.items()
         ]
     )
 
 
-def _pass(
-    found: dict[str, list[float]], name: str, one: Node, other: Node, source: Path, job: Job
+def _measure_round_trip(
+    rates_by_name: dict[str, list[float]],
+    name: str,
+    one: NodeProcess,
+    other: NodeProcess,
+    source: Path,
+    job: Job,
 ) -> None:
     paths = sorted(source.iterdir())
     nodes = [one] if other is one else [one, other]
     with_names = [(path, path.name) for path in paths]
     work: dict[str, Callable[[], object]] = {
-        "import": lambda: _all(Cache(one.home, start=False).import_files(with_names), FILES),
-        "local export": lambda: _exported(one, paths, one.home.with_name(f"{one.home.name}-here")),
+        "import": lambda: _check_results(
+            Cache(one.home, start=False).import_files(with_names), FILES
+        ),
+        "local export": lambda: _export_and_verify(
+            one, paths, one.home.with_name(f"{one.home.name}-here")
+        ),
     }
     if other is not one:
-        work["remote export"] = lambda: _exported(
+        work["remote export"] = lambda: _export_and_verify(
             other, paths, other.home.with_name(f"{other.home.name}-got")
         )
-    for verb, once in work.items():
+    for verb, operation in work.items():
         before_s = sum(node.process.cpu_s() for node in nodes)
-        elapsed_s = _timed(once)
+        elapsed_s = _time_call(operation)
         cpu_s = sum(node.process.cpu_s() for node in nodes) - before_s
-        found.setdefault(f"{name}: {verb}", []).append(FILES / elapsed_s)
+        rates_by_name.setdefault(f"{name}: {verb}", []).append(FILES / elapsed_s)
         output = f"{FILES / elapsed_s:8.0f} files/s  {1e3 * cpu_s / FILES:6.2f} CPU ms/file"
         job.log(f"{name + ': ' + verb:<36} {output}")
     job.log(f"peak {one.process.peak_mib():.0f} MiB")
 
 
-def _exported(node: Node, paths: list[Path], target: Path) -> None:
+def _export_and_verify(node: NodeProcess, paths: list[Path], target: Path) -> None:
     target.mkdir()
     tasks = [(path.name, target / path.name) for path in paths]
-    _all(Cache(node.home, start=False).export_files(tasks), len(tasks))
+    _check_results(Cache(node.home, start=False).export_files(tasks), len(tasks))
     for path in paths[:: max(1, len(paths) // 100)]:
         assert (target / path.name).read_bytes() == path.read_bytes()
 
 
-def _all(
+def _check_results(
     outcomes: Iterable[BatchResult[ImportResult]] | Iterable[BatchResult[ExportResult]],
     expected: int,
 ) -> None:
     seen = 0
-    for ended in outcomes:
-        ended.get()
+    for outcome in outcomes:
+        outcome.get()
         seen += 1
     assert seen == expected, seen
 
 
-def _make(directory: Path) -> None:
+def _create_source_files(directory: Path) -> None:
     directory.mkdir()
     for number in range(FILES):
         (directory / f"file-{number:05}").write_bytes(os.urandom(FILE_BYTES))
     os.sync()
 
 
-def _command(job: Job, *command: str) -> float:
-    target = job.directory / f"copied-{next(_numbers)}"
+def _time_baseline(job: Job, *command: str) -> float:
+    target = job.directory / f"copied-{next(_copy_numbers)}"
     if command[0] == "tar":
         command = ("tar", "-cf", str(target), "-C", str(job.directory), "source")
     else:
         command = (*command, str(job.directory / "source"), str(target))
     line = f"{shlex.join(command)} && sync -f {shlex.quote(str(target))}"
-    elapsed_s = _timed(lambda: subprocess.run(["sh", "-c", line], check=True))
+    elapsed_s = _time_call(lambda: subprocess.run(["sh", "-c", line], check=True))
     job.log(f"{command[0]:<36} {FILES / elapsed_s:8.0f} files/s")
     return FILES / elapsed_s
 
 
-def _timed(once: Callable[[], object]) -> float:
+def _time_call(operation: Callable[[], object]) -> float:
     started = time.perf_counter()
-    once()
+    operation()
     return time.perf_counter() - started

@@ -10,20 +10,20 @@ from collections.abc import Callable
 from itertools import count
 from pathlib import Path
 
-from bench.nodes import two_nodes
+from bench.nodes import run_node_pair
 from bench.report import Figure, Job, Report
 from gossipcache import Cache
 
 SMALL_BYTES = 4096
 LIBRARY_CALLS = 200
-COMMANDS = 20
+COMMAND_CALLS = 20
 
 
-def stat(job: Job) -> Report:
+def measure_latency(job: Job) -> Report:
     """Measure the median and p99 latency of small operations."""
     file, output = job.directory / "small", job.directory / "output"
     file.write_bytes(os.urandom(SMALL_BYTES))
-    with two_nodes(job.directory / "nodes") as (one, other):
+    with run_node_pair(job.directory / "nodes") as (one, other):
         one.call("import", "-i", "small", str(file))
         sender, receiver = Cache(one.home, start=False), Cache(other.home, start=False)
         numbers = count()
@@ -40,24 +40,24 @@ def stat(job: Job) -> Report:
 
         export_command = ("export", "-i", "small", "-O", str(output))
         calls: dict[str, tuple[int, Callable[[], object]]] = {
-            "GET /health": (LIBRARY_CALLS, lambda: _health(other.home)),
+            "GET /health": (LIBRARY_CALLS, lambda: _get_health(other.home)),
             "stat, library": (LIBRARY_CALLS, lambda: receiver.stat("small")),
-            "stat, command": (COMMANDS, lambda: other.call("stat", "-i", "small")),
-            "import, library": (COMMANDS, lambda: sender.import_file(file, new_content())),
+            "stat, command": (COMMAND_CALLS, lambda: other.call("stat", "-i", "small")),
+            "import, library": (COMMAND_CALLS, lambda: sender.import_file(file, new_content())),
             "import, command": (
-                COMMANDS, lambda: one.call("import", "-i", new_content(), str(file)),
+                COMMAND_CALLS, lambda: one.call("import", "-i", new_content(), str(file)),
             ),
             "export and delete, library": (
-                COMMANDS, lambda: export(lambda: receiver.export("small", output)),
+                COMMAND_CALLS, lambda: export(lambda: receiver.export("small", output)),
             ),
             "export and delete, command": (
-                COMMANDS, lambda: export(lambda: other.call(*export_command)),
+                COMMAND_CALLS, lambda: export(lambda: other.call(*export_command)),
             ),
         }  # fmt: skip
         figures, medians_ms = [], {}
-        for name, (times, once) in calls.items():
-            once()
-            ranked_ms = sorted(_timed_ms(once) for _ in range(times * job.runs))
+        for name, (times, operation) in calls.items():
+            operation()
+            ranked_ms = sorted(_time_call_ms(operation) for _ in range(times * job.runs))
             medians_ms[name] = ranked_ms[len(ranked_ms) // 2]
             figures.append(Figure(f"{name}: median", medians_ms[name], "ms"))
             figures.append(Figure(f"{name}: p99", ranked_ms[int(0.99 * len(ranked_ms))], "ms"))
@@ -68,9 +68,9 @@ def stat(job: Job) -> Report:
     )
 
 
-def _timed_ms(once: Callable[[], object]) -> float:
+def _time_call_ms(operation: Callable[[], object]) -> float:
     started = time.perf_counter()
-    once()
+    operation()
     return 1000 * (time.perf_counter() - started)
 
 
@@ -84,7 +84,7 @@ class _UnixConnection(http.client.HTTPConnection):
         self.sock.connect(str(self._path))
 
 
-def _health(home: Path) -> None:
+def _get_health(home: Path) -> None:
     connection = _UnixConnection(home / "control.sock")
     connection.request("GET", "/health")
     connection.getresponse().read()

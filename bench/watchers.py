@@ -18,12 +18,12 @@ from gossipcache.testing import LocalNode, cluster
 
 NODES = 5
 WATCHERS = 50
-VERSIONS = 10
-PAUSE_S = 0.3
-LIMIT_S = 60.0
+VERSIONS_PER_RUN = 10
+PUBLISH_INTERVAL_S = 0.3
+WATCH_TIMEOUT_S = 60.0
 
 
-def watchers(job: Job) -> Report:
+def measure_watchers(job: Job) -> Report:
     """Measure the notification latency of 50 `gossipcache watch` processes on five nodes.
 
     Latency counts from the signing of the new version, which precedes the write of its record.
@@ -31,14 +31,16 @@ def watchers(job: Job) -> Report:
     delays_ms: list[float] = []
     with cluster(NODES) as nodes:
         nodes[0].import_bytes(b"first", "policy")
-        with _watching(nodes) as outputs:
-            _delays_ms(outputs)  # Every watcher is running once it has printed the first version.
-            for number in range(VERSIONS * job.runs):
-                time.sleep(PAUSE_S)
+        with _start_watchers(nodes) as outputs:
+            _collect_latencies_ms(
+                outputs
+            )  # Every watcher is running once it has printed the first version.
+            for number in range(VERSIONS_PER_RUN * job.runs):
+                time.sleep(PUBLISH_INTERVAL_S)
                 publish = partial(nodes[number % NODES].import_bytes, b"%d" % number, "policy")
                 publishing = Thread(target=publish, kwargs={"replace": True})
                 publishing.start()
-                delays_ms += _delays_ms(outputs)
+                delays_ms += _collect_latencies_ms(outputs)
                 publishing.join()
                 job.log(f"version {number + 1}: last watcher notified after {delays_ms[-1]:.0f} ms")
     ranked_ms = sorted(delays_ms)
@@ -50,7 +52,7 @@ def watchers(job: Job) -> Report:
 
 
 @contextmanager
-def _watching(nodes: Sequence[LocalNode]) -> Iterator[list[int]]:
+def _start_watchers(nodes: Sequence[LocalNode]) -> Iterator[list[int]]:
     """Start the watchers and yield the file descriptors of their stdout."""
     started: list[subprocess.Popen[bytes]] = []
     try:
@@ -59,21 +61,21 @@ def _watching(nodes: Sequence[LocalNode]) -> Iterator[list[int]]:
             command = [sys.executable, "-P", "-m", "gossipcache", "--home", home]
             command += ["--json", "watch", "policy"]
             started.append(subprocess.Popen(command, stdout=subprocess.PIPE))
-        yield [one.stdout.fileno() for one in started if one.stdout is not None]
+        yield [process.stdout.fileno() for process in started if process.stdout is not None]
     finally:
-        for one in started:
-            one.kill()
-            one.communicate()
+        for process in started:
+            process.kill()
+            process.communicate()
 
 
-def _delays_ms(outputs: Sequence[int]) -> list[float]:
+def _collect_latencies_ms(outputs: Sequence[int]) -> list[float]:
     """Read the next version from each watcher and return the latencies in order of arrival."""
     delays_ms: list[float] = []
     with selectors.DefaultSelector() as selector:
         for output in outputs:
             selector.register(output, selectors.EVENT_READ)
         while selector.get_map():
-            ready = selector.select(LIMIT_S)
+            ready = selector.select(WATCH_TIMEOUT_S)
             now_ms = 1000 * time.time()
             if not ready:
                 raise RuntimeError(f"timed out waiting for {len(selector.get_map())} watchers")

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import libtorrent as lt
 
-BEST = {"aio_threads": 2, "hashing_threads": 1}
+TUNED_SETTINGS = {"aio_threads": 2, "hashing_threads": 1}
 """Tuned on two cores; the defaults are slower."""
 
 
-def session(address):
+def create_session(address):
     return lt.session(
         {
             "listen_interfaces": address,
@@ -33,7 +33,7 @@ def session(address):
             "alert_mask": lt.alert.category_t.storage_notification
             | lt.alert.category_t.status_notification
             | lt.alert.category_t.error_notification,
-            **BEST,
+            **TUNED_SETTINGS,
         }
     )
 
@@ -48,7 +48,7 @@ def seed(path, address):
     params.ti = lt.torrent_info(lt.bdecode(encoded))
     params.save_path = str(path.parent)
     params.flags |= lt.torrent_flags.seed_mode
-    ses = session(address)
+    ses = create_session(address)
     ses.add_torrent(params)
     print("ready", encoded.hex(), flush=True)
     sys.stdin.read()
@@ -65,7 +65,7 @@ def wait_for(ses, kind):
 
 
 def leech(directory, address):
-    ses = session(address)
+    ses = create_session(address)
     print("ready", flush=True)
     handle = None
     for line in sys.stdin:

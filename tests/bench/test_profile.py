@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from bench.profile import Frame, part_of, stacks
+from bench.profile import Frame, classify_stack, parse_stacks
 
 KERNEL = "[kernel.kallsyms]"
 
-PRINTED = """\
+PERF_OUTPUT = """\
 27757
 \t           fc382 _PyEval_EvalFrameDefault (/usr/lib/libpython3.11.so.1.0)
 \t    7fb38796ae40 [unknown] ([unknown])
@@ -19,8 +19,8 @@ PRINTED = """\
 """
 
 
-def test_samples_are_read_as_perf_prints_them() -> None:
-    assert list(stacks(PRINTED.splitlines())) == [
+def test_parse_stacks_reads_perf_script_output() -> None:
+    assert list(parse_stacks(PERF_OUTPUT.splitlines())) == [
         (
             27757,
             [
@@ -46,7 +46,7 @@ def test_samples_are_read_as_perf_prints_them() -> None:
         ([("_PyType_Lookup", "/usr/lib/libpython3.11.so.1.0")], "Python and libraries"),
     ],
 )
-def test_the_innermost_frame_decides_and_in_the_kernel_its_callers(
+def test_classify_stack_uses_innermost_frame_or_kernel_callers(
     stack: list[Frame], part: str
 ) -> None:
-    assert part_of(stack) == part
+    assert classify_stack(stack) == part

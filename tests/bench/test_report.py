@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bench.measure import MIB, Sample, summarise
+from bench.measure import MIB, Sample, summarize_samples
 from bench.report import Figure, Report
 
 REPORT = Report(
@@ -11,11 +11,11 @@ REPORT = Report(
         Figure("memory", 90, "MiB", at_most=130),
         Figure("copies", 1.25),
     ],
-    summarise({"ours": [Sample(2.0, 0.5, 40, 90), Sample(1.0, 0.7, 41, 80)]}, 3 * MIB),
+    summarize_samples({"ours": [Sample(2.0, 0.5, 40, 90), Sample(1.0, 0.7, 41, 80)]}, 3 * MIB),
 )
 
 
-def test_a_table_says_which_goals_are_missed() -> None:
+def test_tables_mark_missed_goals() -> None:
     assert REPORT.as_tables().splitlines() == [
         "| | MiB/s (min to max) | CPU s | peak MiB, sender / receiver |",
         "|---|---|---|---|",
@@ -29,7 +29,7 @@ def test_a_table_says_which_goals_are_missed() -> None:
     ]
 
 
-def test_json_has_each_figure_by_its_name() -> None:
+def test_json_keys_figures_by_name() -> None:
     found = REPORT.as_json()
     assert found["ours to theirs"] == 0.5
     assert found["missed"] == ["ours to theirs"]

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from bench.netns import GOSSIPCACHE, Machine, network_of
+from bench.netns import GOSSIPCACHE, Machine, create_network
 from gossipcache.cli import main
 from gossipcache.client.autostart import start_background_node
 from gossipcache.errors import TimedOut
@@ -46,18 +46,20 @@ def code_in(text: str) -> str:
 
 
 def test_two_commands_make_a_cluster(tmp_path: Path) -> None:
-    with network_of(tmp_path, 2) as network:
+    with create_network(tmp_path, 2) as network:
         one, two = network.machines
         for machine, name in ((one, "first"), (two, "second")):
-            file = random_file(machine.folder / name, 300_000)
+            file = random_file(machine.directory / name, 300_000)
             machine.gossipcache("import", "-i", name, file)  # by a lone node
         said = one.gossipcache("--format", "human", "cluster", "init").stdout
         joined = two.gossipcache("--format", "human", "join", code_in(said)).stdout
         assert joined.startswith("joined 2 members")
         # What the lone nodes had came along.
         for machine, name, owner in ((two, "first", one), (one, "second", two)):
-            machine.gossipcache("export", "-i", name, "-O", machine.folder / "copy")
-            assert (machine.folder / "copy").read_bytes() == (owner.folder / name).read_bytes()
+            machine.gossipcache("export", "-i", name, "-O", machine.directory / "copy")
+            assert (machine.directory / "copy").read_bytes() == (
+                owner.directory / name
+            ).read_bytes()
         assert run(two, "cluster", "settings", "show")["write"] == "publisher"
         # Both come back without a flag.
         for machine in (one, two):
@@ -70,31 +72,31 @@ def test_two_commands_make_a_cluster(tmp_path: Path) -> None:
 def test_a_machine_that_made_a_cluster_by_mistake_brings_its_files_into_the_right_one(
     tmp_path: Path,
 ) -> None:
-    with network_of(tmp_path, 2) as network:
+    with create_network(tmp_path, 2) as network:
         one, two = network.machines
         code = code_in(one.gossipcache("cluster", "init").stdout)
         two.gossipcache("cluster", "init")
-        file = random_file(two.folder / "file", 9)
+        file = random_file(two.directory / "file", 9)
         two.gossipcache("import", "-i", "report", file)
         refused = two.gossipcache("join", code, exit_code=8).stderr
         (left,) = re.findall(r"remove (\S+) to leave that cluster", refused)
         Path(left).unlink()
         two.gossipcache("join", code)
         one.gossipcache("export", "report", "copy")
-        assert (one.folder / "copy").read_bytes() == file.read_bytes()
+        assert (one.directory / "copy").read_bytes() == file.read_bytes()
         two.gossipcache("import", "-i", "report", file)
 
 
 def test_the_copies_of_a_lost_cluster_stay_on_their_machine(tmp_path: Path) -> None:
-    with network_of(tmp_path, 2) as network:
+    with create_network(tmp_path, 2) as network:
         one, two = network.machines
         two.gossipcache("join", code_in(one.gossipcache("cluster", "init").stdout))
-        file = random_file(one.folder / "file", 9)
+        file = random_file(one.directory / "file", 9)
         one.gossipcache("import", "-i", "report", "--copies", "2", file)
         for machine in (one, two):
             machine.gossipcache("node", "stop")
-        (two.folder / ".local/share/gossipcache/cluster.json").unlink()
-        two.gossipcache("cluster", "init", "--recovery-file", two.folder / "key")
+        (two.directory / ".local/share/gossipcache/cluster.json").unlink()
+        two.gossipcache("cluster", "init", "--recovery-file", two.directory / "key")
         assert run(two, "ls", "--all")["tasks"] == [], "it was not meant for the next cluster"
         two.gossipcache("export", "-i", "report", "--local", "-O", "copy")
         two.gossipcache("import", "-i", "report", "copy")
@@ -104,21 +106,21 @@ def test_the_copies_of_a_lost_cluster_stay_on_their_machine(tmp_path: Path) -> N
 def test_an_unfinished_download_does_not_keep_its_name_from_the_next_cluster(
     tmp_path: Path,
 ) -> None:
-    with network_of(tmp_path, 2) as network:
+    with create_network(tmp_path, 2) as network:
         one, two = network.machines
         two.gossipcache("join", code_in(one.gossipcache("cluster", "init").stdout))
-        one.gossipcache("import", "-i", "report", random_file(one.folder / "file", 30_000_000))
-        network.limit(one, 1_000_000)
+        one.gossipcache("import", "-i", "report", random_file(one.directory / "file", 30_000_000))
+        network.limit_bandwidth(one, 1_000_000)
         export = ("export", "-i", "report", "-O", "copy")
         two.run("timeout", "-s", "INT", "4", *GOSSIPCACHE, *export, exit_code=124)
         two.gossipcache("node", "stop")
-        (two.folder / ".local/share/gossipcache/cluster.json").unlink()
-        two.gossipcache("cluster", "init", "--recovery-file", two.folder / "key")
-        two.gossipcache("import", "-i", "report", random_file(two.folder / "file", 9))
+        (two.directory / ".local/share/gossipcache/cluster.json").unlink()
+        two.gossipcache("cluster", "init", "--recovery-file", two.directory / "key")
+        two.gossipcache("import", "-i", "report", random_file(two.directory / "file", 9))
 
 
 def test_init_says_so_if_it_takes_another_port(tmp_path: Path) -> None:
-    with network_of(tmp_path, 1) as network:
+    with create_network(tmp_path, 1) as network:
         (machine,) = network.machines
         listen = "import socket; one = socket.create_server(('', 7101))"
         script = f"{listen}; print('taken', flush=True); input()"
@@ -144,17 +146,21 @@ def test_init_takes_another_port_if_a_program_has_the_usual_one(
 def test_the_content_of_a_machine_that_joins_gets_a_new_name_if_its_name_is_taken(
     tmp_path: Path,
 ) -> None:
-    with network_of(tmp_path, 2) as network:
+    with create_network(tmp_path, 2) as network:
         one, two = network.machines
         for machine in (two, one):  # The content of the cluster is the later one.
-            machine.gossipcache("import", "-i", "report", random_file(machine.folder / "mine", 9))
+            machine.gossipcache(
+                "import", "-i", "report", random_file(machine.directory / "mine", 9)
+            )
         joined = two.gossipcache("join", code_in(one.gossipcache("cluster", "init").stdout))
         (renamed,) = re.findall(r"'report' is '(report-\w{8})' now", joined.stderr)
         for machine in (one, two):
             machine.gossipcache("export", "report", "theirs")
             machine.gossipcache("export", renamed, "own")
-            assert (machine.folder / "theirs").read_bytes() == (one.folder / "mine").read_bytes()
-            assert (machine.folder / "own").read_bytes() == (two.folder / "mine").read_bytes()
+            assert (machine.directory / "theirs").read_bytes() == (
+                one.directory / "mine"
+            ).read_bytes()
+            assert (machine.directory / "own").read_bytes() == (two.directory / "mine").read_bytes()
 
 
 def test_a_node_leaves_its_neighbours_on_loopback_for_a_cluster(tmp_path: Path) -> None:
@@ -307,7 +313,7 @@ def test_a_container_joins_by_the_code_in_a_file_and_needs_the_code_only_once(
 
 
 def test_a_refused_machine_hears_why(tmp_path: Path) -> None:
-    with network_of(tmp_path, 3) as network:
+    with create_network(tmp_path, 3) as network:
         one, two, three = network.machines
         one.gossipcache("cluster", "init")
         invite = run(one, "cluster", "invite", "--ttl", "none")
@@ -324,19 +330,19 @@ def test_a_refused_machine_hears_why(tmp_path: Path) -> None:
         assert run(three, "join", other)["members"] == 3
         # The invite is closed, but its node is a member still. Now it goes too.
         assert run(one, "members", "--expect", "3", "--timeout", "10s")
-        two.gossipcache("import", "-i", "gone", random_file(two.folder / "gone", 1000))
+        two.gossipcache("import", "-i", "gone", random_file(two.directory / "gone", 1000))
         run(one, "cluster", "revoke", invite["invite"], "--with-nodes")
         run(one, "members", "--expect", "2", "--timeout", "10s")
         assert "was revoked" in run(one, "export", "-i", "gone", "-O", "copy", exit_code=4)
-        content = random_file(one.folder / "secret", 1000)
+        content = random_file(one.directory / "secret", 1000)
         one.gossipcache("import", "-i", "secret", content)
-        two.gossipcache("export", "-i", "secret", "-O", two.folder / "x", exit_code=None)
-        assert not (two.folder / "x").exists()
+        two.gossipcache("export", "-i", "secret", "-O", two.directory / "x", exit_code=None)
+        assert not (two.directory / "x").exists()
 
 
 @pytest.mark.parametrize("role", ["peer", "scheduler"])
 def test_a_second_scheduler_can_invite_and_a_peer_cannot(tmp_path: Path, role: str) -> None:
-    with network_of(tmp_path, 3) as network:
+    with create_network(tmp_path, 3) as network:
         one, two, three = network.machines
         one.gossipcache("cluster", "init")
         two.gossipcache("join", run(one, "cluster", "invite", "--role", role)["code"])
@@ -352,14 +358,14 @@ def test_a_second_scheduler_can_invite_and_a_peer_cannot(tmp_path: Path, role: s
 
 def test_the_signing_key_is_replaced_while_an_export_goes_on(tmp_path: Path) -> None:
     """One scheduler was stolen: it goes out, and its copy of the key is worth nothing."""
-    with network_of(tmp_path, 4) as network:
+    with create_network(tmp_path, 4) as network:
         one, two, three, stolen = network.machines
         made = run(one, "cluster", "init")
-        recovery = one.folder / "safe"
+        recovery = one.directory / "safe"
         Path(made["recovery_file"]).rename(recovery)
         for machine in (two, three, stolen):
             run(machine, "join", made["code"])
-        content = random_file(one.folder / "content", 24 * 2**20)
+        content = random_file(one.directory / "content", 24 * 2**20)
         one.gossipcache("import", "-i", "big", content)
         one.gossipcache("limits", "--upload-rate", "4MiB/s")
         refused = run(one, "cluster", "revoke", "machine-4", exit_code=10)
@@ -371,7 +377,7 @@ def test_the_signing_key_is_replaced_while_an_export_goes_on(tmp_path: Path) -> 
         assert done == {"renewed": 3, "nodes": 3}
         assert received(two) < 20 * 2**20, "the export was still under way"
         assert export.wait(60) == 0
-        assert (two.folder / "copy").read_bytes() == content.read_bytes()
+        assert (two.directory / "copy").read_bytes() == content.read_bytes()
         for machine in (one, two, three):
             run(machine, "members", "--expect", "3", "--timeout", "10s")
 

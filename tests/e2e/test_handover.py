@@ -8,7 +8,7 @@ import signal
 import subprocess
 from pathlib import Path
 
-from bench.netns import GOSSIPCACHE, LIMIT_S, Machine, network_of
+from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE, Machine, create_network
 from tests.e2e.cluster import wait_until
 
 MIB = 2**20
@@ -23,109 +23,111 @@ def shown_line(process: subprocess.Popen[str]) -> list[str]:
 
 
 def files(machine: Machine) -> list[str]:
-    return sorted(str(path.relative_to(machine.folder)) for path in machine.folder.rglob("*"))
+    return sorted(str(path.relative_to(machine.directory)) for path in machine.directory.rglob("*"))
 
 
 def test_a_file_goes_to_another_machine_and_nothing_else_stays(tmp_path: Path) -> None:
-    with network_of(tmp_path, 2) as network:
+    with create_network(tmp_path, 2) as network:
         one, two = network.machines
-        (one.folder / "weights").write_bytes(bytes(range(256)) * 40_000)
+        (one.directory / "weights").write_bytes(bytes(range(256)) * 40_000)
         sender = one.start(*GOSSIPCACHE, "send", "weights")
         line = shown_line(sender)
         wrote = two.gossipcache(*line).stdout
-        assert wrote.startswith(f"wrote {two.folder}/weights: 9.8 MiB in ")
-        assert sender.wait(LIMIT_S) == 0
+        assert wrote.startswith(f"wrote {two.directory}/weights: 9.8 MiB in ")
+        assert sender.wait(COMMAND_TIMEOUT_S) == 0
         assert sender.stdout is not None
         assert sender.stdout.read() == f"{two.address} has all of weights: 9.8 MiB\n"
-        assert (two.folder / "weights").read_bytes() == (one.folder / "weights").read_bytes()
+        assert (two.directory / "weights").read_bytes() == (one.directory / "weights").read_bytes()
         assert files(one) == files(two) == ["weights"]
 
         used = two.gossipcache(*line, "-O", "again", exit_code=3)
         assert "nobody waits for this code any more" in used.stderr
 
-        network.block(two, one, answer="error")
+        network.block(two, one, response="error")
         stopped = one.start(*GOSSIPCACHE, "send", "weights")
         line = shown_line(stopped)
         assert "gossipcache get --listen" in two.gossipcache(*line, exit_code=4).stderr
         stopped.send_signal(signal.SIGINT)
-        assert stopped.wait(LIMIT_S) == 130
+        assert stopped.wait(COMMAND_TIMEOUT_S) == 130
 
 
 def test_a_killed_get_goes_on_also_in_the_other_direction(tmp_path: Path) -> None:
-    with network_of(tmp_path, 2) as network:
+    with create_network(tmp_path, 2) as network:
         one, two = network.machines
-        (one.folder / "weights").write_bytes(bytes(range(256)) * 4096 * 24)
-        network.limit(one, 40 * MIB)
+        (one.directory / "weights").write_bytes(bytes(range(256)) * 4096 * 24)
+        network.limit_bandwidth(one, 40 * MIB)
         sender = one.start(*GOSSIPCACHE, "send", "weights")
         killed = two.start(*GOSSIPCACHE, *shown_line(sender))
         wait_until(
             lambda: any(
-                path.stat().st_size >= 9 * MIB for path in two.folder.rglob("staged-content")
+                path.stat().st_size >= 9 * MIB for path in two.directory.rglob("staged-content")
             ),
             "a third has arrived",
         )
         killed.kill()
         killed.wait()
         sender.kill()
-        assert not (two.folder / "weights").exists()
+        assert not (two.directory / "weights").exists()
 
         receiver = two.start(*GOSSIPCACHE, "get", "--listen")
         assert one.gossipcache(*shown_line(receiver)[:-1], "weights").stdout.startswith(
             f"{two.address} has all of weights"
         )
-        assert receiver.wait(LIMIT_S) == 0
+        assert receiver.wait(COMMAND_TIMEOUT_S) == 0
         assert receiver.stdout is not None
         assert "MiB were here already" in receiver.stdout.read()
-        assert (two.folder / "weights").read_bytes() == (one.folder / "weights").read_bytes()
+        assert (two.directory / "weights").read_bytes() == (one.directory / "weights").read_bytes()
         assert files(two) == ["weights"]
 
 
 def test_a_pipe_goes_into_a_pipe_and_goes_on_after_a_broken_connection(tmp_path: Path) -> None:
-    with network_of(tmp_path, 2) as network:
+    with create_network(tmp_path, 2) as network:
         one, two = network.machines
         content = bytes(range(256)) * 4096 * 24
-        (one.folder / "weights").write_bytes(content)
-        network.limit(one, 40 * MIB)
+        (one.directory / "weights").write_bytes(content)
+        network.limit_bandwidth(one, 40 * MIB)
         command = shlex.join([*map(str, GOSSIPCACHE), "send", "-"])
         sender = one.start("sh", "-c", f"cat weights | {command}")
         line = shlex.join([*map(str, GOSSIPCACHE), *shown_line(sender), "-O", "-"])
-        (two.folder / "copy").touch()
+        (two.directory / "copy").touch()
         receiver = two.start("sh", "-c", f"{line} > copy")
-        wait_until(lambda: (two.folder / "copy").stat().st_size >= 9 * MIB, "a third has arrived")
+        wait_until(
+            lambda: (two.directory / "copy").stat().st_size >= 9 * MIB, "a third has arrived"
+        )
         two.run("ss", "--kill", "dst", one.address)
-        assert receiver.wait(LIMIT_S) == 0
+        assert receiver.wait(COMMAND_TIMEOUT_S) == 0
         assert receiver.stdout is not None
         assert "broke: reconnecting" in receiver.stdout.read()
-        assert sender.wait(LIMIT_S) == 0
-        assert (two.folder / "copy").read_bytes() == content
+        assert sender.wait(COMMAND_TIMEOUT_S) == 0
+        assert (two.directory / "copy").read_bytes() == content
         assert files(two) == ["copy"]
 
 
 def test_files_keep_their_times_if_the_receiver_wants_that(tmp_path: Path) -> None:
-    with network_of(tmp_path, 2) as network:
+    with create_network(tmp_path, 2) as network:
         one, two = network.machines
-        (one.folder / "src").mkdir()
-        (one.folder / "src" / "a").write_bytes(b"a")
-        os.utime(one.folder / "src" / "a", ns=(10**18, 10**18))
+        (one.directory / "src").mkdir()
+        (one.directory / "src" / "a").write_bytes(b"a")
+        os.utime(one.directory / "src" / "a", ns=(10**18, 10**18))
         for options, is_kept in ((["--times"], True), (["-O", "again"], False)):
             sender = one.start(*GOSSIPCACHE, "send", "src")
             two.gossipcache(*shown_line(sender), *options)
-            copy = two.folder / ("src" if is_kept else "again") / "a"
+            copy = two.directory / ("src" if is_kept else "again") / "a"
             assert (copy.stat().st_mtime_ns == 10**18) is is_kept
-            assert sender.wait(LIMIT_S) == 0
+            assert sender.wait(COMMAND_TIMEOUT_S) == 0
 
 
 def test_code_resumes_in_new_process_and_refuses_other_machine(tmp_path: Path) -> None:
-    with network_of(tmp_path, 3) as network:
+    with create_network(tmp_path, 3) as network:
         one, two, three = network.machines
         content = os.urandom(32 * MIB)
-        (one.folder / "weights").write_bytes(content)
+        (one.directory / "weights").write_bytes(content)
         sender = one.start(*GOSSIPCACHE, "send", "weights")
         line = shown_line(sender)
         two.run("sh", "-c", f"{shlex.join([*map(str, GOSSIPCACHE), *line])} -O - | head -c 1 >one")
         three.gossipcache(*line, exit_code=10)
         two.gossipcache(*line)
-        assert (two.folder / "weights").read_bytes() == content
-        assert sender.wait(LIMIT_S) == 0
+        assert (two.directory / "weights").read_bytes() == content
+        assert sender.wait(COMMAND_TIMEOUT_S) == 0
         assert sender.stdout is not None
         assert f"refused {three.address}" in sender.stdout.read()

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import gossipcache
-from bench.netns import GOSSIPCACHE, LIMIT_S, Machine, network_of
+from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE, Machine, create_network
 
 UNIT = Path(__file__).parents[2] / "deploy/systemd/gossipcache.service"
 NODE, ALICE, BOB, CAROL = range(64_001, 64_005)
@@ -39,7 +39,7 @@ class Shared:
     ) -> subprocess.CompletedProcess[str]:
         """Runs a command as `user`, in the home folder of this user, with umask 077."""
         return self.machine.run(
-            *prefix, *_as(user), *command, exit_code=exit_code, timeout_s=LIMIT_S
+            *prefix, *_as(user), *command, exit_code=exit_code, timeout_s=COMMAND_TIMEOUT_S
         )
 
     def gossipcache(
@@ -65,7 +65,7 @@ class Shared:
     def stop(self) -> None:
         assert self.node is not None
         self.node.send_signal(signal.SIGTERM)
-        assert self.node.wait(LIMIT_S) == 0
+        assert self.node.wait(COMMAND_TIMEOUT_S) == 0
         self.node = None
 
 
@@ -109,7 +109,7 @@ mount --move /run/kept "$2"
 
 @pytest.fixture
 def shared(tmp_path: Path) -> Iterator[Shared]:
-    with network_of(tmp_path, 1) as network:
+    with create_network(tmp_path, 1) as network:
         (machine,) = network.machines
         machine.run("sh", "-c", _SET_UP, "sh", *map(str, (NODE, ALICE, BOB, CAROL)))
         for needed in (
@@ -181,7 +181,7 @@ def test_a_command_waits_while_the_service_starts_again(shared: Shared) -> None:
     shared.stop()
     waiting = shared.machine.start(*_as(ALICE), *GOSSIPCACHE, "ls", "--no-start")
     shared.start()
-    assert waiting.wait(LIMIT_S) == 0
+    assert waiting.wait(COMMAND_TIMEOUT_S) == 0
 
 
 def test_status_says_which_node_answers_and_why(shared: Shared) -> None:
@@ -255,7 +255,7 @@ def test_only_the_administrator_stops_and_configures_the_node(shared: Shared) ->
     shared.gossipcache(NODE, "--home", "/var/lib/gossipcache", "limits", "--upload-rate", "1MB/s")
     assert "stopped" in shared.gossipcache(0, "node", "stop").stdout
     assert shared.node is not None
-    assert shared.node.wait(LIMIT_S) == 0
+    assert shared.node.wait(COMMAND_TIMEOUT_S) == 0
 
 
 def test_in_a_cluster_the_node_keeps_what_its_users_have_published(shared: Shared) -> None:
@@ -288,7 +288,7 @@ def test_the_service_manager_hears_when_the_node_is_ready(tmp_path: Path) -> Non
     address = tmp_path / "notify"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(address))
-        manager.settimeout(LIMIT_S)
+        manager.settimeout(COMMAND_TIMEOUT_S)
         command = [*GOSSIPCACHE, "--home", str(tmp_path / "home"), "node", "run"]
         environment = os.environ | {"NOTIFY_SOCKET": str(address)}
         with subprocess.Popen(
@@ -296,4 +296,4 @@ def test_the_service_manager_hears_when_the_node_is_ready(tmp_path: Path) -> Non
         ) as node:
             assert manager.recv(100) == b"READY=1"
             node.terminate()
-            assert node.wait(LIMIT_S) == 0
+            assert node.wait(COMMAND_TIMEOUT_S) == 0

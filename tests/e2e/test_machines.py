@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.netns import GOSSIPCACHE, Machine, network_of
+from bench.netns import GOSSIPCACHE, Machine, create_network
 from tests.e2e.cluster import random_file, wait_until
 
 SERVER = """
@@ -31,36 +31,36 @@ except OSError as error:
 
 
 def test_a_file_goes_from_one_machine_to_another_until_a_firewall_drops(tmp_path: Path) -> None:
-    with network_of(tmp_path, 2) as network:
+    with create_network(tmp_path, 2) as network:
         one, two = network.machines
         made = json.loads(one.gossipcache("--format", "json", "cluster", "init").stdout)
         seed = f"{one.address}:7101"
         assert made["listen"] == seed
         two.gossipcache("join", made["code"])
-        (one.folder / "weights").write_bytes(bytes(range(256)) * 1000)
+        (one.directory / "weights").write_bytes(bytes(range(256)) * 1000)
         for tag in ("v1", "v2"):
             one.gossipcache("import", "-i", "model", "-t", tag, "weights")
         two.gossipcache("export", "-i", "model", "-t", "v1", "-O", "copy")
-        assert (two.folder / "copy").read_bytes() == (one.folder / "weights").read_bytes()
+        assert (two.directory / "copy").read_bytes() == (one.directory / "weights").read_bytes()
 
         network.drop(one, two)
         export = two.start(*GOSSIPCACHE, "export", "-i", "model", "-t", "v2", "-O", "late")
         assert export.stdout is not None
         assert f"machine-1 {seed}" in export.stdout.readline(), "the user hears whom it waits for"
-        assert not (two.folder / "late").exists()
+        assert not (two.directory / "late").exists()
 
 
 def test_machines_without_ipv4_make_a_cluster(tmp_path: Path) -> None:
-    with network_of(tmp_path, 2) as network:
+    with create_network(tmp_path, 2) as network:
         network.use_ipv6()
         one, two = network.machines
         made = json.loads(one.gossipcache("--format", "json", "cluster", "init").stdout)
         assert made["listen"] == f"[{one.address}]:7101"
         two.gossipcache("join", made["code"])
-        file = random_file(one.folder / "file", 1000)
+        file = random_file(one.directory / "file", 1000)
         one.gossipcache("import", "-i", "file", file)
         two.gossipcache("export", "-i", "file", "-O", "copy")
-        assert (two.folder / "copy").read_bytes() == file.read_bytes()
+        assert (two.directory / "copy").read_bytes() == file.read_bytes()
 
 
 def test_the_network_between_machines_does_what_a_test_asks(tmp_path: Path) -> None:
@@ -68,7 +68,7 @@ def test_the_network_between_machines_does_what_a_test_asks(tmp_path: Path) -> N
         command = (sys.executable, "-c", CALL, two.address, str(port), str(timeout_s))
         return caller.run(*command).stdout.strip()
 
-    with network_of(tmp_path, 3) as network:
+    with create_network(tmp_path, 3) as network:
         one, two, three = network.machines
         assert two.run("hostname").stdout == "machine-2\n"
         listening = two.start(sys.executable, "-c", SERVER).stdout
@@ -82,7 +82,7 @@ def test_the_network_between_machines_does_what_a_test_asks(tmp_path: Path) -> N
         assert call(one, timeout_s=0.2) == "timed out"
         assert call(three) == "300000"
         network.heal()
-        network.block(None, two, port=7000, answer="error")
+        network.block(None, two, port=7000, response="error")
         assert "No route to host" in call(one)
         assert "refused" in call(one, port=7001)
         network.heal()
@@ -91,14 +91,14 @@ def test_the_network_between_machines_does_what_a_test_asks(tmp_path: Path) -> N
         assert "unreachable" in call(one)
         network.plug(two)
         network.readdress(two, "10.77.0.99")
-        network.limit(two, bytes_per_s=400_000)
+        network.limit_bandwidth(two, bytes_per_s=400_000)
         started = time.monotonic()
         assert call(one) == "300000"
         assert time.monotonic() - started > 0.1
 
 
 def test_a_peer_gives_its_files_though_its_firewall_lets_nobody_in(tmp_path: Path) -> None:
-    with network_of(tmp_path, 3) as network:
+    with create_network(tmp_path, 3) as network:
         one, two, hidden = network.machines
         one.gossipcache("cluster", "init")
         invite = one.gossipcache("--format", "json", "cluster", "invite", "--role", "peer")
@@ -107,24 +107,24 @@ def test_a_peer_gives_its_files_though_its_firewall_lets_nobody_in(tmp_path: Pat
         network.block(None, hidden, port=7101)
         hidden.gossipcache("join", code)
         for name, size in (("small", 1000), ("large", 20_000_000)):
-            file = random_file(hidden.folder / name, size)
+            file = random_file(hidden.directory / name, size)
             imported = hidden.gossipcache("import", "-i", name, file)
             assert "no other node can connect" not in imported.stderr
             two.gossipcache("node", "restart")  # now only schedulers have a connection to the peer
             two.gossipcache("export", "-i", name, "-O", name, timeout_s=15.0)
-            assert (two.folder / name).read_bytes() == file.read_bytes()
+            assert (two.directory / name).read_bytes() == file.read_bytes()
 
 
 @pytest.mark.parametrize("moving", [0, 1], ids=["the only scheduler", "a peer"])
 def test_a_machine_with_a_new_address_is_found_again(tmp_path: Path, moving: int) -> None:
-    with network_of(tmp_path, 3) as network:
+    with create_network(tmp_path, 3) as network:
         one, two, three = network.machines
         one.gossipcache("cluster", "init")
         invite = one.gossipcache("--format", "json", "cluster", "invite", "--role", "peer")
         for machine in (two, three):
             machine.gossipcache("join", json.loads(invite.stdout)["code"])
         mover = network.machines[moving]
-        file = random_file(mover.folder / "file", 3_000_000)
+        file = random_file(mover.directory / "file", 3_000_000)
         mover.gossipcache("import", "-i", "file", file)
 
         network.readdress(mover, "10.77.0.99")
@@ -132,5 +132,5 @@ def test_a_machine_with_a_new_address_is_found_again(tmp_path: Path, moving: int
         wait_until(lambda: "10.77.0.99" in three.gossipcache("members").stdout, "it is found")
         three.gossipcache("export", "-i", "file", "-O", "file")
         assert time.monotonic() - moved_at < 10
-        assert (three.folder / "file").read_bytes() == file.read_bytes()
+        assert (three.directory / "file").read_bytes() == file.read_bytes()
         assert "10.77.0.99" in mover.gossipcache("node", "status").stdout

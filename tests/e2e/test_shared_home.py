@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from bench.netns import GOSSIPCACHE, LIMIT_S, Machine, network_of
+from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE, Machine, create_network
 from gossipcache.errors import HomeInUse
 
 
@@ -14,12 +14,12 @@ def read_node_id(machine: Machine) -> str:
 
 
 def test_hosts_keep_separate_identities_when_joining_concurrently(tmp_path: Path) -> None:
-    with network_of(tmp_path, 3) as network:
+    with create_network(tmp_path, 3) as network:
         founder, one, two = network.machines
-        two.folder = one.folder
+        two.directory = one.directory
         code = json.loads(founder.gossipcache("--json", "cluster", "init").stdout)["code"]
         for joining in [host.start(*GOSSIPCACHE, "join", code) for host in (one, two)]:
-            assert joining.wait(LIMIT_S) == 0
+            assert joining.wait(COMMAND_TIMEOUT_S) == 0
         founder.gossipcache("members", "--expect", "3")
         ids = [read_node_id(host) for host in (one, two)]
         for host in (one, two):
@@ -30,7 +30,7 @@ def test_hosts_keep_separate_identities_when_joining_concurrently(tmp_path: Path
 
 
 def test_join_is_refused_when_other_host_runs_named_home(tmp_path: Path) -> None:
-    with network_of(tmp_path, 2) as network:
+    with create_network(tmp_path, 2) as network:
         one, two = network.machines
         options = ("--json", "--home", tmp_path / "shared")
         code = json.loads(one.gossipcache(*options, "cluster", "init").stdout)["code"]

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from bench.netns import GOSSIPCACHE, Machine, Network, network_of
+from bench.netns import GOSSIPCACHE, Machine, Network, create_network
 from gossipcache import Cache
 from gossipcache.errors import GossipcacheError
 from tests.e2e.cluster import Node, open_links
@@ -179,7 +179,7 @@ def open_testbed(
     with ExitStack() as stack:
         network = None
         if use_namespaces:
-            network = stack.enter_context(network_of(directory / "machines", size))
+            network = stack.enter_context(create_network(directory / "machines", size))
         hosts = []
         for index in range(size):
             node = Node(directory, f"n{index}", environment)
