@@ -117,7 +117,7 @@ class Console(Dialect):
             await exchange.authenticate(lambda: require_token(self.access.right_of_token(token)))
         path = ("v1", "tasks", fields.get("cid", ""), "content")
         await self._forward_to_api(
-            exchange, method="GET", path=path, pairs=(("tag", fields.get("tag", "")),)
+            exchange, method="GET", path=path, query_items=(("tag", fields.get("tag", "")),)
         )
 
     async def _forward_to_api(self, exchange: Exchange, **changes: Any) -> None:

@@ -262,7 +262,7 @@ def test_content_that_is_replaced_meanwhile_is_got_at_the_next_try(
             raise refusals.pop()
         return await provide(*request, **how)
 
-    monkeypatch.setattr(fake.node, "provide", provide_later)
+    monkeypatch.setattr(fake.node, "open_export", provide_later)
     cache.import_bytes(b"data", "x")
     assert cache.get("x").read_bytes() == b"data"
 
@@ -277,7 +277,7 @@ def test_read_retries_when_task_is_replaced_during_read(
             raise conflicts.pop()
         return reader(*request, **options)
 
-    monkeypatch.setattr(fake.node, "reader", fail_once)
+    monkeypatch.setattr(fake.node, "open_reader", fail_once)
     cache.import_bytes(b"data", "x")
     assert cache.read("x") == b"data"
     assert not conflicts

@@ -242,7 +242,7 @@ def test_lines_wait_until_a_full_disk_has_room(
 
     real_write, path = os.write, tmp_path / "log"
     writer = LineWriter(os.open(path, os.O_WRONLY | os.O_CREAT))
-    monkeypatch.setattr(log_module, "RETRY_S", 0.001)
+    monkeypatch.setattr(log_module, "WRITE_RETRY_INTERVAL_S", 0.001)
     monkeypatch.setattr(os, "write", write)
     writer.put("while it is full")
     writer.flush(timeout_s=60.0)
