@@ -34,7 +34,7 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.model.ids import Address, parse_address
-from gossipcache.net.tls import Tls
+from gossipcache.net.tls import TlsSecurity
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, Message, decode, encode
 from gossipcache.protocol.messages.direct import (
     ACCEPTED,
@@ -233,7 +233,7 @@ def call(code: HandoverCode, session: Session[R], say: Say, hint: str, *, home: 
     with this `hint`.
     """
 
-    async def run(security: Tls) -> R:
+    async def run(security: TlsSecurity) -> R:
         partner = await _dial(code, security, hint)
         while True:
             try:
@@ -298,13 +298,13 @@ def wait(
     """
 
     # Who calls starts faster without it.
-    from gossipcache.net.pool import PendingHandshakes, Stranger
+    from gossipcache.net.pool import HandshakeLimiter, PendingHandshake
 
     async def run() -> R:
         listener, addresses = _listener(listen)
         code = HandoverCode(os.urandom(SECRET_BYTES), addresses)
         security = _security(code.secret, os.urandom(SEED_BYTES))
-        strangers, sessions = PendingHandshakes(), trio.CapacityLimiter(at_once)
+        strangers, sessions = HandshakeLimiter(), trio.CapacityLimiter(at_once)
         results: list[R] = []
         first: Partner | None = None
         refused_hosts: set[str] = set()
@@ -332,12 +332,12 @@ def wait(
             partner: Partner | None = None
             with trio.CancelScope() as scope, suppress(*_NO_PARTNER):
                 stream = TcpStream(raw.socket)
-                stranger = Stranger(stream.remote.host, scope.cancel)
-                strangers.enter(stranger)
+                stranger = PendingHandshake(stream.remote.host, scope.cancel)
+                strangers.add(stranger)
                 try:
                     partner = await _proven(stream, security, admit)
                 finally:
-                    strangers.leave(stranger)
+                    strangers.discard(stranger)
             if partner is None:
                 return  # It does not have the code, or was refused.
             try:
@@ -372,7 +372,7 @@ def _run(work: Callable[[], Awaitable[R]]) -> R:
         raise only_error(group) from None
 
 
-def _security(secret: bytes, seed: bytes) -> Tls:
+def _security(secret: bytes, seed: bytes) -> TlsSecurity:
     """Set up TLS with a CA derived from `secret`, and our own key derived from `seed`."""
     root_seed, signing_seed = (
         hashlib.blake2b(secret, person=name, digest_size=SEED_BYTES).digest()
@@ -381,11 +381,11 @@ def _security(secret: bytes, seed: bytes) -> Tls:
     identity = Identity(seed)
     credentials = new_cluster(root_seed, signing_seed, identity)
     trust = Trust(Cluster(credentials.cluster_id, credentials.root_key))
-    return Tls(real_env(), identity, credentials, trust)
+    return TlsSecurity(real_env(), identity, credentials, trust)
 
 
 async def _proven(
-    raw: TcpStream, security: Tls, admit: Callable[[Partner], bool] | None = None
+    raw: TcpStream, security: TlsSecurity, admit: Callable[[Partner], bool] | None = None
 ) -> Partner:
     """Check that the other machine knows the code. Only the listening side passes `admit`."""
     try:
@@ -423,7 +423,7 @@ async def _proven(
         raise
 
 
-async def _dial(code: HandoverCode, security: Tls, hint: str) -> Partner:
+async def _dial(code: HandoverCode, security: TlsSecurity, hint: str) -> Partner:
     """Calls all addresses at once, and takes the first that answers."""
     env = real_env()
     found: list[Partner] = []

@@ -1,6 +1,6 @@
 """One websocket connection between two nodes that have proved who they are.
 
-Control messages travel over a `Connection` (`net.control`), pieces over a `Channel`.
+Control messages travel over a `Connection` (`net.control`), pieces over a `WebSocketPieceChannel`.
 """
 
 from __future__ import annotations
@@ -27,9 +27,15 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.model.ids import Address, NodeId
-from gossipcache.net.frames import MASK_BYTES, is_piece
-from gossipcache.net.interface import Arrived, Pay, Peer, Secured, Security
-from gossipcache.net.websocket import BulkStream
+from gossipcache.net.frames import MASK_BYTES, is_piece_message
+from gossipcache.net.interface import (
+    Peer,
+    PieceCallback,
+    SecureSession,
+    Throttle,
+    TransportSecurity,
+)
+from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, PROTOCOL_MAX, Message, decode, encode
 from gossipcache.protocol.messages.rpc import (
     MAX_GREETING_BYTES,
@@ -46,50 +52,55 @@ from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
 
 HANDSHAKE_TIMEOUT_S = 5.0
-GOODBYE_TIMEOUT_S = 0.5
-_MASKS_AT_ONCE = 64
+CLOSE_TIMEOUT_S = 0.5
+_MASK_BATCH_SIZE = 64
 """To draw them one by one costs a system call for each message, in which another thread may take
 the interpreter."""
 _LENGTH_BYTES = 2
-_GREETINGS: Any = Hello | HandshakeRefusal
-_ON_CHANNELS: Any = PieceMessage
-_NORMAL, _GOING_AWAY = 1000, 1001
-_BROKEN = (ConnectionClosed, HandshakeError, trio.BrokenResourceError, trio.ClosedResourceError)
+_GREETING_TYPES: Any = Hello | HandshakeRefusal
+_CHANNEL_MESSAGE_TYPES: Any = PieceMessage
+_CLOSE_NORMAL, _CLOSE_GOING_AWAY = 1000, 1001
+_CONNECTION_ERRORS = (
+    ConnectionClosed,
+    HandshakeError,
+    trio.BrokenResourceError,
+    trio.ClosedResourceError,
+)
 
 
 Side = Literal["dialler", "acceptor"]
-Admit = Callable[[ByteStream], Awaitable[None]]
+EnrollmentHandler = Callable[[ByteStream], Awaitable[None]]
 """Answers a newcomer that has no certificate yet."""
 
 
-class Wire(Security, Protocol):
+class ConnectionLayers(TransportSecurity, Protocol):
     """The connections between nodes below their messages."""
 
-    frames: type[BulkStream]
+    stream_class: type[WebSocketStream]
     """Carries messages and pieces over a secured stream."""
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class HandshakeParams:
     """What one node brings to every connection."""
 
     own_key: PublicKey
-    run: bytes
+    run_id: bytes
     """See `Hello`."""
-    security: Wire
+    security: ConnectionLayers
     trust: Trust
     entropy: Callable[[int], bytes]
     metrics: Metrics
-    admit: Admit | None = None
+    enrollment_handler: EnrollmentHandler | None = None
 
 
-class Connection:
+class NodeConnection:
     """An open connection to `peer`; what is sent and received are whole messages."""
 
     def __init__(
         self,
-        socket: WebSocketConnection,
-        stream: BulkStream,
+        websocket: WebSocketConnection,
+        stream: WebSocketStream,
         peer: Peer,
         purpose: ConnectionPurpose,
         admitted: Admitted,
@@ -101,42 +112,45 @@ class Connection:
         """The address of this machine that the connection uses."""
         self.admitted = admitted
         """What the node's certificate says. A later decision of the schedulers can revoke it."""
-        self.ended_in_order = False
+        self.closed_gracefully = False
         """Whether the remote node said goodbye. Requests without an answer then had no effect."""
-        self._socket = socket
+        self._websocket = websocket
         self._entropy = entropy
-        self._random = b""
+        self._unused_masks = b""
         """What was drawn for masks, and not used yet."""
         self._closed = False
-        self._pings = 0
+        self._ping_count = 0
 
     @property
-    def dialled(self) -> bool:
+    def is_client(self) -> bool:
         """Whether this side dialled. On an `upload` connection: whether it was dialled, since the
         websocket's sides are exchanged there."""
-        return bool(self._socket.is_client)
+        return bool(self._websocket.is_client)
 
     async def send(self, *messages: bytes) -> None:
         """Sends messages. A cancellation may break the connection. Raises `NodeUnreachable`."""
         try:
-            await self.stream.send_messages(messages, self._masks(len(messages)))
-        except _BROKEN as error:
-            raise self._unreachable() from error
+            await self.stream.send_messages(messages, self._generate_masks(len(messages)))
+        except _CONNECTION_ERRORS as error:
+            raise self._make_unreachable_error() from error
 
-    def post(self, message: bytes) -> bool:
+    def send_nowait(self, message: bytes) -> bool:
         """Sends a message without waiting; False if it goes by the next `flush` only."""
-        return self.stream.post((message,), self._masks(1))
+        return self.stream.send_nowait((message,), self._generate_masks(1))
 
     async def flush(self) -> None:
         """Returns when all that was posted has been sent. Raises `NodeUnreachable`."""
         await self.send()
 
-    def _masks(self, count: int) -> Sequence[bytes]:
-        if not self.dialled:
+    def _generate_masks(self, count: int) -> Sequence[bytes]:
+        if not self.is_client:
             return ()
-        if len(self._random) < count * MASK_BYTES:
-            self._random = self._entropy(max(count, _MASKS_AT_ONCE) * MASK_BYTES)
-        used, self._random = self._random[: count * MASK_BYTES], self._random[count * MASK_BYTES :]
+        if len(self._unused_masks) < count * MASK_BYTES:
+            self._unused_masks = self._entropy(max(count, _MASK_BATCH_SIZE) * MASK_BYTES)
+        used, self._unused_masks = (
+            self._unused_masks[: count * MASK_BYTES],
+            self._unused_masks[count * MASK_BYTES :],
+        )
         return [used[at : at + MASK_BYTES] for at in range(0, len(used), MASK_BYTES)]
 
     async def receive(self) -> bytes:
@@ -144,53 +158,53 @@ class Connection:
         try:
             message = await self.stream.receive_message()
         except trio.EndOfChannel as error:
-            raise self._end() from error
+            raise self._make_close_error() from error
         if not message:
             raise ProtocolError("an empty message")
         return message
 
     async def ping(self) -> None:
         """Returns when the remote has answered. Raises `NodeUnreachable`."""
-        self._pings += 1
+        self._ping_count += 1
         try:
-            await self._socket.ping(self._pings.to_bytes(4, "big"))
-        except _BROKEN as error:
-            raise self._unreachable() from error
+            await self._websocket.ping(self._ping_count.to_bytes(4, "big"))
+        except _CONNECTION_ERRORS as error:
+            raise self._make_unreachable_error() from error
 
     async def aclose(self) -> None:
         """Says goodbye, and takes and gives nothing after it."""
         self._closed = True
-        self.stream.forget_all()
-        with trio.move_on_after(GOODBYE_TIMEOUT_S):
+        self.stream.cancel_all_pieces()
+        with trio.move_on_after(CLOSE_TIMEOUT_S):
             try:
-                await self.stream.say_goodbye(_NORMAL)
-            except _BROKEN:
+                await self.stream.send_close(_CLOSE_NORMAL)
+            except _CONNECTION_ERRORS:
                 pass
 
-    def _end(self) -> Exception:
+    def _make_close_error(self) -> Exception:
         """Why no further message comes."""
         if self._closed:
             return trio.ClosedResourceError("the connection was closed here")
         if self.stream.failure is not None:
             return self.stream.failure
-        code = None if self._socket.closed is None else self._socket.closed.code
-        if code in (_NORMAL, _GOING_AWAY):
-            self.ended_in_order = True
+        code = None if self._websocket.closed is None else self._websocket.closed.code
+        if code in (_CLOSE_NORMAL, _CLOSE_GOING_AWAY):
+            self.closed_gracefully = True
             return trio.EndOfChannel()
-        return self._unreachable()
+        return self._make_unreachable_error()
 
-    def _unreachable(self) -> NodeUnreachable:
+    def _make_unreachable_error(self) -> NodeUnreachable:
         return NodeUnreachable(
             f"the connection to {self.peer.node_id.hex()} at {self.peer.remote} broke",
             "it is made anew when it is needed",
         )
 
 
-class Channel:
+class WebSocketPieceChannel:
     """Carries pieces, and the messages about them, over one connection. Implements
     `gossipcache.net.interface.PieceChannel`."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: NodeConnection) -> None:
         self.peer = connection.peer
         self._connection = connection
         self._stream = connection.stream
@@ -203,11 +217,11 @@ class Channel:
 
     async def send(self, message: Message) -> None:
         """Sends one message. Raises `NodeUnreachable`, or `ProtocolError` if it is too large."""
-        await self._connection.send(_encoded(message))
+        await self._connection.send(_encode_channel_message(message))
 
-    def post(self, message: Message) -> bool:
-        """Sends one message without waiting; see `PieceChannel.post`."""
-        return self._connection.post(_encoded(message))
+    def send_nowait(self, message: Message) -> bool:
+        """Sends one message without waiting; see `PieceChannel.send_nowait`."""
+        return self._connection.send_nowait(_encode_channel_message(message))
 
     async def flush(self) -> None:
         """Returns when all that was posted has been sent. Raises `NodeUnreachable`."""
@@ -217,19 +231,19 @@ class Channel:
         """The next message; see `PieceChannel.receive`."""
         while True:
             data = await self._connection.receive()
-            if not is_piece(data):
-                message: Message = decode(data, _ON_CHANNELS)
+            if not is_piece_message(data):
+                message: Message = decode(data, _CHANNEL_MESSAGE_TYPES)
                 return message
-            self._stream.accept_small(data)
+            self._stream.accept_small_piece(data)
 
-    def expect(self, request_id: int, buffer: memoryview, arrived: Arrived) -> None:
+    def expect_piece(self, request_id: int, buffer: memoryview, on_received: PieceCallback) -> None:
         """Registers where the bytes of the piece `request_id` are to be received."""
-        self._stream.expect(request_id, buffer, arrived)
+        self._stream.expect_piece(request_id, buffer, on_received)
 
-    def forget(self, request_id: int) -> None:
+    def cancel_piece(self, request_id: int) -> None:
         """Withdraws `expect`. Of a piece that is under way some bytes may be written to the buffer
         for a moment yet."""
-        self._stream.forget(request_id)
+        self._stream.cancel_piece(request_id)
 
     async def send_piece(
         self,
@@ -237,14 +251,14 @@ class Channel:
         file: DiskFile,
         offset: int,
         count: int,
-        pay: Pay | None = None,
+        throttle: Throttle | None = None,
     ) -> None:
         """Sends a piece; only the parent, who was dialled, may. Raises `NodeUnreachable`, and
         `OSError` if the file cannot be read."""
-        if self._connection.dialled:
+        if self._connection.is_client:
             raise ProtocolError("only the side that was dialled sends pieces")
         try:
-            await self._stream.send_piece(request_id, file, offset, count, pay)
+            await self._stream.send_piece(request_id, file, offset, count, throttle)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
             raise NodeUnreachable(
                 f"a piece was not sent to {self.peer.remote} ({error})"
@@ -257,93 +271,93 @@ class Channel:
         finally:
             self._closed.set()
 
-    async def wait_ended(self) -> None:
+    async def wait_closed(self) -> None:
         """Returns when either side has closed the channel."""
         async with trio.open_nursery() as nursery:
             for event in (self._closed, self._stream.ended):
-                nursery.start_soon(_cancel_after, event, nursery.cancel_scope)
+                nursery.start_soon(_cancel_when_set, event, nursery.cancel_scope)
 
 
-def _encoded(message: Message) -> bytes:
+def _encode_channel_message(message: Message) -> bytes:
     data = encode(message)
     if len(data) > MAX_MESSAGE_BYTES:
         raise ProtocolError(f"a message of {len(data)} bytes for a piece channel")
     return data
 
 
-async def _cancel_after(event: trio.Event, scope: trio.CancelScope) -> None:
+async def _cancel_when_set(event: trio.Event, scope: trio.CancelScope) -> None:
     await event.wait()
     scope.cancel()
 
 
-Body = Callable[[Connection], Awaitable[None]]
+ConnectionHandler = Callable[[NodeConnection], Awaitable[None]]
 
 
 async def run_connection(
     raw: ByteStream,
     side: Side,
-    terms: Terms,
-    body: Body,
+    params: HandshakeParams,
+    handler: ConnectionHandler,
     *,
     purpose: ConnectionPurpose = "control",
-    expected: NodeId | None = None,
+    expected_node: NodeId | None = None,
 ) -> None:
     """Opens the connection on `raw` within 5 s, runs `body` over it, closes it in order.
 
     Raises the `GossipcacheError` that ended the opening or the body. Whatever the remote does,
     nothing else comes out.
     """
-    opening = _Opening(raw, side, terms, purpose, expected)
+    handshake = _Handshake(raw, side, params, purpose, expected_node)
     failure: GossipcacheError | None = None
     try:
         async with trio.open_nursery() as nursery:
             try:
-                if (connection := await opening.run(nursery)) is not None:
-                    await body(connection)
+                if (connection := await handshake.run(nursery)) is not None:
+                    await handler(connection)
             except GossipcacheError as error:
                 failure = error
-            except (*_BROKEN, trio.EndOfChannel, OSError) as error:
-                failure = opening.broken(error)
+            except (*_CONNECTION_ERRORS, trio.EndOfChannel, OSError) as error:
+                failure = handshake.translate_error(error)
             nursery.cancel_scope.cancel()
     except* Exception as group:
         # The websocket library lets some violations out of its reader.
-        terms.metrics.count("link_websocket_errors")
+        params.metrics.count("link_websocket_errors")
         failure = failure or ProtocolError(f"a websocket error: {group.exceptions[0]!r}")
     finally:
-        await opening.close()
+        await handshake.close()
     if failure is not None:
         raise failure
 
 
-class _Opening:
+class _Handshake:
     """The way from a raw stream to a `Connection`, and back."""
 
     def __init__(
         self,
         raw: ByteStream,
         side: Side,
-        terms: Terms,
+        params: HandshakeParams,
         purpose: ConnectionPurpose,
-        expected: NodeId | None,
+        expected_node: NodeId | None,
     ) -> None:
-        self._raw, self._side, self._terms = raw, side, terms
-        self._purpose, self._expected = purpose, expected
-        self._stream: BulkStream | None = None
+        self._raw, self._side, self._params = raw, side, params
+        self._purpose, self._expected_node = purpose, expected_node
+        self._stream: WebSocketStream | None = None
         self._is_websocket = False
         self._is_client = side == "dialler"
         """Which side of the websocket this is. Only a server sends pieces."""
 
-    async def run(self, nursery: trio.Nursery) -> Connection | None:
+    async def run(self, nursery: trio.Nursery) -> NodeConnection | None:
         """The connection. None if a newcomer was answered, which has no other rights."""
         with trio.move_on_after(HANDSHAKE_TIMEOUT_S) as scope:
             return await self._open(nursery, scope)
         stream = self._stream
         if stream is not None and stream.ended.is_set():
-            raise self.broken(None)
-        self._terms.metrics.count("link_rejected", reason="timeout")
+            raise self.translate_error(None)
+        self._params.metrics.count("link_rejected", reason="timeout")
         raise NodeUnreachable(f"no handshake with {self._raw.remote} within 5 s")
 
-    def broken(self, error: BaseException | None) -> GossipcacheError:
+    def translate_error(self, error: BaseException | None) -> GossipcacheError:
         """The error of a connection that ended before its work did."""
         if self._stream is not None and self._stream.failure is not None:
             return self._stream.failure
@@ -351,41 +365,41 @@ class _Opening:
         return NodeUnreachable(f"{self._raw.remote} closed the connection{cause}")
 
     async def close(self) -> None:
-        deadline = trio.current_time() + GOODBYE_TIMEOUT_S
+        deadline = trio.current_time() + CLOSE_TIMEOUT_S
         try:
             if self._stream is not None and self._is_websocket:
                 with trio.CancelScope(shield=True, deadline=deadline):
-                    await self._stream.say_goodbye(_GOING_AWAY)
-        except (*_BROKEN, OSError):
+                    await self._stream.send_close(_CLOSE_GOING_AWAY)
+        except (*_CONNECTION_ERRORS, OSError):
             pass
         finally:
             await trio.aclose_forcefully(self._raw)
 
-    async def _open(self, nursery: trio.Nursery, scope: trio.CancelScope) -> Connection | None:
-        terms, is_dialler = self._terms, self._side == "dialler"
+    async def _open(self, nursery: trio.Nursery, scope: trio.CancelScope) -> NodeConnection | None:
+        params, is_dialler = self._params, self._side == "dialler"
         try:
             if is_dialler:
-                secured = await terms.security.connect(self._raw, self._purpose)
-                roles = await self._hear(secured)
+                secured = await params.security.connect(self._raw, self._purpose)
+                roles = await self._receive_hello(secured)
             else:
-                secured = await terms.security.accept(self._raw)
-                roles = await self._greet(secured)
+                secured = await params.security.accept(self._raw)
+                roles = await self._send_hello(secured)
         except GossipcacheError as error:
-            terms.metrics.count("link_handshake_failed", error=error.code)
+            params.metrics.count("link_handshake_failed", error=error.code)
             raise
         if secured.admitted is None:
-            if terms.admit is not None:
-                await terms.admit(secured.stream)
+            if params.enrollment_handler is not None:
+                await params.enrollment_handler(secured.stream)
             return None
         if secured.purpose == "upload":
             self._is_client = not is_dialler
-        stream = self._stream = terms.security.frames(
+        stream = self._stream = params.security.stream_class(
             secured.stream,
-            terms.metrics,
-            dialled=self._is_client,
-            pieces=self._is_client and secured.purpose in ("pieces", "upload"),
+            params.metrics,
+            is_client=self._is_client,
+            allow_pieces=self._is_client and secured.purpose in ("pieces", "upload"),
         )
-        socket = await stream.open(nursery, scope)
+        websocket = await stream.open(nursery, scope)
         self._is_websocket = True
         peer = Peer(
             node_id=secured.admitted.node_id,
@@ -394,60 +408,70 @@ class _Opening:
             protocol_version=PROTOCOL_MAX,
             remote=self._raw.remote,
         )
-        return Connection(
-            socket, stream, peer, secured.purpose, secured.admitted, terms.entropy, self._raw.local
+        return NodeConnection(
+            websocket,
+            stream,
+            peer,
+            secured.purpose,
+            secured.admitted,
+            params.entropy,
+            self._raw.local,
         )
 
-    async def _greet(self, secured: Secured) -> frozenset[str]:
+    async def _send_hello(self, secured: SecureSession) -> frozenset[str]:
         """Tells the dialler whether it is welcome, since TLS does not. Returns its roles: none for
         a newcomer, which is not greeted."""
         if secured.admitted is None:
             return frozenset()
         try:
-            roles = self._terms.trust.judge(secured.admitted)
+            roles = self._params.trust.judge(secured.admitted)
         except GossipcacheError as error:
             code = cast(RefusalCode, error.code)
-            await _send(secured.stream, HandshakeRefusal(code=code, message=error.message[:256]))
+            await _send_greeting(
+                secured.stream, HandshakeRefusal(code=code, message=error.message[:256])
+            )
             raise
-        await _send(secured.stream, Hello(run=self._terms.run))
-        if secured.public_key == self._terms.own_key:
+        await _send_greeting(secured.stream, Hello(run=self._params.run_id))
+        if secured.public_key == self._params.own_key:
             raise ProtocolError("a node with this node's own key connected")
         return roles
 
-    async def _hear(self, secured: Secured) -> frozenset[str]:
+    async def _receive_hello(self, secured: SecureSession) -> frozenset[str]:
         """Waits for the acceptor's greeting, and checks who it is. Returns its roles."""
         assert secured.admitted is not None
-        greeting = await _receive(secured.stream)
+        greeting = await _receive_greeting(secured.stream)
         if isinstance(greeting, HandshakeRefusal):
             hint = ASK_FOR_CODE if greeting.code == NotPermitted.code else None
             raise from_code(greeting.code, REFUSAL_PREFIX + greeting.message, hint)
-        if secured.public_key == self._terms.own_key:
-            if greeting.run == self._terms.run:
+        if secured.public_key == self._params.own_key:
+            if greeting.run == self._params.run_id:
                 raise SelfConnection("this is the node's own address")
             raise DuplicateNodeKey(REFUSAL_PREFIX + "another node runs with the same key")
-        if self._expected not in (None, secured.admitted.node_id):
+        if self._expected_node not in (None, secured.admitted.node_id):
             raise NodeUnreachable("another node answers at this address")
-        return self._terms.trust.judge(secured.admitted)
+        return self._params.trust.judge(secured.admitted)
 
 
-async def _send(stream: ByteStream, greeting: Hello | HandshakeRefusal) -> None:
+async def _send_greeting(stream: ByteStream, greeting: Hello | HandshakeRefusal) -> None:
     data = encode(greeting)
     await stream.send_all(len(data).to_bytes(_LENGTH_BYTES) + data)
 
 
-async def _receive(stream: ByteStream) -> Hello | HandshakeRefusal:
+async def _receive_greeting(stream: ByteStream) -> Hello | HandshakeRefusal:
     size = int.from_bytes(await _receive_exactly(stream, _LENGTH_BYTES))
     if size > MAX_GREETING_BYTES:
         raise ProtocolError("a greeting that is too long")
-    greeting: Hello | HandshakeRefusal = decode(await _receive_exactly(stream, size), _GREETINGS)
+    greeting: Hello | HandshakeRefusal = decode(
+        await _receive_exactly(stream, size), _GREETING_TYPES
+    )
     return greeting
 
 
 async def _receive_exactly(stream: ByteStream, size: int) -> bytes:
     data = b""
     while len(data) < size:
-        more = await stream.receive_some(size - len(data))
-        if not more:
+        chunk = await stream.receive_some(size - len(data))
+        if not chunk:
             raise trio.BrokenResourceError("it gave no reason")
-        data += more
+        data += chunk
     return data

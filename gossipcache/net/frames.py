@@ -17,14 +17,14 @@ from gossipcache.system.rate_limit import TokenBucket
 
 CONTINUATION, TEXT, BINARY, CLOSE, PING, PONG = 0x0, 0x1, 0x2, 0x8, 0x9, 0xA
 _FIN, _RESERVED, _MASKED = 0x80, 0x70, 0x80
-_OPENING_END = b"\r\n\r\n"
+_HTTP_HEAD_END = b"\r\n\r\n"
 MAX_HEADER_BYTES = 14
 MASK_BYTES = 4
 
-_PIECE_START = b"\x83\x65piece"
-_UNSIGNED, _BYTES = 0, 2
-_WIDTHS = {24: 1, 25: 2, 26: 4, 27: 8}
-MAX_PREFIX_BYTES = len(_PIECE_START) + 9 + 9
+_PIECE_MARKER = b"\x83\x65piece"
+_CBOR_UINT, _CBOR_BYTES = 0, 2
+_CBOR_ARGUMENT_WIDTHS = {24: 1, 25: 2, 26: 4, 27: 8}
+MAX_PREFIX_BYTES = len(_PIECE_MARKER) + 9 + 9
 
 
 class FrameError(Exception):
@@ -51,7 +51,7 @@ class FrameLimits(Struct, frozen=True):
     ping_burst: float = 100.0
 
 
-class Forward(Struct, frozen=True):
+class PassthroughData(Struct, frozen=True):
     """Bytes for the websocket library, as they came."""
 
     data: bytes
@@ -63,14 +63,14 @@ class MessageReceived(Struct, frozen=True):
     data: bytes
 
 
-class PieceBegins(Struct, frozen=True):
-    """`size` bytes of the piece `request_id` follow; take them by `take_body`/`body_received`."""
+class PieceStarted(Struct, frozen=True):
+    """`size` bytes of the piece `request_id` follow; take them by `read_buffered_body`/`advance_body`."""
 
     request_id: int
     size: int
 
 
-class _Header(NamedTuple):
+class _FrameHeader(NamedTuple):
     final: bool
     opcode: int
     masked: bool
@@ -81,75 +81,79 @@ class _Header(NamedTuple):
 class FrameScanner:
     """Scans one direction of one connection, from its HTTP head on."""
 
-    def __init__(self, *, pieces: bool, masked: bool, limits: FrameLimits) -> None:
+    def __init__(self, *, allow_pieces: bool, expect_masked: bool, limits: FrameLimits) -> None:
         """`pieces`: whether unmasked frames above the message limit are pieces, or an error.
         `masked`: whether the remote must mask its frames, as whoever dials does, or must not."""
-        self.body_left = 0
+        self.body_remaining_bytes = 0
         """Bytes of the present piece still to come."""
-        self._pieces, self._masked, self._limits = pieces, masked, limits
+        self._allow_pieces, self._expect_masked, self._limits = allow_pieces, expect_masked, limits
         self._buffer = bytearray()
-        self._opening, self._said_goodbye = True, False
-        self._frame: _Header | None = None
+        self._in_handshake, self._close_received = True, False
+        self._pending_header: _FrameHeader | None = None
         """Admitted, but its payload is not whole yet."""
-        self._parts: list[bytes] = []
-        self._fragments = 0
+        self._fragment_payloads: list[bytes] = []
+        self._fragment_count = 0
         self._message_bytes = 0
-        self._begun_at: float | None = None
-        self._pings = TokenBucket(limits.ping_rate, limits.ping_burst)
-        self._frames = TokenBucket(limits.frame_rate, limits.frame_rate)
-        self._bytes = TokenBucket(limits.byte_rate, limits.byte_rate)
-        self._frames_since = 0
+        self._message_started_at: float | None = None
+        self._ping_bucket = TokenBucket(limits.ping_rate, limits.ping_burst)
+        self._frame_bucket = TokenBucket(limits.frame_rate, limits.frame_rate)
+        self._byte_bucket = TokenBucket(limits.byte_rate, limits.byte_rate)
+        self._uncharged_frames = 0
 
     def feed(self, data: bytes | bytearray | memoryview) -> None:
         """More bytes from the remote; nothing counts after its goodbye."""
-        if not self._said_goodbye:
+        if not self._close_received:
             self._buffer += data
 
-    def next_event(self, now: float) -> Forward | MessageReceived | PieceBegins | None:
+    def next_event(self, now: float) -> PassthroughData | MessageReceived | PieceStarted | None:
         """What comes next, or None until more bytes are fed. Raises `FrameError`."""
-        if self._opening:
-            return self._scan_opening(now)
-        while (header := self._frame or self._parse_header()) is not None:
+        if self._in_handshake:
+            return self._scan_http_head(now)
+        while (header := self._pending_header or self._parse_header()) is not None:
             if header.payload_size > self._limits.message_bytes:
-                return self._begin_piece(header, now)
-            if self._frame is None:
-                self._admit(header, now)
-                self._frame = header
+                return self._start_piece(header, now)
+            if self._pending_header is None:
+                self._validate_frame(header, now)
+                self._pending_header = header
             frame_size = header.size + header.payload_size
             if len(self._buffer) < frame_size:
                 break
-            frame = self._take(frame_size)
-            self._frame = None
+            frame = self._consume(frame_size)
+            self._pending_header = None
             if header.opcode in (CLOSE, PING, PONG):
                 if header.opcode == CLOSE:
-                    self._said_goodbye = True
+                    self._close_received = True
                     self._buffer.clear()
-                self._mark_progress(now)
-                return Forward(frame)
-            if (message := self._assembled(header, frame)) is not None:
-                self._mark_progress(now)
+                self._update_message_timer(now)
+                return PassthroughData(frame)
+            if (message := self._reassemble(header, frame)) is not None:
+                self._update_message_timer(now)
                 return MessageReceived(message)
-        self._mark_progress(now)
+        self._update_message_timer(now)
         return None
 
-    def take_body(self) -> bytes:
+    def read_buffered_body(self) -> bytes:
         """The bytes of the present piece that have been fed already."""
-        taken = self._take(self.body_left)
-        self.body_left -= len(taken)
-        return taken
+        data = self._consume(self.body_remaining_bytes)
+        self.body_remaining_bytes -= len(data)
+        return data
 
-    def body_received(self, count: int) -> None:
+    def advance_body(self, count: int) -> None:
         """`count` bytes of the present piece went past the scanner."""
-        self.body_left -= count
+        self.body_remaining_bytes -= count
 
-    def pause_s(self, byte_count: int, now: float) -> float:
+    def charge_rate_limits(self, byte_count: int, now: float) -> float:
         """Accounts `byte_count` ordinary bytes; how long to wait before reading on, seconds."""
-        frames, self._frames_since = self._frames_since, 0
-        return max(self._frames.take(frames, now), self._bytes.take(byte_count, now))
+        frames, self._uncharged_frames = self._uncharged_frames, 0
+        return max(self._frame_bucket.take(frames, now), self._byte_bucket.take(byte_count, now))
 
     def next_timeout(self) -> float | None:
         """When a half message that has begun must have ended."""
-        return None if self._begun_at is None else self._begun_at + self._limits.assembly_s
+        return (
+            None
+            if self._message_started_at is None
+            else self._message_started_at + self._limits.assembly_s
+        )
 
     def handle_timeout(self, now: float) -> None:
         """Raises `FrameError` if `next_timeout` has passed."""
@@ -157,54 +161,58 @@ class FrameScanner:
         if deadline is not None and now >= deadline:
             raise FrameError("slow", "a message took too long to arrive")
 
-    def _scan_opening(self, now: float) -> Forward | None:
+    def _scan_http_head(self, now: float) -> PassthroughData | None:
         if self._buffer and not self._buffer.startswith((b"G", b"H")):
             raise FrameError("opening", "neither an HTTP request (GET) nor an answer (HTTP)")
-        end = self._buffer.find(_OPENING_END, 0, self._limits.opening_bytes)
-        self._opening = end < 0
-        if self._opening and len(self._buffer) >= self._limits.opening_bytes:
+        end = self._buffer.find(_HTTP_HEAD_END, 0, self._limits.opening_bytes)
+        self._in_handshake = end < 0
+        if self._in_handshake and len(self._buffer) >= self._limits.opening_bytes:
             raise FrameError("opening", "the HTTP head is too long")
-        head = None if self._opening else Forward(self._take(end + len(_OPENING_END)))
-        self._mark_progress(now)
+        head = (
+            None
+            if self._in_handshake
+            else PassthroughData(self._consume(end + len(_HTTP_HEAD_END)))
+        )
+        self._update_message_timer(now)
         return head
 
-    def _take(self, count: int) -> bytes:
-        taken = bytes(self._buffer[:count])
+    def _consume(self, count: int) -> bytes:
+        data = bytes(self._buffer[:count])
         del self._buffer[:count]
-        return taken
+        return data
 
-    def _assembled(self, header: _Header, frame: bytes) -> bytes | None:
+    def _reassemble(self, header: _FrameHeader, frame: bytes) -> bytes | None:
         """The message that ends with this data frame, None if it goes on."""
         payload = frame[header.size :]
         if header.masked:
-            payload = mask_over(payload, frame[header.size - MASK_BYTES : header.size])
-        if header.final and not self._parts:
+            payload = apply_mask(payload, frame[header.size - MASK_BYTES : header.size])
+        if header.final and not self._fragment_payloads:
             return payload
-        self._parts.append(payload)
+        self._fragment_payloads.append(payload)
         if not header.final:
             return None
-        message, self._parts = b"".join(self._parts), []
+        message, self._fragment_payloads = b"".join(self._fragment_payloads), []
         return message
 
-    def _parse_header(self) -> _Header | None:
+    def _parse_header(self) -> _FrameHeader | None:
         buffer = self._buffer
         if len(buffer) < 2:
             return None
         if buffer[0] & _RESERVED:
             raise FrameError("reserved_bits", "a frame with reserved bits set")
-        is_masked, short = bool(buffer[1] & _MASKED), buffer[1] & 0x7F
-        width = {126: 2, 127: 8}.get(short, 0)
+        is_masked, length_code = bool(buffer[1] & _MASKED), buffer[1] & 0x7F
+        width = {126: 2, 127: 8}.get(length_code, 0)
         size = 2 + width + (MASK_BYTES if is_masked else 0)
         if len(buffer) < size:
             return None
-        payload_size = int.from_bytes(buffer[2 : 2 + width], "big") if width else short
+        payload_size = int.from_bytes(buffer[2 : 2 + width], "big") if width else length_code
         if (width == 2 and payload_size < 126) or (width == 8 and payload_size < 2**16):
             raise FrameError("length", "a frame length that is not in its shortest form")
-        return _Header(bool(buffer[0] & _FIN), buffer[0] & 0x0F, is_masked, size, payload_size)
+        return _FrameHeader(bool(buffer[0] & _FIN), buffer[0] & 0x0F, is_masked, size, payload_size)
 
-    def _begin_piece(self, header: _Header, now: float) -> PieceBegins | None:
-        whole = header.final and header.opcode == BINARY and not self._fragments
-        if not self._pieces or header.masked or not whole:
+    def _start_piece(self, header: _FrameHeader, now: float) -> PieceStarted | None:
+        is_unfragmented = header.final and header.opcode == BINARY and not self._fragment_count
+        if not self._allow_pieces or header.masked or not is_unfragmented:
             raise FrameError("too_large", f"a frame of {header.payload_size} bytes")
         try:
             head = self._buffer[header.size : header.size + MAX_PREFIX_BYTES]
@@ -212,53 +220,53 @@ class FrameScanner:
         except ValueError as error:
             raise FrameError("piece", f"a large frame that is no piece: {error}") from error
         if prefix is None:
-            self._mark_progress(now)
+            self._update_message_timer(now)
             return None
         if prefix.prefix_size + prefix.size != header.payload_size:
             raise FrameError("piece", "a piece whose length is not its frame's")
         del self._buffer[: header.size + prefix.prefix_size]
-        self.body_left = prefix.size
-        self._begun_at = None
-        return PieceBegins(prefix.request_id, prefix.size)
+        self.body_remaining_bytes = prefix.size
+        self._message_started_at = None
+        return PieceStarted(prefix.request_id, prefix.size)
 
-    def _admit(self, header: _Header, now: float) -> None:
-        self._frames_since += 1
-        if header.masked != self._masked:
+    def _validate_frame(self, header: _FrameHeader, now: float) -> None:
+        self._uncharged_frames += 1
+        if header.masked != self._expect_masked:
             raise FrameError("mask", "a masked frame of a server, or an unmasked one of a client")
         if header.opcode in (CLOSE, PING, PONG):
             if header.payload_size > 125 or not header.final:
                 raise FrameError("control_frame", "a control frame that is long or in parts")
-            if header.opcode != CLOSE and self._pings.take(1, now):
+            if header.opcode != CLOSE and self._ping_bucket.take(1, now):
                 raise FrameError("ping_flood", "too many pings")
         elif header.opcode in (BINARY, CONTINUATION):
-            self._admit_data(header)
+            self._validate_data_frame(header)
         elif header.opcode == TEXT:
             raise FrameError("text", "a text message where only binary ones are allowed")
         else:
             raise FrameError("opcode", f"a frame of unknown kind {header.opcode}")
-        if not self._fragments:
-            self._begun_at = None
+        if not self._fragment_count:
+            self._message_started_at = None
 
-    def _admit_data(self, header: _Header) -> None:
-        if (header.opcode == CONTINUATION) != bool(self._fragments):
+    def _validate_data_frame(self, header: _FrameHeader) -> None:
+        if (header.opcode == CONTINUATION) != bool(self._fragment_count):
             raise FrameError("sequence", "message fragments out of order")
-        self._fragments += 1
+        self._fragment_count += 1
         self._message_bytes += header.payload_size
-        if self._fragments > self._limits.frames_per_message:
+        if self._fragment_count > self._limits.frames_per_message:
             raise FrameError("fragments", "a message in too many fragments")
         if self._message_bytes > self._limits.message_bytes:
             raise FrameError("too_large", "a message above the size limit")
         if header.final:
-            self._fragments = self._message_bytes = 0
+            self._fragment_count = self._message_bytes = 0
 
-    def _mark_progress(self, now: float) -> None:
-        if not (self._buffer or self._fragments):
-            self._begun_at = None
-        elif self._begun_at is None:
-            self._begun_at = now
+    def _update_message_timer(self, now: float) -> None:
+        if not (self._buffer or self._fragment_count):
+            self._message_started_at = None
+        elif self._message_started_at is None:
+            self._message_started_at = now
 
 
-def mask_over(data: bytes, mask: bytes) -> bytes:
+def apply_mask(data: bytes, mask: bytes) -> bytes:
     """`data` with `mask` over it, or without it again (RFC 6455 section 5.3)."""
     size = len(data)
     repeated = int.from_bytes((mask * (size // MASK_BYTES + 1))[:size])
@@ -280,14 +288,18 @@ class PiecePrefix(NamedTuple):
     """Length of what stands before it, bytes."""
 
 
-def piece_prefix(request_id: int, size: int) -> bytes:
+def encode_piece_prefix(request_id: int, size: int) -> bytes:
     """What stands before the `size` bytes of the piece `request_id`."""
-    return _PIECE_START + _encoded_head(_UNSIGNED, request_id) + _encoded_head(_BYTES, size)
+    return (
+        _PIECE_MARKER
+        + _encode_cbor_head(_CBOR_UINT, request_id)
+        + _encode_cbor_head(_CBOR_BYTES, size)
+    )
 
 
-def is_piece(message: bytes) -> bool:
+def is_piece_message(message: bytes) -> bool:
     """Whether a message claims to be a piece."""
-    return message.startswith(_PIECE_START)
+    return message.startswith(_PIECE_MARKER)
 
 
 def parse_piece_prefix(data: bytes | bytearray) -> PiecePrefix | None:
@@ -295,20 +307,20 @@ def parse_piece_prefix(data: bytes | bytearray) -> PiecePrefix | None:
 
     Raises `ValueError` if `data` does not begin with a canonical prefix.
     """
-    if data[: len(_PIECE_START)] != _PIECE_START[: len(data)]:
+    if data[: len(_PIECE_MARKER)] != _PIECE_MARKER[: len(data)]:
         raise ValueError("not a piece")
-    request = _decoded_head(data, len(_PIECE_START), _UNSIGNED)
+    request = _decode_cbor_head(data, len(_PIECE_MARKER), _CBOR_UINT)
     if request is None:
         return None
     request_id, position = request
-    body = _decoded_head(data, position, _BYTES)
+    body = _decode_cbor_head(data, position, _CBOR_BYTES)
     if body is None:
         return None
     size, position = body
     return PiecePrefix(request_id, size, position)
 
 
-def _encoded_head(major: int, value: int) -> bytes:
+def _encode_cbor_head(major: int, value: int) -> bytes:
     if value < 24:
         return bytes((major << 5 | value,))
     # The shortest of 1, 2, 4 and 8 bytes.
@@ -316,18 +328,18 @@ def _encoded_head(major: int, value: int) -> bytes:
     return bytes((major << 5 | 24 + exponent,)) + value.to_bytes(1 << exponent, "big")
 
 
-def _decoded_head(data: bytes | bytearray, start: int, major: int) -> tuple[int, int] | None:
+def _decode_cbor_head(data: bytes | bytearray, start: int, major: int) -> tuple[int, int] | None:
     if len(data) <= start:
         return None
     info = data[start] & 0x1F
-    if data[start] >> 5 != major or (info > 23 and info not in _WIDTHS):
+    if data[start] >> 5 != major or (info > 23 and info not in _CBOR_ARGUMENT_WIDTHS):
         raise ValueError("not a piece")
     if info < 24:
         return info, start + 1
-    end = start + 1 + _WIDTHS[info]
+    end = start + 1 + _CBOR_ARGUMENT_WIDTHS[info]
     if len(data) < end:
         return None
     value = int.from_bytes(data[start + 1 : end], "big")
-    if _encoded_head(major, value) != data[start:end]:
+    if _encode_cbor_head(major, value) != data[start:end]:
         raise ValueError("a number that is not in its shortest form")
     return value, end

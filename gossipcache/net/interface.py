@@ -1,6 +1,6 @@
 """What the services see of the connections between nodes.
 
-`gossipcache.net.pool.LinkPool` is the implementation; services are written, and tested with
+`gossipcache.net.pool.ConnectionManager` is the implementation; services are written, and tested with
 fakes, against these protocols.
 """
 
@@ -35,7 +35,7 @@ class Peer:
 
 
 @dataclass(frozen=True, slots=True)
-class Secured:
+class SecureSession:
     """A connection whose other side has proved its key. What travels on `stream` is encrypted."""
 
     stream: ByteStream
@@ -45,38 +45,38 @@ class Secured:
     admitted: Admitted | None
 
 
-class Security(Protocol):
-    """Encrypts between nodes, and proves who they are. `gossipcache.net.tls.Tls` is the
+class TransportSecurity(Protocol):
+    """Encrypts between nodes, and proves who they are. `gossipcache.net.tls.TlsSecurity` is the
     implementation; the simulator has cheap ones, whose runs can be repeated."""
 
-    async def connect(self, raw: ByteStream, purpose: ConnectionPurpose) -> Secured:
+    async def connect(self, raw: ByteStream, purpose: ConnectionPurpose) -> SecureSession:
         """Secures a connection that this node has dialled. Raises `trio.BrokenResourceError`, or a
         `GossipcacheError` that says why not."""
 
-    async def accept(self, raw: ByteStream) -> Secured:
+    async def accept(self, raw: ByteStream) -> SecureSession:
         """The same for an accepted connection."""
 
-    def renew(self, credentials: Credentials) -> None:
+    def update_credentials(self, credentials: Credentials) -> None:
         """Uses another certificate for new connections."""
 
-    def seal(self, data: bytes, receiver: PublicKey) -> bytes:
+    def encrypt_datagram(self, data: bytes, receiver: PublicKey) -> bytes:
         """A datagram that only the node with the key `receiver` can open."""
 
-    def open(self, datagram: bytes) -> tuple[PublicKey, bytes]:
+    def decrypt_datagram(self, datagram: bytes) -> tuple[PublicKey, bytes]:
         """The sender's key and the data. Raises `IntegrityError` for a datagram that was changed,
         repeated, or is not for this node."""
 
 
-Handler = Callable[[Peer, M], Awaitable[Message | None]]
+MessageHandler = Callable[[Peer, M], Awaitable[Message | None]]
 """Answers one request. A `GossipcacheError` it raises is sent to the caller by its code and
 raised there again; None answers a notification."""
 
 
-Pay = Callable[[int], Awaitable[None]]
+Throttle = Callable[[int], Awaitable[None]]
 """Returns when so many bytes may be sent."""
 
 
-Arrived = Callable[[], None]
+PieceCallback = Callable[[], None]
 """Told, on the event loop, that a piece stands whole in its buffer."""
 
 
@@ -93,7 +93,7 @@ class PieceChannel(Protocol):
     async def send(self, message: Message) -> None:
         """Sends one message (at most 66 KiB encoded)."""
 
-    def post(self, message: Message) -> bool:
+    def send_nowait(self, message: Message) -> bool:
         """Sends one message without waiting; False if it goes by the next `flush` only."""
 
     async def flush(self) -> None:
@@ -106,7 +106,7 @@ class PieceChannel(Protocol):
         the connection broke, `ProtocolError` when it sent garbage.
         """
 
-    def expect(self, request_id: int, buffer: memoryview, arrived: Arrived) -> None:
+    def expect_piece(self, request_id: int, buffer: memoryview, on_received: PieceCallback) -> None:
         """Registers where the bytes of the piece `request_id` are to be received, and who is told
         when they have; before `receive` returns a message that was sent after the piece.
 
@@ -114,7 +114,7 @@ class PieceChannel(Protocol):
         `ProtocolError` of the sender.
         """
 
-    def forget(self, request_id: int) -> None:
+    def cancel_piece(self, request_id: int) -> None:
         """Withdraws `expect`; the piece, should it still come, is discarded."""
 
     async def send_piece(
@@ -123,7 +123,7 @@ class PieceChannel(Protocol):
         file: DiskFile,
         offset: int,
         count: int,
-        pay: Pay | None = None,
+        throttle: Throttle | None = None,
     ) -> None:
         """Sends `count` bytes of `file` as the piece `request_id`, by sendfile where it can.
 
@@ -138,31 +138,33 @@ class PieceChannel(Protocol):
 ChannelHandler = Callable[[PieceChannel], Awaitable[None]]
 
 
-class Links(Protocol):
+class RpcTransport(Protocol):
     """Request, reply and notification between this node and any other.
 
     Connections are dialled on demand, kept, and used in both directions: a message to a node
     that has dialled us goes over its connection.
     """
 
-    def handle(self, kind: type[M], handler: Handler[M]) -> None:
+    def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
         """Names who answers messages of `kind`; once each, before the node serves."""
 
-    def handle_channels(self, handler: ChannelHandler) -> None:
+    def register_channel_handler(self, handler: ChannelHandler) -> None:
         """Names who serves inbound piece channels; it runs until the channel ends."""
 
-    async def request(self, node: NodeId, message: Message, reply: type[R], timeout_s: float) -> R:
+    async def request(
+        self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
+    ) -> R:
         """Sends `message` to `node` and returns its answer.
 
         Raises the error the remote answered with, `TimedOut`, or `NodeUnreachable`.
         """
 
     async def request_address(
-        self, address: Address, message: Message, reply: type[R], timeout_s: float
+        self, address: Address, message: Message, response_type: type[R], timeout_s: float
     ) -> tuple[Peer, R]:
         """The same to whoever listens at `address`: for seeds, whose id is not known yet."""
 
-    def reaches(self, node: NodeId) -> bool:
+    def is_reachable(self, node: NodeId) -> bool:
         """Whether `node` can certainly be reached: this node dialled an open connection to it, and
         `node` has just answered over one. False if a question is needed to know."""
 

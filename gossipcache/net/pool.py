@@ -24,21 +24,21 @@ from gossipcache.errors import (
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.connection import (
     HANDSHAKE_TIMEOUT_S,
-    Admit,
-    Channel,
-    Connection,
-    Terms,
-    Wire,
+    ConnectionLayers,
+    EnrollmentHandler,
+    HandshakeParams,
+    NodeConnection,
+    WebSocketPieceChannel,
     run_connection,
 )
 from gossipcache.net.interface import (
     ChannelHandler,
-    Handler,
-    Links,
+    MessageHandler,
     Peer,
     PieceChannel,
+    RpcTransport,
 )
-from gossipcache.net.rpc import ControlLink, Handlers
+from gossipcache.net.rpc import HandlerRegistry, RpcConnection
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.rpc import (
     RUN_ID_BYTES,
@@ -57,47 +57,47 @@ M = TypeVar("M", bound=Message)
 R = TypeVar("R", bound=Message)
 T = TypeVar("T")
 
-MAX_LINKS_PER_NODE = 8
+MAX_INBOUND_CONNECTIONS_PER_NODE = 8
 """Those that this node has dialled itself do not count."""
 MAX_CHANNELS_PER_NODE = 128
-MAX_STRANGERS = 128
-MAX_STRANGERS_PER_HOST = 64
-CONNECT_HEAD_START_S = 0.5
+MAX_PENDING_HANDSHAKES = 128
+MAX_PENDING_HANDSHAKES_PER_HOST = 64
+REVERSE_DIAL_DELAY_S = 0.5
 """If a host has not accepted a connection by then, its node is asked to dial this one."""
-ASK_TIMEOUT_S = 1.0
-HIDDEN_S = 60.0
+REVERSE_DIAL_REQUEST_TIMEOUT_S = 1.0
+FIREWALLED_TTL_S = 60.0
 """For this long after a node could not be dialled but has dialled itself, it is asked at once."""
-DIALS_PER_S, DIALS_BURST = 10.0, 100
+TRIGGERED_DIALS_PER_S, TRIGGERED_DIALS_BURST = 10.0, 100
 """How often one node may have others dial it."""
 
 _log = logging.getLogger(__name__)
 
 
-class _Dial:
+class _PendingDial:
     """A dial of a control connection that several requests wait for."""
 
     def __init__(self) -> None:
         self.done = trio.Event()
-        self.outcome: ControlLink | GossipcacheError = NodeUnreachable("the dial was stopped")
+        self.outcome: RpcConnection | GossipcacheError = NodeUnreachable("the dial was stopped")
 
 
-class Members(Protocol):
+class NodeResolver(Protocol):
     """What connections need to know of the other nodes."""
 
     def resolve(self, node_id: NodeId, /) -> Address | None:
         """The address of a node."""
 
-    def contacts(self, node_id: NodeId, /) -> Sequence[NodeId]:
+    def lease_schedulers(self, node_id: NodeId, /) -> Sequence[NodeId]:
         """The schedulers to which a node keeps connections. They can ask it to dial another one."""
 
     def report_refused(self, node_id: NodeId, /) -> None:
         """The host of a node refused or reset a dial, so the node may have died."""
 
 
-class LinkPool:
-    """Implements `gossipcache.net.interface.Links`; works while `serve` runs."""
+class ConnectionManager:
+    """Implements `gossipcache.net.interface.RpcTransport`; works while `serve` runs."""
 
-    members: Members
+    members: NodeResolver
     """Set this before `serve`."""
 
     def __init__(
@@ -105,49 +105,51 @@ class LinkPool:
         env: Env,
         identity: Identity,
         trust: Trust,
-        security: Wire,
+        security: ConnectionLayers,
         metrics: Metrics,
-        budget: SourceBudgets | None = None,
-        admit: Admit | None = None,
+        signature_limiter: SourceBudgets | None = None,
+        enrollment_handler: EnrollmentHandler | None = None,
     ) -> None:
         """`trust` judges who connects. `budget` bounds the signatures checked for one node. `admit`
         answers newcomers."""
-        self._budget = budget or SourceBudgets()
+        self._signature_limiter = signature_limiter or SourceBudgets()
         self._env, self._metrics = env, metrics
         self._trust = trust
-        self._terms = Terms(
+        self._handshake_params = HandshakeParams(
             own_key=identity.public_key,
-            run=env.entropy(RUN_ID_BYTES),
+            run_id=env.entropy(RUN_ID_BYTES),
             security=security,
             trust=trust,
             entropy=env.entropy,
             metrics=metrics,
-            admit=admit,
+            enrollment_handler=enrollment_handler,
         )
-        self._handlers = Handlers()
+        self._handlers = HandlerRegistry()
         self._channel_handler: ChannelHandler | None = None
         self._nursery: trio.Nursery | None = None
-        self._links: dict[NodeId, list[ControlLink]] = {}
-        self._seeds: dict[Address, ControlLink] = {}
-        self._dials: dict[tuple[NodeId | None, Address], _Dial] = {}
-        self._channels: dict[NodeId, int] = {}
-        self._pending = PendingHandshakes()
-        self._open: dict[trio.CancelScope, Connection] = {}
-        self._dialling: dict[NodeId, trio.Event] = {}
+        self._rpc_by_node: dict[NodeId, list[RpcConnection]] = {}
+        self._rpc_by_address: dict[Address, RpcConnection] = {}
+        self._pending_dials: dict[tuple[NodeId | None, Address], _PendingDial] = {}
+        self._channel_counts: dict[NodeId, int] = {}
+        self._pending_handshakes = HandshakeLimiter()
+        self._connections: dict[trio.CancelScope, NodeConnection] = {}
+        self._reverse_dial_events: dict[NodeId, trio.Event] = {}
         """The nodes that were asked to dial this one."""
-        self._uploads: dict[NodeId, list[trio.MemorySendChannel[Channel]]] = {}
+        self._reverse_channel_waiters: dict[
+            NodeId, list[trio.MemorySendChannel[WebSocketPieceChannel]]
+        ] = {}
         """Who waits for a piece channel that a node opens to this one."""
-        self._hidden_until: dict[NodeId, float] = {}
-        self._dials_caused = SourceBudgets(DIALS_BURST, DIALS_PER_S)
-        self.handle(ReverseDialRequest, self._pass_dial)
-        self.handle(ReverseDialNotification, self._dial_as_asked)
-        self.handle(ReverseUploadNotification, self._upload_as_asked)
+        self._firewalled_until: dict[NodeId, float] = {}
+        self._dial_limiter = SourceBudgets(TRIGGERED_DIALS_BURST, TRIGGERED_DIALS_PER_S)
+        self.register_handler(ReverseDialRequest, self._relay_dial_request)
+        self.register_handler(ReverseDialNotification, self._on_dial_node)
+        self.register_handler(ReverseUploadNotification, self._on_reverse_channel_request)
 
-    def handle(self, kind: type[M], handler: Handler[M]) -> None:
+    def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
         """Names who answers messages of `kind`."""
-        self._handlers.add(kind, handler)
+        self._handlers.add(message_type, handler)
 
-    def handle_channels(self, handler: ChannelHandler) -> None:
+    def register_channel_handler(self, handler: ChannelHandler) -> None:
         """Names who serves inbound piece channels."""
         self._channel_handler = handler
 
@@ -166,168 +168,187 @@ class LinkPool:
                 if port is None:
                     await trio.sleep_forever()
                 else:
-                    await self._accept(port, nursery)
+                    await self._accept_loop(port, nursery)
         finally:
             self._nursery = None
 
-    async def request(self, node: NodeId, message: Message, reply: type[R], timeout_s: float) -> R:
-        """Sends `message` to `node` and returns its answer; see `Links.request`."""
+    async def request(
+        self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
+    ) -> R:
+        """Sends `message` to `node` and returns its answer; see `RpcTransport.request`."""
         with trio.move_on_after(timeout_s):
-            return (await self._ask(partial(self._link_to, node), message, reply))[1]
+            return (
+                await self._request_with_retry(
+                    partial(self._connect_to_node, node), message, response_type
+                )
+            )[1]
         raise TimedOut(f"{node.hex()} did not answer within {timeout_s:g} s")
 
     async def request_address(
-        self, address: Address, message: Message, reply: type[R], timeout_s: float
+        self, address: Address, message: Message, response_type: type[R], timeout_s: float
     ) -> tuple[Peer, R]:
         """The same to whoever listens at `address`."""
         with trio.move_on_after(timeout_s):
-            return await self._ask(partial(self._link_at, address), message, reply)
+            return await self._request_with_retry(
+                partial(self._connect_to_address, address), message, response_type
+            )
         raise TimedOut(f"{address} did not answer within {timeout_s:g} s")
 
-    async def _ask(
-        self, find: Callable[[], Awaitable[ControlLink]], message: Message, reply: type[R]
+    async def _request_with_retry(
+        self,
+        get_connection: Callable[[], Awaitable[RpcConnection]],
+        message: Message,
+        response_type: type[R],
     ) -> tuple[Peer, R]:
-        link = await find()
+        rpc = await get_connection()
         try:
-            return link.peer, await link.request(message, reply)
+            return rpc.peer, await rpc.request(message, response_type)
         except NodeUnreachable:
             # It closed an idle connection just when the request went out: not yet heard.
-            if not link.ended_in_order:
+            if not rpc.closed_gracefully:
                 raise
-        link = await find()
-        return link.peer, await link.request(message, reply)
+        rpc = await get_connection()
+        return rpc.peer, await rpc.request(message, response_type)
 
-    def reaches(self, node: NodeId) -> bool:
-        """See `Links.reaches`."""
-        links = [link for link in self._links.get(node, ()) if link.is_open]
-        return any(link.dialled for link in links) and any(link.answers for link in links)
+    def is_reachable(self, node: NodeId) -> bool:
+        """See `RpcTransport.is_reachable`."""
+        connections = [rpc for rpc in self._rpc_by_node.get(node, ()) if rpc.is_open]
+        return any(rpc.is_outbound for rpc in connections) and any(
+            rpc.is_responsive for rpc in connections
+        )
 
     async def notify(self, node: NodeId, message: Message) -> None:
         """Sends `message` without waiting for an answer."""
-        await (await self._link_to(node)).notify(message)
+        await (await self._connect_to_node(node)).notify(message)
 
     async def open_channel(self, node: NodeId) -> PieceChannel:
         """Opens a new piece channel to `node`."""
-        address = self._address_of(node)
-        if self._hidden_until.get(node, 0.0) > trio.current_time():
-            return await self._be_given_channel(node)
-        dial = partial(self._running().start, self._run_channel, node, address)
-        return await self._reach(node, dial, partial(self._be_given_channel, node))
+        address = self._resolve_address(node)
+        if self._firewalled_until.get(node, 0.0) > trio.current_time():
+            return await self._open_reverse_channel(node)
+        dial = partial(self._require_nursery().start, self._run_outbound_channel, node, address)
+        return await self._dial_with_fallback(node, dial, partial(self._open_reverse_channel, node))
 
     # --- trust
 
-    def reconsider(self) -> None:
+    def close_unauthorized(self) -> None:
         """Close the connections of nodes that were revoked or have lost a role."""
-        for scope, connection in list(self._open.items()):
+        for scope, connection in list(self._connections.items()):
             try:
                 self._check_roles(connection)
             except NotPermitted:
                 self._metrics.count("link_revoked")
                 scope.cancel()
 
-    def _check_roles(self, connection: Connection) -> None:
+    def _check_roles(self, connection: NodeConnection) -> None:
         # The roles may come from a certificate that a stolen, since retired, signing key issued.
         if not connection.peer.roles <= self._trust.judge(connection.admitted):
             raise NotPermitted("cannot keep connection: the node's roles have changed")
 
-    def leave_host(self, host: str) -> None:
+    def on_local_address_lost(self, host: str) -> None:
         """This machine has lost the address `host`. Closes the connections that use it, since
         nothing else would end them for a while."""
-        self._close_lost(lambda connection: connection.local.host == host)
+        self._close_stale(lambda connection: connection.local.host == host)
 
-    def follow(self, node: NodeId, host: str) -> None:
+    def on_peer_address_changed(self, node: NodeId, host: str) -> None:
         """`node` has the address `host` now. Closes its connections from before."""
-        self._close_lost(
+        self._close_stale(
             lambda connection: (
                 connection.peer.node_id == node and connection.peer.remote.host != host
             )
         )
 
-    def _close_lost(self, is_lost: Callable[[Connection], bool]) -> None:
-        for scope, connection in list(self._open.items()):
-            if is_lost(connection):
+    def _close_stale(self, is_stale: Callable[[NodeConnection], bool]) -> None:
+        for scope, connection in list(self._connections.items()):
+            if is_stale(connection):
                 self._metrics.count("link_address_lost")
                 scope.cancel()
 
     @contextmanager
-    def _revocable(self, connection: Connection) -> Iterator[None]:
+    def _track_connection(self, connection: NodeConnection) -> Iterator[None]:
         self._check_roles(connection)  # the node may be revoked since the greeting
-        if len(self._open) >= self._env.max_connections:
-            self._displace()
+        if len(self._connections) >= self._env.max_connections:
+            self._evict_connection()
         with trio.CancelScope() as scope:
-            self._open[scope] = connection
+            self._connections[scope] = connection
             try:
                 yield
             finally:
-                del self._open[scope]
+                del self._connections[scope]
 
-    def _displace(self) -> None:
+    def _evict_connection(self) -> None:
         """Closes the oldest connection of the node that has the most."""
         owners = {
             scope: connection.peer.node_id
-            for scope, connection in self._open.items()
+            for scope, connection in self._connections.items()
             if not scope.cancel_called
         }
-        for greedy, _ in Counter(owners.values()).most_common(1):
+        for busiest, _ in Counter(owners.values()).most_common(1):
             self._metrics.count("link_displaced")
-            next(scope for scope, node in owners.items() if node == greedy).cancel()
+            next(scope for scope, node in owners.items() if node == busiest).cancel()
 
     # --- dialling
 
-    def _running(self) -> trio.Nursery:
+    def _require_nursery(self) -> trio.Nursery:
         if self._nursery is None:
             raise NodeUnreachable("this node's links do not run")
         return self._nursery
 
-    def _address_of(self, node: NodeId) -> Address:
+    def _resolve_address(self, node: NodeId) -> Address:
         address = self.members.resolve(node)
         if address is None:
             raise NodeUnreachable(f"no address of node {node.hex()} is known")
         return address
 
-    async def _link_to(self, node: NodeId) -> ControlLink:
-        return self._open_link(node) or await self._dial_once(self._address_of(node), node)
+    async def _connect_to_node(self, node: NodeId) -> RpcConnection:
+        return self._find_open_connection(node) or await self._dial_shared(
+            self._resolve_address(node), node
+        )
 
-    def _open_link(self, node: NodeId) -> ControlLink | None:
-        links = reversed(self._links.get(node, []))
-        return next((link for link in links if link.is_open), None)
+    def _find_open_connection(self, node: NodeId) -> RpcConnection | None:
+        connections = reversed(self._rpc_by_node.get(node, []))
+        return next((rpc for rpc in connections if rpc.is_open), None)
 
-    async def _link_at(self, address: Address) -> ControlLink:
-        link = self._seeds.get(address)
-        if link is None or not link.is_open:
-            link = await self._dial_once(address, None)
-        return link
+    async def _connect_to_address(self, address: Address) -> RpcConnection:
+        rpc = self._rpc_by_address.get(address)
+        if rpc is None or not rpc.is_open:
+            rpc = await self._dial_shared(address, None)
+        return rpc
 
-    async def _dial_once(self, address: Address, expected: NodeId | None) -> ControlLink:
+    async def _dial_shared(self, address: Address, expected_node: NodeId | None) -> RpcConnection:
         """Dials, or waits for the dial under way; a caller's cancellation does not stop it."""
-        nursery = self._running()
-        dial = self._dials.get((expected, address))
+        nursery = self._require_nursery()
+        dial = self._pending_dials.get((expected_node, address))
         if dial is None:
-            dial = self._dials[expected, address] = _Dial()
-            nursery.start_soon(self._dial, dial, address, expected)
+            dial = self._pending_dials[expected_node, address] = _PendingDial()
+            nursery.start_soon(self._run_dial, dial, address, expected_node)
         await dial.done.wait()
         if isinstance(dial.outcome, GossipcacheError):
             raise dial.outcome
         return dial.outcome
 
-    async def _dial(self, dial: _Dial, address: Address, expected: NodeId | None) -> None:
-        start = partial(self._running().start, self._run_control, address, expected)
+    async def _run_dial(
+        self, dial: _PendingDial, address: Address, expected_node: NodeId | None
+    ) -> None:
+        start = partial(
+            self._require_nursery().start, self._run_outbound_rpc, address, expected_node
+        )
         try:
-            if expected is None:
+            if expected_node is None:
                 dial.outcome = await start(trio.Event())
             else:
-                ask = partial(self._be_dialled, expected)
-                dial.outcome = await self._reach(expected, start, ask)
+                reverse_dial = partial(self._reverse_dial, expected_node)
+                dial.outcome = await self._dial_with_fallback(expected_node, start, reverse_dial)
         except GossipcacheError as error:
             dial.outcome = error
         except Exception as error:
             log_failure(self._metrics, f"the connection to {address}", error)
         finally:
-            del self._dials[expected, address]
+            del self._pending_dials[expected_node, address]
             dial.done.set()
 
-    async def _connect(
-        self, address: Address, expected: NodeId | None, tried: trio.Event
+    async def _connect_tcp(
+        self, address: Address, expected_node: NodeId | None, tcp_done: trio.Event
     ) -> ByteStream:
         """`tried` is set when the host has accepted or refused."""
         try:
@@ -337,215 +358,242 @@ class LinkPool:
             raise NodeUnreachable(f"{address} cannot be reached within 5 s") from error
         except OSError as error:
             refused = isinstance(error, ConnectionRefusedError | ConnectionResetError)
-            if refused and expected is not None:
-                self.members.report_refused(expected)
+            if refused and expected_node is not None:
+                self.members.report_refused(expected_node)
             raise NodeUnreachable(
                 f"{address} cannot be reached ({error.strerror or error})"
             ) from error
         finally:
-            tried.set()
+            tcp_done.set()
 
-    async def _run_control(
+    async def _run_outbound_rpc(
         self,
         address: Address,
-        expected: NodeId | None,
-        tried: trio.Event,
-        task_status: trio.TaskStatus[ControlLink] = trio.TASK_STATUS_IGNORED,
+        expected_node: NodeId | None,
+        tcp_done: trio.Event,
+        task_status: trio.TaskStatus[RpcConnection] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         started = False
 
-        async def body(connection: Connection) -> None:
+        async def serve_connection(connection: NodeConnection) -> None:
             nonlocal started
-            link = self._link_over(connection)
-            if expected is None:
-                self._seeds[address] = link
+            rpc = self._make_rpc_connection(connection)
+            if expected_node is None:
+                self._rpc_by_address[address] = rpc
             try:
-                with self._revocable(connection):
+                with self._track_connection(connection):
                     started = True
-                    task_status.started(link)
-                    await self._run_link(link)
+                    task_status.started(rpc)
+                    await self._serve_rpc(rpc)
             finally:
-                if self._seeds.get(address) is link:
-                    del self._seeds[address]
+                if self._rpc_by_address.get(address) is rpc:
+                    del self._rpc_by_address[address]
 
-        stream = await self._connect(address, expected, tried)
-        try:
-            await run_connection(stream, "dialler", self._terms, body, expected=expected)
-        except Exception as error:
-            if not started:
-                raise
-            self._ended(error)
-
-    async def _run_channel(
-        self,
-        node: NodeId,
-        address: Address,
-        tried: trio.Event,
-        task_status: trio.TaskStatus[Channel] = trio.TASK_STATUS_IGNORED,
-    ) -> None:
-        started = False
-
-        async def body(connection: Connection) -> None:
-            nonlocal started
-            channel = Channel(connection)
-            with self._revocable(connection):
-                started = True
-                task_status.started(channel)
-                await channel.wait_ended()
-
-        stream = await self._connect(address, node, tried)
+        stream = await self._connect_tcp(address, expected_node, tcp_done)
         try:
             await run_connection(
-                stream, "dialler", self._terms, body, purpose="pieces", expected=node
+                stream,
+                "dialler",
+                self._handshake_params,
+                serve_connection,
+                expected_node=expected_node,
             )
         except Exception as error:
             if not started:
                 raise
-            self._ended(error)
+            self._log_connection_error(error)
+
+    async def _run_outbound_channel(
+        self,
+        node: NodeId,
+        address: Address,
+        tcp_done: trio.Event,
+        task_status: trio.TaskStatus[WebSocketPieceChannel] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        started = False
+
+        async def serve_connection(connection: NodeConnection) -> None:
+            nonlocal started
+            channel = WebSocketPieceChannel(connection)
+            with self._track_connection(connection):
+                started = True
+                task_status.started(channel)
+                await channel.wait_closed()
+
+        stream = await self._connect_tcp(address, node, tcp_done)
+        try:
+            await run_connection(
+                stream,
+                "dialler",
+                self._handshake_params,
+                serve_connection,
+                purpose="pieces",
+                expected_node=node,
+            )
+        except Exception as error:
+            if not started:
+                raise
+            self._log_connection_error(error)
 
     # --- nodes that cannot be dialled
 
-    async def _reach(
+    async def _dial_with_fallback(
         self,
         node: NodeId,
         dial: Callable[[trio.Event], Awaitable[T]],
-        ask: Callable[[], Awaitable[T]],
+        reverse_dial: Callable[[], Awaitable[T]],
     ) -> T:
         """The result of `dial`. If a firewall seems to stop the dial, `ask` has `node` dial this
         one, and the first result counts. Raises the error of `dial`."""
-        found: list[T] = []
+        results: list[T] = []
         failure: GossipcacheError | None = None
-        tried, ended = trio.Event(), trio.Event()
+        tcp_done, dial_finished = trio.Event(), trio.Event()
 
         async def try_dial() -> None:
             nonlocal failure
             try:
-                found.append(await dial(tried))
+                results.append(await dial(tcp_done))
                 nursery.cancel_scope.cancel()
             except GossipcacheError as error:
                 failure = error
-            ended.set()
+            dial_finished.set()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(try_dial)
-            with trio.move_on_after(CONNECT_HEAD_START_S):
-                await tried.wait()
-            if tried.is_set():
-                await ended.wait()
-            if failure is None or is_blocked(failure):
+            with trio.move_on_after(REVERSE_DIAL_DELAY_S):
+                await tcp_done.wait()
+            if tcp_done.is_set():
+                await dial_finished.wait()
+            if failure is None or is_firewall_error(failure):
                 with suppress(GossipcacheError):
-                    found.append(await ask())
-                    self._hidden_until[node] = trio.current_time() + HIDDEN_S
+                    results.append(await reverse_dial())
+                    self._firewalled_until[node] = trio.current_time() + FIREWALLED_TTL_S
                     nursery.cancel_scope.cancel()
-        if found:
-            return found[0]
+        if results:
+            return results[0]
         assert failure is not None
         raise failure
 
-    async def _be_dialled(self, node: NodeId) -> ControlLink:
+    async def _reverse_dial(self, node: NodeId) -> RpcConnection:
         """The connection that `node` opens when a scheduler asks it. Raises `NodeUnreachable`."""
-        came = self._dialling.setdefault(node, trio.Event())
+        connected = self._reverse_dial_events.setdefault(node, trio.Event())
         try:
-            await self._ask_contacts(node)
+            await self._request_reverse_dial(node)
             with trio.move_on_after(HANDSHAKE_TIMEOUT_S):
-                await came.wait()
+                await connected.wait()
         finally:
-            self._dialling.pop(node, None)
-        link = self._open_link(node)
-        if link is None:
+            self._reverse_dial_events.pop(node, None)
+        rpc = self._find_open_connection(node)
+        if rpc is None:
             raise NodeUnreachable(f"{node.hex()} was asked to dial this node, and did not")
         self._metrics.count("link_dialled_on_request")
-        return link
+        return rpc
 
-    async def _ask_contacts(self, node: NodeId) -> None:
-        for scheduler in self.members.contacts(node):
-            with trio.move_on_after(ASK_TIMEOUT_S), suppress(GossipcacheError):
-                # Not by `_link_to`, which would ask further schedulers about this one.
-                link = self._open_link(scheduler)
-                link = link or await self._link_at(self._address_of(scheduler))
-                await link.request(ReverseDialRequest(node=node), ReverseDialResponse)
+    async def _request_reverse_dial(self, node: NodeId) -> None:
+        for scheduler in self.members.lease_schedulers(node):
+            with trio.move_on_after(REVERSE_DIAL_REQUEST_TIMEOUT_S), suppress(GossipcacheError):
+                # Not by `_connect_to_node`, which would ask further schedulers about this one.
+                rpc = self._find_open_connection(scheduler)
+                rpc = rpc or await self._connect_to_address(self._resolve_address(scheduler))
+                await rpc.request(ReverseDialRequest(node=node), ReverseDialResponse)
                 return
         raise NodeUnreachable(f"no scheduler is connected to {node.hex()}")
 
-    async def _pass_dial(self, peer: Peer, message: ReverseDialRequest) -> ReverseDialResponse:
-        address, link = self.members.resolve(peer.node_id), self._open_link(NodeId(message.node))
-        if address is None or link is None:
+    async def _relay_dial_request(
+        self, peer: Peer, message: ReverseDialRequest
+    ) -> ReverseDialResponse:
+        address, rpc = (
+            self.members.resolve(peer.node_id),
+            self._find_open_connection(NodeId(message.node)),
+        )
+        if address is None or rpc is None:
             raise NodeUnreachable("the node has no connection to this scheduler")
-        self._check_dials(peer.node_id)
-        self._dials_caused.charge(peer.node_id, 1, trio.current_time())
-        await link.notify(
+        self._check_dial_limit(peer.node_id)
+        self._dial_limiter.charge(peer.node_id, 1, trio.current_time())
+        await rpc.notify(
             ReverseDialNotification(node=peer.node_id, host=address.host, port=address.port)
         )
         return ReverseDialResponse()
 
     @contextmanager
-    def _dialled_for(self, node: NodeId) -> Iterator[None]:
+    def _limit_failed_dials(self, node: NodeId) -> Iterator[None]:
         """Around a dial of `node` that it has caused itself. A member could name the address of
         somebody who has no part in this. So dials that fail are limited. Raises `Busy`."""
-        self._check_dials(node)
+        self._check_dial_limit(node)
         try:
             yield
         except GossipcacheError:
-            self._dials_caused.charge(node, 1, trio.current_time())
+            self._dial_limiter.charge(node, 1, trio.current_time())
             raise
 
-    def _check_dials(self, node: NodeId) -> None:
-        if self._dials_caused.is_spent(node, trio.current_time()):
+    def _check_dial_limit(self, node: NodeId) -> None:
+        if self._dial_limiter.is_spent(node, trio.current_time()):
             raise Busy("the node has others dial it too often")
 
-    async def _dial_as_asked(self, peer: Peer, message: ReverseDialNotification) -> None:
+    async def _on_dial_node(self, peer: Peer, message: ReverseDialNotification) -> None:
         if "scheduler" not in peer.roles:
             raise NotPermitted("only a scheduler may have a node dial another one")
         node = NodeId(message.node)
-        await self._dial_once(Address(message.host, message.port), node)
+        await self._dial_shared(Address(message.host, message.port), node)
 
-    async def _be_given_channel(self, node: NodeId) -> Channel:
+    async def _open_reverse_channel(self, node: NodeId) -> WebSocketPieceChannel:
         """A piece channel that `node` opens to this one. Raises `NodeUnreachable`."""
-        link = await self._link_to(node)
-        give, take = trio.open_memory_channel[Channel](1)
-        waiting = self._uploads.setdefault(node, [])
-        waiting.append(give)
+        rpc = await self._connect_to_node(node)
+        sender, receiver = trio.open_memory_channel[WebSocketPieceChannel](1)
+        queue = self._reverse_channel_waiters.setdefault(node, [])
+        queue.append(sender)
         try:
-            await link.notify(ReverseUploadNotification())
-            with take, trio.move_on_after(HANDSHAKE_TIMEOUT_S):
-                return await take.receive()
+            await rpc.notify(ReverseUploadNotification())
+            with receiver, trio.move_on_after(HANDSHAKE_TIMEOUT_S):
+                return await receiver.receive()
         finally:
-            if give in waiting:
-                waiting.remove(give)
-            if not self._uploads.get(node):
-                self._uploads.pop(node, None)
-        self._hidden_until.pop(node, None)
+            if sender in queue:
+                queue.remove(sender)
+            if not self._reverse_channel_waiters.get(node):
+                self._reverse_channel_waiters.pop(node, None)
+        self._firewalled_until.pop(node, None)
         raise NodeUnreachable(f"{node.hex()} was asked for a piece channel, and opened none")
 
-    async def _take_channel(self, connection: Connection) -> None:
-        waiting = self._uploads.get(connection.peer.node_id)
-        if not waiting:
+    async def _accept_reverse_channel(self, connection: NodeConnection) -> None:
+        queue = self._reverse_channel_waiters.get(connection.peer.node_id)
+        if not queue:
             raise ProtocolError("a piece channel that nobody has asked for")
-        channel = Channel(connection)
-        waiting.pop(0).send_nowait(channel)
-        await channel.wait_ended()
+        channel = WebSocketPieceChannel(connection)
+        queue.pop(0).send_nowait(channel)
+        await channel.wait_closed()
 
-    async def _upload_as_asked(self, peer: Peer, _message: ReverseUploadNotification) -> None:
-        work = partial(self._run_upload, peer.node_id, self._address_of(peer.node_id))
-        self._running().start_soon(run_and_log_errors, self._metrics, "an upload on request", work)
+    async def _on_reverse_channel_request(
+        self, peer: Peer, _message: ReverseUploadNotification
+    ) -> None:
+        work = partial(
+            self._serve_reverse_channel, peer.node_id, self._resolve_address(peer.node_id)
+        )
+        self._require_nursery().start_soon(
+            run_and_log_errors, self._metrics, "an upload on request", work
+        )
 
-    async def _run_upload(self, node: NodeId, address: Address) -> None:
-        async def body(connection: Connection) -> None:
-            with self._revocable(connection):
-                await self._serve_channel(Channel(connection))
+    async def _serve_reverse_channel(self, node: NodeId, address: Address) -> None:
+        async def serve_connection(connection: NodeConnection) -> None:
+            with self._track_connection(connection):
+                await self._serve_channel(WebSocketPieceChannel(connection))
 
         try:
-            with self._room_for_channel(node), self._dialled_for(node):
-                stream = await self._connect(address, node, trio.Event())
+            with self._reserve_channel_slot(node), self._limit_failed_dials(node):
+                stream = await self._connect_tcp(address, node, trio.Event())
                 await run_connection(
-                    stream, "dialler", self._terms, body, purpose="upload", expected=node
+                    stream,
+                    "dialler",
+                    self._handshake_params,
+                    serve_connection,
+                    purpose="upload",
+                    expected_node=node,
                 )
         except GossipcacheError as error:
-            self._ended(error)
+            self._log_connection_error(error)
 
     # --- accepting
 
-    async def _accept(self, port: BoundPort, nursery: trio.Nursery) -> None:
+    async def _accept_loop(self, port: BoundPort, nursery: trio.Nursery) -> None:
         while True:
             try:
                 stream = await port.accept()
@@ -558,48 +606,48 @@ class LinkPool:
                 run_and_log_errors,
                 self._metrics,
                 "an accepted connection",
-                self._run_accepted,
+                self._run_inbound,
                 stream,
             )
 
-    async def _run_accepted(self, stream: ByteStream) -> None:
+    async def _run_inbound(self, stream: ByteStream) -> None:
         with trio.CancelScope() as scope:
-            stranger = Stranger(stream.remote.host, scope.cancel)
-            if self._pending.enter(stranger):
+            handshake = PendingHandshake(stream.remote.host, scope.cancel)
+            if self._pending_handshakes.add(handshake):
                 self._metrics.count("link_rejected", reason="crowd")
 
-            async def body(connection: Connection) -> None:
-                self._pending.leave(stranger)
-                with self._revocable(connection):
+            async def serve_connection(connection: NodeConnection) -> None:
+                self._pending_handshakes.discard(handshake)
+                with self._track_connection(connection):
                     if connection.purpose == "control":
-                        await self._run_link(self._link_over(connection))
+                        await self._serve_rpc(self._make_rpc_connection(connection))
                     elif connection.purpose == "upload":
-                        await self._take_channel(connection)
+                        await self._accept_reverse_channel(connection)
                     else:
-                        with self._room_for_channel(connection.peer.node_id):
-                            await self._serve_channel(Channel(connection))
+                        with self._reserve_channel_slot(connection.peer.node_id):
+                            await self._serve_channel(WebSocketPieceChannel(connection))
 
             try:
-                await run_connection(stream, "acceptor", self._terms, body)
+                await run_connection(stream, "acceptor", self._handshake_params, serve_connection)
             except GossipcacheError as error:
-                self._ended(error)
+                self._log_connection_error(error)
             finally:
-                self._pending.leave(stranger)
+                self._pending_handshakes.discard(handshake)
 
     @contextmanager
-    def _room_for_channel(self, node: NodeId) -> Iterator[None]:
-        served = self._channels.get(node, 0)
+    def _reserve_channel_slot(self, node: NodeId) -> Iterator[None]:
+        served = self._channel_counts.get(node, 0)
         if served >= MAX_CHANNELS_PER_NODE:
             raise Busy("too many piece channels of one node")
-        self._channels[node] = served + 1
+        self._channel_counts[node] = served + 1
         try:
             yield
         finally:
-            self._channels[node] -= 1
-            if not self._channels[node]:
-                del self._channels[node]
+            self._channel_counts[node] -= 1
+            if not self._channel_counts[node]:
+                del self._channel_counts[node]
 
-    async def _serve_channel(self, channel: Channel) -> None:
+    async def _serve_channel(self, channel: WebSocketPieceChannel) -> None:
         if self._channel_handler is None:
             raise ProtocolError("this node serves no pieces")
         try:
@@ -612,36 +660,36 @@ class LinkPool:
 
     # --- open links
 
-    def _link_over(self, connection: Connection) -> ControlLink:
-        return ControlLink(connection, self._handlers, self._metrics, self._budget)
+    def _make_rpc_connection(self, connection: NodeConnection) -> RpcConnection:
+        return RpcConnection(connection, self._handlers, self._metrics, self._signature_limiter)
 
-    async def _run_link(self, link: ControlLink) -> None:
-        node = link.peer.node_id
-        links = self._links.setdefault(node, [])
-        accepted = sum(not each.dialled for each in links)
-        if accepted >= MAX_LINKS_PER_NODE and not link.dialled:
+    async def _serve_rpc(self, rpc: RpcConnection) -> None:
+        node = rpc.peer.node_id
+        connections = self._rpc_by_node.setdefault(node, [])
+        accepted = sum(not other.is_outbound for other in connections)
+        if accepted >= MAX_INBOUND_CONNECTIONS_PER_NODE and not rpc.is_outbound:
             raise Busy("too many connections of one node")
-        links.append(link)
-        if node in self._dialling:
-            self._dialling[node].set()
+        connections.append(rpc)
+        if node in self._reverse_dial_events:
+            self._reverse_dial_events[node].set()
         self._metrics.count("link_opened")
         try:
-            await link.run()
+            await rpc.run()
         except NodeUnreachable:
-            self._running().start_soon(self._look_at, node)
+            self._require_nursery().start_soon(self._redial, node)
             raise
         finally:
-            links.remove(link)
-            if not links:
-                self._links.pop(node, None)
+            connections.remove(rpc)
+            if not connections:
+                self._rpc_by_node.pop(node, None)
 
-    async def _look_at(self, node: NodeId) -> None:
+    async def _redial(self, node: NodeId) -> None:
         """Dials a node whose connection broke. If the node has ended, its host refuses the dial. A
         node that has only restarted accepts, and is not suspected."""
-        with suppress(GossipcacheError), self._dialled_for(node):
-            await self._link_to(node)
+        with suppress(GossipcacheError), self._limit_failed_dials(node):
+            await self._connect_to_node(node)
 
-    def _ended(self, error: Exception) -> None:
+    def _log_connection_error(self, error: Exception) -> None:
         if not isinstance(error, GossipcacheError):
             log_failure(self._metrics, "a connection", error)
             return
@@ -649,7 +697,7 @@ class LinkPool:
         _log.debug("a connection ended: %s", error)
 
 
-def is_blocked(error: GossipcacheError) -> bool:
+def is_firewall_error(error: GossipcacheError) -> bool:
     """Whether a dial failed though the node may well run: its host did not refuse it."""
     cause = error.__cause__
     is_refusal = isinstance(cause, ConnectionRefusedError | ConnectionResetError)
@@ -657,14 +705,14 @@ def is_blocked(error: GossipcacheError) -> bool:
 
 
 @dataclass(eq=False, slots=True)
-class Stranger:
+class PendingHandshake:
     """A connection before its handshake; `evict` ends it."""
 
     host: str
     evict: Callable[[], None]
 
 
-class PendingHandshakes:
+class HandshakeLimiter:
     """The connections whose handshake is under way, oldest first.
 
     If there is no room, the address with the most such connections loses its oldest one. Honest
@@ -672,98 +720,102 @@ class PendingHandshakes:
     """
 
     def __init__(
-        self, limit: int = MAX_STRANGERS, limit_per_host: int = MAX_STRANGERS_PER_HOST
+        self,
+        limit: int = MAX_PENDING_HANDSHAKES,
+        limit_per_host: int = MAX_PENDING_HANDSHAKES_PER_HOST,
     ) -> None:
         self._limit, self._limit_per_host = limit, limit_per_host
-        self._hosts: dict[str, list[Stranger]] = {}
+        self._by_host: dict[str, list[PendingHandshake]] = {}
         self._count = 0
 
     def __len__(self) -> int:
         return self._count
 
-    def enter(self, stranger: Stranger) -> bool:
+    def add(self, handshake: PendingHandshake) -> bool:
         """Lets `stranger` in; whether another one was evicted for it."""
         evicted = False
-        if len(self._hosts.get(stranger.host, ())) >= self._limit_per_host:
-            self._evict_from(stranger.host)
+        if len(self._by_host.get(handshake.host, ())) >= self._limit_per_host:
+            self._evict_oldest(handshake.host)
             evicted = True
         elif self._count >= self._limit:
-            self._evict_from(max(self._hosts, key=lambda host: len(self._hosts[host])))
+            self._evict_oldest(max(self._by_host, key=lambda host: len(self._by_host[host])))
             evicted = True
-        self._hosts.setdefault(stranger.host, []).append(stranger)
+        self._by_host.setdefault(handshake.host, []).append(handshake)
         self._count += 1
         return evicted
 
-    def leave(self, stranger: Stranger) -> None:
+    def discard(self, handshake: PendingHandshake) -> None:
         """`stranger` has proved who it is, or has gone; a second call does nothing."""
-        waiting = self._hosts.get(stranger.host, [])
-        if stranger in waiting:
-            waiting.remove(stranger)
+        queue = self._by_host.get(handshake.host, [])
+        if handshake in queue:
+            queue.remove(handshake)
             self._count -= 1
-        if not waiting:
-            self._hosts.pop(stranger.host, None)
+        if not queue:
+            self._by_host.pop(handshake.host, None)
 
-    def _evict_from(self, host: str) -> None:
-        oldest = self._hosts[host][0]
-        self.leave(oldest)
+    def _evict_oldest(self, host: str) -> None:
+        oldest = self._by_host[host][0]
+        self.discard(oldest)
         oldest.evict()
 
 
-class LoopbackLinks:
-    """Implements `Links`: `me` is served by this node's own handlers, all others by `links`.
+class LoopbackTransport:
+    """Implements `RpcTransport`: `me` is served by this node's own handlers, all others by `links`.
 
     A node is often a replica of its own tasks. So its services can address all replicas alike.
     """
 
-    def __init__(self, links: Links, me: Peer) -> None:
-        self._links = links
-        self._me = me
-        self._handlers: dict[type[Message], Handler[Any]] = {}
+    def __init__(self, transport: RpcTransport, local_peer: Peer) -> None:
+        self._transport = transport
+        self._local_peer = local_peer
+        self._handlers: dict[type[Message], MessageHandler[Any]] = {}
 
-    def handle(self, kind: type[M], handler: Handler[M]) -> None:
+    def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
         """Names who answers messages of `kind`, from this node and from others."""
-        self._handlers[kind] = handler
-        self._links.handle(kind, handler)
+        self._handlers[message_type] = handler
+        self._transport.register_handler(message_type, handler)
 
-    def handle_channels(self, handler: ChannelHandler) -> None:
+    def register_channel_handler(self, handler: ChannelHandler) -> None:
         """Names who serves inbound piece channels; a node opens none to itself."""
-        self._links.handle_channels(handler)
+        self._transport.register_channel_handler(handler)
 
-    async def request(self, node: NodeId, message: Message, reply: type[R], timeout_s: float) -> R:
-        """Sends `message` to `node` and returns its answer; see `Links.request`."""
-        if node != self._me.node_id:
-            return await self._links.request(node, message, reply, timeout_s)
+    async def request(
+        self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
+    ) -> R:
+        """Sends `message` to `node` and returns its answer; see `RpcTransport.request`."""
+        if node != self._local_peer.node_id:
+            return await self._transport.request(node, message, response_type, timeout_s)
         with trio.move_on_after(timeout_s):
-            answer = await self._call(message)
-            if not isinstance(answer, reply):
-                raise ProtocolError(f"an answer of kind {type(answer).__name__}")
-            return answer
+            response = await self._dispatch_locally(message)
+            if not isinstance(response, response_type):
+                raise ProtocolError(f"an answer of kind {type(response).__name__}")
+            return response
         raise TimedOut(f"this node did not answer itself within {timeout_s:g} s")
 
     async def request_address(
-        self, address: Address, message: Message, reply: type[R], timeout_s: float
+        self, address: Address, message: Message, response_type: type[R], timeout_s: float
     ) -> tuple[Peer, R]:
         """Asks whoever listens at `address`."""
-        return await self._links.request_address(address, message, reply, timeout_s)
+        return await self._transport.request_address(address, message, response_type, timeout_s)
 
-    def reaches(self, node: NodeId) -> bool:
-        """See `Links.reaches`."""
-        return node == self._me.node_id or self._links.reaches(node)
+    def is_reachable(self, node: NodeId) -> bool:
+        """See `RpcTransport.is_reachable`."""
+        return node == self._local_peer.node_id or self._transport.is_reachable(node)
 
     async def notify(self, node: NodeId, message: Message) -> None:
         """Sends `message` to `node` without waiting for an answer."""
-        if node == self._me.node_id:
-            await self._call(message)
+        if node == self._local_peer.node_id:
+            await self._dispatch_locally(message)
         else:
-            await self._links.notify(node, message)
+            await self._transport.notify(node, message)
 
     async def open_channel(self, node: NodeId) -> PieceChannel:
         """Dials a new piece channel to another node."""
-        return await self._links.open_channel(node)
+        return await self._transport.open_channel(node)
 
-    async def _call(self, message: Message) -> Message | None:
+    async def _dispatch_locally(self, message: Message) -> Message | None:
         handler = self._handlers.get(type(message))
         if handler is None:
             raise NodeUnreachable("this node does not have the role that is asked for")
         await trio.lowlevel.checkpoint()
-        return await handler(self._me, message)
+        return await handler(self._local_peer, message)

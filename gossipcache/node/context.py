@@ -24,13 +24,13 @@ from gossipcache.errors import (
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import NodeId, TaskId, task_id_of
 from gossipcache.model.results import FailedExport, Progress, ReportProgress, Source
-from gossipcache.net.interface import Links
+from gossipcache.net.interface import RpcTransport
 from gossipcache.node.cluster.policy_sync import Decisions
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.signing import Identity
 from gossipcache.requests import TaskQuery
-from gossipcache.schedule.client import AnnounceService
+from gossipcache.schedule.client import SchedulerClient
 from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
@@ -71,11 +71,11 @@ class NodeContext:
     identity: Identity
     cluster: Cluster
     metrics: Metrics
-    transport: Links
+    transport: RpcTransport
     membership: MembershipService
     policy: Decisions
     records: RecordService
-    announcer: AnnounceService
+    announcer: SchedulerClient
     store: Store
     downloads: Downloads
     limits: TransferLimits

@@ -57,7 +57,7 @@ from gossipcache.model.results import (
 )
 from gossipcache.model.units import counted
 from gossipcache.model.version import __version__
-from gossipcache.net.tls import Tls
+from gossipcache.net.tls import TlsSecurity
 from gossipcache.node import audit
 from gossipcache.node.cluster import admin, health_checks
 from gossipcache.node.commands import delete as deleting
@@ -110,7 +110,7 @@ class Node:
         config: NodeConfig,
         identity: Identity,
         credentials: Credentials | None = None,
-        make_security: SecurityFactory = Tls,
+        make_security: SecurityFactory = TlsSecurity,
         services_class: type[NodeServices] = NodeServices,
     ) -> None:
         """Without `credentials` the node belongs to no cluster. `make_security` makes what encrypts

@@ -18,9 +18,9 @@ from gossipcache.dht.records.server import Surroundings
 from gossipcache.errors import TaskNotFound, UnsupportedVersion
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, NodeId, TaskId
-from gossipcache.net.connection import Wire
+from gossipcache.net.connection import ConnectionLayers
 from gossipcache.net.interface import Peer
-from gossipcache.net.pool import LinkPool, LoopbackLinks
+from gossipcache.net.pool import ConnectionManager, LoopbackTransport
 from gossipcache.node.cluster.admin import entrances
 from gossipcache.node.cluster.enrollment import Newcomers
 from gossipcache.node.cluster.health_checks import (
@@ -61,8 +61,8 @@ from gossipcache.protocol.messages.replication import (
 )
 from gossipcache.protocol.messages.transfer import InlineContentRequest
 from gossipcache.protocol.signing import Identity, Signed
-from gossipcache.schedule.client import AnnounceService
-from gossipcache.schedule.server import SchedulerService
+from gossipcache.schedule.client import SchedulerClient
+from gossipcache.schedule.server import SchedulerServer
 from gossipcache.system.concurrency import log_errors, supervise
 from gossipcache.system.env import BoundPort, Env
 from gossipcache.system.metrics import Metrics
@@ -75,7 +75,7 @@ from gossipcache.transfer.upload.server import PieceServer
 
 _log = logging.getLogger(__name__)
 
-SecurityFactory = Callable[[Env, Identity, Credentials | None, Trust], Wire]
+SecurityFactory = Callable[[Env, Identity, Credentials | None, Trust], ConnectionLayers]
 """Makes what encrypts and proves identities between nodes."""
 STARTUP_RECOVERY_WAIT_S = 1.0
 """How long the start of a node waits until its tasks are published."""
@@ -107,14 +107,14 @@ class NodeServices:
         trust = trust_in(credentials, Trust(cluster))
         self._security = security = make_security(env, identity, credentials, trust)
         rate_limiter = SourceBudgets()
-        pool = LinkPool(
+        pool = ConnectionManager(
             env,
             identity,
             trust,
             security,
             metrics,
             rate_limiter,
-            admit=lambda stream: self._enrollment.answer(stream),
+            enrollment_handler=lambda stream: self._enrollment.answer(stream),
         )
         me = Peer(
             identity.node_id,
@@ -123,7 +123,7 @@ class NodeServices:
             PROTOCOL_MAX,
             config.listen or Address("localhost", 0),
         )
-        transport = LoopbackLinks(pool, me)
+        transport = LoopbackTransport(pool, me)
         self._pool = pool
         self._policy = policy = Decisions(
             env,
@@ -174,14 +174,14 @@ class NodeServices:
                 may_write=trust.may_write,
                 share_of=trust.share_of,
                 reach_policy=policy.reach,
-                copies=lambda task_id, name: self._scheduler.copies(task_id, name),
-                on_over=lambda task_id: self._scheduler.generation_over(task_id),
+                copies=lambda task_id, name: self._scheduler.list_copies(task_id, name),
+                on_over=lambda task_id: self._scheduler.on_generation_ended(task_id),
                 on_void=lambda node, count: rate_limiter.blame(node, count, trio.current_time()),
             ),
             config.home / f"records-{cluster.cluster_id.hex()}",
             is_scheduler="scheduler" in config.roles,
         )
-        self._scheduler = SchedulerService(
+        self._scheduler = SchedulerServer(
             env,
             config.schedule,
             identity.node_id,
@@ -193,7 +193,7 @@ class NodeServices:
             is_alive=self._membership.is_alive,
             zone_of=self._membership.zone_of,
         )
-        announcer = AnnounceService(
+        announcer = SchedulerClient(
             env,
             config.schedule,
             identity,
@@ -225,7 +225,7 @@ class NodeServices:
             limits,
             self._records.clock.confirmed,
         )
-        transport.handle_channels(server.serve)
+        transport.register_channel_handler(server.serve)
         self.services = NodeContext(
             env=env,
             config=config,
@@ -240,23 +240,25 @@ class NodeServices:
             store=store,
             downloads=Downloads(
                 downloader,
-                announcer.session,
+                announcer.open_session,
                 lambda task_id: announce(self.services, task_id),
             ),
             limits=limits,
         )
-        transport.handle(DeleteCopyRequest, partial(handle_drop, self.services))
-        transport.handle(StorageProofRequest, partial(handle_show_copy, self.services))
-        transport.handle(SuccessorRequest, partial(handle_successor_request, self.services))
-        name_holders = self._scheduler.name_holders
-        transport.handle(
+        transport.register_handler(DeleteCopyRequest, partial(handle_drop, self.services))
+        transport.register_handler(StorageProofRequest, partial(handle_show_copy, self.services))
+        transport.register_handler(
+            SuccessorRequest, partial(handle_successor_request, self.services)
+        )
+        name_holders = self._scheduler.sample_holders
+        transport.register_handler(
             InlineContentRequest, partial(handle_get_contents, self.services, name_holders)
         )
-        transport.handle(ClockRequest, partial(handle_ask_clock, self.services))
-        transport.handle(DialBackRequest, partial(handle_ask_call_back, self.services))
+        transport.register_handler(ClockRequest, partial(handle_ask_clock, self.services))
+        transport.register_handler(DialBackRequest, partial(handle_ask_call_back, self.services))
         self._membership.hear(DialBackDatagram, partial(handle_call_back, self.services))
-        lost_holders = self._scheduler.lost_holders
-        transport.handle(
+        lost_holders = self._scheduler.list_lost_holders
+        transport.register_handler(
             AvailabilityRequest, partial(handle_ask_cause, self.services, lost_holders)
         )
         self._replication_queue = Deliveries(self.services)
@@ -360,10 +362,10 @@ class NodeServices:
 
     def _on_policy_changed(self) -> None:
         self._membership.reconsider()
-        self._pool.reconsider()
+        self._pool.close_unauthorized()
 
     def _on_certificate_renewed(self, credentials: Credentials) -> None:
-        self._security.renew(credentials)
+        self._security.update_credentials(credentials)
         self._membership.show_admission(credentials.admission)
 
     async def _watch_address(self, port: BoundPort) -> None:
@@ -373,7 +375,7 @@ class NodeServices:
             old, new = self._membership.resolve(self.services.node_id), port.address
             if old is not None and old != new:
                 _log.warning("this machine has the address %s now, it had %s", new.host, old.host)
-                self._pool.leave_host(old.host)
+                self._pool.on_local_address_lost(old.host)
                 self._membership.move(new)
 
     async def _watch_membership(self) -> None:
@@ -385,9 +387,9 @@ class NodeServices:
             self.services.announcer.on_ring_change()
             for node, address in before.items():
                 if node not in self._last_live_members:
-                    self._scheduler.member_down(node)
+                    self._scheduler.on_member_down(node)
                 elif self._last_live_members[node].host != address.host:
-                    self._pool.follow(node, self._last_live_members[node].host)
+                    self._pool.on_peer_address_changed(node, self._last_live_members[node].host)
             await self._membership.wait_change(seen)
 
     def _live_members(self) -> dict[NodeId, Address]:

@@ -15,46 +15,46 @@ from gossipcache.protocol.messages.schedule import SET_DIGEST_BYTES, AnnouncedTa
 _SET_DIGEST_MASK = (1 << 8 * SET_DIGEST_BYTES) - 1
 
 
-class HeldSet:
+class AnnouncedSet:
     """What one node has announced to one replica, with its hash. Both sides keep it."""
 
     def __init__(self) -> None:
-        self._held: dict[TaskId, AnnouncedTask] = {}
-        self._sum = 0
+        self._entries: dict[TaskId, AnnouncedTask] = {}
+        self._hash_sum = 0
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._entries)
 
     def __iter__(self) -> Iterator[TaskId]:
-        return iter(self._held)
+        return iter(self._entries)
 
     def __contains__(self, task_id: TaskId) -> bool:
-        return task_id in self._held
+        return task_id in self._entries
 
     def get(self, task_id: TaskId) -> AnnouncedTask | None:
         """What the node holds of a task, or None."""
-        return self._held.get(task_id)
+        return self._entries.get(task_id)
 
-    def put(self, held: AnnouncedTask) -> None:
+    def put(self, entry: AnnouncedTask) -> None:
         """Adds the entry of a task, or replaces it."""
-        task_id = TaskId(held.task_id)
+        task_id = TaskId(entry.task_id)
         self.remove(task_id)
-        self._held[task_id] = held
-        self._sum += _entry_hash(held)
+        self._entries[task_id] = entry
+        self._hash_sum += _hash_entry(entry)
 
     def remove(self, task_id: TaskId) -> None:
         """Removes the entry of a task, if there is one."""
-        held = self._held.pop(task_id, None)
-        if held is not None:
-            self._sum -= _entry_hash(held)
+        entry = self._entries.pop(task_id, None)
+        if entry is not None:
+            self._hash_sum -= _hash_entry(entry)
 
     @property
     def digest(self) -> bytes:
         """The hash of the whole set (16 bytes). It does not depend on the order of changes."""
-        return (self._sum & _SET_DIGEST_MASK).to_bytes(SET_DIGEST_BYTES, "big")
+        return (self._hash_sum & _SET_DIGEST_MASK).to_bytes(SET_DIGEST_BYTES, "big")
 
 
-def _entry_hash(held: AnnouncedTask) -> int:
-    numbers = held.pieces.to_bytes(8, "big") + held.piece_count.to_bytes(8, "big")
-    entry = held.task_id + held.manifest_name + numbers
-    return int.from_bytes(hashlib.blake2b(entry, digest_size=SET_DIGEST_BYTES).digest(), "big")
+def _hash_entry(entry: AnnouncedTask) -> int:
+    numbers = entry.pieces.to_bytes(8, "big") + entry.piece_count.to_bytes(8, "big")
+    data = entry.task_id + entry.manifest_name + numbers
+    return int.from_bytes(hashlib.blake2b(data, digest_size=SET_DIGEST_BYTES).digest(), "big")

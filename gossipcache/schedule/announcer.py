@@ -24,24 +24,24 @@ from gossipcache.protocol.messages.schedule import (
     HeartbeatRequest,
     HeartbeatResponse,
 )
-from gossipcache.schedule.announced_set import HeldSet
+from gossipcache.schedule.announced_set import AnnouncedSet
 
 PROGRESS_INTERVAL_S = 1.0
 """How often the number of pieces of a partial task is announced."""
 HEARTBEAT_GRACE_S = 1.0
 """If a heartbeat is later than this, the replica's last answer is no longer recent."""
-SWEEP_TASKS = 2000
+SWEEP_BATCH_SIZE = 2000
 """Number of tasks in one slice after a change of the ring."""
 SWEEP_INTERVAL_S = 0.02
-RETRY_S = 0.25
-MAX_RETRY_S = 30.0
-ENTRY_RETRY_S = 1.0
-MAX_ENTRY_RETRY_S = 60.0
-_MAX_DOUBLINGS = 10
+INITIAL_BACKOFF_S = 0.25
+MAX_BACKOFF_S = 30.0
+INITIAL_ENTRY_BACKOFF_S = 1.0
+MAX_ENTRY_BACKOFF_S = 60.0
+_MAX_BACKOFF_EXPONENT = 10
 
 
 @dataclass(frozen=True, slots=True)
-class Send:
+class SendToReplica:
     """Send `message` to `replica`. Then call `answered` or `failed`."""
 
     replica: NodeId
@@ -56,13 +56,13 @@ class RestoreRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class DropDeleted:
+class DropDeletedTask:
     """A replica proves that a task was deleted that this node holds."""
 
     proof: DeletionProof
 
 
-Effect = Send | RestoreRecord | DropDeleted
+AnnouncerEffect = SendToReplica | RestoreRecord | DropDeletedTask
 
 
 class Announcer:
@@ -80,224 +80,230 @@ class Announcer:
         self._replicas_of = replicas_of
         self._is_alive = is_alive
         self._rng = rng
-        self._held: dict[TaskId, AnnouncedTask] = {}
+        self._local_tasks: dict[TaskId, AnnouncedTask] = {}
         self._replicas: dict[TaskId, tuple[NodeId, ...]] = {}
-        self._lines: dict[NodeId, Line] = {}
+        self._queues: dict[NodeId, AnnounceQueue] = {}
         self._sweep: deque[TaskId] = deque()
         """Tasks whose replicas have to be looked up again."""
         self._sweep_at = float("inf")
 
-    def hold(self, held: AnnouncedTask, now: float) -> None:
+    def announce(self, entry: AnnouncedTask, now: float) -> None:
         """This node now holds this many pieces of a task. New and complete tasks are announced at
         once, progress within a second."""
-        task_id = TaskId(held.task_id)
-        before = self._held.get(task_id)
-        if held == before:
+        task_id = TaskId(entry.task_id)
+        previous = self._local_tasks.get(task_id)
+        if entry == previous:
             return
-        self._held[task_id] = held
+        self._local_tasks[task_id] = entry
         is_progress = (
-            before is not None
-            and before.manifest_name == held.manifest_name
-            and not before.complete
-            and not held.complete
+            previous is not None
+            and previous.manifest_name == entry.manifest_name
+            and not previous.complete
+            and not entry.complete
         )
-        self._route(task_id)
+        self._update_replicas(task_id)
         for replica in self._replicas[task_id]:
-            line = self._lines[replica]
+            queue = self._queues[replica]
             if is_progress:
-                line.ready_at(task_id, now + PROGRESS_INTERVAL_S)
+                queue.schedule_task(task_id, now + PROGRESS_INTERVAL_S)
             else:
-                line.ready[task_id] = None
+                queue.ready[task_id] = None
 
-    def drop(self, task_id: TaskId) -> None:
+    def withdraw(self, task_id: TaskId) -> None:
         """This node no longer holds the task."""
-        if self._held.pop(task_id, None) is None:
+        if self._local_tasks.pop(task_id, None) is None:
             return
         for replica in self._replicas.pop(task_id):
-            self._unwant(replica, task_id)
+            self._withdraw_from(replica, task_id)
 
-    def members_changed(self, now: float) -> None:
+    def on_members_changed(self, now: float) -> None:
         """Members died or came back. Announcements move away from dead replicas."""
         delay = self._rng.random() * self._config.reannounce_delay_s
-        for replica, line in list(self._lines.items()):
+        for replica, queue in list(self._queues.items()):
             if not self._is_alive(replica):
-                self._lines[replica] = line.hung_up()
+                self._queues[replica] = queue.fresh_copy()
             else:
-                line.retry_at = min(line.retry_at, now + delay)
+                queue.retry_at = min(queue.retry_at, now + delay)
 
-    def ring_changed(self, now: float) -> None:
+    def on_ring_changed(self, now: float) -> None:
         """The ring has changed: the replicas of all tasks are looked up again."""
-        self.members_changed(now)
-        self._sweep = deque(dict.fromkeys([*self._sweep, *self._held]))
+        self.on_members_changed(now)
+        self._sweep = deque(dict.fromkeys([*self._sweep, *self._local_tasks]))
         delay = self._rng.random() * self._config.reannounce_delay_s
         self._sweep_at = min(self._sweep_at, now + delay)
 
-    def answered(
-        self, sent: Send, reply: AnnounceResponse | HeartbeatResponse, now: float
-    ) -> list[Effect]:
+    def on_response(
+        self, sent: SendToReplica, response: AnnounceResponse | HeartbeatResponse, now: float
+    ) -> list[AnnouncerEffect]:
         """The replica has answered a message."""
-        line = self._lines.get(sent.replica, Line())
-        if not line.ends(sent.message):
+        queue = self._queues.get(sent.replica, AnnounceQueue())
+        if not queue.finish_request(sent.message):
             return []
-        line.succeeded(now + self._config.lease_interval_s * self._jitter())
-        if isinstance(sent.message, AnnounceBatch) and isinstance(reply, AnnounceResponse):
-            return self._batch_answered(line, sent.message, reply, now)
-        if isinstance(reply, HeartbeatResponse) and reply.resync:
-            line.start_afresh()
+        queue.record_success(now + self._config.lease_interval_s * self._jitter())
+        if isinstance(sent.message, AnnounceBatch) and isinstance(response, AnnounceResponse):
+            return self._on_batch_response(queue, sent.message, response, now)
+        if isinstance(response, HeartbeatResponse) and response.resync:
+            queue.resync()
         return [
-            DropDeleted(proof) for proof in reply.deleted if TaskId(proof.task_id) in self._held
+            DropDeletedTask(proof)
+            for proof in response.deleted
+            if TaskId(proof.task_id) in self._local_tasks
         ]
 
-    def _batch_answered(
-        self, line: Line, batch: AnnounceBatch, reply: AnnounceResponse, now: float
-    ) -> list[Effect]:
-        proofs = {TaskId(proof.task_id): proof for proof in reply.deleted}
-        not_taken = dict.fromkeys((*reply.refused, *reply.mismatched, *proofs))
+    def _on_batch_response(
+        self, queue: AnnounceQueue, batch: AnnounceBatch, response: AnnounceResponse, now: float
+    ) -> list[AnnouncerEffect]:
+        proofs = {TaskId(proof.task_id): proof for proof in response.deleted}
+        rejected = dict.fromkeys((*response.refused, *response.mismatched, *proofs))
         for held in batch.held:
-            if held.task_id not in not_taken:
-                line.told.put(held)
-        for task_id in (*batch.withdrawn, *not_taken):
-            line.told.remove(TaskId(task_id))
-        unsettled = {*not_taken, *reply.unknown}
+            if held.task_id not in rejected:
+                queue.announced.put(held)
+        for task_id in (*batch.withdrawn, *rejected):
+            queue.announced.remove(TaskId(task_id))
+        needs_retry = {*rejected, *response.unknown}
         for held in batch.held:
-            if held.task_id in unsettled:
-                line.try_again(TaskId(held.task_id), now, self._jitter())
+            if held.task_id in needs_retry:
+                queue.schedule_retry(TaskId(held.task_id), now, self._jitter())
             else:
-                line.tries.pop(TaskId(held.task_id), None)
-        asked = {held.task_id for held in batch.held}
+                queue.rejections.pop(TaskId(held.task_id), None)
+        sent_ids = {held.task_id for held in batch.held}
         return [
-            *(DropDeleted(proof) for task_id, proof in proofs.items() if task_id in asked),
+            *(DropDeletedTask(proof) for task_id, proof in proofs.items() if task_id in sent_ids),
             *(
                 RestoreRecord(TaskId(task_id))
-                for task_id in (*reply.unknown, *reply.mismatched)
-                if task_id in asked
+                for task_id in (*response.unknown, *response.mismatched)
+                if task_id in sent_ids
             ),
         ]
 
-    def failed(self, sent: Send, now: float) -> None:
+    def on_failure(self, sent: SendToReplica, now: float) -> None:
         """No answer came. While the replica is alive, this is tried again, with longer and longer
         pauses."""
-        line = self._lines.get(sent.replica, Line())
-        if not line.ends(sent.message):
+        queue = self._queues.get(sent.replica, AnnounceQueue())
+        if not queue.finish_request(sent.message):
             return
         if isinstance(sent.message, AnnounceBatch):
-            line.requeue(sent.message)
-        line.back_off(now, self._jitter())
+            queue.requeue(sent.message)
+        queue.back_off(now, self._jitter())
 
-    def is_settled(self, task_id: TaskId) -> bool:
+    def is_flushed(self, task_id: TaskId) -> bool:
         """Whether one replica knows the current state of the task, and each other replica does too
         or cannot. Does not count replicas that refused the entry, or could not be reached last
         time."""
-        held = self._held.get(task_id)
+        held = self._local_tasks.get(task_id)
         if held is None:
             return not any(
-                task_id in line.ready or line.told.get(task_id) is not None
-                for line in self._lines.values()
-                if line.failures == 0
+                task_id in queue.ready or queue.announced.get(task_id) is not None
+                for queue in self._queues.values()
+                if queue.failures == 0
             )
-        is_told = False
+        is_announced = False
         for replica in self._replicas[task_id]:
-            line = self._lines[replica]
-            if line.told.get(task_id) == held:
-                is_told = True
-            elif not (line.failures > 0 or task_id in line.tries):
+            queue = self._queues[replica]
+            if queue.announced.get(task_id) == held:
+                is_announced = True
+            elif not (queue.failures > 0 or task_id in queue.rejections):
                 return False
-        return is_told
+        return is_announced
 
-    def is_told(self, task_id: TaskId) -> bool:
+    def is_announced(self, task_id: TaskId) -> bool:
         """Whether a replica knows the current state of the task."""
-        held = self._held.get(task_id)
+        held = self._local_tasks.get(task_id)
         return held is not None and any(
-            line.told.get(task_id) == held for line in self._lines.values()
+            queue.announced.get(task_id) == held for queue in self._queues.values()
         )
 
-    def is_taken(self, task_id: TaskId, now: float) -> bool:
+    def is_confirmed(self, task_id: TaskId, now: float) -> bool:
         """Whether a replica that has the task's record has accepted this node's copy. The replica's
         last answer must be recent. Otherwise this node may have been suspended or cut off, and may
         not know of a deletion."""
-        held = self._held.get(task_id)
+        held = self._local_tasks.get(task_id)
         return held is not None and any(
-            line.told.get(task_id) == held
-            and task_id not in line.tries
-            and now <= line.heartbeat_at + HEARTBEAT_GRACE_S
-            for line in self._lines.values()
+            queue.announced.get(task_id) == held
+            and task_id not in queue.rejections
+            and now <= queue.heartbeat_at + HEARTBEAT_GRACE_S
+            for queue in self._queues.values()
         )
 
     def next_timeout(self) -> float | None:
         """When to call `handle_timeout`: monotonic s, in the past for at once, or None."""
-        due = [at for line in self._lines.values() if (at := line.next_at) is not None]
+        due = [at for queue in self._queues.values() if (at := queue.next_send_at) is not None]
         earliest = min([self._sweep_at, *due])
         return earliest if earliest < float("inf") else None
 
-    def handle_timeout(self, now: float) -> list[Effect]:
+    def handle_timeout(self, now: float) -> list[AnnouncerEffect]:
         """What to send now."""
         if self._sweep_at <= now:
-            self._sweep_slice(now)
-        effects: list[Effect] = []
-        for replica, line in list(self._lines.items()):
-            line.ripen(now)
-            due = line.next_at
+            self._sweep_next_batch(now)
+        effects: list[AnnouncerEffect] = []
+        for replica, queue in list(self._queues.items()):
+            queue.promote_due_tasks(now)
+            due = queue.next_send_at
             if due is not None and due <= now:
-                effects += self._next_message(replica, line, now)
-            if not (line.wanted or line.told or line.under_way):
-                del self._lines[replica]
+                effects += self._send_next(replica, queue, now)
+            if not (queue.assigned or queue.announced or queue.in_flight):
+                del self._queues[replica]
         return effects
 
-    def _route(self, task_id: TaskId) -> bool:
+    def _update_replicas(self, task_id: TaskId) -> bool:
         """Adjusts the lines to the current replicas of the task. Returns whether there are new
         replicas."""
-        before = self._replicas.get(task_id, ())
+        previous = self._replicas.get(task_id, ())
         replicas = self._replicas_of(task_id)
         self._replicas[task_id] = replicas
-        for replica in before:
+        for replica in previous:
             if replica not in replicas:
-                self._unwant(replica, task_id)
+                self._withdraw_from(replica, task_id)
         for replica in replicas:
-            line = self._lines.setdefault(replica, Line())
-            if task_id not in line.wanted:
-                line.wanted[task_id] = None
-                line.ready[task_id] = None
-        return replicas != before
+            queue = self._queues.setdefault(replica, AnnounceQueue())
+            if task_id not in queue.assigned:
+                queue.assigned[task_id] = None
+                queue.ready[task_id] = None
+        return replicas != previous
 
-    def _unwant(self, replica: NodeId, task_id: TaskId) -> None:
-        line = self._lines.get(replica)
-        if line is not None:
-            line.wanted.pop(task_id, None)
-            line.tries.pop(task_id, None)
-            line.ready[task_id] = None
+    def _withdraw_from(self, replica: NodeId, task_id: TaskId) -> None:
+        queue = self._queues.get(replica)
+        if queue is not None:
+            queue.assigned.pop(task_id, None)
+            queue.rejections.pop(task_id, None)
+            queue.ready[task_id] = None
 
-    def _sweep_slice(self, now: float) -> None:
-        for _ in range(min(SWEEP_TASKS, len(self._sweep))):
+    def _sweep_next_batch(self, now: float) -> None:
+        for _ in range(min(SWEEP_BATCH_SIZE, len(self._sweep))):
             task_id = self._sweep.popleft()
-            if task_id in self._held and self._route(task_id):
+            if task_id in self._local_tasks and self._update_replicas(task_id):
                 for replica in self._replicas[task_id]:
-                    self._lines[replica].tries.pop(task_id, None)
+                    self._queues[replica].rejections.pop(task_id, None)
         self._sweep_at = now + SWEEP_INTERVAL_S if self._sweep else float("inf")
 
-    def _next_message(self, replica: NodeId, line: Line, now: float) -> list[Effect]:
+    def _send_next(
+        self, replica: NodeId, queue: AnnounceQueue, now: float
+    ) -> list[AnnouncerEffect]:
         if not self._is_alive(replica):
-            line.back_off(now, self._jitter())
+            queue.back_off(now, self._jitter())
             return []
-        line.under_way = self._next_batch(line)
-        if line.under_way is None and line.told and line.heartbeat_at <= now:
-            line.under_way = HeartbeatRequest(entries=len(line.told), set_digest=line.told.digest)
-        return [] if line.under_way is None else [Send(replica, line.under_way)]
+        queue.in_flight = self._build_batch(queue)
+        if queue.in_flight is None and queue.announced and queue.heartbeat_at <= now:
+            queue.in_flight = HeartbeatRequest(
+                entries=len(queue.announced), set_digest=queue.announced.digest
+            )
+        return [] if queue.in_flight is None else [SendToReplica(replica, queue.in_flight)]
 
-    def _next_batch(self, line: Line) -> AnnounceBatch | None:
+    def _build_batch(self, queue: AnnounceQueue) -> AnnounceBatch | None:
         held: list[AnnouncedTask] = []
         withdrawn: list[TaskId] = []
-        while line.ready and len(held) + len(withdrawn) < MAX_BATCH_ENTRIES:
-            task_id = next(iter(line.ready))
-            del line.ready[task_id]
-            told = line.told.get(task_id)
-            if task_id not in line.wanted:
-                if told is not None:
+        while queue.ready and len(held) + len(withdrawn) < MAX_BATCH_ENTRIES:
+            task_id = next(iter(queue.ready))
+            del queue.ready[task_id]
+            announced = queue.announced.get(task_id)
+            if task_id not in queue.assigned:
+                if announced is not None:
                     withdrawn.append(task_id)
-            elif told != self._held[task_id] or task_id in line.tries:
-                held.append(self._held[task_id])
+            elif announced != self._local_tasks[task_id] or task_id in queue.rejections:
+                held.append(self._local_tasks[task_id])
         if not held and not withdrawn:
             return None
-        fresh, line.fresh = line.fresh, False
+        fresh, queue.needs_reset = queue.needs_reset, False
         return AnnounceBatch(fresh=fresh, held=tuple(held), withdrawn=tuple(withdrawn))
 
     def _jitter(self) -> float:
@@ -305,63 +311,63 @@ class Announcer:
 
 
 @dataclass(slots=True)
-class Line:
+class AnnounceQueue:
     """The announcements of this node to one replica."""
 
-    wanted: dict[TaskId, None] = field(default_factory=dict)
+    assigned: dict[TaskId, None] = field(default_factory=dict)
     """The tasks that this node holds and this replica keeps."""
-    told: HeldSet = field(default_factory=HeldSet)
+    announced: AnnouncedSet = field(default_factory=AnnouncedSet)
     ready: dict[TaskId, None] = field(default_factory=dict)
     """The tasks to look at for the next batch."""
-    later: list[tuple[float, TaskId]] = field(default_factory=list)
+    timers: list[tuple[float, TaskId]] = field(default_factory=list)
     """A heap with the times when tasks become ready. An entry is void if `due` has another time."""
-    due: dict[TaskId, float] = field(default_factory=dict)
-    tries: dict[TaskId, int] = field(default_factory=dict)
+    due_at: dict[TaskId, float] = field(default_factory=dict)
+    rejections: dict[TaskId, int] = field(default_factory=dict)
     """How often the replica did not accept an entry."""
-    under_way: AnnounceBatch | HeartbeatRequest | None = None
-    fresh: bool = True
+    in_flight: AnnounceBatch | HeartbeatRequest | None = None
+    needs_reset: bool = True
     failures: int = 0
     retry_at: float = float("-inf")
     heartbeat_at: float = float("inf")
 
-    def ready_at(self, task_id: TaskId, at: float) -> None:
+    def schedule_task(self, task_id: TaskId, at: float) -> None:
         """Makes a task ready at this time, or at an earlier one that is set already."""
-        if at < self.due.get(task_id, float("inf")):
-            self.due[task_id] = at
-            heapq.heappush(self.later, (at, task_id))
+        if at < self.due_at.get(task_id, float("inf")):
+            self.due_at[task_id] = at
+            heapq.heappush(self.timers, (at, task_id))
 
-    def ripen(self, now: float) -> None:
+    def promote_due_tasks(self, now: float) -> None:
         """Makes all tasks ready whose time has come."""
-        while self.later and self.later[0][0] <= now:
-            at, task_id = heapq.heappop(self.later)
-            if self.due.get(task_id) == at:
-                del self.due[task_id]
+        while self.timers and self.timers[0][0] <= now:
+            at, task_id = heapq.heappop(self.timers)
+            if self.due_at.get(task_id) == at:
+                del self.due_at[task_id]
                 self.ready[task_id] = None
 
-    def ends(self, message: AnnounceBatch | HeartbeatRequest) -> bool:
+    def finish_request(self, message: AnnounceBatch | HeartbeatRequest) -> bool:
         """The message was answered, or has failed. Returns False if it was given up before."""
-        if self.under_way is not message:
+        if self.in_flight is not message:
             return False
-        self.under_way = None
+        self.in_flight = None
         return True
 
     def requeue(self, batch: AnnounceBatch) -> None:
         """Puts the entries of a batch first in the queue again."""
-        self.fresh = self.fresh or batch.fresh
+        self.needs_reset = self.needs_reset or batch.fresh
         task_ids = (*(held.task_id for held in batch.held), *batch.withdrawn)
         self.ready = {TaskId(task_id): None for task_id in task_ids} | self.ready
 
-    def start_afresh(self) -> None:
+    def resync(self) -> None:
         """The replica has lost all announcements of this node."""
-        self.fresh = True
-        self.told = HeldSet()
-        self.ready = dict(self.wanted)
+        self.needs_reset = True
+        self.announced = AnnouncedSet()
+        self.ready = dict(self.assigned)
 
-    def hung_up(self) -> Line:
+    def fresh_copy(self) -> AnnounceQueue:
         """The line after the replica has died, with nothing announced."""
-        return Line(wanted=self.wanted, ready=dict(self.wanted))
+        return AnnounceQueue(assigned=self.assigned, ready=dict(self.assigned))
 
-    def succeeded(self, heartbeat_at: float) -> None:
+    def record_success(self, heartbeat_at: float) -> None:
         """The replica answered. The next heartbeat is due at this time."""
         self.failures = 0
         self.retry_at = float("-inf")
@@ -369,24 +375,29 @@ class Line:
 
     def back_off(self, now: float, jitter: float) -> None:
         """Waits before the next statement, longer after each failure. `jitter` is about 1."""
-        delay = min(MAX_RETRY_S, RETRY_S * 2 ** min(self.failures, _MAX_DOUBLINGS))
+        delay = min(
+            MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2 ** min(self.failures, _MAX_BACKOFF_EXPONENT)
+        )
         self.failures += 1
         self.retry_at = now + delay * jitter
 
-    def try_again(self, task_id: TaskId, now: float, jitter: float) -> None:
+    def schedule_retry(self, task_id: TaskId, now: float, jitter: float) -> None:
         """The same for one task whose entry the replica did not accept."""
-        tries = self.tries.get(task_id, 0)
-        self.tries[task_id] = tries + 1
-        delay = min(MAX_ENTRY_RETRY_S, ENTRY_RETRY_S * 2 ** min(tries, _MAX_DOUBLINGS))
-        self.ready_at(task_id, now + delay * jitter)
+        rejections = self.rejections.get(task_id, 0)
+        self.rejections[task_id] = rejections + 1
+        delay = min(
+            MAX_ENTRY_BACKOFF_S,
+            INITIAL_ENTRY_BACKOFF_S * 2 ** min(rejections, _MAX_BACKOFF_EXPONENT),
+        )
+        self.schedule_task(task_id, now + delay * jitter)
 
     @property
-    def next_at(self) -> float | None:
+    def next_send_at(self) -> float | None:
         """When the next statement is due, if any."""
-        if self.under_way is not None:
+        if self.in_flight is not None:
             return None
         waiting: Iterable[float] = (
-            [float("-inf")] if self.ready else [at for at, _ in self.later[:1]]
+            [float("-inf")] if self.ready else [at for at, _ in self.timers[:1]]
         )
-        due = min([*waiting, self.heartbeat_at if self.told else float("inf")])
+        due = min([*waiting, self.heartbeat_at if self.announced else float("inf")])
         return max(due, self.retry_at)

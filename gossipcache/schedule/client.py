@@ -13,7 +13,7 @@ import trio
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound, TimedOut
 from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.net.interface import Links, Peer
+from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import (
     AnnounceBatch,
@@ -32,12 +32,12 @@ from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, ParentSource, PieceReport
 from gossipcache.schedule.announcer import (
     Announcer,
-    DropDeleted,
-    Effect,
+    AnnouncerEffect,
+    DropDeletedTask,
     RestoreRecord,
-    Send,
+    SendToReplica,
 )
-from gossipcache.schedule.session import Ask, Conversation
+from gossipcache.schedule.session import SendSessionRequest, SessionState
 from gossipcache.schedule.signing import sign_announcement
 from gossipcache.schedule.swarm_state import RingView
 from gossipcache.system.concurrency import Wakeup, log_errors, run_and_log_errors, supervise
@@ -48,17 +48,17 @@ REQUEST_TIMEOUT_S = 5.0
 LEAVE_TIMEOUT_S = 2.0
 STRAGGLER_WAIT_S = 0.3
 """How long a lookup waits for the other replicas after the first answer."""
-FLUSH_WAIT_S = 0.1
+FLUSH_STRAGGLER_WAIT_S = 0.1
 """How long a flush waits for the other replicas after the first one knows the announcement."""
-LAST_WAIT_S = 0.05
+QUORUM_STRAGGLER_WAIT_S = 0.05
 """The same for a lookup after most replicas have answered, if the known holders have all pieces."""
-MAX_ASKED = 9
-MAX_RESTORES = 4
-MAX_DROPS = 16
-OnDeleted = Callable[[Signed, Signed], Awaitable[None]]
+MAX_REPLICAS_PER_LOOKUP = 9
+MAX_CONCURRENT_RESTORES = 4
+MAX_CONCURRENT_DROPS = 16
+DeletionHandler = Callable[[Signed, Signed], Awaitable[None]]
 """Called with a tombstone and its manifest, both not checked yet. Drops the task and calls
-`AnnounceService.drop`, or ignores the tombstone if it does not apply."""
-Work = Callable[[], Awaitable[None]]
+`SchedulerClient.withdraw`, or ignores the tombstone if it does not apply."""
+Job = Callable[[], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,17 +71,17 @@ class HolderInfo:
 
 
 @dataclass(frozen=True, slots=True)
-class Holders:
+class HolderLookup:
     """The alive nodes with pieces of a task, complete ones first, from all replicas that answered.
     `covered`: together they have every piece."""
 
-    known: tuple[HolderInfo, ...]
-    covered: bool
+    online: tuple[HolderInfo, ...]
+    has_all_pieces: bool
     offline: tuple[NodeId, ...] = ()
     """Nodes that are alive for the replicas, and no longer for this node."""
 
 
-class AnnounceService:
+class SchedulerClient:
     """The peer side: announces what this node holds, asks who holds a task, and runs the sessions
     of downloads. `restore(task_id)` is called if a replica lacks the record of a task that is held
     here."""
@@ -92,196 +92,202 @@ class AnnounceService:
         config: ScheduleConfig,
         identity: Identity,
         cluster_id: bytes,
-        links: Links,
+        transport: RpcTransport,
         metrics: Metrics,
         *,
         ring: Callable[[], RingView],
         is_alive: Callable[[NodeId], bool],
-        on_deleted: OnDeleted,
+        on_deleted: DeletionHandler,
         restore: Callable[[TaskId], Awaitable[None]],
     ) -> None:
         self._env = env
         self._config = config
         self._identity = identity
         self._cluster_id = cluster_id
-        self._links = links
+        self._transport = transport
         self._metrics = metrics
         self._ring = ring
         self._is_alive = is_alive
         self._on_deleted = on_deleted
-        self._restore = restore
-        self._core = Announcer(config, self._replicas_of, is_alive, env.rng)
-        self._alarm = Wakeup()
-        self._settled = trio.Event()
+        self._restore_record = restore
+        self._announcer = Announcer(config, self._replicas_of, is_alive, env.rng)
+        self._wakeup = Wakeup()
+        self._request_finished = trio.Event()
 
-        self._restores = Repairs(MAX_RESTORES, metrics)
-        self._drops = Repairs(MAX_DROPS, metrics)
-        self._sessions: dict[int, Session] = {}
-        self._last_session = 0
+        self._restore_queue = WorkQueue(MAX_CONCURRENT_RESTORES, metrics)
+        self._drop_queue = WorkQueue(MAX_CONCURRENT_DROPS, metrics)
+        self._sessions: dict[int, SchedulerSession] = {}
+        self._last_session_id = 0
         self._epoch: bytes | None = None
         self._nursery: trio.Nursery | None = None
-        links.handle(AssignParents, self._on_assign)
+        transport.register_handler(AssignParents, self._on_assign)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Sends announcements and heartbeats, and keeps sessions going, until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
-            await supervise(self._metrics, "announcing", partial(self._announce, nursery))
+            await supervise(self._metrics, "announcing", partial(self._announce_loop, nursery))
 
-    async def _announce(self, nursery: trio.Nursery) -> None:
+    async def _announce_loop(self, nursery: trio.Nursery) -> None:
         while True:
             now = trio.current_time()
-            self._perform(nursery, self._core.handle_timeout(now))
-            await self._alarm.wait_until(self._core.next_timeout())
+            self._apply_effects(nursery, self._announcer.handle_timeout(now))
+            await self._wakeup.wait_until(self._announcer.next_timeout())
 
-    def set(
+    def announce(
         self, task_id: TaskId, manifest_name: bytes, pieces_have: int, piece_count: int
     ) -> None:
         """This node now has this many pieces of a manifest."""
         held = AnnouncedTask(task_id, manifest_name, pieces_have, piece_count)
-        self._core.hold(held, trio.current_time())
-        self._alarm.notify()
+        self._announcer.announce(held, trio.current_time())
+        self._wakeup.notify()
 
-    def drop(self, task_id: TaskId) -> None:
+    def withdraw(self, task_id: TaskId) -> None:
         """This node no longer holds the task."""
-        self._core.drop(task_id)
-        self._alarm.notify()
+        self._announcer.withdraw(task_id)
+        self._wakeup.notify()
 
     def on_ring_change(self) -> None:
         """The ring changed, or members died or came back."""
         epoch = self._ring().epoch
         if epoch != self._epoch:
             self._epoch = epoch
-            self._core.ring_changed(trio.current_time())
+            self._announcer.on_ring_changed(trio.current_time())
         else:
-            self._core.members_changed(trio.current_time())
-        self._alarm.notify()
+            self._announcer.on_members_changed(trio.current_time())
+        self._wakeup.notify()
         for session in self._sessions.values():
-            session.ring_changed()
+            session.on_ring_changed()
 
-    def is_taken(self, task_id: TaskId) -> bool:
+    def is_confirmed(self, task_id: TaskId) -> bool:
         """Whether a replica with the task's record has accepted this node's copy since the node
         started. Before that, the task may have been deleted while this node was away."""
-        return self._core.is_taken(task_id, trio.current_time())
+        return self._announcer.is_confirmed(task_id, trio.current_time())
 
     async def flush(self, task_id: TaskId, timeout_s: float) -> None:
         """Returns when the replicas know what was `set` or dropped. Does not wait for unreachable
         replicas once one has answered, and only shortly for slow ones. Raises `TimedOut`."""
         if await self.flush_all((task_id,), timeout_s):
-            raise not_announced()
+            raise announce_timeout_error()
 
     async def flush_all(self, task_ids: Collection[TaskId], timeout_s: float) -> frozenset[TaskId]:
         """`flush` for many tasks at once. Returns the tasks that no replica accepted in time."""
-        core = self._core
-        open_ones = dict.fromkeys(task_ids)
+        announcer = self._announcer
+        pending = dict.fromkeys(task_ids)
         with trio.move_on_after(timeout_s) as scope:
-            while open_ones := {one: None for one in open_ones if not core.is_settled(one)}:
-                if all(core.is_told(one) for one in open_ones):
-                    straggling_until = trio.current_time() + FLUSH_WAIT_S
-                    scope.deadline = min(scope.deadline, straggling_until)
-                await self._settled.wait()
-        return frozenset(one for one in open_ones if not core.is_told(one))
+            while pending := {
+                task_id: None for task_id in pending if not announcer.is_flushed(task_id)
+            }:
+                if all(announcer.is_announced(task_id) for task_id in pending):
+                    straggler_deadline = trio.current_time() + FLUSH_STRAGGLER_WAIT_S
+                    scope.deadline = min(scope.deadline, straggler_deadline)
+                await self._request_finished.wait()
+        return frozenset(task_id for task_id in pending if not announcer.is_announced(task_id))
 
-    async def holders(self, task_id: TaskId, timeout_s: float) -> Holders:
+    async def find_holders(self, task_id: TaskId, timeout_s: float) -> HolderLookup:
         """The nodes that have pieces of the task now. Raises `NodeUnreachable` if no replica
         answers."""
         replicas = [replica for replica in self._replicas_of(task_id) if self._is_alive(replica)]
         found: dict[NodeId, HolderInfo] = {}
-        asked: dict[NodeId, None] = {}
-        answers = 0
+        queried: dict[NodeId, None] = {}
+        response_count = 0
         covered = False
 
-        async def ask(replica: NodeId) -> None:
-            nonlocal answers, covered
+        async def query_replica(replica: NodeId) -> None:
+            nonlocal response_count, covered
             try:
-                reply = await self._links.request(
+                response = await self._transport.request(
                     replica, HoldersRequest(task_id=task_id), HoldersResponse, timeout_s
                 )
             except GossipcacheError:
                 return
-            ask_all(NodeId(node_id) for node_id in reply.replicas)
-            if reply.replicas:
+            query_all(NodeId(node_id) for node_id in response.replicas)
+            if response.replicas:
                 return
-            answers += 1
-            covered |= reply.covered
-            for entry in reply.holders:
+            response_count += 1
+            covered |= response.covered
+            for entry in response.holders:
                 info = HolderInfo(NodeId(entry.node_id), entry.pieces, entry.complete)
                 known = found.get(info.node_id)
                 if known is None or known.pieces < info.pieces:
                     found[info.node_id] = info
-            suffices = covered and answers > len(replicas) // 2
-            wait_s = LAST_WAIT_S if suffices else STRAGGLER_WAIT_S
+            has_quorum = covered and response_count > len(replicas) // 2
+            wait_s = QUORUM_STRAGGLER_WAIT_S if has_quorum else STRAGGLER_WAIT_S
             scope = nursery.cancel_scope
             scope.deadline = min(scope.deadline, trio.current_time() + wait_s)
 
-        def ask_all(nodes: Iterable[NodeId]) -> None:
+        def query_all(nodes: Iterable[NodeId]) -> None:
             for node in nodes:
-                if node not in asked and len(asked) < MAX_ASKED:
-                    asked[node] = None
-                    nursery.start_soon(ask, node)
+                if node not in queried and len(queried) < MAX_REPLICAS_PER_LOOKUP:
+                    queried[node] = None
+                    nursery.start_soon(query_replica, node)
 
         async with trio.open_nursery() as nursery:
             nursery.cancel_scope.deadline = trio.current_time() + timeout_s
-            ask_all(replicas)
-        if replicas and not answers:
+            query_all(replicas)
+        if replicas and not response_count:
             raise NodeUnreachable("no replica of the task's record tells who holds it")
         alive = [info for info in found.values() if self._is_alive(info.node_id)]
-        return Holders(
+        return HolderLookup(
             tuple(sorted(alive, key=lambda info: (not info.complete, -info.pieces))),
             covered,
             tuple(node for node in found if not self._is_alive(node)),
         )
 
-    async def release(self, task_id: TaskId, others: Sequence[NodeId], timeout_s: float) -> bool:
+    async def request_eviction(
+        self, task_id: TaskId, others: Sequence[NodeId], timeout_s: float
+    ) -> bool:
         """Whether this node may drop its complete copy within the next 30 s.
 
         More than half of the replicas must know complete copies on all `others`, which are alive
         and have no such permission. A replica that does not answer counts as a no.
         """
         replicas = self._replicas_of(task_id)
-        question = EvictRequest(task_id=task_id, others=tuple(others))
+        request = EvictRequest(task_id=task_id, others=tuple(others))
         granted = 0
 
-        async def ask(replica: NodeId) -> None:
+        async def query_replica(replica: NodeId) -> None:
             nonlocal granted
             try:
-                reply = await self._links.request(replica, question, EvictResponse, timeout_s)
+                response = await self._transport.request(replica, request, EvictResponse, timeout_s)
             except GossipcacheError:
                 return
-            granted += reply.granted
+            granted += response.granted
 
         async with trio.open_nursery() as nursery:
             for replica in replicas:
-                nursery.start_soon(ask, replica)
+                nursery.start_soon(query_replica, replica)
         return granted > len(replicas) // 2
 
     @asynccontextmanager
-    async def session(
+    async def open_session(
         self, manifest: SignedManifest, have: Collection[int]
     ) -> AsyncIterator[ParentSource]:
         """Takes part in the swarm of a task, for a download that already has the pieces `have`. If
         the task was deleted, this node's pieces are removed before the session ends."""
         if self._nursery is None:
             raise RuntimeError("sessions need the service to run")
-        self._last_session = number = max(self._last_session + 1, int(self._env.wall_time() * 1e6))
-        session = Session(
+        self._last_session_id = session_id = max(
+            self._last_session_id + 1, int(self._env.wall_time() * 1e6)
+        )
+        session = SchedulerSession(
             self._env,
             self._config,
-            self._links,
+            self._transport,
             manifest,
             have,
-            number=number,
+            session_id=session_id,
             replicas_of=self._replicas_of,
             is_alive=self._is_alive,
         )
         scope = trio.CancelScope()
-        self._sessions[number] = session
+        self._sessions[session_id] = session
         self._nursery.start_soon(_run_session, self._metrics, session, scope)
         try:
             yield session
         finally:
-            del self._sessions[number]
+            del self._sessions[session_id]
             scope.cancel()
             if session.deletion is not None:
                 with trio.CancelScope(shield=True):
@@ -293,37 +299,43 @@ class AnnounceService:
     async def _on_assign(self, peer: Peer, message: AssignParents) -> None:
         session = self._sessions.get(message.session)
         if session is not None and session.task_id == message.task_id:
-            session.assigned(message, peer.node_id)
+            session.on_assignment(message, peer.node_id)
 
-    def _perform(self, nursery: trio.Nursery, effects: list[Effect]) -> None:
+    def _apply_effects(self, nursery: trio.Nursery, effects: list[AnnouncerEffect]) -> None:
         for effect in effects:
             match effect:
-                case Send():
+                case SendToReplica():
                     nursery.start_soon(self._send, nursery, effect)
                 case RestoreRecord(task_id):
-                    self._restores.add(nursery, task_id, partial(self._restore, task_id))
-                case DropDeleted(proof):
+                    self._restore_queue.add(
+                        nursery, task_id, partial(self._restore_record, task_id)
+                    )
+                case DropDeletedTask(proof):
                     drop = partial(self._drop_deleted, proof)
-                    self._drops.add(nursery, TaskId(proof.task_id), drop)
+                    self._drop_queue.add(nursery, TaskId(proof.task_id), drop)
 
-    async def _send(self, nursery: trio.Nursery, sent: Send) -> None:
+    async def _send(self, nursery: trio.Nursery, sent: SendToReplica) -> None:
         with log_errors(self._metrics, "an announcement"), suppress(GossipcacheError):
-            reply = await self._request(sent)
-            self._perform(nursery, self._core.answered(sent, reply, trio.current_time()))
+            response = await self._send_request(sent)
+            self._apply_effects(
+                nursery, self._announcer.on_response(sent, response, trio.current_time())
+            )
         # Changes nothing after an answer. Without one, nothing else would be sent to this replica.
-        self._core.failed(sent, trio.current_time())
-        self._alarm.notify()
-        self._settled.set()
-        self._settled = trio.Event()
+        self._announcer.on_failure(sent, trio.current_time())
+        self._wakeup.notify()
+        self._request_finished.set()
+        self._request_finished = trio.Event()
 
-    async def _request(self, sent: Send) -> AnnounceResponse | HeartbeatResponse:
+    async def _send_request(self, sent: SendToReplica) -> AnnounceResponse | HeartbeatResponse:
         replica, message = sent.replica, sent.message
         if not isinstance(message, AnnounceBatch):
-            return await self._links.request(replica, message, HeartbeatResponse, REQUEST_TIMEOUT_S)
+            return await self._transport.request(
+                replica, message, HeartbeatResponse, REQUEST_TIMEOUT_S
+            )
         request = sign_announcement(
             message, self._identity, cluster_id=self._cluster_id, replica=replica
         )
-        return await self._links.request(replica, request, AnnounceResponse, REQUEST_TIMEOUT_S)
+        return await self._transport.request(replica, request, AnnounceResponse, REQUEST_TIMEOUT_S)
 
     async def _drop_deleted(self, proof: DeletionProof) -> None:
         try:
@@ -332,7 +344,7 @@ class AnnounceService:
             self._metrics.count("deletions_not_carried_out")
 
 
-def not_announced() -> TimedOut:
+def announce_timeout_error() -> TimedOut:
     """The error for a task that is stored here, but that no replica accepted in time."""
     return TimedOut(
         "no scheduler has taken the announcement of the task yet",
@@ -340,164 +352,172 @@ def not_announced() -> TimedOut:
     )
 
 
-class Session:
-    """The part of one download in its swarm: a `Swarm` over a `Conversation`. It
+class SchedulerSession:
+    """The part of one download in its swarm: a `Swarm` over a `SessionState`. It
     survives the death of a replica."""
 
     def __init__(
         self,
         env: Env,
         config: ScheduleConfig,
-        links: Links,
+        transport: RpcTransport,
         manifest: SignedManifest,
         have: Collection[int],
         *,
-        number: int,
+        session_id: int,
         replicas_of: Callable[[TaskId], tuple[NodeId, ...]],
         is_alive: Callable[[NodeId], bool],
     ) -> None:
-        self._links = links
+        self._transport = transport
         self._cid = manifest.manifest.cid
-        self._core = Conversation(
+        self._state = SessionState(
             config,
             manifest,
             have,
-            number=number,
+            session_id=session_id,
             replicas_of=replicas_of,
             is_alive=is_alive,
             rng=env.rng,
         )
         self.task_id = manifest.task_id
-        self._alarm = Wakeup()
-        self._told: tuple[tuple[NodeId, ...] | None, CrossZonePlan] = (None, NO_CROSS_ZONE_PLAN)
-        self._assigned = trio.Event()
+        self._wakeup = Wakeup()
+        self._last_returned: tuple[tuple[NodeId, ...] | None, CrossZonePlan] = (
+            None,
+            NO_CROSS_ZONE_PLAN,
+        )
+        self._assignment_changed = trio.Event()
 
     @property
     def deletion(self) -> DeletionProof | None:
         """The proof that the task was deleted, if there is one."""
-        return self._core.deletion
+        return self._state.deletion
 
     async def next_parents(self) -> tuple[NodeId, ...]:
         """See `ParentSource.next_parents`. Raises `TaskNotFound`."""
-        while self._assignment == self._told and self.deletion is None:
-            await self._assigned.wait()
+        while self._assignment == self._last_returned and self.deletion is None:
+            await self._assignment_changed.wait()
         if self.deletion is not None:
             raise TaskNotFound(
                 f"the task {self._cid!r} was deleted", "import it again to have it back"
             )
-        self._told = self._assignment
-        return self._core.parents or ()
+        self._last_returned = self._assignment
+        return self._state.parents or ()
 
     @property
     def cross_zone_plan(self) -> CrossZonePlan:
         """See `ParentSource.cross_zone_plan`."""
-        return self._core.border
+        return self._state.cross_zone_plan
 
     def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
         """See `ParentSource.report_pieces`."""
-        self._core.report_pieces(have, reports)
-        self._alarm.notify()
+        self._state.report_pieces(have, reports)
+        self._wakeup.notify()
 
     def report_failure(self, parent: NodeId, reason: str) -> None:
         """See `ParentSource.report_failure`."""
-        self._core.report_failure(parent, reason)
-        self._alarm.notify()
+        self._state.report_failure(parent, reason)
+        self._wakeup.notify()
 
-    def assigned(self, message: AssignParents, sender: NodeId) -> None:
+    def on_assignment(self, message: AssignParents, sender: NodeId) -> None:
         """A replica pushed new parents."""
-        self._core.assigned(message, sender)
-        self._look_up()
+        self._state.on_assignment(message, sender)
+        self._notify_waiters()
 
-    def ring_changed(self) -> None:
+    def on_ring_changed(self) -> None:
         """The owner of the task may have changed."""
-        self._core.ring_changed()
-        self._alarm.notify()
+        self._state.on_ring_changed()
+        self._wakeup.notify()
 
     async def run(self) -> None:
         """Registers and reports until cancelled, or until the task turns out to be deleted."""
         while self.deletion is None:
-            ask = self._core.next_ask(trio.current_time())
-            if ask is not None:
-                await self._ask(ask)
+            query_replica = self._state.next_request(trio.current_time())
+            if query_replica is not None:
+                await self._send_request(query_replica)
             else:
-                await self._alarm.wait_until(self._core.next_timeout())
+                await self._wakeup.wait_until(self._state.next_timeout())
 
     async def leave(self) -> None:
         """Tells the replica that the session is over. Errors are ignored."""
-        farewell = self._core.leave()
-        if farewell is None:
+        notification = self._state.build_leave_message()
+        if notification is None:
             return
         try:
-            await self._links.notify(*farewell)
+            await self._transport.notify(*notification)
         except GossipcacheError:
             pass  # the replica forgets the session when its lease ends
 
-    async def _ask(self, ask: Ask) -> None:
+    async def _send_request(self, query_replica: SendSessionRequest) -> None:
         try:
-            reply = await self._links.request(
-                ask.replica, ask.message, SessionResponse, ask.timeout_s
+            response = await self._transport.request(
+                query_replica.replica,
+                query_replica.message,
+                SessionResponse,
+                query_replica.timeout_s,
             )
         except GossipcacheError:
-            self._core.unanswered(trio.current_time())
+            self._state.on_request_failed(trio.current_time())
         else:
-            self._core.answered(reply, trio.current_time())
-        self._look_up()
+            self._state.on_response(response, trio.current_time())
+        self._notify_waiters()
 
     @property
     def _assignment(self) -> tuple[tuple[NodeId, ...] | None, CrossZonePlan]:
-        return self._core.parents, self._core.border
+        return self._state.parents, self._state.cross_zone_plan
 
-    def _look_up(self) -> None:
+    def _notify_waiters(self) -> None:
         """Wakes those who wait for parents, if there is something new."""
-        if self._assignment != self._told or self.deletion is not None:
-            self._assigned.set()
-            self._assigned = trio.Event()
+        if self._assignment != self._last_returned or self.deletion is not None:
+            self._assignment_changed.set()
+            self._assignment_changed = trio.Event()
         if self.deletion is not None:
-            self._alarm.notify()
+            self._wakeup.notify()
 
 
-async def _run_session(metrics: Metrics, session: Session, scope: trio.CancelScope) -> None:
+async def _run_session(
+    metrics: Metrics, session: SchedulerSession, scope: trio.CancelScope
+) -> None:
     with scope:
         await supervise(metrics, "the session of a download", session.run)
     with trio.move_on_after(LEAVE_TIMEOUT_S):
         await run_and_log_errors(metrics, "the end of a session", session.leave)
 
 
-class Repairs:
+class WorkQueue:
     """One kind of work on many tasks, a few at a time. A task that waits is an entry in a queue,
     not a trio task."""
 
-    def __init__(self, at_once: int, metrics: Metrics) -> None:
-        self._at_once, self._metrics = at_once, metrics
-        self._running = 0
-        self._queue: deque[tuple[TaskId, Work]] = deque()
-        self._known: set[TaskId] = set()
+    def __init__(self, max_workers: int, metrics: Metrics) -> None:
+        self._max_workers, self._metrics = max_workers, metrics
+        self._worker_count = 0
+        self._queue: deque[tuple[TaskId, Job]] = deque()
+        self._active_ids: set[TaskId] = set()
         """The tasks that wait or are being worked on."""
 
-    def add(self, nursery: trio.Nursery, task_id: TaskId, work: Work) -> None:
+    def add(self, nursery: trio.Nursery, task_id: TaskId, job: Job) -> None:
         """Runs `work` for the task, unless such work waits or runs already."""
-        if task_id in self._known:
+        if task_id in self._active_ids:
             return
-        self._known.add(task_id)
-        self._queue.append((task_id, work))
-        if self._running < self._at_once:
-            self._running += 1
-            nursery.start_soon(self._run)
+        self._active_ids.add(task_id)
+        self._queue.append((task_id, job))
+        if self._worker_count < self._max_workers:
+            self._worker_count += 1
+            nursery.start_soon(self._run_worker)
 
-    async def _run(self) -> None:
+    async def _run_worker(self) -> None:
         try:
             while self._queue:
-                task_id, work = self._queue.popleft()
+                task_id, job = self._queue.popleft()
                 try:
                     with log_errors(self._metrics, "the repair of an announcement"):
-                        await self._try(work)
+                        await self._run_job(job)
                 finally:
-                    self._known.discard(task_id)
+                    self._active_ids.discard(task_id)
         finally:
-            self._running -= 1
+            self._worker_count -= 1
 
-    async def _try(self, work: Work) -> None:
+    async def _run_job(self, job: Job) -> None:
         try:
-            await work()
+            await job()
         except (GossipcacheError, OSError):
             self._metrics.count("announcement_repairs_failed")

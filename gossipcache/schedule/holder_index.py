@@ -18,13 +18,13 @@ from gossipcache.protocol.messages.schedule import (
     HeartbeatRequest,
     HeartbeatResponse,
 )
-from gossipcache.schedule.announced_set import HeldSet
-from gossipcache.schedule.swarm_state import View
+from gossipcache.schedule.announced_set import AnnouncedSet
+from gossipcache.schedule.swarm_state import ClusterState
 
-MAX_ANNOUNCED = 4_000_000
+MAX_TOTAL_ENTRIES = 4_000_000
 """Most tasks that all nodes together announce here. If there are more, each node may still announce
 as many as it could if all had equal shares."""
-RELEASE_S = 30.0
+EVICTION_GRANT_TTL_S = 30.0
 """How long a holder may use the permission to drop its copy."""
 MAX_LOST_TASKS = 100_000
 """For this many tasks, the replica remembers which holders went offline."""
@@ -35,186 +35,188 @@ MAX_TOMBSTONE_BYTES = 24 * 1024
 
 
 @dataclass(slots=True)
-class _Announcer:
+class _HolderLease:
     """The announcements of one node. `doomed`: its tasks that were deleted since then."""
 
-    held: HeldSet = field(default_factory=HeldSet)
-    doomed: dict[TaskId, None] = field(default_factory=dict)
-    lease_until: float = 0.0
+    announced: AnnouncedSet = field(default_factory=AnnouncedSet)
+    deleted_tasks: dict[TaskId, None] = field(default_factory=dict)
+    expires_at: float = 0.0
 
 
-class Directory:
+class HolderIndex:
     """Which nodes have announced which task.
 
     Keeps at most `max_tasks_per_peer` entries for a node, and forgets nodes whose lease has ended.
     """
 
-    def __init__(self, config: ScheduleConfig, me: NodeId, view: View) -> None:
+    def __init__(self, config: ScheduleConfig, node_id: NodeId, cluster: ClusterState) -> None:
         self._config = config
-        self._me = me
-        self._view = view
-        self._announcers: OrderedDict[NodeId, _Announcer] = OrderedDict()
+        self._node_id = node_id
+        self._cluster = cluster
+        self._leases: OrderedDict[NodeId, _HolderLease] = OrderedDict()
         """In the order in which their leases end."""
         self._holders: dict[TaskId, dict[NodeId, AnnouncedTask]] = {}
-        self._count = 0
+        self._entry_count = 0
         """How many tasks all nodes have announced, each node's for itself."""
-        self._releases: OrderedDict[tuple[TaskId, NodeId], float] = OrderedDict()
+        self._eviction_grants: OrderedDict[tuple[TaskId, NodeId], float] = OrderedDict()
         """Which node may drop which copy, and until when; in the order of these times."""
-        self._lost: OrderedDict[TaskId, dict[NodeId, None]] = OrderedDict()
+        self._lost_holders: OrderedDict[TaskId, dict[NodeId, None]] = OrderedDict()
         """For tasks without a complete copy: the nodes that had one when they went offline."""
 
-    def announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceResponse:
+    def on_announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceResponse:
         """Accepts the entries of a batch. Raises `NotReady`."""
-        self._view.check_member(sender)
+        self._cluster.check_member(sender)
         if batch.fresh:
-            self._clear(sender)
-        announcer = self._renew(sender, now)
+            self._remove_node(sender)
+        lease = self._renew_lease(sender, now)
         for task_id in batch.withdrawn:
-            self._withdraw(sender, announcer, TaskId(task_id))
-        return self._take_all(sender, announcer, batch)
+            self._withdraw(sender, lease, TaskId(task_id))
+        return self._add_entries(sender, lease, batch)
 
-    def heartbeat(
+    def on_heartbeat(
         self, heartbeat: HeartbeatRequest, sender: NodeId, now: float
     ) -> HeartbeatResponse:
         """Renews the lease of all that `sender` announced, if both sides have the same set. Raises
         `NotReady`."""
-        self._view.check_member(sender)
-        announcer = self._announcers.get(sender)
-        if announcer is None or not _agrees(announcer.held, heartbeat):
+        self._cluster.check_member(sender)
+        lease = self._leases.get(sender)
+        if lease is None or not _matches_heartbeat(lease.announced, heartbeat):
             return HeartbeatResponse(resync=True)
-        self._renew(sender, now)
-        return HeartbeatResponse(deleted=self._proofs(announcer.doomed))
+        self._renew_lease(sender, now)
+        return HeartbeatResponse(deleted=self._collect_deletion_proofs(lease.deleted_tasks))
 
-    def holders(self, task_id: TaskId) -> Iterator[tuple[NodeId, AnnouncedTask]]:
+    def iter_holders(self, task_id: TaskId) -> Iterator[tuple[NodeId, AnnouncedTask]]:
         """The alive nodes that announced the task's present manifest."""
-        present = self._view.present(task_id)
-        if present is None and self._view.deletion(task_id) is not None:
+        current = self._cluster.get_current_version(task_id)
+        if current is None and self._cluster.get_deletion_proof(task_id) is not None:
             return
         for node_id, held in self._holders.get(task_id, {}).items():
             # Announcements that came before the record are compared with it here.
-            fits = present in (None, (held.manifest_name, held.piece_count))
-            if fits and self._view.is_alive(node_id):
+            is_current = current in (None, (held.manifest_name, held.piece_count))
+            if is_current and self._cluster.is_alive(node_id):
                 yield node_id, held
 
-    def copies(self, task_id: TaskId, manifest_name: bytes) -> list[NodeId]:
+    def list_copies(self, task_id: TaskId, manifest_name: bytes) -> list[NodeId]:
         """The alive nodes that announced all pieces of this manifest."""
         return [
             node_id
             for node_id, held in self._holders.get(task_id, {}).items()
             if held.complete
             and held.manifest_name == manifest_name
-            and self._view.is_alive(node_id)
+            and self._cluster.is_alive(node_id)
         ]
 
-    def release(
+    def grant_eviction(
         self, task_id: TaskId, sender: NodeId, now: float, others: Collection[NodeId]
     ) -> bool:
         """Whether `sender` may drop its complete copy, since those of `others` remain. None of them
         may have this permission itself, so that no two holders rely on each other."""
-        while self._releases and next(iter(self._releases.values())) <= now:
-            self._releases.popitem(last=False)
-        left = {
+        while self._eviction_grants and next(iter(self._eviction_grants.values())) <= now:
+            self._eviction_grants.popitem(last=False)
+        remaining = {
             node_id
-            for node_id, held in self.holders(task_id)
-            if held.complete and node_id != sender and (task_id, node_id) not in self._releases
+            for node_id, held in self.iter_holders(task_id)
+            if held.complete
+            and node_id != sender
+            and (task_id, node_id) not in self._eviction_grants
         }
-        granted = left.issuperset(others)
+        granted = remaining.issuperset(others)
         if granted:
-            self._releases[task_id, sender] = now + RELEASE_S
-            self._releases.move_to_end((task_id, sender))
+            self._eviction_grants[task_id, sender] = now + EVICTION_GRANT_TTL_S
+            self._eviction_grants.move_to_end((task_id, sender))
         return granted
 
-    def forget(self, node_id: NodeId) -> None:
+    def mark_offline(self, node_id: NodeId) -> None:
         """A node went offline: removes all that it announced."""
-        for task_id in self._clear(node_id):
-            lost = self._lost.setdefault(task_id, {})
+        for task_id in self._remove_node(node_id):
+            lost = self._lost_holders.setdefault(task_id, {})
             if len(lost) < MAX_LOST_HOLDERS:
                 lost[node_id] = None
-            self._lost.move_to_end(task_id)
-        while len(self._lost) > MAX_LOST_TASKS:
-            self._lost.popitem(last=False)
+            self._lost_holders.move_to_end(task_id)
+        while len(self._lost_holders) > MAX_LOST_TASKS:
+            self._lost_holders.popitem(last=False)
 
-    def _clear(self, node_id: NodeId) -> list[TaskId]:
+    def _remove_node(self, node_id: NodeId) -> list[TaskId]:
         """Removes all that a node announced. Returns the tasks of which it had a complete copy."""
         complete: list[TaskId] = []
-        announcer = self._announcers.pop(node_id, None) or _Announcer()
-        for task_id in announcer.held:
+        lease = self._leases.pop(node_id, None) or _HolderLease()
+        for task_id in lease.announced:
             held = self._holders.get(task_id, {}).get(node_id)
-            if held is not None and held.complete and task_id not in announcer.doomed:
+            if held is not None and held.complete and task_id not in lease.deleted_tasks:
                 complete.append(task_id)
             self._remove_holder(task_id, node_id)
         return complete
 
-    def lost_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
+    def list_lost_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
         """The nodes that had a complete copy of the task when they went offline."""
-        return tuple(self._lost.get(task_id, ()))
+        return tuple(self._lost_holders.get(task_id, ()))
 
-    def task_deleted(self, task_id: TaskId) -> None:
+    def on_task_deleted(self, task_id: TaskId) -> None:
         """Marks the entries of this task, so that each holder is told with its next heartbeat.
 
         Forgets the copies on offline nodes: they are no copies of what is imported later.
         """
-        self._lost.pop(task_id, None)
+        self._lost_holders.pop(task_id, None)
         for node_id in self._holders.get(task_id, {}):
-            self._announcers[node_id].doomed[task_id] = None
+            self._leases[node_id].deleted_tasks[task_id] = None
 
-    def task_replaced(self, task_id: TaskId) -> None:
+    def on_task_replaced(self, task_id: TaskId) -> None:
         """Removes the entries of earlier manifests. Their holders notice that with the next
         heartbeat, announce themselves again, and are told. Forgets the copies on offline nodes."""
-        self._lost.pop(task_id, None)
-        present = self._view.present(task_id)
+        self._lost_holders.pop(task_id, None)
+        current = self._cluster.get_current_version(task_id)
         for node_id, held in list(self._holders.get(task_id, {}).items()):
-            if present != (held.manifest_name, held.piece_count):
-                self._withdraw(node_id, self._announcers[node_id], task_id)
+            if current != (held.manifest_name, held.piece_count):
+                self._withdraw(node_id, self._leases[node_id], task_id)
 
     def next_timeout(self) -> float | None:
         """When the next lease ends."""
-        return next((found.lease_until for found in self._announcers.values()), None)
+        return next((lease.expires_at for lease in self._leases.values()), None)
 
-    def expire(self, now: float) -> tuple[NodeId, ...]:
+    def list_expired(self, now: float) -> tuple[NodeId, ...]:
         """The nodes whose lease has ended. Call `forget` for each."""
-        ended = []
-        for node_id, announcer in self._announcers.items():
-            if announcer.lease_until > now:
+        expired = []
+        for node_id, lease in self._leases.items():
+            if lease.expires_at > now:
                 break
-            ended.append(node_id)
-        return tuple(ended)
+            expired.append(node_id)
+        return tuple(expired)
 
-    def _renew(self, sender: NodeId, now: float) -> _Announcer:
-        announcer = self._announcers.setdefault(sender, _Announcer())
-        announcer.lease_until = now + self._config.lease_ttl_s
-        self._announcers.move_to_end(sender)
-        return announcer
+    def _renew_lease(self, sender: NodeId, now: float) -> _HolderLease:
+        lease = self._leases.setdefault(sender, _HolderLease())
+        lease.expires_at = now + self._config.lease_ttl_s
+        self._leases.move_to_end(sender)
+        return lease
 
-    def _take_all(
-        self, sender: NodeId, announcer: _Announcer, batch: AnnounceBatch
+    def _add_entries(
+        self, sender: NodeId, lease: _HolderLease, batch: AnnounceBatch
     ) -> AnnounceResponse:
         refused: list[TaskId] = []
         unknown: list[TaskId] = []
         mismatched: list[TaskId] = []
-        doomed: dict[TaskId, None] = {}
+        deleted_tasks: dict[TaskId, None] = {}
         for held in batch.held:
             task_id = TaskId(held.task_id)
-            present = self._view.present(task_id)
-            if held.pieces > held.piece_count or not self._has_room(announcer, task_id):
+            current = self._cluster.get_current_version(task_id)
+            if held.pieces > held.piece_count or not self._can_accept(lease, task_id):
                 refused.append(task_id)
-            elif present is None and self._view.deletion(task_id) is not None:
-                doomed[task_id] = None
-            elif present not in (None, (held.manifest_name, held.piece_count)):
+            elif current is None and self._cluster.get_deletion_proof(task_id) is not None:
+                deleted_tasks[task_id] = None
+            elif current not in (None, (held.manifest_name, held.piece_count)):
                 mismatched.append(task_id)
             else:
-                if present is None:
+                if current is None:
                     unknown.append(task_id)
-                announcer.held.put(held)
+                lease.announced.put(held)
                 holders = self._holders.setdefault(task_id, {})
-                self._count += sender not in holders
+                self._entry_count += sender not in holders
                 holders[sender] = held
-                self._found(task_id, sender)
+                self._unmark_lost(task_id, sender)
                 continue
-            self._withdraw(sender, announcer, task_id)
-        deleted = self._proofs(doomed)
-        told = {proof.task_id for proof in deleted}
-        refused.extend(task_id for task_id in doomed if task_id not in told)
+            self._withdraw(sender, lease, task_id)
+        deleted = self._collect_deletion_proofs(deleted_tasks)
+        proven = {proof.task_id for proof in deleted}
+        refused.extend(task_id for task_id in deleted_tasks if task_id not in proven)
         return AnnounceResponse(
             refused=tuple(refused),
             unknown=tuple(unknown),
@@ -222,39 +224,39 @@ class Directory:
             deleted=deleted,
         )
 
-    def _has_room(self, announcer: _Announcer, task_id: TaskId) -> bool:
-        if self._me not in self._view.replicas_of(task_id):
+    def _can_accept(self, lease: _HolderLease, task_id: TaskId) -> bool:
+        if self._node_id not in self._cluster.replicas_of(task_id):
             return False
-        most = self._config.max_tasks_per_peer
-        if self._count >= MAX_ANNOUNCED:
-            most = min(most, MAX_ANNOUNCED // len(self._announcers))
-        return task_id in announcer.held or len(announcer.held) < most
+        limit = self._config.max_tasks_per_peer
+        if self._entry_count >= MAX_TOTAL_ENTRIES:
+            limit = min(limit, MAX_TOTAL_ENTRIES // len(self._leases))
+        return task_id in lease.announced or len(lease.announced) < limit
 
-    def _withdraw(self, sender: NodeId, announcer: _Announcer, task_id: TaskId) -> None:
-        announcer.held.remove(task_id)
-        announcer.doomed.pop(task_id, None)
-        self._found(task_id, sender)
+    def _withdraw(self, sender: NodeId, lease: _HolderLease, task_id: TaskId) -> None:
+        lease.announced.remove(task_id)
+        lease.deleted_tasks.pop(task_id, None)
+        self._unmark_lost(task_id, sender)
         self._remove_holder(task_id, sender)
 
-    def _found(self, task_id: TaskId, node_id: NodeId) -> None:
+    def _unmark_lost(self, task_id: TaskId, node_id: NodeId) -> None:
         """A node that was offline announces the task again."""
-        lost = self._lost.get(task_id)
+        lost = self._lost_holders.get(task_id)
         if lost is not None:
             lost.pop(node_id, None)
             if not lost:
-                del self._lost[task_id]
+                del self._lost_holders[task_id]
 
     def _remove_holder(self, task_id: TaskId, node_id: NodeId) -> None:
         holders = self._holders.get(task_id, {})
-        self._count -= holders.pop(node_id, None) is not None
+        self._entry_count -= holders.pop(node_id, None) is not None
         if not holders:
             self._holders.pop(task_id, None)
 
-    def _proofs(self, task_ids: dict[TaskId, None]) -> tuple[DeletionProof, ...]:
+    def _collect_deletion_proofs(self, task_ids: dict[TaskId, None]) -> tuple[DeletionProof, ...]:
         proofs: list[DeletionProof] = []
         size = 0
         for task_id in task_ids:
-            proof = self._view.deletion(task_id)
+            proof = self._cluster.get_deletion_proof(task_id)
             if proof is None:
                 continue
             size += len(encode(proof))
@@ -264,5 +266,5 @@ class Directory:
         return tuple(proofs)
 
 
-def _agrees(held: HeldSet, heartbeat: HeartbeatRequest) -> bool:
-    return len(held) == heartbeat.entries and held.digest == heartbeat.set_digest
+def _matches_heartbeat(announced: AnnouncedSet, heartbeat: HeartbeatRequest) -> bool:
+    return len(announced) == heartbeat.entries and announced.digest == heartbeat.set_digest

@@ -11,33 +11,33 @@ from collections.abc import Collection, Sequence
 
 MIN_SAMPLES = 5
 """With fewer rates, none is called slow, unless the caller accepts fewer."""
-DEVIATIONS = 3.0
-SIGMA_OF_MAD = 1.4826
+OUTLIER_SIGMAS = 3.0
+MAD_TO_SIGMA = 1.4826
 """Turns the median absolute deviation of a normal distribution into its standard deviation."""
-SLOW_SHARE = 1 / 3
+SLOW_RATE_FRACTION = 1 / 3
 """A slow rate is below this fraction of the median, even if all rates are almost equal."""
 
 
-def slow_below(rates: Collection[float], least: int = MIN_SAMPLES) -> float:
+def compute_slow_threshold(rates: Collection[float], min_samples: int = MIN_SAMPLES) -> float:
     """Rates below this value are slow; 0 if there are fewer than `least`. Always less than half of
     them."""
-    if len(rates) < max(1, least):
+    if len(rates) < max(1, min_samples):
         return 0.0
     ordered = sorted(rates)
-    return min(_out_of_line(ordered), SLOW_SHARE * _median(ordered))
+    return min(_hampel_lower_bound(ordered), SLOW_RATE_FRACTION * _median(ordered))
 
 
-def behind_below(counts: Collection[float]) -> float:
+def compute_straggler_threshold(counts: Collection[float]) -> float:
     """The same for counts that grow everywhere, for example the pieces of each child."""
     if len(counts) < MIN_SAMPLES:
         return 0.0
-    return _out_of_line(sorted(counts))
+    return _hampel_lower_bound(sorted(counts))
 
 
-def _out_of_line(ascending: Sequence[float]) -> float:
-    middle = _median(ascending)
-    scatter = SIGMA_OF_MAD * _median(sorted(abs(value - middle) for value in ascending))
-    return max(0.0, middle - DEVIATIONS * scatter)
+def _hampel_lower_bound(ascending: Sequence[float]) -> float:
+    median = _median(ascending)
+    sigma = MAD_TO_SIGMA * _median(sorted(abs(value - median) for value in ascending))
+    return max(0.0, median - OUTLIER_SIGMAS * sigma)
 
 
 def _median(ascending: Sequence[float]) -> float:

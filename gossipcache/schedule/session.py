@@ -31,18 +31,18 @@ from gossipcache.protocol.messages.schedule import (
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, PieceReport
 
 REQUEST_TIMEOUT_S = 2.0
-FIRST_TIMEOUT_S = 0.5
+FIRST_ATTEMPT_TIMEOUT_S = 0.5
 """Timeout of the first try with each replica, so one that hangs does not hold up the others."""
-REST_S = 0.25
+INITIAL_BACKOFF_S = 0.25
 """How long a replica that failed is not asked again. Doubled after each failure."""
-MAX_REST_S = 10.0
-LIAR_REST_S = 60.0
+MAX_BACKOFF_S = 10.0
+INVALID_PROOF_BACKOFF_S = 60.0
 MAX_REDIRECTS = 2
-MAX_REASON = 200
+MAX_REASON_LENGTH = 200
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class SendSessionRequest:
     """Send `message` to `replica`; its `SessionResponse` goes into `answered`, or `unanswered` is
     called after `timeout_s` or a failure."""
 
@@ -52,13 +52,13 @@ class Ask:
 
 
 @dataclass(slots=True)
-class _Rest:
+class _Backoff:
     until: float
-    pause_s: float
+    delay_s: float
     """How long the rest lasts, without its random part."""
 
 
-class Conversation:
+class SessionState:
     """The child's side of one session. `replicas_of` and `is_alive` read the current ring and
     membership."""
 
@@ -68,7 +68,7 @@ class Conversation:
         manifest: SignedManifest,
         have: Collection[int],
         *,
-        number: int,
+        session_id: int,
         replicas_of: Callable[[TaskId], tuple[NodeId, ...]],
         is_alive: Callable[[NodeId], bool],
         rng: random.Random,
@@ -77,26 +77,26 @@ class Conversation:
         self._manifest = manifest
         self.task_id = manifest.task_id
         self._piece_count = manifest.manifest.piece_count
-        self._number = number
+        self._session_id = session_id
         self._replicas_of = replicas_of
         self._is_alive = is_alive
         self._rng = rng
         self._have = bitmap_of(have, self._piece_count)
-        self._unsent = 0
+        self._unreported_pieces = 0
         self._reports: dict[NodeId, ParentReport] = {}
-        self._failed: dict[NodeId, ParentFailure] = {}
+        self._failed_parents: dict[NodeId, ParentFailure] = {}
         self._replica: NodeId | None = None
         self._version = 0
         self._redirects: tuple[NodeId, ...] = ()
-        self._hops = 0
-        self._resting: dict[NodeId, _Rest] = {}
-        self._under_way: Ask | None = None
-        self._sending = 0
+        self._redirect_count = 0
+        self._backoffs: dict[NodeId, _Backoff] = {}
+        self._in_flight: SendSessionRequest | None = None
+        self._in_flight_pieces = 0
         """The pieces in the report that is in flight."""
-        self._answered_at = float("-inf")
-        self._look_at: float | None = float("-inf")
+        self._last_response_at = float("-inf")
+        self._select_replica_at: float | None = float("-inf")
         """When to look for a replica. None: the child has one."""
-        self._has_news = False
+        self._has_updates = False
         self._is_urgent = False
         self.next_parents: tuple[NodeId, ...] | None = None
         """The last assignment, best parent first. None: there was none yet."""
@@ -114,206 +114,214 @@ class Conversation:
         self._is_urgent = self._is_urgent or not self._have
         fresh = bitmap_of(have, self._piece_count)
         self._have |= fresh
-        self._unsent |= fresh
+        self._unreported_pieces |= fresh
         for report in reports:
-            self._tally(report)
-        self._has_news = True
+            self._merge_report(report)
+        self._has_updates = True
 
     def report_failure(self, parent: NodeId, reason: str) -> None:
         """`parent` lied, refused or broke the connection. The child needs another one at once."""
-        self._failed[parent] = ParentFailure(parent, reason[:MAX_REASON])
-        self._has_news = self._is_urgent = True
+        self._failed_parents[parent] = ParentFailure(parent, reason[:MAX_REASON_LENGTH])
+        self._has_updates = self._is_urgent = True
 
-    def ring_changed(self) -> None:
+    def on_ring_changed(self) -> None:
         """The owner of the task may have changed, or a replica may have died."""
         self._redirects = ()
-        self._look_at = float("-inf")
+        self._select_replica_at = float("-inf")
 
-    def leave(self) -> tuple[NodeId, LeaveTask] | None:
+    def build_leave_message(self) -> tuple[NodeId, LeaveTask] | None:
         """The message that ends the session, with its receiver. None if no replica has this
         session."""
         if self._replica is None:
             return None
         complete = self._have == all_pieces(self._piece_count)
         return self._replica, LeaveTask(
-            task_id=self.task_id, session=self._number, complete=complete
+            task_id=self.task_id, session=self._session_id, complete=complete
         )
 
     # Answers of replicas
 
-    def assigned(self, message: AssignParents, sender: NodeId) -> None:
+    def on_assignment(self, message: AssignParents, sender: NodeId) -> None:
         """Takes new parents, if they come from the current replica."""
         if sender != self._replica:
             return
         if message.deleted is not None:
-            self._judge_deletion(message.deleted)
+            self._accept_deletion_proof(message.deleted)
         else:
-            self._take(message)
+            self._apply_assignment(message)
 
-    def answered(self, reply: SessionResponse, now: float) -> None:
+    def on_response(self, response: SessionResponse, now: float) -> None:
         """The replica that was asked last has answered."""
-        asked = self._settle(now)
-        if asked is None:
+        request = self._finish_request(now)
+        if request is None:
             return
-        if isinstance(asked.message, ReportPiecesRequest) and reply.status == "assigned":
-            self._unsent &= ~self._sending
-            for failure in asked.message.failed:
-                if self._failed.get(NodeId(failure.parent)) is failure:
-                    del self._failed[NodeId(failure.parent)]
-        if self._unsent or self._failed:
-            self._has_news = True
-        self._judge(asked.replica, reply, now)
+        if isinstance(request.message, ReportPiecesRequest) and response.status == "assigned":
+            self._unreported_pieces &= ~self._in_flight_pieces
+            for failure in request.message.failed:
+                if self._failed_parents.get(NodeId(failure.parent)) is failure:
+                    del self._failed_parents[NodeId(failure.parent)]
+        if self._unreported_pieces or self._failed_parents:
+            self._has_updates = True
+        self._handle_status(request.replica, response, now)
 
-    def unanswered(self, now: float) -> None:
+    def on_request_failed(self, now: float) -> None:
         """The replica that was asked last has not answered."""
-        asked = self._settle(now)
-        if asked is not None:
-            self._rest(asked.replica, now)
+        request = self._finish_request(now)
+        if request is not None:
+            self._back_off(request.replica, now)
 
     # Next steps
 
     def next_timeout(self) -> float | None:
-        """When to call `next_ask` (monotonic s, in the past for at once). None while an answer is
+        """When to call `next_request` (monotonic s, in the past for at once). None while an answer is
         awaited, or when the conversation is over."""
-        if self._under_way is not None or self.deletion is not None:
+        if self._in_flight is not None or self.deletion is not None:
             return None
-        return self._report_at() if self._look_at is None else self._look_at
-
-    def next_ask(self, now: float) -> Ask | None:
-        """The next message to send, if any. There is one request in flight at a time."""
-        if self._under_way is not None or self.deletion is not None:
-            return None
-        if self._look_at is not None and self._look_at <= now:
-            best = self._next_replica(now)
-            if best is not None and best != self._replica:
-                self._under_way = self._register(best)
-                return self._under_way
-            self._look_at = None if self._replica is not None else self._next_try(now)
-        if self._replica is not None and now >= self._report_at():
-            self._under_way = self._next_report(self._replica)
-        return self._under_way
-
-    def _report_at(self) -> float:
-        if self._is_urgent:
-            return self._answered_at
-        interval_s = self._config.lease_interval_s
-        return self._answered_at + (
-            self._config.report_interval_s if self._has_news else interval_s
+        return (
+            self._next_report_time() if self._select_replica_at is None else self._select_replica_at
         )
 
-    def _candidates(self) -> list[NodeId]:
+    def next_request(self, now: float) -> SendSessionRequest | None:
+        """The next message to send, if any. There is one request in flight at a time."""
+        if self._in_flight is not None or self.deletion is not None:
+            return None
+        if self._select_replica_at is not None and self._select_replica_at <= now:
+            best = self._select_replica(now)
+            if best is not None and best != self._replica:
+                self._in_flight = self._build_registration(best)
+                return self._in_flight
+            self._select_replica_at = (
+                None if self._replica is not None else self._next_retry_time(now)
+            )
+        if self._replica is not None and now >= self._next_report_time():
+            self._in_flight = self._build_report(self._replica)
+        return self._in_flight
+
+    def _next_report_time(self) -> float:
+        if self._is_urgent:
+            return self._last_response_at
+        interval_s = self._config.lease_interval_s
+        return self._last_response_at + (
+            self._config.report_interval_s if self._has_updates else interval_s
+        )
+
+    def _list_live_replicas(self) -> list[NodeId]:
         known = dict.fromkeys((*self._redirects, *self._replicas_of(self.task_id)))
         return [replica for replica in known if self._is_alive(replica)]
 
-    def _next_replica(self, now: float) -> NodeId | None:
-        for replica in self._candidates():
-            rest = self._resting.get(replica)
-            if rest is None or rest.until <= now:
+    def _select_replica(self, now: float) -> NodeId | None:
+        for replica in self._list_live_replicas():
+            backoff = self._backoffs.get(replica)
+            if backoff is None or backoff.until <= now:
                 return replica
         return None
 
-    def _next_try(self, now: float) -> float:
-        rests = [self._resting.get(replica) for replica in self._candidates()]
-        ends = [rest.until for rest in rests if rest is not None]
+    def _next_retry_time(self, now: float) -> float:
+        backoffs = [self._backoffs.get(replica) for replica in self._list_live_replicas()]
+        ends = [backoff.until for backoff in backoffs if backoff is not None]
         return min(ends, default=now + self._config.lease_interval_s)
 
-    def _rest(self, replica: NodeId, now: float, least_s: float = REST_S) -> None:
+    def _back_off(
+        self, replica: NodeId, now: float, min_delay_s: float = INITIAL_BACKOFF_S
+    ) -> None:
         """Does not ask this replica for a while."""
-        rest = self._resting.get(replica)
-        longer_s = 0.0 if rest is None else min(MAX_REST_S, 2 * rest.pause_s)
-        pause_s = max(least_s, longer_s)
-        until = now + pause_s * (0.75 + 0.5 * self._rng.random())
-        self._resting[replica] = _Rest(until, pause_s)
-        self._lose()
+        backoff = self._backoffs.get(replica)
+        doubled_s = 0.0 if backoff is None else min(MAX_BACKOFF_S, 2 * backoff.delay_s)
+        delay_s = max(min_delay_s, doubled_s)
+        until = now + delay_s * (0.75 + 0.5 * self._rng.random())
+        self._backoffs[replica] = _Backoff(until, delay_s)
+        self._drop_replica()
 
-    def _lose(self) -> None:
+    def _drop_replica(self) -> None:
         self._replica = None
-        self._look_at = float("-inf")
+        self._select_replica_at = float("-inf")
 
-    def _settle(self, now: float) -> Ask | None:
-        asked, self._under_way = self._under_way, None
-        self._answered_at = now
-        return asked
+    def _finish_request(self, now: float) -> SendSessionRequest | None:
+        request, self._in_flight = self._in_flight, None
+        self._last_response_at = now
+        return request
 
     # Messages
 
-    def _register(self, replica: NodeId) -> Ask:
-        now_have, rest = cut_runs(runs_of(self._have))
-        self._unsent = bitmap_of_runs(rest, self._piece_count)
-        self._replica, self._version, self._look_at = replica, 0, None
-        parents = tuple(parent for parent in self.next_parents or () if parent not in self._failed)
+    def _build_registration(self, replica: NodeId) -> SendSessionRequest:
+        have, overflow = cut_runs(runs_of(self._have))
+        self._unreported_pieces = bitmap_of_runs(overflow, self._piece_count)
+        self._replica, self._version, self._select_replica_at = replica, 0, None
+        parents = tuple(
+            parent for parent in self.next_parents or () if parent not in self._failed_parents
+        )
         message = RegisterPeerRequest(
             task_id=self.task_id,
             manifest_name=self._manifest.name,
-            session=self._number,
+            session=self._session_id,
             piece_count=self._piece_count,
-            have=now_have,
+            have=have,
             parents=parents[:MAX_PARENTS],
         )
-        timeout_s = REQUEST_TIMEOUT_S if replica in self._resting else FIRST_TIMEOUT_S
-        return Ask(replica, message, timeout_s)
+        timeout_s = REQUEST_TIMEOUT_S if replica in self._backoffs else FIRST_ATTEMPT_TIMEOUT_S
+        return SendSessionRequest(replica, message, timeout_s)
 
-    def _next_report(self, replica: NodeId) -> Ask:
-        have, _ = cut_runs(runs_of(self._unsent))
-        self._sending = bitmap_of_runs(have, self._piece_count)
+    def _build_report(self, replica: NodeId) -> SendSessionRequest:
+        have, _ = cut_runs(runs_of(self._unreported_pieces))
+        self._in_flight_pieces = bitmap_of_runs(have, self._piece_count)
         message = ReportPiecesRequest(
             task_id=self.task_id,
-            session=self._number,
+            session=self._session_id,
             have=have,
             reports=tuple(self._reports.values())[:MAX_PARENT_REPORTS],
-            failed=tuple(self._failed.values())[:MAX_PARENTS],
+            failed=tuple(self._failed_parents.values())[:MAX_PARENTS],
         )
         self._reports.clear()
-        self._has_news = self._is_urgent = False
-        return Ask(replica, message, REQUEST_TIMEOUT_S)
+        self._has_updates = self._is_urgent = False
+        return SendSessionRequest(replica, message, REQUEST_TIMEOUT_S)
 
-    def _judge(self, replica: NodeId, reply: SessionResponse, now: float) -> None:
-        match reply.status:
+    def _handle_status(self, replica: NodeId, response: SessionResponse, now: float) -> None:
+        match response.status:
             case "assigned":
-                self._resting.pop(replica, None)
-                self._hops = 0
-                self._take(reply)
+                self._backoffs.pop(replica, None)
+                self._redirect_count = 0
+                self._apply_assignment(response)
             case "deleted":
-                if reply.deleted is None or not self._judge_deletion(reply.deleted):
-                    self._rest(replica, now, LIAR_REST_S)
+                if response.deleted is None or not self._accept_deletion_proof(response.deleted):
+                    self._back_off(replica, now, INVALID_PROOF_BACKOFF_S)
             case "not_replica":
-                self._rest(replica, now)
-                self._hops += 1
+                self._back_off(replica, now)
+                self._redirect_count += 1
                 self._redirects = ()
-                if self._hops <= MAX_REDIRECTS:
-                    self._redirects = tuple(NodeId(node_id) for node_id in reply.replicas)
+                if self._redirect_count <= MAX_REDIRECTS:
+                    self._redirects = tuple(NodeId(node_id) for node_id in response.replicas)
                 else:
-                    self._hops = 0
+                    self._redirect_count = 0
             case "unregistered":
-                self._lose()
+                self._drop_replica()
 
-    def _take(self, assigned: SessionResponse | AssignParents) -> None:
+    def _apply_assignment(self, assignment: SessionResponse | AssignParents) -> None:
         """Takes these parents, unless newer ones have come already."""
-        if assigned.version <= self._version:
+        if assignment.version <= self._version:
             return
-        self._version = assigned.version
-        self.next_parents = tuple(NodeId(parent) for parent in assigned.parents)
+        self._version = assignment.version
+        self.next_parents = tuple(NodeId(parent) for parent in assignment.parents)
         self.cross_zone_plan = CrossZonePlan(
-            tuple(NodeId(parent) for parent in assigned.far), assigned.shares
+            tuple(NodeId(parent) for parent in assignment.far), assignment.shares
         )
 
-    def _judge_deletion(self, proof: DeletionProof) -> bool:
+    def _accept_deletion_proof(self, proof: DeletionProof) -> bool:
         """Checks that this manifest or a later one was deleted."""
-        mine = self._manifest.manifest
+        manifest = self._manifest.manifest
         try:
-            found = open_tombstone(proof.tombstone, proof.manifest, mine.cluster_id)
+            verified = open_tombstone(proof.tombstone, proof.manifest, manifest.cluster_id)
         except (IntegrityError, ProtocolError):
             return False
-        if found.task_id != self.task_id or found.tombstone.generation < mine.generation:
+        if verified.task_id != self.task_id or verified.tombstone.generation < manifest.generation:
             return False
         self.deletion = proof
         return True
 
-    def _tally(self, report: PieceReport) -> None:
-        earlier = self._reports.get(report.parent, ParentReport(report.parent, 0, 0, 0))
+    def _merge_report(self, report: PieceReport) -> None:
+        previous = self._reports.get(report.parent, ParentReport(report.parent, 0, 0, 0))
         self._reports[report.parent] = ParentReport(
             report.parent,
-            earlier.size_bytes + report.size_bytes,
-            earlier.elapsed_ms + round(report.elapsed_s * 1000),
-            earlier.failures + report.failures,
+            previous.size_bytes + report.size_bytes,
+            previous.elapsed_ms + round(report.elapsed_s * 1000),
+            previous.failures + report.failures,
         )

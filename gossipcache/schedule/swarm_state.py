@@ -14,8 +14,8 @@ from gossipcache.protocol.messages.records import RecordRevision
 from gossipcache.protocol.messages.schedule import DeletionProof
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan
 
-MAX_BANS = 64
-STARVED_S = 30.0
+MAX_BANS_PER_CHILD = 64
+STARVATION_TIMEOUT_S = 30.0
 """If a parent or gateway gave a child nothing for this long, it does not count as a source."""
 
 
@@ -47,7 +47,7 @@ class RingView(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class View:
+class ClusterState:
     """What other parts of the node know. The scheduler only reads it."""
 
     record_of: Callable[[TaskId], RecordView | None]
@@ -62,7 +62,7 @@ class View:
         if not self.is_alive(node_id):
             raise NotReady("this scheduler does not know the node as an alive member yet")
 
-    def present(self, task_id: TaskId) -> tuple[bytes, int] | None:
+    def get_current_version(self, task_id: TaskId) -> tuple[bytes, int] | None:
         """The name of the task's current manifest and its number of pieces, if its record is
         here."""
         record = self.record_of(task_id)
@@ -70,7 +70,7 @@ class View:
             return None
         return record.manifest.name, record.manifest.manifest.piece_count
 
-    def may_have(self, task_id: TaskId, manifest_name: bytes) -> tuple[NodeId, ...]:
+    def list_previous_publishers(self, task_id: TaskId, manifest_name: bytes) -> tuple[NodeId, ...]:
         """The nodes that may still give replaced content, which its publisher keeps for a while.
         Empty if this manifest was not replaced."""
         record = self.record_of(task_id)
@@ -79,7 +79,7 @@ class View:
         publishers = (NodeId(revision.publisher) for revision in reversed(record.history))
         return tuple(filter(self.is_alive, dict.fromkeys(publishers)))
 
-    def deletion(self, task_id: TaskId) -> DeletionProof | None:
+    def get_deletion_proof(self, task_id: TaskId) -> DeletionProof | None:
         """The proof that the task is deleted, if it is."""
         record = self.record_of(task_id)
         if record is None or record.manifest is not None or record.tombstone is None:
@@ -91,16 +91,16 @@ class View:
 
 
 @dataclass(slots=True)
-class Ban:
+class ParentBan:
     """A child does not accept one parent until this time (monotonic s)."""
 
     until: float
-    pause_s: float
+    duration_s: float
     """How long the ban lasts."""
 
 
 @dataclass(slots=True, eq=False)
-class Child:
+class ChildSession:
     """One session: a node that downloads a task, and gives others the pieces it has."""
 
     node_id: NodeId
@@ -111,80 +111,80 @@ class Child:
     have: int
     """A bit set: bit i stands for piece i."""
     lease_until: float
-    since: float = float("-inf")
+    registered_at: float = float("-inf")
     """When the session was opened here."""
-    gained_at: float = float("-inf")
+    last_progress_at: float = float("-inf")
     """When it last reported a new piece."""
     zone: str = ""
-    claimed: tuple[NodeId, ...] = ()
+    previous_parents: tuple[NodeId, ...] = ()
     """The parents that the child had at its earlier replica."""
     parents: tuple[NodeId, ...] = ()
-    fed_at: dict[NodeId, float] = field(default_factory=dict)
+    last_received_at: dict[NodeId, float] = field(default_factory=dict)
     """When each parent last gave something, or was assigned."""
-    border: CrossZonePlan = NO_CROSS_ZONE_PLAN
+    cross_zone: CrossZonePlan = NO_CROSS_ZONE_PLAN
     """Which parents are in other zones, and what to fetch there."""
     version: int = 0
     depth: int = 1
     """Number of hops from a complete holder."""
-    done: bool = False
+    is_complete: bool = False
     """The child has all pieces and needs no parents. Its own announcement is on the way."""
     reviewed_at: float = float("-inf")
     review_at: float = float("inf")
-    banned: dict[NodeId, Ban] = field(default_factory=dict)
+    banned: dict[NodeId, ParentBan] = field(default_factory=dict)
 
     @property
     def missing(self) -> int:
         """The bit set of the missing pieces."""
         return ~self.have & all_pieces(self.piece_count)
 
-    def goes_short_of(self, parent: NodeId, now: float) -> bool:
+    def is_starved_by(self, parent: NodeId, now: float) -> bool:
         """Whether this parent has given the child nothing for long."""
-        return now >= self.fed_at.get(parent, now) + STARVED_S
+        return now >= self.last_received_at.get(parent, now) + STARVATION_TIMEOUT_S
 
-    def ban(self, parent: NodeId, now: float, pause_s: float) -> None:
+    def ban(self, parent: NodeId, now: float, duration_s: float) -> None:
         """The child does not accept this parent for so long. Of too many bans the oldest is
         forgotten."""
         self.banned.pop(parent, None)
-        self.banned[parent] = Ban(now + pause_s, pause_s)
-        if len(self.banned) > MAX_BANS:
+        self.banned[parent] = ParentBan(now + duration_s, duration_s)
+        if len(self.banned) > MAX_BANS_PER_CHILD:
             del self.banned[next(iter(self.banned))]
 
-    def refuses(self, parent: NodeId, now: float) -> bool:
+    def has_banned(self, parent: NodeId, now: float) -> bool:
         """Whether the child does not accept this parent now."""
         ban = self.banned.get(parent)
         return ban is not None and now < ban.until
 
 
 @dataclass(slots=True)
-class Swarm:
+class TaskSwarm:
     """The sessions of one task."""
 
-    children: dict[NodeId, Child] = field(default_factory=dict)
-    givers: dict[NodeId, Child] = field(default_factory=dict)
+    children: dict[NodeId, ChildSession] = field(default_factory=dict)
+    uploaders: dict[NodeId, ChildSession] = field(default_factory=dict)
     """The children that have pieces."""
-    givers_in: dict[str, dict[NodeId, Child]] = field(default_factory=dict)
+    uploaders_by_zone: dict[str, dict[NodeId, ChildSession]] = field(default_factory=dict)
     """The same, by zone."""
 
     @property
-    def is_fed(self) -> bool:
+    def has_assignments(self) -> bool:
         """Whether any child has parents."""
         return any(child.parents for child in self.children.values())
 
-    def gives(self, child: Child) -> None:
+    def add_uploader(self, child: ChildSession) -> None:
         """This child now has pieces."""
-        self.givers[child.node_id] = child
-        self.givers_in.setdefault(child.zone, {})[child.node_id] = child
+        self.uploaders[child.node_id] = child
+        self.uploaders_by_zone.setdefault(child.zone, {})[child.node_id] = child
 
-    def remove(self, child: Child) -> None:
+    def remove(self, child: ChildSession) -> None:
         """This child has left."""
         self.children.pop(child.node_id, None)
-        if self.givers.pop(child.node_id, None) is not None:
-            in_zone = self.givers_in[child.zone]
+        if self.uploaders.pop(child.node_id, None) is not None:
+            in_zone = self.uploaders_by_zone[child.zone]
             del in_zone[child.node_id]
             if not in_zone:
-                del self.givers_in[child.zone]
+                del self.uploaders_by_zone[child.zone]
 
-    def depth(self, node_id: NodeId) -> int:
+    def get_depth(self, node_id: NodeId) -> int:
         """The number of hops from a node to a complete holder."""
         child = self.children.get(node_id)
         return child.depth if child is not None else 0

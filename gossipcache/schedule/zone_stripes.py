@@ -15,126 +15,134 @@ from typing import NamedTuple
 
 from gossipcache.protocol.bitmap import pieces_of_shares
 from gossipcache.protocol.swarm import STRIPE_COUNT
-from gossipcache.schedule.outliers import slow_below
-from gossipcache.schedule.swarm_state import STARVED_S, Child
+from gossipcache.schedule.outliers import compute_slow_threshold
+from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S, ChildSession
 
-GATEWAY_TIMEOUT_S = 10.0
+RELAY_STALL_TIMEOUT_S = 10.0
 """After this long without a new piece, others fetch the gateway's shares."""
-TRIAL_S = 2.0
+MIN_STRIPE_TENURE_S = 2.0
 """A gateway keeps a new share for at least this long, however slow it is."""
 
 
-class _Gain(NamedTuple):
+class _StripeProgress(NamedTuple):
     pieces: int
     at: float
     """When this number of pieces was first reported (monotonic s)."""
 
 
-class Gateways:
+class ZoneStripes:
     """The gateways of one task and zone."""
 
     def __init__(self) -> None:
-        self._fetchers: list[Child | None] = [None] * STRIPE_COUNT
-        self._since = [float("-inf")] * STRIPE_COUNT
+        self._relays: list[ChildSession | None] = [None] * STRIPE_COUNT
+        self._assigned_at = [float("-inf")] * STRIPE_COUNT
         self._trial_until = [float("-inf")] * STRIPE_COUNT
         """Until this time a child keeps a share that it took because nothing of the share had
         reached it."""
-        self._gains: dict[Child, list[_Gain]] = {}
+        self._progress: dict[ChildSession, list[_StripeProgress]] = {}
         """How many pieces of each share a child reports."""
 
-    def shares(self, child: Child) -> int:
+    def get_stripe_mask(self, child: ChildSession) -> int:
         """The shares that a child fetches from other zones (bit set)."""
-        return sum(1 << share for share in self._of(child))
+        return sum(1 << stripe for stripe in self._list_stripes(child))
 
-    def remove(self, child: Child) -> None:
+    def remove(self, child: ChildSession) -> None:
         """A child has ended, or no longer needs other zones."""
-        self._gains.pop(child, None)
-        for share in self._of(child):
-            self._fetchers[share] = None
+        self._progress.pop(child, None)
+        for stripe in self._list_stripes(child):
+            self._relays[stripe] = None
 
     @property
     def is_idle(self) -> bool:
         """Whether no child fetches a share."""
-        return all(fetcher is None for fetcher in self._fetchers)
+        return all(relay is None for relay in self._relays)
 
-    def settle(self, child: Child, now: float) -> tuple[Child, ...]:
+    def rebalance(self, child: ChildSession, now: float) -> tuple[ChildSession, ...]:
         """Gives a child its part: shares without a gateway, and some of a gateway that has many.
         Returns the children that lost a share, so that they can be told soon."""
-        self._release(now)
-        robbed: dict[Child, None] = {}
-        while (share := self._next(child)) is not None:
-            robbed |= self._give(share, child, now)
-        self._look(child, now)
-        if (share := self._behind(child, now)) is not None:
-            robbed |= self._give(share, child, now)
-        if (share := self._starving(child, now)) is not None:
-            robbed |= self._give(share, child, now)
-            self._trial_until[share] = now + GATEWAY_TIMEOUT_S
-        return tuple(robbed)
+        self._release_stalled(now)
+        preempted: dict[ChildSession, None] = {}
+        while (stripe := self._find_available_stripe(child)) is not None:
+            preempted |= self._assign_stripe(stripe, child, now)
+        self._update_progress(child, now)
+        if (stripe := self._find_lagging_stripe(child, now)) is not None:
+            preempted |= self._assign_stripe(stripe, child, now)
+        if (stripe := self._find_starved_stripe(child, now)) is not None:
+            preempted |= self._assign_stripe(stripe, child, now)
+            self._trial_until[stripe] = now + RELAY_STALL_TIMEOUT_S
+        return tuple(preempted)
 
-    def _look(self, child: Child, now: float) -> None:
-        gains = self._gains.setdefault(child, [_Gain(-1, now) for _ in range(STRIPE_COUNT)])
-        for share, gain in enumerate(gains):
-            pieces = self._came(share, child)
-            if pieces != gain.pieces:
-                gains[share] = _Gain(pieces, now)
+    def _update_progress(self, child: ChildSession, now: float) -> None:
+        progress = self._progress.setdefault(
+            child, [_StripeProgress(-1, now) for _ in range(STRIPE_COUNT)]
+        )
+        for stripe, previous in enumerate(progress):
+            pieces = self._count_received(stripe, child)
+            if pieces != previous.pieces:
+                progress[stripe] = _StripeProgress(pieces, now)
 
-    def _starving(self, child: Child, now: float) -> int | None:
+    def _find_starved_stripe(self, child: ChildSession, now: float) -> int | None:
         """A share of which nothing reaches this child. It takes over one share at a time, to show
         that it does better."""
-        if any(now < self._trial_until[share] for share in self._of(child)):
+        if any(now < self._trial_until[stripe] for stripe in self._list_stripes(child)):
             return None
-        for share, fetcher in enumerate(self._fetchers):
-            given_at = max(self._gains[child][share].at, self._since[share])
-            lacks = pieces_of_shares(1 << share, child.piece_count) & child.missing
-            if fetcher is not child and lacks and now >= given_at + STARVED_S:
-                return share
+        for stripe, relay in enumerate(self._relays):
+            last_progress_at = max(self._progress[child][stripe].at, self._assigned_at[stripe])
+            missing = pieces_of_shares(1 << stripe, child.piece_count) & child.missing
+            if relay is not child and missing and now >= last_progress_at + STARVATION_TIMEOUT_S:
+                return stripe
         return None
 
-    def _give(self, share: int, child: Child, now: float) -> dict[Child, None]:
+    def _assign_stripe(
+        self, stripe: int, child: ChildSession, now: float
+    ) -> dict[ChildSession, None]:
         """Returns the child that had the share before."""
-        loser = self._fetchers[share]
-        self._fetchers[share], self._since[share] = child, now
-        self._trial_until[share] = float("-inf")
-        return {} if loser is None else {loser: None}
+        previous_relay = self._relays[stripe]
+        self._relays[stripe], self._assigned_at[stripe] = child, now
+        self._trial_until[stripe] = float("-inf")
+        return {} if previous_relay is None else {previous_relay: None}
 
-    def _of(self, child: Child) -> list[int]:
-        return [share for share, fetcher in enumerate(self._fetchers) if fetcher is child]
+    def _list_stripes(self, child: ChildSession) -> list[int]:
+        return [stripe for stripe, relay in enumerate(self._relays) if relay is child]
 
-    def _release(self, now: float) -> None:
+    def _release_stalled(self, now: float) -> None:
         """Takes shares from children that are complete, or that got nothing for long."""
-        for share, fetcher in enumerate(self._fetchers):
-            if fetcher is None:
+        for stripe, relay in enumerate(self._relays):
+            if relay is None:
                 continue
-            patient_until = max(fetcher.gained_at + GATEWAY_TIMEOUT_S, self._trial_until[share])
-            if fetcher.done or now >= patient_until:
-                self._fetchers[share] = None
+            deadline = max(
+                relay.last_progress_at + RELAY_STALL_TIMEOUT_S, self._trial_until[stripe]
+            )
+            if relay.is_complete or now >= deadline:
+                self._relays[stripe] = None
 
-    def _next(self, child: Child) -> int | None:
+    def _find_available_stripe(self, child: ChildSession) -> int | None:
         """A share without a gateway, or one of the gateway with the most, if it has at least two
         more."""
-        if None in self._fetchers:
-            return self._fetchers.index(None)
-        count = Counter(self._fetchers)
-        richest, most = max(count.items(), key=lambda item: item[1])
-        return self._fetchers.index(richest) if most >= count[child] + 2 else None
+        if None in self._relays:
+            return self._relays.index(None)
+        count = Counter(self._relays)
+        busiest, most = max(count.items(), key=lambda item: item[1])
+        return self._relays.index(busiest) if most >= count[child] + 2 else None
 
-    def _behind(self, child: Child, now: float) -> int | None:
+    def _find_lagging_stripe(self, child: ChildSession, now: float) -> int | None:
         """A share that is far behind the others. None if this child is the gateway of one
         itself."""
-        came = {
-            share: self._came(share, fetcher)
-            for share, fetcher in enumerate(self._fetchers)
-            if fetcher is not None
+        received = {
+            stripe: self._count_received(stripe, relay)
+            for stripe, relay in enumerate(self._relays)
+            if relay is not None
         }
-        limit = slow_below(came.values())
-        behind = [share for share, pieces in came.items() if pieces < limit]
-        if any(self._fetchers[share] is child for share in behind):
+        limit = compute_slow_threshold(received.values())
+        lagging = [stripe for stripe, pieces in received.items() if pieces < limit]
+        if any(self._relays[stripe] is child for stripe in lagging):
             return None
-        tried = (share for share in behind if now >= self._since[share] + TRIAL_S)
-        return next(tried, None)
+        eligible = (
+            stripe for stripe in lagging if now >= self._assigned_at[stripe] + MIN_STRIPE_TENURE_S
+        )
+        return next(eligible, None)
 
     @staticmethod
-    def _came(share: int, fetcher: Child) -> int:
-        pieces = pieces_of_shares(1 << share, fetcher.piece_count)
-        return (fetcher.have & pieces).bit_count()
+    def _count_received(stripe: int, relay: ChildSession) -> int:
+        pieces = pieces_of_shares(1 << stripe, relay.piece_count)
+        return (relay.have & pieces).bit_count()

@@ -15,8 +15,8 @@ import trio
 
 from gossipcache.errors import ProtocolError
 from gossipcache.net.frames import FrameError, FrameLimits
-from gossipcache.net.interface import Arrived, Pay
-from gossipcache.net.websocket import BulkStream
+from gossipcache.net.interface import PieceCallback, Throttle
+from gossipcache.net.websocket import WebSocketStream
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
@@ -54,12 +54,12 @@ class _Incoming:
     """The piece that is being received."""
 
     request_id: int
-    wanted: tuple[memoryview, Arrived] | None
+    wanted: tuple[memoryview, PieceCallback] | None
     """None: nobody waits for it any more."""
     received_bytes: int = 0
 
 
-class WholeMessages(BulkStream):
+class WholeMessages(WebSocketStream):
     """Carries messages and pieces over a simulated stream, without frames."""
 
     received_bytes = 0
@@ -84,8 +84,8 @@ class WholeMessages(BulkStream):
         self._unsent: deque[bytes] = deque()
         """What waits for room in the window."""
         self._pong = trio.Event()
-        self._expected: dict[int, tuple[memoryview, Arrived]] = {}
-        self._forgotten: OrderedDict[int, int] = OrderedDict()
+        self._expected: dict[int, tuple[memoryview, PieceCallback]] = {}
+        self._cancelled: OrderedDict[int, int] = OrderedDict()
         self._piece: _Incoming | None = None
 
     async def open(self, _nursery: trio.Nursery, _opening: trio.CancelScope) -> Any:
@@ -109,7 +109,7 @@ class WholeMessages(BulkStream):
         while not self._send_unsent():
             await self._segments.wait_room()
 
-    def post(self, messages: Sequence[bytes], _masks: Sequence[bytes]) -> bool:
+    def send_nowait(self, messages: Sequence[bytes], _masks: Sequence[bytes]) -> bool:
         """Sends messages without waiting; False if some of them wait for room, or if the connection
         has ended. The next `send_messages` then raises."""
         self._unsent += messages
@@ -139,7 +139,7 @@ class WholeMessages(BulkStream):
             elif segment and not isinstance(segment, Word):
                 return segment
             elif segment is _PING:
-                self.post((_PONG,), ())
+                self.send_nowait((_PONG,), ())
             elif segment is _PONG:
                 self._pong.set()
             else:
@@ -152,7 +152,7 @@ class WholeMessages(BulkStream):
         self._metrics.count("piece_arrived_bytes", len(part))
         try:
             piece = self._piece or _Incoming(
-                part.request_id, self._claim(part.request_id, part.piece_bytes)
+                part.request_id, self._pop_expected(part.request_id, part.piece_bytes)
             )
         except FrameError as error:
             self.failure = ProtocolError(str(error))
@@ -165,14 +165,14 @@ class WholeMessages(BulkStream):
         if self._piece is None and piece.wanted is not None:
             piece.wanted[1]()
 
-    def forget(self, request_id: int) -> None:
+    def cancel_piece(self, request_id: int) -> None:
         """Withdraws `expect`."""
         if self._piece is not None and self._piece.request_id == request_id:
             self._piece.wanted = None
         else:
-            super().forget(request_id)
+            super().cancel_piece(request_id)
 
-    def forget_all(self) -> None:
+    def cancel_all_pieces(self) -> None:
         """Withdraws every `expect`."""
         self._expected.clear()
         if self._piece is not None:
@@ -184,20 +184,20 @@ class WholeMessages(BulkStream):
         file: DiskFile,
         offset: int,
         count: int,
-        pay: Pay | None = None,
+        throttle: Throttle | None = None,
     ) -> None:
         """Sends a piece in parts."""
         weight = self._segments.piece_weight
         step = SEGMENT_BYTES if weight == 1 else max(1, QUANTUM_BYTES // weight)
         for start in range(offset, offset + count, step):
             size = min(step, offset + count - start)
-            if pay is not None:
-                await pay(size)
+            if throttle is not None:
+                await throttle(size)
             part = Part(self._segments.read_file(file, start, size))
             part.request_id, part.piece_bytes, part.size = request_id, count, size * weight
             await self.send_messages((part,), ())
 
-    async def say_goodbye(self, code: int) -> None:
+    async def send_close(self, code: int) -> None:
         """Ends the connection in order."""
         if not self.ended.is_set():
             goodbye = Goodbye(b"goodbye")
@@ -214,4 +214,4 @@ class WholeMessages(BulkStream):
 class LightSecurity(PlainSecurity):
     """The trust of `PlainSecurity`, over connections that hand messages over."""
 
-    frames: type[BulkStream] = WholeMessages
+    stream_class: type[WebSocketStream] = WholeMessages

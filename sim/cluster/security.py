@@ -19,8 +19,8 @@ from gossipcache.auth.trust import Cluster, Trust
 from gossipcache.errors import ClusterMismatch, IntegrityError, NotPermitted
 from gossipcache.model.config import ALL_ROLES, Role, WritePolicy
 from gossipcache.model.ids import node_id_of
-from gossipcache.net.interface import Secured
-from gossipcache.net.websocket import BulkStream
+from gossipcache.net.interface import SecureSession
+from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol import signing as identity
 from gossipcache.protocol.codec import MapRecord, decode, encode
 from gossipcache.protocol.messages.rpc import ConnectionPurpose
@@ -86,9 +86,9 @@ class _Card(MapRecord, frozen=True, kw_only=True):
 
 
 class PlainSecurity:
-    """Implements `gossipcache.net.interface.Security` in clear."""
+    """Implements `gossipcache.net.interface.TransportSecurity` in clear."""
 
-    frames: type[BulkStream] = BulkStream
+    stream_class: type[WebSocketStream] = WebSocketStream
 
     def __init__(
         self, _env: Env | None, identity: Identity, credentials: Credentials | None, trust: Trust
@@ -96,12 +96,12 @@ class PlainSecurity:
         assert credentials is not None
         self._key, self._admission, self._trust = identity.public_key, credentials.admission, trust
 
-    async def connect(self, raw: ByteStream, purpose: ConnectionPurpose) -> Secured:
+    async def connect(self, raw: ByteStream, purpose: ConnectionPurpose) -> SecureSession:
         """Shows this node's admission, and reads the other one's."""
         await self._show(raw, purpose)
         return self._secured(raw, await _read(raw))
 
-    async def accept(self, raw: ByteStream) -> Secured:
+    async def accept(self, raw: ByteStream) -> SecureSession:
         """The same for the other side."""
         card = await _read(raw)
         await self._show(raw, card.purpose)
@@ -111,22 +111,22 @@ class PlainSecurity:
         data = encode(_Card(key=self._key, admission=self._admission, purpose=purpose))
         await raw.send_all(len(data).to_bytes(2) + data)
 
-    def _secured(self, raw: ByteStream, card: _Card) -> Secured:
+    def _secured(self, raw: ByteStream, card: _Card) -> SecureSession:
         try:
             admitted = self._trust.admitted(node_id_of(card.key), card.admission)
         except NotPermitted as error:
             raise ClusterMismatch(f"{raw.remote} shows no certificate of this cluster") from error
-        return Secured(raw, card.purpose, card.key, admitted)
+        return SecureSession(raw, card.purpose, card.key, admitted)
 
-    def renew(self, credentials: Credentials) -> None:
+    def update_credentials(self, credentials: Credentials) -> None:
         """Shows another admission from now on."""
         self._admission = credentials.admission
 
-    def seal(self, data: bytes, receiver: PublicKey) -> bytes:
+    def encrypt_datagram(self, data: bytes, receiver: PublicKey) -> bytes:
         """Names sender and receiver."""
         return (self._key + receiver).ljust(OVERHEAD_BYTES, b".") + data
 
-    def open(self, datagram: bytes) -> tuple[PublicKey, bytes]:
+    def decrypt_datagram(self, datagram: bytes) -> tuple[PublicKey, bytes]:
         """Raises `IntegrityError` if this node is not the receiver."""
         if datagram[32:64] != self._key:
             raise IntegrityError("a datagram for another node")

@@ -14,7 +14,7 @@ import cbor2
 
 from gossipcache.errors import ProtocolError
 from gossipcache.model.ids import NodeId
-from gossipcache.net.frames import is_piece
+from gossipcache.net.frames import is_piece_message
 from gossipcache.protocol.codec import decode
 from gossipcache.protocol.messages.diagnostics import DialBackDatagram
 from gossipcache.protocol.messages.membership import (
@@ -153,7 +153,7 @@ def _whole(segment: bytes) -> tuple[str, int, str, bool]:
 
 
 def _message(payload: bytes) -> tuple[str, int, str, bool]:
-    if is_piece(payload):
+    if is_piece_message(payload):
         return "piece", len(payload), "", True
     try:
         value = cbor2.loads(payload)

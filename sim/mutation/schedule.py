@@ -9,8 +9,8 @@ SCHEDULE = (
         name="lost-holder-kept",
         breaks="children are sent for hours to a node that lost its disk",
         module="gossipcache.schedule.holder_index",
-        old="announcer.lease_until = now + self._config.lease_ttl_s",
-        new="announcer.lease_until = now + 3600.0",
+        old="lease.expires_at = now + self._config.lease_ttl_s",
+        new="lease.expires_at = now + 3600.0",
         scenarios=("wiped-holder",),
     ),
     Mutant(
@@ -33,7 +33,7 @@ SCHEDULE = (
         name="not-announced-to-new-replicas",
         breaks="nobody holds a task any more when its replicas have died",
         module="gossipcache.schedule.announcer",
-        old="        self._sweep = deque(dict.fromkeys([*self._sweep, *self._held]))\n",
+        old="        self._sweep = deque(dict.fromkeys([*self._sweep, *self._local_tasks]))\n",
         new="",
         scenarios=("replicas-die",),
     ),
@@ -50,21 +50,23 @@ SCHEDULE = (
         breaks="a download that outlives its scheduler finds no further parents",
         module="gossipcache.schedule.session",
         old="if best is not None and best != self._replica:\n"
-        "                self._under_way = self._register(best)\n"
-        "                return self._under_way\n"
-        "            self._look_at = None if self._replica is not None else self._next_try(now)\n",
-        new="if best is not None and self._answered_at < 0:\n"
-        "                self._under_way = self._register(best)\n"
-        "                return self._under_way\n"
-        "            self._look_at = None if self._replica is not None else now + 1.0\n",
+        "                self._in_flight = self._build_registration(best)\n"
+        "                return self._in_flight\n"
+        "            self._select_replica_at = (\n"
+        "                None if self._replica is not None else self._next_retry_time(now)\n"
+        "            )\n",
+        new="if best is not None and self._last_response_at < 0:\n"
+        "                self._in_flight = self._build_registration(best)\n"
+        "                return self._in_flight\n"
+        "            self._select_replica_at = None if self._replica is not None else now + 1.0\n",
         scenarios=("owner-then-parent-death",),
     ),
     Mutant(
         name="deletion-not-told-to-returning-holder",
         breaks="a node that was away keeps and shows what was deleted meanwhile",
         module="gossipcache.schedule.announcer",
-        old="            *(DropDeleted(proof) for task_id, proof in proofs.items() "
-        "if task_id in asked),\n",
+        old="            *(DropDeletedTask(proof) for task_id, proof in proofs.items() "
+        "if task_id in sent_ids),\n",
         new="",
         scenarios=("delete-dead-holder",),
     ),
@@ -72,7 +74,7 @@ SCHEDULE = (
         name="both-copies-released",
         breaks="the last two holders of a task drop it at the same moment",
         module="gossipcache.schedule.holder_index",
-        old=" and (task_id, node_id) not in self._releases\n",
+        old=" and (task_id, node_id) not in self._eviction_grants\n",
         new="\n",
         scenarios=("delete-last-copies",),
     ),
@@ -80,7 +82,7 @@ SCHEDULE = (
         name="zones-ignored",
         breaks="a file crosses the links between zones as often as there are children",
         module="gossipcache.schedule.assignments",
-        old=" if self._view.zone_of(parent) == zone\n",
+        old=" if self._cluster.zone_of(parent) == zone\n",
         new="\n",
         scenarios=("broadcast-zones",),
     ),

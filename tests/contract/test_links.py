@@ -1,4 +1,4 @@
-"""The contract of `Links`, on the real pool of connections and on the one that tests use."""
+"""The contract of `RpcTransport`, on the real pool of connections and on the one that tests use."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import trio
 
 from gossipcache.errors import NodeUnreachable, NotPermitted, ProtocolError, TimedOut
 from gossipcache.model.ids import Address
-from gossipcache.net.interface import Links, PieceChannel
+from gossipcache.net.interface import PieceChannel, RpcTransport
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.transfer import OpenTaskResponse, TaskRefused
 from tests.fakes.identities import node_id
@@ -24,7 +24,9 @@ class Unheard(Message, frozen=True, kw_only=True, tag="test_unheard"):
 class Two:
     """The links of one node, and another node that it can reach."""
 
-    def __init__(self, links: Links, other: LinkNode, other_links: Links, address: Address) -> None:
+    def __init__(
+        self, links: RpcTransport, other: LinkNode, other_links: RpcTransport, address: Address
+    ) -> None:
         self.links, self.other, self.other_links = links, other, other_links
         self.address = address
 
@@ -39,7 +41,7 @@ async def two(request: pytest.FixtureRequest, nursery: trio.Nursery) -> AsyncIte
     if request.param == "fake":
         board = Switchboard(nursery)
         links, other_links = board.join(one.identity), board.join(other.identity)
-        other_links.handle(Ask, other.answer)
+        other_links.register_handler(Ask, other.answer)
         yield Two(links, other, other_links, other_links.me.remote)
         return
     async with serving(one, other):
@@ -99,7 +101,7 @@ async def test_a_piece_channel_carries_messages_both_ways_and_ends_in_order(two:
         await channel.send(TaskRefused(code="not_found"))
         await channel.aclose()
 
-    two.other_links.handle_channels(serve)
+    two.other_links.register_channel_handler(serve)
     channel = await two.links.open_channel(two.other.node_id)
     assert channel.peer.node_id == two.other.node_id
     await channel.send(OpenTaskResponse(complete=True))

@@ -11,7 +11,7 @@ import trio
 
 from gossipcache.errors import NodeUnreachable, ProtocolError
 from gossipcache.model.ids import Address, NodeId
-from gossipcache.net.interface import Arrived, Pay, Peer
+from gossipcache.net.interface import Peer, PieceCallback, Throttle
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.transfer import PieceMessage
 from gossipcache.system.filesystem import DiskFile
@@ -63,7 +63,7 @@ class FakeChannel:
         self._wire = wire
         self._outgoing = outgoing
         self._incoming = incoming
-        self._expected: dict[int, tuple[memoryview, Arrived | None]] = {}
+        self._expected: dict[int, tuple[memoryview, PieceCallback | None]] = {}
         self._forgotten: set[int] = set()
         self._posted: list[Message] = []
         self._sending = trio.Lock()
@@ -73,7 +73,7 @@ class FakeChannel:
             await self._send(encode(message))
         self.sent.append(message)
 
-    def post(self, message: Message) -> bool:
+    def send_nowait(self, message: Message) -> bool:
         self._posted.append(message)
         return False
 
@@ -115,10 +115,12 @@ class FakeChannel:
         arrived()
         return None
 
-    def expect(self, request_id: int, buffer: memoryview, arrived: Arrived | None = None) -> None:
-        self._expected[request_id] = buffer, arrived
+    def expect_piece(
+        self, request_id: int, buffer: memoryview, on_received: PieceCallback | None = None
+    ) -> None:
+        self._expected[request_id] = buffer, on_received
 
-    def forget(self, request_id: int) -> None:
+    def cancel_piece(self, request_id: int) -> None:
         if self._expected.pop(request_id, None) is not None:
             self._forgotten.add(request_id)
 
@@ -128,14 +130,14 @@ class FakeChannel:
         file: DiskFile,
         offset: int,
         count: int,
-        pay: Pay | None = None,
+        throttle: Throttle | None = None,
     ) -> None:
         data = file.read_at(offset, count)
         assert len(data) == count
         async with self._sending:
-            for start in range(0, count, SLICE_BYTES) if pay is not None else ():
-                assert pay is not None
-                await pay(min(SLICE_BYTES, count - start))
+            for start in range(0, count, SLICE_BYTES) if throttle is not None else ():
+                assert throttle is not None
+                await throttle(min(SLICE_BYTES, count - start))
             await trio.sleep(self._wire.piece_s)
             await self._send((request_id, self._wire.tamper(data)))
         self.pieces_sent.append(request_id)

@@ -27,7 +27,7 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.model.ids import Address, NodeId
-from gossipcache.net.interface import ChannelHandler, Handler, Peer
+from gossipcache.net.interface import ChannelHandler, MessageHandler, Peer
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.signing import Identity
 from tests.fakes.channels import FakeChannel, Wire, channel_pair
@@ -103,7 +103,7 @@ class Switchboard:
 
 
 class FakeLinks:
-    """Implements `Links`.
+    """Implements `RpcTransport`.
 
     `resolve` and `on_refused` are what a real pool of connections is given: the address of a node,
     and who hears that a connection was refused.
@@ -127,27 +127,29 @@ class FakeLinks:
         self._resolve, self._on_refused = resolve or board.address_of, on_refused
         self._serve_channel: ChannelHandler | None = None
 
-    def handle(self, kind: type[M], handler: Handler[M]) -> None:
-        assert kind not in self.handlers, f"{kind} is handled twice"
-        self.handlers[kind] = handler
+    def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
+        assert message_type not in self.handlers, f"{message_type} is handled twice"
+        self.handlers[message_type] = handler
 
-    def handle_channels(self, handler: ChannelHandler) -> None:
+    def register_channel_handler(self, handler: ChannelHandler) -> None:
         self._serve_channel = handler
 
-    async def request(self, node: NodeId, message: Message, reply: type[R], timeout_s: float) -> R:
+    async def request(
+        self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
+    ) -> R:
         with trio.move_on_after(timeout_s):
-            return await self._ask(await self._reach(node), message, reply)
+            return await self._ask(await self._reach(node), message, response_type)
         raise TimedOut("no answer in time")
 
     async def request_address(
-        self, address: Address, message: Message, reply: type[R], timeout_s: float
+        self, address: Address, message: Message, response_type: type[R], timeout_s: float
     ) -> tuple[Peer, R]:
         with trio.move_on_after(timeout_s):
             target = await self._board.dial(self.me, address)
-            return target.me, await self._ask(target, message, reply)
+            return target.me, await self._ask(target, message, response_type)
         raise TimedOut("no answer in time")
 
-    def reaches(self, node: NodeId) -> bool:
+    def is_reachable(self, node: NodeId) -> bool:
         return False
 
     async def notify(self, node: NodeId, message: Message) -> None:

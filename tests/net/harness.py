@@ -1,4 +1,4 @@
-"""Nodes that consist of nothing but a `LinkPool` on loopback."""
+"""Nodes that consist of nothing but a `ConnectionManager` on loopback."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import LOOPBACK, Cluster, Trust
 from gossipcache.errors import DuplicateNodeKey, IntegrityError, NotPermitted
 from gossipcache.model.ids import Address, NodeId
-from gossipcache.net.connection import Admit
+from gossipcache.net.connection import EnrollmentHandler
 from gossipcache.net.interface import Peer
-from gossipcache.net.pool import LinkPool
-from gossipcache.net.tls import Tls
+from gossipcache.net.pool import ConnectionManager
+from gossipcache.net.tls import TlsSecurity
 from gossipcache.node.cluster.policy_sync import trust_in
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.rpc import RUN_ID_BYTES, ConnectionPurpose, Hello
@@ -48,7 +48,7 @@ class LinkNode:
     """A pool, its list of members, and the messages that came in."""
 
     identity: Identity
-    pool: LinkPool
+    pool: ConnectionManager
     metrics: Metrics
     addresses: dict[NodeId, Address]
     address: Address | None = None
@@ -65,7 +65,7 @@ class LinkNode:
     def resolve(self, node_id: NodeId) -> Address | None:
         return self.addresses.get(node_id)
 
-    def contacts(self, _node_id: NodeId) -> tuple[NodeId, ...]:
+    def lease_schedulers(self, _node_id: NodeId) -> tuple[NodeId, ...]:
         return self.schedulers
 
     def report_refused(self, node_id: NodeId) -> None:
@@ -100,14 +100,16 @@ class LinkNode:
 
 def tls_of(
     identity: Identity, credentials: Credentials | None = None, env: Env | None = None
-) -> Tls:
+) -> TlsSecurity:
     """What a node with this key brings to its connections."""
     cluster = LOOPBACK
     if credentials is not None:
         cluster = Cluster(credentials.cluster_id, credentials.root_key)
     trust = trust_in(credentials, Trust(cluster))
-    tls = Tls(env or real_env(), identity, credentials, trust)
-    tls._contexts = tls._make_contexts()  # a worker would take real time, which tests may not have
+    tls = TlsSecurity(env or real_env(), identity, credentials, trust)
+    tls._contexts = (
+        tls._create_contexts()
+    )  # a worker would take real time, which tests may not have
     return tls
 
 
@@ -116,7 +118,7 @@ def make_node(
     *,
     cluster: FakeCluster | None = None,
     env: Env | None = None,
-    admit: Admit | None = None,
+    admit: EnrollmentHandler | None = None,
     **settings: Any,
 ) -> LinkNode:
     """A node with its own key, which `number` makes. Without a `cluster` it belongs to none.
@@ -126,9 +128,9 @@ def make_node(
     env = env or real_env()
     tls = tls_of(identity, credentials, env)
     metrics = Metrics()
-    pool = LinkPool(env, identity, tls.trust, tls, metrics, admit=admit)
+    pool = ConnectionManager(env, identity, tls.trust, tls, metrics, enrollment_handler=admit)
     pool.members = node = LinkNode(identity, pool, metrics, {})
-    pool.handle(Ask, node.answer)
+    pool.register_handler(Ask, node.answer)
     return node
 
 

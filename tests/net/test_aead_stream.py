@@ -13,7 +13,7 @@ import trio.testing
 
 from gossipcache.model.ids import Address
 from gossipcache.net import aead_stream
-from gossipcache.net.aead_stream import RECORD_BYTES, SealedStream
+from gossipcache.net.aead_stream import MAX_RECORD_BYTES, AeadStream
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.sockets import TcpStream, TrioNetwork
 
@@ -34,11 +34,11 @@ async def connected() -> AsyncIterator[tuple[TcpStream, TcpStream]]:
             await each.aclose()
 
 
-def ends(near: TcpStream, far: TcpStream) -> tuple[SealedStream, SealedStream]:
-    return SealedStream(near, ONE, OTHER), SealedStream(far, OTHER, ONE)
+def ends(near: TcpStream, far: TcpStream) -> tuple[AeadStream, AeadStream]:
+    return AeadStream(near, ONE, OTHER), AeadStream(far, OTHER, ONE)
 
 
-async def filled(stream: SealedStream, size: int) -> bytes:
+async def filled(stream: AeadStream, size: int) -> bytes:
     """`size` bytes, received as a piece is."""
     buffer = memoryview(bytearray(size))
     done = 0
@@ -51,7 +51,15 @@ async def filled(stream: SealedStream, size: int) -> bytes:
 
 
 @pytest.mark.parametrize(
-    "size", [1, 65_536, RECORD_BYTES - 1, RECORD_BYTES, RECORD_BYTES + 1, 3 * RECORD_BYTES + 5]
+    "size",
+    [
+        1,
+        65_536,
+        MAX_RECORD_BYTES - 1,
+        MAX_RECORD_BYTES,
+        MAX_RECORD_BYTES + 1,
+        3 * MAX_RECORD_BYTES + 5,
+    ],
 )
 async def test_a_piece_of_a_file_arrives_whole(tmp_path: Path, size: int) -> None:
     content = os.urandom(size + 7)
@@ -70,7 +78,7 @@ async def test_a_piece_of_a_file_arrives_whole(tmp_path: Path, size: int) -> Non
 async def test_what_has_come_is_given_without_a_wait_for_more(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(aead_stream, "_TURN_S", 0.0)
+    monkeypatch.setattr(aead_stream, "_THREAD_TIME_SLICE_S", 0.0)
     received: list[int] = []
     async with connected() as streams:
         giver, taker = ends(*streams)
@@ -89,7 +97,7 @@ async def test_what_has_come_is_given_without_a_wait_for_more(
 async def test_a_piece_arrives_whole_however_little_the_socket_takes_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    content, write = os.urandom(RECORD_BYTES + 100_000), os.write
+    content, write = os.urandom(MAX_RECORD_BYTES + 100_000), os.write
     (tmp_path / "file").write_bytes(content)
     file = OsDisk().open(tmp_path / "file", "read")
     async with connected() as streams, trio.open_nursery() as nursery:
@@ -138,10 +146,10 @@ async def test_a_file_that_ends_early_is_an_error(tmp_path: Path) -> None:
 async def test_the_end_of_a_record_is_not_waited_for_longer_than_it_takes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(aead_stream, "_LOOK_S", 60)
+    monkeypatch.setattr(aead_stream, "_PROGRESS_INTERVAL_S", 60)
     async with connected() as (near, tap), connected() as (line, far):
-        taker, record = SealedStream(far, OTHER, ONE), b""
-        await SealedStream(near, ONE, OTHER).send_all(bytes(100_000))
+        taker, record = AeadStream(far, OTHER, ONE), b""
+        await AeadStream(near, ONE, OTHER).send_all(bytes(100_000))
         while len(record) < 100_020:
             record += await tap.receive_some(100_020 - len(record))
         with trio.fail_after(10):
@@ -164,7 +172,7 @@ async def test_the_buffers_of_a_crowd_of_receivers_are_not_kept(tmp_path: Path) 
             await trio.testing.wait_all_tasks_blocked(0.05)
             for _, taker in pairs:
                 assert len(await filled(taker, size)) == size
-    assert len(aead_stream._free_buffers) <= 4
+    assert len(aead_stream._buffer_pool) <= 4
     file.close()
 
 
@@ -197,7 +205,7 @@ def cut(records: list[bytes]) -> list[bytes]:
 async def test_a_changed_record_ends_the_connection(change: Change, size: int) -> None:
     parts = [bytes([number]) * size for number in range(3)]
     async with connected() as (near, tap), connected() as (line, far):
-        giver, taker = SealedStream(near, ONE, OTHER), SealedStream(far, OTHER, ONE)
+        giver, taker = AeadStream(near, ONE, OTHER), AeadStream(far, OTHER, ONE)
         records = []
         for part in parts:
             await giver.send_all(part)
@@ -223,7 +231,7 @@ async def test_a_changed_record_ends_the_connection(change: Change, size: int) -
 async def test_empty_records_without_end_keep_no_thread_busy() -> None:
     async with connected() as streams:
         giver, taker = ends(*streams)
-        await streams[0].send_all(giver._sealed(memoryview(b"")))
+        await streams[0].send_all(giver._encrypt_record(memoryview(b"")))
         for size in (100, 100_000):
             with pytest.raises(trio.BrokenResourceError, match="length"):
                 await filled(taker, size)

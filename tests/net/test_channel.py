@@ -17,9 +17,9 @@ from trio_websocket import wrap_client_stream, wrap_server_stream
 
 from gossipcache.errors import NodeUnreachable, ProtocolError
 from gossipcache.net import aead_stream
-from gossipcache.net.aead_stream import SealedStream
+from gossipcache.net.aead_stream import AeadStream
 from gossipcache.net.interface import PieceChannel
-from gossipcache.net.websocket import RESOURCE
+from gossipcache.net.websocket import WEBSOCKET_PATH
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.messages.transfer import Have, OpenTaskResponse, PieceRequest
 from gossipcache.protocol.signing import Identity
@@ -62,7 +62,7 @@ def serve_pieces(node: LinkNode, file: DiskFile, size: int = PIECE) -> None:
             await channel.send_piece(request.request_id, file, request.index * size, size)
             await channel.send(Have(first=0, bits=b"\x80"))
 
-    node.pool.handle_channels(serve)
+    node.pool.register_channel_handler(serve)
 
 
 def never_told() -> None:
@@ -72,7 +72,7 @@ def never_told() -> None:
 async def fetch(channel: PieceChannel, request_id: int, index: int, size: int = PIECE) -> bytes:
     buffer = bytearray(size)
     arrived = trio.Event()
-    channel.expect(request_id, memoryview(buffer), arrived.set)
+    channel.expect_piece(request_id, memoryview(buffer), arrived.set)
     await channel.send(PieceRequest(request_id=request_id, index=index))
     assert await channel.receive() == Have(first=0, bits=b"\x80")
     assert arrived.is_set()
@@ -100,7 +100,7 @@ async def test_requests_are_pipelined(file: DiskFile) -> None:
         buffers = [bytearray(PIECE) for _ in range(3)]
         arrived: list[int] = []
         for index, buffer in enumerate(buffers):
-            channel.expect(index + 1, memoryview(buffer), partial(arrived.append, index))
+            channel.expect_piece(index + 1, memoryview(buffer), partial(arrived.append, index))
             await channel.send(PieceRequest(request_id=index + 1, index=index))
         for _ in buffers:
             assert isinstance(await channel.receive(), Have)
@@ -124,14 +124,14 @@ async def test_what_is_posted_goes_at_once_or_by_the_next_flush_and_in_order() -
                 asked.append(request.request_id)
             done.set()
 
-        parent.pool.handle_channels(serve)
+        parent.pool.register_channel_handler(serve)
         async with serving(parent, child, network=None if env is None else network):
             channel = await child.pool.open_channel(parent.node_id)
             for request_id in (1, 2):
                 message = PieceRequest(request_id=request_id, index=0)
-                assert channel.post(message) is at_once
+                assert channel.send_nowait(message) is at_once
             await channel.send(PieceRequest(request_id=3, index=0))
-            channel.post(PieceRequest(request_id=4, index=0))
+            channel.send_nowait(PieceRequest(request_id=4, index=0))
             await channel.flush()
             with trio.fail_after(5):
                 await done.wait()
@@ -144,12 +144,12 @@ async def test_what_is_posted_on_a_channel_that_ended_is_told_by_the_flush() -> 
     async def serve(channel: PieceChannel) -> None:
         return
 
-    parent.pool.handle_channels(serve)
+    parent.pool.register_channel_handler(serve)
     async with serving(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         with pytest.raises(trio.EndOfChannel):
             await channel.receive()
-        assert not channel.post(PieceRequest(request_id=1, index=0))
+        assert not channel.send_nowait(PieceRequest(request_id=1, index=0))
         with pytest.raises(NodeUnreachable):
             await channel.flush()
 
@@ -161,9 +161,9 @@ async def test_a_forgotten_piece_is_discarded_and_the_channel_lives(file: DiskFi
         channel = await child.pool.open_channel(parent.node_id)
         for size in (PIECE, PIECE, PIECE):
             buffer = bytearray(size)
-            channel.expect(1, memoryview(buffer), never_told)
+            channel.expect_piece(1, memoryview(buffer), never_told)
             await channel.send(PieceRequest(request_id=1, index=0))
-            channel.forget(1)
+            channel.cancel_piece(1)
             assert isinstance(await channel.receive(), Have)
             assert buffer == bytes(size)
         assert await fetch(channel, 2, 1) == CONTENT[PIECE : 2 * PIECE]
@@ -196,16 +196,16 @@ async def test_a_piece_forgotten_half_way_writes_no_more_to_its_buffer() -> None
         await channel.send(OpenTaskResponse(complete=True))
         await trio.sleep_forever()
 
-    parent.pool.handle_channels(serve)
+    parent.pool.register_channel_handler(serve)
     async with serving(parent, child, network=network):
         channel = await child.pool.open_channel(parent.node_id)
         buffer = bytearray(PIECE)
-        channel.expect(1, memoryview(buffer), never_told)
+        channel.expect_piece(1, memoryview(buffer), never_told)
         await channel.send(PieceRequest(request_id=1, index=0))
         await half.wait()
         await trio.testing.wait_all_tasks_blocked()
         assert 0 < buffer.count(b"x") < PIECE
-        channel.forget(1)
+        channel.cancel_piece(1)
         buffer[:] = bytes(PIECE)
         rest.set()
         assert await channel.receive() == OpenTaskResponse(complete=True)
@@ -221,7 +221,7 @@ async def test_a_piece_not_asked_for_like_this_is_the_parents_fault(
     async with serving(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         if registered is not None:
-            channel.expect(1, memoryview(bytearray(registered)), never_told)
+            channel.expect_piece(1, memoryview(bytearray(registered)), never_told)
         await channel.send(PieceRequest(request_id=1, index=0))
         with pytest.raises(ProtocolError):
             await channel.receive()
@@ -246,10 +246,10 @@ async def test_a_cancellation_in_the_middle_of_a_piece_ends_the_channel() -> Non
         with pytest.raises(NodeUnreachable):
             await channel.send(OpenTaskResponse(complete=True))
 
-    parent.pool.handle_channels(serve)
+    parent.pool.register_channel_handler(serve)
     async with serving(parent, child, network=network):
         channel = await child.pool.open_channel(parent.node_id)
-        channel.expect(1, memoryview(bytearray(PIECE)), never_told)
+        channel.expect_piece(1, memoryview(bytearray(PIECE)), never_told)
         await channel.send(PieceRequest(request_id=1, index=0))
         with pytest.raises(NodeUnreachable):
             await channel.receive()
@@ -260,7 +260,7 @@ async def test_a_file_that_ends_early_ends_the_channel_not_the_node(file: DiskFi
     serve_pieces(parent, file)
     async with serving(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
-        channel.expect(1, memoryview(bytearray(PIECE)), never_told)
+        channel.expect_piece(1, memoryview(bytearray(PIECE)), never_told)
         await channel.send(PieceRequest(request_id=1, index=3))
         with pytest.raises(NodeUnreachable):
             await channel.receive()
@@ -276,7 +276,7 @@ async def test_closing_is_told_to_the_other_side(file: DiskFile) -> None:
             await channel.receive()
         ended.set()
 
-    parent.pool.handle_channels(serve)
+    parent.pool.register_channel_handler(serve)
     async with serving(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         await channel.aclose()
@@ -299,11 +299,11 @@ async def test_a_channel_that_nobody_closes_ends_with_its_other_side(ending: str
             await raw.aclose()
 
     parent, child = make_node(1), make_node(2)
-    parent.pool.handle_channels(serve)
+    parent.pool.register_channel_handler(serve)
     async with serving(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         with trio.fail_after(5):
-            await cast(Any, channel).wait_ended()
+            await cast(Any, channel).wait_closed()
 
 
 @pytest.mark.parametrize("before", [0, PIECE // 2])
@@ -333,10 +333,10 @@ async def test_nobody_is_told_of_a_piece_that_comes_while_its_channel_closes(
         closing.set()
         await trio.testing.wait_all_tasks_blocked()
 
-    parent.pool.handle_channels(serve)
+    parent.pool.register_channel_handler(serve)
     async with serving(parent, child, network=network):
         channel = await child.pool.open_channel(parent.node_id)
-        channel.expect(1, memoryview(bytearray(PIECE)), arrived.set)
+        channel.expect_piece(1, memoryview(bytearray(PIECE)), arrived.set)
         await channel.send(PieceRequest(request_id=1, index=0))
         await trio.testing.wait_all_tasks_blocked()
         monkeypatch.setattr(network.streams[-1][0], "send_all", slow_goodbye)
@@ -357,13 +357,13 @@ async def test_a_channel_to_a_node_that_hangs_ends_when_it_is_closed(
     async def hang(_channel: PieceChannel) -> None:
         await trio.sleep_forever()
 
-    parent.pool.handle_channels(hang)
+    parent.pool.register_channel_handler(hang)
     async with serving(parent, child, network=network):
         channel = await child.pool.open_channel(parent.node_id)
         monkeypatch.setattr(network.streams[-1][0], "send_all", never)
         with trio.fail_after(5):
             await channel.aclose()
-            await cast(Any, channel).wait_ended()
+            await cast(Any, channel).wait_closed()
 
 
 async def test_a_parent_that_ends_its_handler_closes_in_order(file: DiskFile) -> None:
@@ -372,7 +372,7 @@ async def test_a_parent_that_ends_its_handler_closes_in_order(file: DiskFile) ->
     async def serve(channel: PieceChannel) -> None:
         await channel.send(OpenTaskResponse(complete=True))
 
-    parent.pool.handle_channels(serve)
+    parent.pool.register_channel_handler(serve)
     async with serving(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         assert await channel.receive() == OpenTaskResponse(complete=True)
@@ -393,7 +393,7 @@ async def test_a_cluster_encrypts_pieces_on_loopback_too(
         assert await child.ask(parent) == "HI"
         channel = await child.pool.open_channel(parent.node_id)
         stream = cast(Any, channel)._stream._stream
-        assert isinstance(stream, TcpStream if cluster is None else SealedStream)
+        assert isinstance(stream, TcpStream if cluster is None else AeadStream)
         for index in range(3):
             assert await fetch(channel, index + 1, index) == CONTENT[index * PIECE :][:PIECE]
 
@@ -417,7 +417,7 @@ async def test_a_piece_under_a_rate_limit_is_paid_for_before_it_is_sent(
         await channel.send_piece(request.request_id, file, 7, PIECE, pay)
         await channel.send(Have(first=0, bits=b"\x80"))
 
-    parent.pool.handle_channels(serve)
+    parent.pool.register_channel_handler(serve)
     async with serving(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         bytes_before = channel.received_bytes
@@ -430,7 +430,7 @@ async def test_half_a_record_of_a_slow_parent_counts_as_received(
     file: DiskFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else a child on a slow line would take its parents for stalled."""
-    monkeypatch.setattr(aead_stream, "_LOOK_S", 0.01)
+    monkeypatch.setattr(aead_stream, "_PROGRESS_INTERVAL_S", 0.01)
     rest, write = threading.Event(), os.write
 
     def write_in_parts(socket: int, data: memoryview) -> int:
@@ -453,7 +453,7 @@ async def test_half_a_record_of_a_slow_parent_counts_as_received(
 
 @pytest.mark.parametrize(
     ("giver", "taker", "kind"),
-    [("off", "off", TcpStream), ("on", "off", SealedStream), ("off", "on", SealedStream)],
+    [("off", "off", TcpStream), ("on", "off", AeadStream), ("off", "on", AeadStream)],
 )
 async def test_pieces_travel_in_clear_only_if_both_nodes_know_that_setting(
     file: DiskFile, giver: str, taker: str, kind: type[ByteStream]
@@ -478,7 +478,7 @@ async def test_a_stock_child_reads_our_pieces(file: DiskFile) -> None:
     async with serving(parent), trio.open_nursery() as nursery:
         stream = cast(Any, await member_stream(parent, Identity(b"2" * 32), "pieces"))
         socket = await wrap_client_stream(
-            nursery, stream, "x", RESOURCE, max_message_size=2 * PIECE
+            nursery, stream, "x", WEBSOCKET_PATH, max_message_size=2 * PIECE
         )
         for number in (1, 2):
             await socket.send_message(encode(PieceRequest(request_id=number, index=number)))

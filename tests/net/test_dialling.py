@@ -88,7 +88,7 @@ async def test_a_hidden_node_answers_requests_and_gives_pieces(three: Trio) -> N
         await channel.send(TaskRefused(code="not_found"))
         await channel.receive()
 
-    three.hidden.pool.handle_channels(serve)
+    three.hidden.pool.register_channel_handler(serve)
     async with three.running():
         await three.hidden.ask(three.scheduler)
         assert await three.asker.ask(three.hidden, "hello") == "HELLO"
@@ -110,7 +110,7 @@ async def test_a_hidden_node_that_called_by_itself_is_not_dialled_for_each_chann
     async def serve(channel: PieceChannel) -> None:
         await channel.send(TaskRefused(code="not_found"))
 
-    three.hidden.pool.handle_channels(serve)
+    three.hidden.pool.register_channel_handler(serve)
     async with three.running():
         for dials in (1, 2):
             await three.hidden.ask(three.asker)
@@ -119,7 +119,7 @@ async def test_a_hidden_node_that_called_by_itself_is_not_dialled_for_each_chann
                 assert await channel.receive() == TaskRefused(code="not_found")
                 await channel.aclose()
             assert three.network.dials == dials
-            await trio.sleep(pool.HIDDEN_S)
+            await trio.sleep(pool.FIREWALLED_TTL_S)
 
 
 async def test_a_hidden_node_is_reached_again_after_its_connection_has_ended(three: Trio) -> None:
@@ -127,7 +127,7 @@ async def test_a_hidden_node_is_reached_again_after_its_connection_has_ended(thr
         await three.hidden.ask(three.scheduler)
         for text in ("first", "second"):
             assert await three.asker.ask(three.hidden, text) == text.upper()
-            three.asker.pool.follow(three.hidden.node_id, "192.0.2.1")
+            three.asker.pool.on_peer_address_changed(three.hidden.node_id, "192.0.2.1")
             await trio.testing.wait_all_tasks_blocked(0.01)
 
 
@@ -140,7 +140,7 @@ async def test_who_gives_up_takes_no_channel_from_the_others(three: Trio) -> Non
     async def open_one() -> None:
         opened.append(await three.asker.pool.open_channel(three.hidden.node_id))
 
-    three.hidden.pool.handle_channels(serve)
+    three.hidden.pool.register_channel_handler(serve)
     async with three.running():
         await three.hidden.ask(three.asker)
         del three.hidden.addresses[three.asker.node_id]
@@ -163,7 +163,7 @@ async def test_a_node_gets_no_more_channels_if_it_has_the_other_one_dial(
 
     monkeypatch.setattr(pool, "MAX_CHANNELS_PER_NODE", 2)
     three = Trio(None, MemoryNetwork())
-    three.hidden.pool.handle_channels(serve)
+    three.hidden.pool.register_channel_handler(serve)
     async with three.running():
         await three.hidden.ask(three.asker)
         for _ in range(2):
@@ -249,15 +249,15 @@ async def test_a_peer_cannot_have_a_node_dial_another_one(three: Trio) -> None:
         )
         peer = Peer(three.asker.node_id, b"", frozenset({"peer"}), 1, target.address)
         with pytest.raises(NotPermitted, match="only a scheduler"):
-            await dialler.pool._dial_as_asked(peer, asked)
+            await dialler.pool._on_dial_node(peer, asked)
         assert target.metrics.value("link_opened") == 0
 
 
 async def test_a_node_can_have_others_dial_it_only_so_often(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pool, "DIALS_BURST", 5)
-    monkeypatch.setattr(pool, "DIALS_PER_S", 0.1)
+    monkeypatch.setattr(pool, "TRIGGERED_DIALS_BURST", 5)
+    monkeypatch.setattr(pool, "TRIGGERED_DIALS_PER_S", 0.1)
     three = Trio(None, MemoryNetwork())
     async with three.running():
         await three.hidden.ask(three.scheduler)
@@ -277,8 +277,8 @@ async def test_a_node_cannot_be_called_without_end_at_an_address_that_it_names(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The address could be that of somebody who has no part in this."""
-    monkeypatch.setattr(pool, "DIALS_BURST", 5)
-    monkeypatch.setattr(pool, "DIALS_PER_S", 0.001)
+    monkeypatch.setattr(pool, "TRIGGERED_DIALS_BURST", 5)
+    monkeypatch.setattr(pool, "TRIGGERED_DIALS_PER_S", 0.001)
     three = Trio(None, MemoryNetwork())
     async with three.running():
         three.scheduler.knows(three.hidden)
@@ -297,6 +297,6 @@ async def test_a_piece_channel_that_nobody_asked_for_is_closed() -> None:
     async with serving(one, two):
         assert one.address is not None
         with trio.fail_after(LIMIT_S):
-            await two.pool._run_upload(one.node_id, one.address)
+            await two.pool._serve_reverse_channel(one.node_id, one.address)
             while not one.metrics.value("link_ended", error="protocol"):
                 await trio.testing.wait_all_tasks_blocked(0.001)

@@ -9,17 +9,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossipcache.net.frames import (
-    Forward,
     FrameError,
     FrameLimits,
     FrameScanner,
     MessageReceived,
-    PieceBegins,
-    mask_over,
+    PassthroughData,
+    PieceStarted,
+    apply_mask,
+    encode_piece_prefix,
     parse_piece_prefix,
-    piece_prefix,
 )
-from gossipcache.net.websocket import frame_header
+from gossipcache.net.websocket import encode_frame_header
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES
 
 OPENING = b"HTTP/1.1 101 Switching\r\nUpgrade: websocket\r\n\r\n"
@@ -27,11 +27,11 @@ LIMIT = MAX_MESSAGE_BYTES
 
 
 def frame(payload: bytes, first: int = 0x82, mask: bytes = b"") -> bytes:
-    header = bytearray(frame_header(len(payload)))
+    header = bytearray(encode_frame_header(len(payload)))
     header[0] = first
     if mask:
         header[1] |= 0x80
-    return bytes(header) + mask + (mask_over(payload, mask) if mask else payload)
+    return bytes(header) + mask + (apply_mask(payload, mask) if mask else payload)
 
 
 def piece(request_id: int, data: bytes) -> bytes:
@@ -39,9 +39,9 @@ def piece(request_id: int, data: bytes) -> bytes:
 
 
 def scanner(*, pieces: bool = True, masked: bool = False) -> FrameScanner:
-    found = FrameScanner(pieces=pieces, masked=masked, limits=FrameLimits())
+    found = FrameScanner(allow_pieces=pieces, expect_masked=masked, limits=FrameLimits())
     found.feed(OPENING)
-    assert found.next_event(0.0) == Forward(OPENING)
+    assert found.next_event(0.0) == PassthroughData(OPENING)
     return found
 
 
@@ -60,7 +60,7 @@ def scan(found: FrameScanner, chunks: list[bytes]) -> Scanned:
         found.feed(chunk)
         while True:
             if found.body_left:
-                body += found.take_body()
+                body += found.read_buffered_body()
                 if found.body_left:
                     break
             if head is not None:
@@ -71,11 +71,11 @@ def scan(found: FrameScanner, chunks: list[bytes]) -> Scanned:
             if event is None:
                 break
             match event:
-                case Forward(data):
+                case PassthroughData(data):
                     scanned.forwarded += data
                 case MessageReceived(data):
                     scanned.messages.append(data)
-                case PieceBegins():
+                case PieceStarted():
                     head = event
     return scanned
 
@@ -123,7 +123,7 @@ EDGES = [0, 23, 24, 255, 256, 65535, 65536]
 @pytest.mark.parametrize("size", EDGES)
 @pytest.mark.parametrize("request_id", [*EDGES, 2**32 - 1, 2**32, 2**63 - 1])
 def test_the_prefix_is_what_any_cbor_library_writes(request_id: int, size: int) -> None:
-    prefix = piece_prefix(request_id, size)
+    prefix = encode_piece_prefix(request_id, size)
     assert prefix + bytes(size) == cbor2.dumps(["piece", request_id, bytes(size)])
     assert parse_piece_prefix(prefix) == (request_id, size, len(prefix))
     assert all(parse_piece_prefix(prefix[:count]) is None for count in range(len(prefix)))
@@ -136,7 +136,7 @@ def test_a_prefix_is_canonical_or_refused(data: bytes) -> None:
     except ValueError:
         return
     if found is not None:
-        canonical = piece_prefix(found.request_id, found.size)
+        canonical = encode_piece_prefix(found.request_id, found.size)
         assert canonical == (b"\x83\x65piece" + data)[: found.prefix_size]
 
 
@@ -167,10 +167,10 @@ def test_what_breaks_the_rules_is_named(reason: str) -> None:
 @pytest.mark.parametrize(
     "bad",
     [
-        frame(piece_prefix(1, LIMIT) + bytes(LIMIT + 1)),
+        frame(encode_piece_prefix(1, LIMIT) + bytes(LIMIT + 1)),
         frame(b"\x83\x65piece\x18\x01" + b"\x5a" + LIMIT.to_bytes(4, "big") + bytes(LIMIT)),
         frame(b"\x82" + bytes(LIMIT + 9)),
-        frame(piece_prefix(1, LIMIT) + bytes(LIMIT), first=0x02),
+        frame(encode_piece_prefix(1, LIMIT) + bytes(LIMIT), first=0x02),
     ],
     ids=["other length", "long form", "other array", "in fragments"],
 )
@@ -209,7 +209,7 @@ def test_fragments_count_together_against_the_size_limit() -> None:
 
 
 def test_an_endless_opening_is_refused() -> None:
-    found = FrameScanner(pieces=True, masked=False, limits=FrameLimits())
+    found = FrameScanner(allow_pieces=True, expect_masked=False, limits=FrameLimits())
     found.feed(b"GET / HTTP/1.1\r\n" + b"a: b\r\n" * 2000)
     with pytest.raises(FrameError, match="head"):
         found.next_event(0.0)
@@ -246,7 +246,7 @@ def test_a_piece_begins_as_soon_as_its_head_is_there() -> None:
     found.feed(head[:-1])
     assert found.next_event(0.0) is None
     found.feed(head[-1:])
-    assert found.next_event(0.0) == PieceBegins(7, len(BIG))
+    assert found.next_event(0.0) == PieceStarted(7, len(BIG))
     assert found.body_left == len(BIG)
 
 
@@ -255,8 +255,8 @@ def test_a_long_piece_may_take_longer_than_a_message() -> None:
     found.feed(sent[:2])
     assert found.next_event(0.0) is None
     found.feed(sent[2:])
-    assert found.next_event(1.0) == PieceBegins(7, len(BIG))
-    found.take_body()
+    assert found.next_event(1.0) == PieceStarted(7, len(BIG))
+    found.read_buffered_body()
     assert found.next_timeout() is None
 
 
@@ -264,5 +264,5 @@ def test_a_fast_remote_is_slowed_down() -> None:
     found = scanner()
     for _ in range(2):
         scan(found, [frame(b"x") * 15_000])
-        pause_s = found.pause_s(45_000, now=0.0)
+        pause_s = found.charge_rate_limits(45_000, now=0.0)
     assert pause_s == pytest.approx(10_000 / 20_000, rel=0.01)

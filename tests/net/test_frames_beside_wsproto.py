@@ -13,8 +13,8 @@ from wsproto.connection import Connection, ConnectionType
 from wsproto.events import BytesMessage, CloseConnection, Event, Ping, Pong
 from wsproto.utilities import RemoteProtocolError
 
-from gossipcache.net.frames import Forward, FrameError, FrameLimits, FrameScanner
-from gossipcache.net.websocket import message_frame
+from gossipcache.net.frames import FrameError, FrameLimits, FrameScanner, PassthroughData
+from gossipcache.net.websocket import encode_frame
 from tests.net.test_frames import OPENING, scan
 
 PIECE_BYTES = 70_000
@@ -75,9 +75,9 @@ def described(event: Event) -> tuple[str, bytes]:
 
 
 def opened(limits: FrameLimits) -> FrameScanner:
-    scanner = FrameScanner(pieces=True, masked=False, limits=limits)
+    scanner = FrameScanner(allow_pieces=True, expect_masked=False, limits=limits)
     scanner.feed(OPENING)
-    assert scanner.next_event(0.0) == Forward(OPENING)
+    assert scanner.next_event(0.0) == PassthroughData(OPENING)
     return scanner
 
 
@@ -143,8 +143,8 @@ def test_a_changed_byte_never_makes_more_of_a_stream(
 )
 def test_wsproto_reads_our_frames(message: bytes, mask: bytes) -> None:
     for side, frame in (
-        (ConnectionType.CLIENT, message_frame(message)),
-        (ConnectionType.SERVER, message_frame(message, mask)),
+        (ConnectionType.CLIENT, encode_frame(message)),
+        (ConnectionType.SERVER, encode_frame(message, mask)),
     ):
         reader = Connection(side)
         reader.receive_data(frame)

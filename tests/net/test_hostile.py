@@ -19,9 +19,9 @@ from gossipcache.errors import ProtocolError
 from gossipcache.model.ids import Address
 from gossipcache.net import pool
 from gossipcache.net.interface import Peer
-from gossipcache.net.pool import PendingHandshakes
-from gossipcache.net.rpc import MAX_CALLS
-from gossipcache.net.websocket import RESOURCE
+from gossipcache.net.pool import HandshakeLimiter
+from gossipcache.net.rpc import MAX_INBOUND_CALLS
+from gossipcache.net.websocket import WEBSOCKET_PATH
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.signing import Identity
@@ -193,7 +193,7 @@ async def test_a_crowd_of_silent_pending_keeps_nobody_out() -> None:
 
 async def test_who_has_proved_its_key_is_in_no_crowd_of_strangers() -> None:
     node, friend, other = make_node(1), make_node(2), make_node(3)
-    node.pool._pending = PendingHandshakes(limit_per_host=1)
+    node.pool._pending = HandshakeLimiter(limit_per_host=1)
     async with serving(node, friend, other):
         for _ in range(2):
             await assert_serving(node, friend)
@@ -211,7 +211,7 @@ async def member(
     """A websocket to a node that has greeted us."""
     async with trio.open_nursery() as nursery:
         stream = cast(Any, await member_stream(node, MEMBER, purpose))
-        yield await wrap_client_stream(nursery, stream, "x", RESOURCE)
+        yield await wrap_client_stream(nursery, stream, "x", WEBSOCKET_PATH)
         nursery.cancel_scope.cancel()
         await trio.aclose_forcefully(stream)
 
@@ -264,7 +264,7 @@ async def test_of_too_many_notices_some_are_dropped() -> None:
     notice = {"t": "notice", "body": {"t": "test_ask", "text": "sleep"}}
     async with serving(node, friend):
         async with member(node) as socket:
-            for _ in range(MAX_CALLS + 10):
+            for _ in range(MAX_INBOUND_CALLS + 10):
                 await socket.send_message(cbor2.dumps(notice, canonical=True))
             request = {"t": "request", "id": 1, "body": {"t": "test_ask", "text": "after them"}}
             await socket.send_message(cbor2.dumps(request, canonical=True))
@@ -315,7 +315,7 @@ async def test_each_connection_over_the_limit_displaces_another_one() -> None:
         with trio.CancelScope(shield=True):
             await ended.wait()
 
-    node.pool.handle(Toil, toil)
+    node.pool.register_handler(Toil, toil)
     async with serving(node, friend, other), member(node) as first, member(node), member(node):
         await first.send_message(
             cbor2.dumps({"t": "notice", "body": {"t": "test_toil"}}, canonical=True)
@@ -332,8 +332,8 @@ async def test_a_member_that_breaks_its_connections_has_nobody_call_an_address_w
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A node looks whether a member lives whose connection broke."""
-    monkeypatch.setattr(pool, "DIALS_BURST", 5)
-    monkeypatch.setattr(pool, "DIALS_PER_S", 0.001)
+    monkeypatch.setattr(pool, "TRIGGERED_DIALS_BURST", 5)
+    monkeypatch.setattr(pool, "TRIGGERED_DIALS_PER_S", 0.001)
     dialled: list[Address] = []
 
     class NobodyThere(TrioNetwork):
@@ -382,13 +382,13 @@ async def test_requests_that_are_taken_back_at_once_do_not_heap_up_work() -> Non
         running -= 1
         return Answer(text="")
 
-    node.pool.handle(Toil, toil)
+    node.pool.register_handler(Toil, toil)
     async with serving(node, friend), member(node) as socket:
         for number in range(1, 1000):
             request = {"t": "request", "id": number, "body": {"t": "test_toil"}}
             await socket.send_message(cbor2.dumps(request, canonical=True))
             await socket.send_message(cbor2.dumps({"t": "cancel", "id": number}, canonical=True))
-    assert 0 < most <= MAX_CALLS
+    assert 0 < most <= MAX_INBOUND_CALLS
 
 
 async def test_a_bad_message_on_a_piece_channel_closes_it() -> None:
@@ -397,7 +397,7 @@ async def test_a_bad_message_on_a_piece_channel_closes_it() -> None:
     async def serve(channel: Any) -> None:
         await channel.receive()
 
-    node.pool.handle_channels(serve)
+    node.pool.register_channel_handler(serve)
     async with serving(node, friend):
         for data in (b"\xff", cbor2.dumps({"t": "test_ask", "text": "x"}, canonical=True)):
             async with member(node, "pieces") as socket:

@@ -6,8 +6,13 @@ import pytest
 import trio
 
 from gossipcache.errors import NodeUnreachable, TimedOut
-from gossipcache.net.pool import PendingHandshakes, Stranger
-from gossipcache.net.rpc import ANSWERED_S, LOOK_S, MAX_JOINED_BYTES, OUTBOX_SIZE
+from gossipcache.net.pool import HandshakeLimiter, PendingHandshake
+from gossipcache.net.rpc import (
+    KEEPALIVE_INTERVAL_S,
+    OUTBOX_SIZE,
+    RESPONSIVE_WINDOW_S,
+    WRITE_BATCH_BYTES,
+)
 from tests.net.harness import Answer, Ask, LinkNode, env_over, make_node, serving
 from tests.net.memory import MemoryNetwork
 
@@ -163,7 +168,7 @@ async def test_whoever_waits_to_ask_a_node_that_ends_is_told_so(
 
     async def ask() -> None:
         with pytest.raises(NodeUnreachable):
-            await one.ask(two, "x" * MAX_JOINED_BYTES, timeout_s=60)
+            await one.ask(two, "x" * WRITE_BATCH_BYTES, timeout_s=60)
 
     network, one, two = two_nodes()
     async with serving(one, two, network=network):
@@ -216,20 +221,20 @@ async def test_a_node_that_leaves_in_order_raises_no_suspicion() -> None:
 
 def test_the_antechamber_evicts_the_oldest_of_the_largest_crowd() -> None:
     evicted: list[str] = []
-    room = PendingHandshakes(limit=4, limit_per_host=3)
+    room = HandshakeLimiter(limit=4, limit_per_host=3)
 
-    def stranger(host: str, name: str) -> Stranger:
-        return Stranger(host, lambda: evicted.append(name))
+    def stranger(host: str, name: str) -> PendingHandshake:
+        return PendingHandshake(host, lambda: evicted.append(name))
 
-    assert not any(room.enter(stranger("a", f"a{number}")) for number in range(3))
-    assert room.enter(stranger("a", "a3"))
+    assert not any(room.add(stranger("a", f"a{number}")) for number in range(3))
+    assert room.add(stranger("a", "a3"))
     last = stranger("b", "b0")
-    assert not room.enter(last)
-    assert room.enter(stranger("c", "c0"))
+    assert not room.add(last)
+    assert room.add(stranger("c", "c0"))
     assert evicted == ["a0", "a1"]
     assert len(room) == 4
-    room.leave(last)
-    room.leave(last)
+    room.discard(last)
+    room.discard(last)
     assert len(room) == 3
 
 
@@ -253,7 +258,9 @@ async def test_a_connection_with_a_long_request_is_looked_at_rarely(
         with trio.move_on_after(100):
             await one.ask(two, "sleep", timeout_s=1000)
         looks = sum(end.writes for end in network.streams[0]) - before
-        assert looks <= 2 * 2 * 100 / LOOK_S + 2, "a ping and its answer from each side"
+        assert looks <= 2 * 2 * 100 / KEEPALIVE_INTERVAL_S + 2, (
+            "a ping and its answer from each side"
+        )
 
 
 async def test_requests_of_the_same_moment_travel_together() -> None:
@@ -271,14 +278,14 @@ async def test_requests_of_the_same_moment_travel_together() -> None:
 async def test_a_node_is_reached_if_it_was_dialled_and_answers(autojump_clock: object) -> None:
     network, one, two = two_nodes()
     async with serving(one, two, network=network):
-        assert not one.pool.reaches(two.node_id)
+        assert not one.pool.is_reachable(two.node_id)
         await one.ask(two)
-        assert one.pool.reaches(two.node_id)
-        assert not two.pool.reaches(one.node_id), "nobody knows whether it takes connections"
+        assert one.pool.is_reachable(two.node_id)
+        assert not two.pool.is_reachable(one.node_id), "nobody knows whether it takes connections"
         with pytest.raises(TimedOut):
             await one.ask(two, "sleep", timeout_s=0.1)
-        assert not one.pool.reaches(two.node_id), "it owes an answer"
+        assert not one.pool.is_reachable(two.node_id), "it owes an answer"
         await one.ask(two)
-        assert one.pool.reaches(two.node_id)
-        await trio.sleep(2 * ANSWERED_S)
-        assert not one.pool.reaches(two.node_id), "it may have died since"
+        assert one.pool.is_reachable(two.node_id)
+        await trio.sleep(2 * RESPONSIVE_WINDOW_S)
+        assert not one.pool.is_reachable(two.node_id), "it may have died since"

@@ -26,7 +26,7 @@ from gossipcache.errors import (
 from gossipcache.model.ids import NodeId
 from gossipcache.net import pool, rpc
 from gossipcache.net.interface import Peer, PieceChannel
-from gossipcache.net.websocket import BulkStream
+from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol.codec import decode
 from gossipcache.protocol.messages.transfer import OpenTaskResponse
 from gossipcache.protocol.signing import Identity, Signed
@@ -79,7 +79,7 @@ async def test_simultaneous_dials_are_fine() -> None:
 async def test_a_node_is_served_by_its_own_handlers_like_any_other() -> None:
     one, two = make_node(1), make_node(2)
     me = Peer(one.node_id, one.identity.public_key, frozenset(), 1, LOCALHOST)
-    links = pool.LoopbackLinks(one.pool, me)
+    links = pool.LoopbackTransport(one.pool, me)
     heard: list[NodeId] = []
 
     async def echo(peer: Peer, said: Answer) -> Answer:
@@ -88,14 +88,14 @@ async def test_a_node_is_served_by_its_own_handlers_like_any_other() -> None:
             await trio.sleep_forever()
         return said
 
-    links.handle(Answer, echo)
-    two.pool.handle(Answer, echo)
+    links.register_handler(Answer, echo)
+    two.pool.register_handler(Answer, echo)
     said = Answer(text="hi")
     async with serving(one, two):
         for node in (one, two):
             await links.notify(node.node_id, said)
             assert await links.request(node.node_id, said, Answer, 5.0) == said
-            assert links.reaches(node.node_id)
+            assert links.is_reachable(node.node_id)
         assert heard == [one.node_id] * 4
         with pytest.raises(TimedOut):
             await links.request(one.node_id, Answer(text="slow"), Answer, 0.01)
@@ -131,7 +131,7 @@ async def test_errors_of_the_handler_are_raised_at_the_caller(
 async def test_requests_and_notices_that_ended_make_room_for_the_next(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(rpc, "MAX_CALLS", 2)
+    monkeypatch.setattr(rpc, "MAX_INBOUND_CALLS", 2)
     one, two = make_node(1), make_node(2)
     async with serving(one, two):
         for _ in range(3):
@@ -227,13 +227,20 @@ async def test_a_refused_dial_is_told() -> None:
 
 async def test_connections_of_a_lost_address_are_replaced() -> None:
     one, two = make_node(1), make_node(2)
-    losses = partial(one.pool.leave_host, "127.0.0.1"), partial(one.pool.follow, two.node_id, "::1")
+    losses = (
+        partial(one.pool.on_local_address_lost, "127.0.0.1"),
+        partial(one.pool.on_peer_address_changed, two.node_id, "::1"),
+    )
     async with serving(one, two):
         for lose in losses:
             await one.ask(two)
             opened = one.metrics.value("link_opened")
-            one.pool.follow(one.node_id, "10.0.0.9")  # no connection is this node's
-            one.pool.follow(two.node_id, LOCALHOST.host)  # the address has not changed
+            one.pool.on_peer_address_changed(
+                one.node_id, "10.0.0.9"
+            )  # no connection is this node's
+            one.pool.on_peer_address_changed(
+                two.node_id, LOCALHOST.host
+            )  # the address has not changed
             assert await one.ask(two, "same") == "SAME"
             assert one.metrics.value("link_opened") == opened
             lose()
@@ -249,7 +256,7 @@ async def test_a_revocation_ends_the_connections_of_that_node_and_no_others() ->
     async def serve(channel: PieceChannel) -> None:
         await channel.receive()
 
-    one.pool.handle_channels(serve)
+    one.pool.register_channel_handler(serve)
     async with serving(one, revoked, other):
         await other.ask(one)
         channel = await revoked.pool.open_channel(one.node_id)
@@ -261,12 +268,12 @@ async def test_a_revocation_ends_the_connections_of_that_node_and_no_others() ->
 
             nursery.start_soon(ask)
             await one.started.wait()
-            one.pool.reconsider()
+            one.pool.close_unauthorized()
             assert await revoked.ask(one, "no decision was made") == "NO DECISION WAS MADE"
 
             decision = cluster.credentials(one.identity, revoked_nodes=[revoked.node_id])
             one.pool._trust.enact(None, decode(decision.policy, Signed))
-            one.pool.reconsider()
+            one.pool.close_unauthorized()
             with trio.fail_after(5), pytest.raises(trio.EndOfChannel):
                 await channel.receive()
         assert one.metrics.value("link_revoked") == 2
@@ -282,15 +289,15 @@ async def test_a_node_that_is_revoked_while_it_connects_is_not_let_in(
 ) -> None:
     cluster = FakeCluster()
     one, revoked = make_node(1, cluster=cluster), make_node(2, cluster=cluster)
-    open_stream = BulkStream.open
+    open_stream = WebSocketStream.open
 
-    async def revoke_first(stream: BulkStream, *arguments: Any) -> Any:
+    async def revoke_first(stream: WebSocketStream, *arguments: Any) -> Any:
         decision = cluster.credentials(one.identity, revoked_nodes=[revoked.node_id])
         one.pool._trust.enact(None, decode(decision.policy, Signed))
-        one.pool.reconsider()
+        one.pool.close_unauthorized()
         return await open_stream(stream, *arguments)
 
-    monkeypatch.setattr(BulkStream, "open", revoke_first)
+    monkeypatch.setattr(WebSocketStream, "open", revoke_first)
     async with serving(one, revoked):
         with pytest.raises(GossipcacheError):
             await revoked.ask(one)
@@ -308,7 +315,7 @@ async def test_the_memory_of_a_closed_connection_is_free_at_once() -> None:
             await channel.receive()
 
     one, two = make_node(1), make_node(2)
-    two.pool.handle_channels(serve)
+    two.pool.register_channel_handler(serve)
     gc.collect()
     before = count()
     gc.disable()
@@ -321,7 +328,7 @@ async def test_the_memory_of_a_closed_connection_is_free_at_once() -> None:
                 channel = await one.pool.open_channel(two.node_id)
                 await channel.aclose()
                 del channel
-                one.pool.leave_host(LOCALHOST.host)
+                one.pool.on_local_address_lost(LOCALHOST.host)
                 await trio.testing.wait_all_tasks_blocked(0.05)
             assert count() <= before + 2
             assert not one.pool._seeds
@@ -434,7 +441,7 @@ async def test_a_seed_is_asked_by_its_address_and_its_connection_is_kept() -> No
 async def test_a_node_with_all_its_connections_can_still_be_called_by_its_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pool, "MAX_LINKS_PER_NODE", 1)
+    monkeypatch.setattr(pool, "MAX_INBOUND_CONNECTIONS_PER_NODE", 1)
     one, two = make_node(1), make_node(2)
     async with serving(one, two):
         await two.ask(one)
@@ -492,7 +499,7 @@ async def test_pending_requests_fail_at_once_when_the_node_goes() -> None:
 async def test_a_connection_that_ended_makes_room_for_the_next(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pool, "MAX_LINKS_PER_NODE", 1)
+    monkeypatch.setattr(pool, "MAX_INBOUND_CONNECTIONS_PER_NODE", 1)
     one, two = make_node(1), make_node(2)
     async with serving(one, two):
         for _ in range(3):
@@ -530,7 +537,7 @@ async def test_a_node_with_many_piece_channels_gets_no_further_one(
         await channel.send(OpenTaskResponse(complete=True))
         await channel.receive()
 
-    parent.pool.handle_channels(serve)
+    parent.pool.register_channel_handler(serve)
     async with serving(parent, child):
         for _ in range(2):
             channel = await child.pool.open_channel(parent.node_id)
@@ -559,7 +566,7 @@ async def test_a_piece_channel_that_ended_makes_room_for_the_next(
         finally:
             served.set()
 
-    parent.pool.handle_channels(serve)
+    parent.pool.register_channel_handler(serve)
     async with serving(parent, child):
         for _ in range(3):
             channel = await child.pool.open_channel(parent.node_id)
@@ -599,7 +606,7 @@ async def test_a_bug_in_one_connection_ends_no_other(
         await channel.receive()
 
     one, two, other = make_node(1), make_node(2), make_node(3)
-    two.pool.handle_channels(serve)
+    two.pool.register_channel_handler(serve)
     async with serving(one, two, other):
         await one.ask(other)
         if kind == "control":
@@ -607,14 +614,14 @@ async def test_a_bug_in_one_connection_ends_no_other(
         else:
             await one.pool.open_channel(two.node_id)
         with monkeypatch.context() as patch:
-            say_goodbye = BulkStream.say_goodbye
+            say_goodbye = WebSocketStream.send_close
 
-            async def fail_once(stream: BulkStream, code: int) -> None:
+            async def fail_once(stream: WebSocketStream, code: int) -> None:
                 patch.undo()
                 await say_goodbye(stream, code)
                 raise AssertionError("a bug")
 
-            patch.setattr(BulkStream, "say_goodbye", fail_once)
+            patch.setattr(WebSocketStream, "send_close", fail_once)
             next(reversed(one.pool._open)).cancel()
             await trio.testing.wait_all_tasks_blocked(0.01)
         assert await one.ask(other) == "HI"

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from gossipcache.auth.trust import Cluster, Trust
-from gossipcache.net.tls import Tls
+from gossipcache.net.tls import TlsSecurity
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.real_env import real_env
 from tests.fakes.authority import FakeCluster
@@ -49,13 +49,13 @@ async def test_a_certificate_that_comes_while_the_last_one_is_prepared_is_used()
     class SlowWorkers(InlineWorkers):
         async def run(self, work: Callable[[], R]) -> R:
             done = work()
-            tls.renew(new)
+            tls.update_credentials(new)
             return done
 
     identity, other = Identity(b"1" * 32), Identity(b"2" * 32)
     old, new = (FakeCluster(name).credentials(identity) for name in ("old", "new"))
     env = dataclasses.replace(real_env(), workers=SlowWorkers())
-    tls = Tls(env, identity, old, Trust(Cluster(new.cluster_id, new.root_key)))
+    tls = TlsSecurity(env, identity, old, Trust(Cluster(new.cluster_id, new.root_key)))
     near, far = stream_pair()
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:

@@ -22,10 +22,10 @@ from gossipcache.protocol.messages.schedule import (
     SessionResponse,
 )
 from gossipcache.protocol.signing import Identity, Signed
-from gossipcache.schedule.client import AnnounceService
+from gossipcache.schedule.client import SchedulerClient
 from gossipcache.schedule.scheduler import Scheduler
-from gossipcache.schedule.server import SchedulerService
-from gossipcache.schedule.swarm_state import RecordView, View
+from gossipcache.schedule.server import SchedulerServer
+from gossipcache.schedule.swarm_state import ClusterState, RecordView
 from gossipcache.system.metrics import Metrics
 from tests.fakes.env import fake_env
 from tests.fakes.identities import identity
@@ -66,7 +66,7 @@ class Replica:
     def __post_init__(self) -> None:
         self.me = identity(100).node_id
         other = identity(101).node_id
-        view = View(
+        view = ClusterState(
             record_of=lambda task_id: cast(RecordView | None, self.records.get(task_id)),
             replicas_of=lambda task_id: (other,) if task_id in self.foreign else (self.me, other),
             is_alive=lambda node_id: node_id not in self.dead,
@@ -81,7 +81,7 @@ class Replica:
 
     def announce(self, node: Identity, *held: AnnouncedTask, **changed: Any) -> AnnounceResponse:
         """A batch of `node` comes in."""
-        return self.core.announce(AnnounceBatch(held=held, **changed), node.node_id, self.now)
+        return self.core.on_announce(AnnounceBatch(held=held, **changed), node.node_id, self.now)
 
     def register(
         self, node: Identity, manifest: SignedManifest, *have: int, **changed: Any
@@ -96,7 +96,9 @@ class Replica:
             "have": tuple(runs_of(bitmap_of(have, total))),
             "parents": (),
         }
-        return self.core.register(RegisterPeerRequest(**(fields | changed)), node.node_id, self.now)
+        return self.core.on_register(
+            RegisterPeerRequest(**(fields | changed)), node.node_id, self.now
+        )
 
 
 @dataclass
@@ -122,8 +124,8 @@ class Cast:
         self.dead: set[NodeId] = set()
         self.records: dict[NodeId, dict[TaskId, Record]] = {}
         self.metrics: dict[NodeId, Metrics] = {}
-        self.schedulers: dict[NodeId, SchedulerService] = {}
-        self.peers: dict[NodeId, AnnounceService] = {}
+        self.schedulers: dict[NodeId, SchedulerServer] = {}
+        self.peers: dict[NodeId, SchedulerClient] = {}
         self.dropped: list[tuple[NodeId, TaskId]] = []
         self.restored: list[tuple[NodeId, TaskId]] = []
 
@@ -132,7 +134,7 @@ class Cast:
 
     async def add(
         self, nursery: trio.Nursery, number: int, *, replica: bool = False
-    ) -> AnnounceService:
+    ) -> SchedulerClient:
         """Starts a node; a replica also joins the ring."""
         node = identity(number)
         me = node.node_id
@@ -143,12 +145,12 @@ class Cast:
         async def on_deleted(tombstone: Signed, dead: Signed) -> None:
             found = open_tombstone(tombstone, dead, LOOPBACK.cluster_id)
             self.dropped.append((me, found.task_id))
-            service.drop(found.task_id)
+            service.withdraw(found.task_id)
 
         async def restore(task_id: TaskId) -> None:
             self.restored.append((me, task_id))
 
-        service = AnnounceService(
+        service = SchedulerClient(
             fake_env(seed=number), CONFIG, node, LOOPBACK.cluster_id, links, metrics,
             ring=lambda: self.ring, is_alive=self.is_alive,
             on_deleted=on_deleted, restore=restore,
@@ -156,7 +158,7 @@ class Cast:
         self.peers[me] = service
         await nursery.start(service.run)
         if replica:
-            scheduler = SchedulerService(
+            scheduler = SchedulerServer(
                 fake_env(seed=number), CONFIG, me, LOOPBACK.cluster_id, links, metrics,
                 record_of=lambda task_id: cast(RecordView | None, records.get(task_id)),
                 ring=lambda: self.ring, is_alive=self.is_alive,
@@ -186,5 +188,5 @@ class Cast:
         me = identity(number).node_id
         self.dead.add(me)
         for scheduler in self.schedulers.values():
-            scheduler.member_down(me)
+            scheduler.on_member_down(me)
         self.set_ring(*(node for node in self.ring.nodes if node != me))

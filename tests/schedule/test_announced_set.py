@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from gossipcache.model.ids import TaskId
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, encode
 from gossipcache.protocol.messages.schedule import MAX_BATCH_ENTRIES, AnnounceBatch, AnnouncedTask
-from gossipcache.schedule.announced_set import HeldSet
+from gossipcache.schedule.announced_set import AnnouncedSet
 from gossipcache.schedule.signing import sign_announcement
 from tests.fakes.identities import identity, node_id
 
@@ -38,12 +38,12 @@ entries = st.builds(
 @given(st.lists(entries), st.randoms(use_true_random=False))
 @settings(max_examples=50)
 def test_the_set_hash_depends_on_the_set_alone(history: list[AnnouncedTask], rng: Any) -> None:
-    grown = HeldSet()
+    grown = AnnouncedSet()
     for held in history:
         grown.put(held)
     final = [entry for task_id in grown if (entry := grown.get(task_id)) is not None]
     rng.shuffle(final)
-    direct = HeldSet()
+    direct = AnnouncedSet()
     for held in final:
         direct.put(held)
     assert grown.digest == direct.digest
@@ -57,7 +57,7 @@ def test_the_set_hash_depends_on_the_set_alone(history: list[AnnouncedTask], rng
 def test_different_sets_have_different_hashes(
     one: set[AnnouncedTask], other: set[AnnouncedTask]
 ) -> None:
-    first, second = HeldSet(), HeldSet()
+    first, second = AnnouncedSet(), AnnouncedSet()
     for held in one:
         first.put(held)
     for held in other:

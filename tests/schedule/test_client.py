@@ -20,11 +20,11 @@ from gossipcache.protocol.messages.schedule import (
 )
 from gossipcache.protocol.swarm import PieceReport
 from gossipcache.schedule.client import (
-    LAST_WAIT_S,
+    QUORUM_STRAGGLER_WAIT_S,
     STRAGGLER_WAIT_S,
-    AnnounceService,
     HolderInfo,
-    Holders,
+    HolderLookup,
+    SchedulerClient,
 )
 from tests.fakes.identities import identity
 from tests.fakes.manifests import manifest_named, tombstone_of
@@ -37,7 +37,7 @@ ONE, TWO, THREE, SEED, CHILD = (identity(number).node_id for number in (101, 102
 class Stage:
     """Three replicas; a seed that has announced TASK; a child."""
 
-    def __init__(self, cast: Cast, seed: AnnounceService, child: AnnounceService) -> None:
+    def __init__(self, cast: Cast, seed: SchedulerClient, child: SchedulerClient) -> None:
         self.cast, self.seed, self.child = cast, seed, child
 
     def requests(self, kind: type, replica: NodeId) -> int:
@@ -54,7 +54,7 @@ async def set_stage(nursery: trio.Nursery) -> Stage:
     seed = await cast.add(nursery, 2)
     child = await cast.add(nursery, 3)
     cast.publish(TASK)
-    seed.set(TASK.task_id, TASK.name, 8, 8)
+    seed.announce(TASK.task_id, TASK.name, 8, 8)
     await seed.flush(TASK.task_id, 5.0)
     return Stage(cast, seed, child)
 
@@ -64,17 +64,19 @@ async def test_what_is_flushed_is_found_by_anyone(
 ) -> None:
     stage = await set_stage(nursery)
     expected = (HolderInfo(SEED, 8, complete=True),)
-    assert (await stage.child.holders(TASK.task_id, 5.0)).known == expected
-    assert (await stage.seed.holders(TASK.task_id, 5.0)).known == expected
+    assert (await stage.child.find_holders(TASK.task_id, 5.0)).online == expected
+    assert (await stage.seed.find_holders(TASK.task_id, 5.0)).online == expected
 
 
 async def test_a_dropped_task_is_not_found(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    stage.seed.drop(TASK.task_id)
+    stage.seed.withdraw(TASK.task_id)
     await trio.sleep(1.0)
-    assert await stage.child.holders(TASK.task_id, 5.0) == Holders(known=(), covered=False)
+    assert await stage.child.find_holders(TASK.task_id, 5.0) == HolderLookup(
+        online=(), has_all_pieces=False
+    )
 
 
 async def test_an_unreachable_replica_delays_neither_flush_nor_lookup_for_long(
@@ -84,16 +86,18 @@ async def test_an_unreachable_replica_delays_neither_flush_nor_lookup_for_long(
     stage.cast.kill(101)
     stage.cast.board.silence(TWO)
     other = manifest_named("b")
-    stage.seed.set(other.task_id, other.name, 8, 8)
+    stage.seed.announce(other.task_id, other.name, 8, 8)
     await stage.seed.flush(other.task_id, 6.0)
     started_at = trio.current_time()
-    assert (await stage.child.holders(other.task_id, 5.0)).known == (
+    assert (await stage.child.find_holders(other.task_id, 5.0)).online == (
         HolderInfo(SEED, 8, complete=True),
     )
     assert trio.current_time() - started_at < 1.0
 
 
-@pytest.mark.parametrize(("silent", "wait_s"), [(1, LAST_WAIT_S), (2, STRAGGLER_WAIT_S)])
+@pytest.mark.parametrize(
+    ("silent", "wait_s"), [(1, QUORUM_STRAGGLER_WAIT_S), (2, STRAGGLER_WAIT_S)]
+)
 async def test_a_lookup_waits_longer_until_most_replicas_have_answered(
     nursery: trio.Nursery, autojump_clock: MockClock, silent: int, wait_s: float
 ) -> None:
@@ -101,7 +105,7 @@ async def test_a_lookup_waits_longer_until_most_replicas_have_answered(
     for replica in (TWO, THREE)[:silent]:
         stage.cast.board.silence(replica)
     started_at = trio.current_time()
-    assert (await stage.child.holders(TASK.task_id, 5.0)).known
+    assert (await stage.child.find_holders(TASK.task_id, 5.0)).online
     assert trio.current_time() - started_at == pytest.approx(wait_s, abs=0.01)
 
 
@@ -114,9 +118,9 @@ async def test_replicas_that_send_a_lookup_in_circles_are_asked_once(
         return HoldersResponse(holders=(), replicas=(ONE,))
 
     for number in (101, 102, 103):
-        stage.cast.board.join(identity(number)).handle(HoldersRequest, redirect)
+        stage.cast.board.join(identity(number)).register_handler(HoldersRequest, redirect)
     with pytest.raises(NodeUnreachable):
-        await stage.child.holders(TASK.task_id, 5.0)
+        await stage.child.find_holders(TASK.task_id, 5.0)
     assert [stage.requests(HoldersRequest, replica) for replica in (ONE, TWO, THREE)] == [1, 1, 1]
 
 
@@ -128,12 +132,12 @@ async def test_a_flush_waits_for_the_first_replica_that_answers(
         stage.cast.kill(number)
     other = manifest_named("b")
     stage.cast.publish(other)
-    stage.seed.set(other.task_id, other.name, 8, 8)
+    stage.seed.announce(other.task_id, other.name, 8, 8)
     nursery.start_soon(stage.seed.flush, other.task_id, 10.0)
     await trio.sleep(2.0)
     stage.cast.board.revive(ONE, TWO, THREE)
     await trio.sleep(5.0)
-    assert stage.seed.is_taken(other.task_id)
+    assert stage.seed.is_confirmed(other.task_id)
 
 
 async def test_without_any_replica_flush_and_lookup_say_so(
@@ -143,8 +147,8 @@ async def test_without_any_replica_flush_and_lookup_say_so(
     for number in (101, 102, 103):
         stage.cast.kill(number)
     with pytest.raises(NodeUnreachable):
-        await stage.child.holders(TASK.task_id, 5.0)
-    stage.seed.set(manifest_named("b").task_id, bytes(32), 8, 8)
+        await stage.child.find_holders(TASK.task_id, 5.0)
+    stage.seed.announce(manifest_named("b").task_id, bytes(32), 8, 8)
     with pytest.raises(TimedOut):
         await stage.seed.flush(manifest_named("b").task_id, 5.0)
 
@@ -156,10 +160,10 @@ async def test_a_replica_that_hangs_does_not_hold_up_an_announcement(
     stage.cast.board.silence(TWO)
     other = manifest_named("b")
     stage.cast.publish(other)
-    stage.seed.set(other.task_id, other.name, 8, 8)
+    stage.seed.announce(other.task_id, other.name, 8, 8)
     with trio.fail_after(0.5):
         await stage.seed.flush(other.task_id, 5.0)
-    assert stage.seed.is_taken(other.task_id)
+    assert stage.seed.is_confirmed(other.task_id)
 
 
 async def test_holders_of_a_generation_that_is_over_announce_themselves_anew(
@@ -168,9 +172,9 @@ async def test_holders_of_a_generation_that_is_over_announce_themselves_anew(
     stage = await set_stage(nursery)
     stage.cast.publish(manifest_named("a", generation=2))
     for scheduler in stage.cast.schedulers.values():
-        scheduler.generation_over(TASK.task_id)
+        scheduler.on_generation_ended(TASK.task_id)
     await trio.sleep(10)
-    assert not stage.seed.is_taken(TASK.task_id)
+    assert not stage.seed.is_confirmed(TASK.task_id)
     assert (SEED, TASK.task_id) in stage.cast.restored
 
 
@@ -179,10 +183,10 @@ async def test_a_holder_stays_known_by_heartbeats_and_a_silent_one_does_not(
 ) -> None:
     stage = await set_stage(nursery)
     await trio.sleep(300)
-    assert (await stage.child.holders(TASK.task_id, 5.0)).known
+    assert (await stage.child.find_holders(TASK.task_id, 5.0)).online
     stage.cast.kill(2)
     await trio.sleep(31)
-    assert (await stage.child.holders(TASK.task_id, 5.0)).known == ()
+    assert (await stage.child.find_holders(TASK.task_id, 5.0)).online == ()
 
 
 async def test_a_holder_stays_known_to_the_only_scheduler(
@@ -191,24 +195,24 @@ async def test_a_holder_stays_known_to_the_only_scheduler(
     cast = Cast()
     await cast.add(nursery, 101, replica=True)
     seed = await cast.add(nursery, 2)
-    seed.set(TASK.task_id, TASK.name, 8, 8)
+    seed.announce(TASK.task_id, TASK.name, 8, 8)
     await trio.sleep(300)
-    assert (await seed.holders(TASK.task_id, 5.0)).known
+    assert (await seed.find_holders(TASK.task_id, 5.0)).online
 
 
 async def test_a_scheduler_names_other_holders(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    stage.child.set(TASK.task_id, TASK.name, 8, 8)
+    stage.child.announce(TASK.task_id, TASK.name, 8, 8)
     await stage.child.flush(TASK.task_id, 5.0)
     scheduler = stage.cast.schedulers[ONE]
-    assert scheduler.name_holders(TASK.task_id, CHILD) == (SEED,)
-    assert {scheduler.name_holders(TASK.task_id, ONE) for _ in range(20)} == {
+    assert scheduler.sample_holders(TASK.task_id, CHILD) == (SEED,)
+    assert {scheduler.sample_holders(TASK.task_id, ONE) for _ in range(20)} == {
         (SEED, CHILD), (CHILD, SEED),
     }  # fmt: skip
     scheduler._zone_of = {ONE: "here", SEED: "here", CHILD: "there"}.__getitem__
-    assert {scheduler.name_holders(TASK.task_id, ONE) for _ in range(20)} == {(SEED, CHILD)}
+    assert {scheduler.sample_holders(TASK.task_id, ONE) for _ in range(20)} == {(SEED, CHILD)}
 
 
 async def test_a_lookup_tells_which_holders_only_the_schedulers_take_for_alive(
@@ -216,8 +220,8 @@ async def test_a_lookup_tells_which_holders_only_the_schedulers_take_for_alive(
 ) -> None:
     stage = await set_stage(nursery)
     stage.child._is_alive = lambda node: node != SEED
-    found = await stage.child.holders(TASK.task_id, 5.0)
-    assert (found.known, found.offline) == ((), (SEED,))
+    found = await stage.child.find_holders(TASK.task_id, 5.0)
+    assert (found.online, found.offline) == ((), (SEED,))
 
 
 async def test_a_new_replica_learns_the_holders_within_two_seconds(
@@ -231,7 +235,7 @@ async def test_a_new_replica_learns_the_holders_within_two_seconds(
     await trio.sleep(2.0)
     for number in (101, 102):
         stage.cast.kill(number)
-    assert (await stage.child.holders(TASK.task_id, 5.0)).known == (
+    assert (await stage.child.find_holders(TASK.task_id, 5.0)).online == (
         HolderInfo(SEED, 8, complete=True),
     )
 
@@ -243,21 +247,21 @@ async def test_a_returning_holder_of_a_deleted_task_drops_it(
     stage.cast.kill(2)
     for replica, scheduler in stage.cast.schedulers.items():
         stage.cast.records[replica][TASK.task_id] = Record(tombstone=tombstone_of(TASK))
-        scheduler.generation_over(TASK.task_id)
+        scheduler.on_generation_ended(TASK.task_id)
     await trio.sleep(60)
     stage.cast.board.revive(SEED)
     await trio.sleep(60)
     assert (SEED, TASK.task_id) in stage.cast.dropped
-    assert (await stage.child.holders(TASK.task_id, 5.0)).known == ()
+    assert (await stage.child.find_holders(TASK.task_id, 5.0)).online == ()
 
 
 async def test_who_drops_a_task_can_wait_until_the_replicas_know(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    stage.seed.drop(TASK.task_id)
+    stage.seed.withdraw(TASK.task_id)
     await stage.seed.flush(TASK.task_id, 5.0)
-    assert (await stage.child.holders(TASK.task_id, 5.0)).known == ()
+    assert (await stage.child.find_holders(TASK.task_id, 5.0)).online == ()
 
 
 async def test_a_replica_without_the_record_has_it_restored(
@@ -265,7 +269,7 @@ async def test_a_replica_without_the_record_has_it_restored(
 ) -> None:
     stage = await set_stage(nursery)
     lost = manifest_named("lost")
-    stage.seed.set(lost.task_id, lost.name, 8, 8)
+    stage.seed.announce(lost.task_id, lost.name, 8, 8)
     await stage.seed.flush(lost.task_id, 5.0)
     await trio.sleep(0.1)
     assert (SEED, lost.task_id) in stage.cast.restored
@@ -275,7 +279,7 @@ async def test_a_session_is_told_its_parents(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    async with stage.child.session(TASK, ()) as swarm:
+    async with stage.child.open_session(TASK, ()) as swarm:
         assert await swarm.next_parents() == (SEED,)
 
 
@@ -285,7 +289,10 @@ async def test_downloads_that_begin_together_have_sessions_of_their_own(
     stage = await set_stage(nursery)
     other = manifest_named("b")
     stage.cast.publish(other)
-    async with stage.child.session(TASK, ()) as swarm, stage.child.session(other, ()) as without:
+    async with (
+        stage.child.open_session(TASK, ()) as swarm,
+        stage.child.open_session(other, ()) as without,
+    ):
         assert await swarm.next_parents() == (SEED,)
         assert await without.next_parents() == ()
 
@@ -293,9 +300,9 @@ async def test_downloads_that_begin_together_have_sessions_of_their_own(
 async def test_a_better_parent_is_pushed(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     stage = await set_stage(nursery)
     second = await stage.cast.add(nursery, 4)
-    async with stage.child.session(TASK, ()) as swarm:
+    async with stage.child.open_session(TASK, ()) as swarm:
         await swarm.next_parents()
-        second.set(TASK.task_id, TASK.name, 8, 8)
+        second.announce(TASK.task_id, TASK.name, 8, 8)
         with trio.fail_after(1.0):
             assert set(await swarm.next_parents()) == {SEED, identity(4).node_id}
 
@@ -304,7 +311,7 @@ async def test_pieces_are_reported_in_batches_and_make_the_child_a_holder(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    async with stage.child.session(TASK, (0,)) as swarm:
+    async with stage.child.open_session(TASK, (0,)) as swarm:
         await swarm.next_parents()
         for piece in range(1, 6):
             report = PieceReport(SEED, (piece,), 1024, 0.01, 0)
@@ -312,17 +319,17 @@ async def test_pieces_are_reported_in_batches_and_make_the_child_a_holder(
             await trio.sleep(0.01)
         await trio.sleep(1.0)
         assert stage.requests(ReportPiecesRequest, ONE) <= 2
-        found = (await stage.child.holders(TASK.task_id, 5.0)).known
+        found = (await stage.child.find_holders(TASK.task_id, 5.0)).online
         assert HolderInfo(CHILD, 6, complete=False) in found
     await trio.sleep(0.1)
-    assert len((await stage.child.holders(TASK.task_id, 5.0)).known) == 1
+    assert len((await stage.child.find_holders(TASK.task_id, 5.0)).online) == 1
 
 
 async def test_when_the_owner_dies_the_session_moves_with_its_pieces(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    async with stage.child.session(TASK, (0, 1)) as swarm:
+    async with stage.child.open_session(TASK, (0, 1)) as swarm:
         assert await swarm.next_parents() == (SEED,)
         stage.cast.kill(101)
         swarm.report_pieces((2,), ())
@@ -339,7 +346,7 @@ async def test_when_the_owner_dies_the_session_moves_with_its_pieces(
         await trio.sleep(3.0)
         assert (
             HolderInfo(CHILD, 4, complete=False)
-            in (await stage.child.holders(TASK.task_id, 5.0)).known
+            in (await stage.child.find_holders(TASK.task_id, 5.0)).online
         )
         with trio.move_on_after(5.0):
             assert await swarm.next_parents() == (SEED,), "the parents never were in doubt"
@@ -348,7 +355,7 @@ async def test_when_the_owner_dies_the_session_moves_with_its_pieces(
 async def test_a_silent_owner_is_left_too(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     stage = await set_stage(nursery)
     stage.cast.board.silence(ONE)
-    async with stage.child.session(TASK, ()) as swarm:
+    async with stage.child.open_session(TASK, ()) as swarm:
         with trio.fail_after(3.0):
             assert await swarm.next_parents() == (SEED,)
 
@@ -359,7 +366,7 @@ async def test_two_replicas_may_die_at_once(
     stage = await set_stage(nursery)
     stage.cast.kill(101)
     stage.cast.kill(102)
-    async with stage.child.session(TASK, ()) as swarm:
+    async with stage.child.open_session(TASK, ()) as swarm:
         with trio.fail_after(3.0):
             assert await swarm.next_parents() == (SEED,)
 
@@ -370,7 +377,7 @@ async def test_while_no_scheduler_answers_it_keeps_trying(
     stage = await set_stage(nursery)
     for number in (101, 102, 103):
         stage.cast.kill(number)
-    async with stage.child.session(TASK, ()) as swarm:
+    async with stage.child.open_session(TASK, ()) as swarm:
         with trio.move_on_after(60.0) as waited:
             await swarm.next_parents()
         assert waited.cancelled_caught
@@ -384,7 +391,7 @@ async def test_when_the_owner_changes_the_session_follows(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    async with stage.child.session(TASK, ()) as swarm:
+    async with stage.child.open_session(TASK, ()) as swarm:
         await swarm.next_parents()
         stage.cast.set_ring(TWO, THREE, ONE)
         await trio.sleep(1.0)
@@ -407,8 +414,10 @@ async def test_a_node_that_is_not_a_replica_redirects(
             return (identity(104).node_id,)
 
     lost._ring = StaleRing
-    assert (await lost.holders(TASK.task_id, 5.0)).known == (HolderInfo(SEED, 8, complete=True),)
-    async with lost.session(TASK, ()) as swarm:
+    assert (await lost.find_holders(TASK.task_id, 5.0)).online == (
+        HolderInfo(SEED, 8, complete=True),
+    )
+    async with lost.open_session(TASK, ()) as swarm:
         with trio.fail_after(5.0):
             assert await swarm.next_parents() == (SEED,)
 
@@ -417,11 +426,11 @@ async def test_a_deleted_task_ends_the_session(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    async with stage.child.session(TASK, ()) as swarm:
+    async with stage.child.open_session(TASK, ()) as swarm:
         await swarm.next_parents()
         for replica, scheduler in stage.cast.schedulers.items():
             stage.cast.records[replica][TASK.task_id] = Record(tombstone=tombstone_of(TASK))
-            scheduler.generation_over(TASK.task_id)
+            scheduler.on_generation_ended(TASK.task_id)
         with trio.fail_after(1.0), pytest.raises(TaskNotFound, match="was deleted"):
             await swarm.next_parents()
     assert (CHILD, TASK.task_id) in stage.cast.dropped, "what it had of it is gone"
@@ -438,7 +447,7 @@ async def test_a_download_hears_of_a_deletion_though_the_disk_refuses_to_remove_
     for replica in stage.cast.schedulers:
         stage.cast.records[replica][TASK.task_id] = Record(tombstone=tombstone_of(TASK))
     with pytest.raises(TaskNotFound, match="was deleted"):
-        async with stage.child.session(TASK, ()) as swarm:
+        async with stage.child.open_session(TASK, ()) as swarm:
             await swarm.next_parents()
 
 
@@ -448,10 +457,10 @@ async def test_a_deletion_of_an_older_generation_does_not_end_it(
     stage = await set_stage(nursery)
     newer = manifest_named("a", generation=2)
     stage.cast.publish(newer)
-    stage.seed.set(newer.task_id, newer.name, 8, 8)
+    stage.seed.announce(newer.task_id, newer.name, 8, 8)
     await stage.seed.flush(newer.task_id, 5.0)
     stage.cast.records[ONE][TASK.task_id] = Record(tombstone=tombstone_of(TASK))
-    async with stage.child.session(newer, ()) as swarm:
+    async with stage.child.open_session(newer, ()) as swarm:
         with trio.fail_after(5.0):
             assert await swarm.next_parents() == (SEED,)
 
@@ -460,7 +469,7 @@ async def test_only_the_present_replica_assigns(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    async with stage.child.session(TASK, ()) as swarm:
+    async with stage.child.open_session(TASK, ()) as swarm:
         assert await swarm.next_parents() == (SEED,)
         (number,) = stage.child._sessions
         links = stage.cast.board.join(identity(66))
@@ -482,9 +491,9 @@ async def test_a_failed_parent_is_replaced_at_once(
 ) -> None:
     stage = await set_stage(nursery)
     second = await stage.cast.add(nursery, 4)
-    second.set(TASK.task_id, TASK.name, 8, 8)
+    second.announce(TASK.task_id, TASK.name, 8, 8)
     await second.flush(TASK.task_id, 5.0)
-    async with stage.child.session(TASK, ()) as swarm:
+    async with stage.child.open_session(TASK, ()) as swarm:
         assert set(await swarm.next_parents()) == {SEED, identity(4).node_id}
         swarm.report_failure(SEED, "a piece did not match its digest")
         with trio.fail_after(0.1):
@@ -495,7 +504,7 @@ async def test_a_dead_parent_is_replaced_at_once(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    async with stage.child.session(TASK, ()) as swarm:
+    async with stage.child.open_session(TASK, ()) as swarm:
         assert await swarm.next_parents() == (SEED,)
         await trio.sleep(1.5)
         stage.cast.notice_death(2)
@@ -507,23 +516,23 @@ async def test_the_last_complete_copy_may_not_be_dropped(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    assert not await stage.seed.release(TASK.task_id, [CHILD], 5.0)
-    stage.child.set(TASK.task_id, TASK.name, 7, 8)
+    assert not await stage.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
+    stage.child.announce(TASK.task_id, TASK.name, 7, 8)
     await stage.child.flush(TASK.task_id, 5.0)
-    assert not await stage.seed.release(TASK.task_id, [CHILD], 5.0)
+    assert not await stage.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
 
 
 async def test_of_two_copies_only_one_may_be_dropped(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    stage.child.set(TASK.task_id, TASK.name, 8, 8)
+    stage.child.announce(TASK.task_id, TASK.name, 8, 8)
     await stage.child.flush(TASK.task_id, 5.0)
-    assert await stage.seed.release(TASK.task_id, [CHILD], 5.0)
-    assert not await stage.child.release(TASK.task_id, [SEED], 5.0)
-    stage.seed.drop(TASK.task_id)
+    assert await stage.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
+    assert not await stage.child.request_eviction(TASK.task_id, [SEED], 5.0)
+    stage.seed.withdraw(TASK.task_id)
     await trio.sleep(60)
-    assert not await stage.child.release(TASK.task_id, [SEED], 5.0)
+    assert not await stage.child.request_eviction(TASK.task_id, [SEED], 5.0)
 
 
 async def test_of_three_copies_one_goes_where_two_are_to_stay(
@@ -532,34 +541,34 @@ async def test_of_three_copies_one_goes_where_two_are_to_stay(
     stage = await set_stage(nursery)
     third = await stage.cast.add(nursery, 4)
     for holder in (stage.child, third):
-        holder.set(TASK.task_id, TASK.name, 8, 8)
+        holder.announce(TASK.task_id, TASK.name, 8, 8)
         await holder.flush(TASK.task_id, 5.0)
     last = identity(4).node_id
-    assert await stage.seed.release(TASK.task_id, [CHILD, last], 5.0)
-    assert not await stage.child.release(TASK.task_id, [SEED, last], 5.0)
-    assert await stage.child.release(TASK.task_id, [last], 5.0)
+    assert await stage.seed.request_eviction(TASK.task_id, [CHILD, last], 5.0)
+    assert not await stage.child.request_eviction(TASK.task_id, [SEED, last], 5.0)
+    assert await stage.child.request_eviction(TASK.task_id, [last], 5.0)
 
 
 async def test_leave_to_drop_takes_most_of_the_replicas(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    stage.child.set(TASK.task_id, TASK.name, 8, 8)
+    stage.child.announce(TASK.task_id, TASK.name, 8, 8)
     await stage.child.flush(TASK.task_id, 5.0)
     stage.cast.kill(101)
     stage.cast.kill(102)
-    assert not await stage.seed.release(TASK.task_id, [CHILD], 5.0)
+    assert not await stage.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
     stage.cast.board.revive(TWO)
     await trio.sleep(31)
-    assert await stage.seed.release(TASK.task_id, [CHILD], 5.0)
+    assert await stage.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
 
 
 async def test_of_two_schedulers_both_must_give_leave_to_drop(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    stage.child.set(TASK.task_id, TASK.name, 8, 8)
+    stage.child.announce(TASK.task_id, TASK.name, 8, 8)
     stage.cast.set_ring(ONE, TWO)
     await stage.child.flush(TASK.task_id, 5.0)
     stage.cast.kill(102)
-    assert not await stage.seed.release(TASK.task_id, [CHILD], 5.0)
+    assert not await stage.seed.request_eviction(TASK.task_id, [CHILD], 5.0)

@@ -8,22 +8,22 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossipcache.model.ids import NodeId
-from gossipcache.schedule.parent_selection import Candidate, choose_parents
+from gossipcache.schedule.parent_selection import ParentCandidate, choose_parents
 
 CHILD = NodeId(b"child")
 
 
-def choose(*candidates: Candidate, **changed: Any) -> tuple[NodeId, ...]:
+def choose(*candidates: ParentCandidate, **changed: Any) -> tuple[NodeId, ...]:
     limits: dict[str, Any] = {"child": CHILD, "max_parents": 2, "max_children": 4}
     return choose_parents(candidates, **(limits | changed))
 
 
-def candidate(name: str, **changed: Any) -> Candidate:
+def candidate(name: str, **changed: Any) -> ParentCandidate:
     fields: dict[str, Any] = {"useful": 1.0} | changed
-    return Candidate(NodeId(name.encode()), **fields)
+    return ParentCandidate(NodeId(name.encode()), **fields)
 
 
-def best(*candidates: Candidate) -> str:
+def best(*candidates: ParentCandidate) -> str:
     return choose(*candidates)[0].decode()
 
 
@@ -74,7 +74,7 @@ def test_equal_holders_are_spread_over_the_children() -> None:
 
 candidates = st.lists(
     st.builds(
-        Candidate,
+        ParentCandidate,
         st.binary(min_size=1, max_size=2).map(NodeId),
         useful=st.floats(0, 1),
         children=st.integers(0, 6),
@@ -89,10 +89,12 @@ candidates = st.lists(
 
 @given(candidates, st.randoms(use_true_random=False))
 @settings(max_examples=100)
-def test_the_choice_is_bounded_useful_and_free_of_order(found: list[Candidate], rng: Any) -> None:
+def test_the_choice_is_bounded_useful_and_free_of_order(
+    found: list[ParentCandidate], rng: Any
+) -> None:
     chosen = choose(*found)
     assert len(set(chosen)) == len(chosen) <= 2
-    useful = {entry.node_id for entry in found if entry.useful > 0}
+    useful = {entry.node_id for entry in found if entry.coverage > 0}
     assert set(chosen) <= useful
     assert bool(chosen) == bool(useful)
     rng.shuffle(found)

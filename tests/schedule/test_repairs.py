@@ -6,7 +6,7 @@ import trio
 
 from gossipcache.errors import TimedOut
 from gossipcache.model.ids import TaskId
-from gossipcache.schedule.client import Repairs
+from gossipcache.schedule.client import WorkQueue
 from gossipcache.system.metrics import Metrics
 
 TASKS = [TaskId(bytes([number]) * 32) for number in range(5)]
@@ -14,7 +14,7 @@ TASKS = [TaskId(bytes([number]) * 32) for number in range(5)]
 
 async def test_only_so_many_are_under_way_and_all_have_their_turn(nursery: trio.Nursery) -> None:
     metrics = Metrics()
-    repairs = Repairs(2, metrics)
+    repairs = WorkQueue(2, metrics)
     begun: list[TaskId] = []
     gate = trio.Event()
 

@@ -27,28 +27,32 @@ from gossipcache.protocol.signing import Identity
 from gossipcache.protocol.swarm import STRIPE_COUNT
 from gossipcache.schedule import holder_index
 from gossipcache.schedule import scheduler as scheduler_module
-from gossipcache.schedule.announced_set import HeldSet
+from gossipcache.schedule.announced_set import AnnouncedSet
 from gossipcache.schedule.assignments import (
-    DRY_S,
-    EXTRA_PARENTS,
-    FAR_PARENTS,
+    FREE_PARENT_WAIT_S,
     MAX_CANDIDATES,
     MAX_CHILDREN,
-    PATIENCE_S,
+    MAX_CROSS_ZONE_PARENTS,
+    PUBLISHER_FALLBACK_DELAY_S,
+    STRAGGLER_EXTRA_PARENTS,
 )
-from gossipcache.schedule.holder_index import MAX_LOST_HOLDERS, MAX_TOMBSTONE_BYTES, RELEASE_S
+from gossipcache.schedule.holder_index import (
+    EVICTION_GRANT_TTL_S,
+    MAX_LOST_HOLDERS,
+    MAX_TOMBSTONE_BYTES,
+)
 from gossipcache.schedule.scheduler import (
-    HOPELESS_S,
-    KEPT_PARENTS,
     MAX_BAN_S,
-    MAX_PIECES_IN_ALL,
     MAX_PIECES_PER_PEER,
+    MAX_TOTAL_PIECES,
+    PARENTS_KEPT_ON_STALL,
     REVIEW_INTERVAL_S,
-    SESSION_PIECES,
-    Push,
+    SESSION_OVERHEAD_PIECES,
+    STALL_TIMEOUT_S,
+    PushAssignment,
 )
-from gossipcache.schedule.swarm_state import STARVED_S
-from gossipcache.schedule.zone_stripes import GATEWAY_TIMEOUT_S
+from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S
+from gossipcache.schedule.zone_stripes import RELAY_STALL_TIMEOUT_S
 from tests.fakes.identities import identity
 from tests.fakes.manifests import PUBLISHER, manifest_named, tombstone_of
 from tests.schedule.fixtures import CONFIG, Record, Replica, held_of
@@ -71,16 +75,16 @@ def replica() -> Replica:
 def holders(replica: Replica, manifest: SignedManifest = TASK) -> list[tuple[NodeId, int]]:
     return [
         (NodeId(entry.node_id), entry.pieces)
-        for entry in replica.core.holders(manifest.task_id).holders
+        for entry in replica.core.find_holders(manifest.task_id).holders
     ]
 
 
 def heartbeat(replica: Replica, node: Identity, *held: AnnouncedTask) -> HeartbeatResponse:
-    announced = HeldSet()
+    announced = AnnouncedSet()
     for entry in held:
         announced.put(entry)
     beat = HeartbeatRequest(entries=len(announced), set_digest=announced.digest)
-    return replica.core.heartbeat(beat, node.node_id, replica.now)
+    return replica.core.on_heartbeat(beat, node.node_id, replica.now)
 
 
 def report(
@@ -98,7 +102,7 @@ def report(
         "reports": (),
         "failed": (),
     }
-    return replica.core.report(
+    return replica.core.on_report(
         ReportPiecesRequest(**(fields | changed)), child.node_id, replica.now
     )
 
@@ -106,12 +110,12 @@ def report(
 def release(replica: Replica, holder: Identity, other: Identity) -> bool:
     """Whether `holder` may drop its copy, relying on the one of `other`."""
     asked = EvictRequest(task_id=TASK.task_id, others=(other.node_id,))
-    return replica.core.release(asked, holder.node_id, replica.now)
+    return replica.core.grant_eviction(asked, holder.node_id, replica.now)
 
 
-def run(replica: Replica, seconds: float) -> list[Push]:
+def run(replica: Replica, seconds: float) -> list[PushAssignment]:
     """Lets time pass; what was pushed meanwhile."""
-    pushes: list[Push] = []
+    pushes: list[PushAssignment] = []
     end = replica.now + seconds
     while (due := replica.core.next_timeout()) is not None and due <= end:
         replica.now = max(replica.now, due)
@@ -122,7 +126,7 @@ def run(replica: Replica, seconds: float) -> list[Push]:
 
 class TestAnnouncements:
     def test_an_announced_holder_is_found(self, replica: Replica) -> None:
-        assert replica.core.holders(TASK.task_id).holders == (
+        assert replica.core.find_holders(TASK.task_id).holders == (
             HolderEntry(SEED.node_id, 8, complete=True),
         )
 
@@ -186,7 +190,7 @@ class TestAnnouncements:
         elsewhere = manifest_named("elsewhere")
         replica.foreign.add(elsewhere.task_id)
         assert replica.announce(SEED, held_of(elsewhere)).refused == (elsewhere.task_id,)
-        assert replica.core.holders(elsewhere.task_id).replicas == (identity(101).node_id,)
+        assert replica.core.find_holders(elsewhere.task_id).replicas == (identity(101).node_id,)
 
     def test_a_returning_holder_of_a_deleted_task_gets_the_proof(self, replica: Replica) -> None:
         tombstone = tombstone_of(TASK)
@@ -215,19 +219,19 @@ class TestAnnouncements:
         other = manifest_named("b")
         replica.announce(SEED, held_of(other), fresh=True)
         assert (holders(replica), holders(replica, other)) == ([], [(SEED.node_id, 8)])
-        assert replica.core.lost_holders(TASK.task_id) == (), "the node is online"
+        assert replica.core.list_lost_holders(TASK.task_id) == (), "the node is online"
 
     @pytest.mark.parametrize("has_copy", [True, False])
     def test_a_holder_that_comes_back_is_no_lost_one(
         self, replica: Replica, has_copy: bool
     ) -> None:
-        replica.core.member_down(SEED.node_id, replica.now)
-        assert replica.core.lost_holders(TASK.task_id) == (SEED.node_id,)
+        replica.core.on_member_down(SEED.node_id, replica.now)
+        assert replica.core.list_lost_holders(TASK.task_id) == (SEED.node_id,)
         if has_copy:
             replica.announce(SEED, held_of(TASK))
         else:
             replica.announce(SEED, withdrawn=(TASK.task_id,))
-        assert replica.core.lost_holders(TASK.task_id) == ()
+        assert replica.core.list_lost_holders(TASK.task_id) == ()
 
     @pytest.mark.parametrize(
         "later", [Record(manifest_named("a", generation=2)), Record(tombstone=tombstone_of(TASK))]
@@ -235,15 +239,15 @@ class TestAnnouncements:
     def test_an_offline_copy_of_earlier_content_is_no_copy(
         self, replica: Replica, later: Record
     ) -> None:
-        replica.core.member_down(SEED.node_id, replica.now)
+        replica.core.on_member_down(SEED.node_id, replica.now)
         replica.records[TASK.task_id] = later
-        replica.core.generation_over(TASK.task_id)
-        assert replica.core.lost_holders(TASK.task_id) == ()
+        replica.core.on_generation_ended(TASK.task_id)
+        assert replica.core.list_lost_holders(TASK.task_id) == ()
 
     def test_a_full_replica_takes_of_each_node_its_share_and_news_of_it(
         self, replica: Replica, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(holder_index, "MAX_ANNOUNCED", 2)
+        monkeypatch.setattr(holder_index, "MAX_TOTAL_ENTRIES", 2)
         other, second, third = identity(3), manifest_named("b"), manifest_named("c")
         assert replica.announce(other, held_of(second, 1)).refused == ()
         for _ in range(2):
@@ -261,21 +265,21 @@ class TestAnnouncements:
         replica.knows(deleted)
         replica.announce(SEED, *map(held_of, (*whole, deleted)), held_of(partial, 3))
         replica.records[deleted.task_id] = Record(tombstone=tombstone_of(deleted))
-        replica.core.generation_over(deleted.task_id)
-        replica.core.member_down(SEED.node_id, replica.now)
+        replica.core.on_generation_ended(deleted.task_id)
+        replica.core.on_member_down(SEED.node_id, replica.now)
         lost = [
             task
             for task in (TASK, partial, deleted, *whole)
-            if replica.core.lost_holders(task.task_id)
+            if replica.core.list_lost_holders(task.task_id)
         ]
         assert lost == whole[1:], "of too many tasks the last ones are remembered"
 
     def test_children_that_have_all_pieces_together_are_enough(self, replica: Replica) -> None:
-        replica.core.member_down(SEED.node_id, replica.now)
+        replica.core.on_member_down(SEED.node_id, replica.now)
         replica.register(CHILDREN[0], TASK, *range(5))
-        assert not replica.core.holders(TASK.task_id).covered
+        assert not replica.core.find_holders(TASK.task_id).covered
         replica.register(CHILDREN[1], TASK, *range(5, 8))
-        assert replica.core.holders(TASK.task_id).covered
+        assert replica.core.find_holders(TASK.task_id).covered
 
 
 class TestLeases:
@@ -312,7 +316,7 @@ class TestLeases:
         replica.announce(other, held_of(TASK))
         assert release(replica, SEED, other)
         assert not release(replica, other, SEED)
-        replica.now += RELEASE_S
+        replica.now += EVICTION_GRANT_TTL_S
         assert release(replica, other, SEED)
 
     def test_it_does_so_though_another_one_asked_again_meanwhile(self, replica: Replica) -> None:
@@ -320,7 +324,7 @@ class TestLeases:
         for holder in (one, last):
             replica.announce(holder, held_of(TASK))
         for at, holder, other in (
-            (0, SEED, last), (1, one, last), (20, SEED, last), (RELEASE_S + 1, last, one),
+            (0, SEED, last), (1, one, last), (20, SEED, last), (EVICTION_GRANT_TTL_S + 1, last, one),
         ):  # fmt: skip
             replica.now = at
             assert release(replica, holder, other)
@@ -332,14 +336,14 @@ class TestLeases:
         for holder in (one, last):
             replica.announce(holder, held_of(TASK))
         assert release(replica, SEED, last)
-        replica.now = RELEASE_S / 2
+        replica.now = EVICTION_GRANT_TTL_S / 2
         assert release(replica, one, last)
-        replica.now = RELEASE_S
+        replica.now = EVICTION_GRANT_TTL_S
         assert not release(replica, last, one), "that copy may go too"
 
     def test_a_holder_that_missed_the_deletion_learns_it_later(self, replica: Replica) -> None:
         replica.records[TASK.task_id] = Record(tombstone=tombstone_of(TASK))
-        replica.core.generation_over(TASK.task_id)
+        replica.core.on_generation_ended(TASK.task_id)
         (proof,) = heartbeat(replica, SEED, held_of(TASK)).deleted
         assert proof.task_id == TASK.task_id
         replica.announce(SEED, withdrawn=(TASK.task_id,))
@@ -351,7 +355,7 @@ class TestHopelessParents:
         liars = [identity(200 + number) for number in range(20)]
         child = CHILDREN[0]
         had: set[bytes] = set()
-        for _ in range(12 * int(HOPELESS_S / 10)):
+        for _ in range(12 * int(STALL_TIMEOUT_S / 10)):
             for holder in (*liars, SEED):
                 replica.announce(holder, held_of(TASK))
             if not had:
@@ -364,13 +368,13 @@ class TestHopelessParents:
         for holder in (identity(200 + number) for number in range(3)):
             replica.announce(holder, held_of(TASK))
         parents = replica.register(CHILDREN[0], TASK).parents
-        for _ in range(2 * int(HOPELESS_S / 10)):
+        for _ in range(2 * int(STALL_TIMEOUT_S / 10)):
             replica.announce(SEED, held_of(TASK))
             for number in range(3):
                 replica.announce(identity(200 + number), held_of(TASK))
             found = report(replica, CHILDREN[0]).parents
             run(replica, 10.0)
-        assert found == parents[:KEPT_PARENTS]
+        assert found == parents[:PARENTS_KEPT_ON_STALL]
 
     def test_all_stay_while_the_child_gets_new_pieces(self, replica: Replica) -> None:
         replica.knows(LARGE)
@@ -378,7 +382,7 @@ class TestHopelessParents:
         for holder in announced:
             replica.announce(holder, held_of(LARGE))
         parents = replica.register(CHILDREN[0], LARGE).parents
-        for piece in range(2 * int(HOPELESS_S / 10)):
+        for piece in range(2 * int(STALL_TIMEOUT_S / 10)):
             for holder in announced:
                 replica.announce(holder, held_of(LARGE))
             assert report(replica, CHILDREN[0], piece, task=LARGE).parents == parents
@@ -398,7 +402,7 @@ class TestPublishers:
     def test_a_child_that_gets_nothing_gets_the_publisher_too(self, crowd: Replica) -> None:
         child = CHILDREN[0]
         others = crowd.register(child, TASK).parents
-        run(crowd, DRY_S - 1)
+        run(crowd, PUBLISHER_FALLBACK_DELAY_S - 1)
         assert report(crowd, child).parents == others
         run(crowd, 1.0)
         assert report(crowd, child).parents == (*others, PUBLISHER.node_id)
@@ -407,7 +411,7 @@ class TestPublishers:
 
     def test_it_is_not_its_own_parent(self, crowd: Replica) -> None:
         crowd.register(PUBLISHER, TASK)
-        run(crowd, DRY_S + 1)
+        run(crowd, PUBLISHER_FALLBACK_DELAY_S + 1)
         assert PUBLISHER.node_id not in report(crowd, PUBLISHER).parents
 
     def test_it_is_the_first_that_a_lookup_names(self, crowd: Replica) -> None:
@@ -427,7 +431,7 @@ class TestZones:
         assert (first.far, first.shares) == ((SEED.node_id,), 0b1111_1111)
         second = far.register(CHILDREN[1], TASK)
         (left,) = run(far, 0.0)
-        assert left.to == CHILDREN[0].node_id
+        assert left.child_id == CHILDREN[0].node_id
         assert left.message.shares ^ second.shares == 0b1111_1111
         assert left.message.shares.bit_count() == second.shares.bit_count() == 4
 
@@ -435,7 +439,7 @@ class TestZones:
         far.register(CHILDREN[0], TASK)
         far.register(CHILDREN[1], TASK)
         report(far, CHILDREN[0], 0)
-        (push,) = [push for push in run(far, 1.0) if push.to == CHILDREN[1].node_id]
+        (push,) = [push for push in run(far, 1.0) if push.child_id == CHILDREN[1].node_id]
         assert push.message.parents == (CHILDREN[0].node_id, SEED.node_id)
         assert push.message.far == (SEED.node_id,)
 
@@ -459,7 +463,7 @@ class TestZones:
             far.register(child, TASK)
         assert far.core._assignments._gateways
         for child in CHILDREN[:2]:
-            far.core.member_down(child.node_id, far.now)
+            far.core.on_member_down(child.node_id, far.now)
         assert not far.core._assignments._gateways
 
     def test_when_one_ends_another_one_keeps_its_shares(self, far: Replica) -> None:
@@ -467,23 +471,26 @@ class TestZones:
         far.register(CHILDREN[1], TASK)
         run(far, 1.0)
         (gateways,) = far.core._assignments._gateways.values()
-        left = far.core._swarms.child(CHILDREN[1].node_id, TASK.task_id)
+        left = far.core._swarms.get_child(CHILDREN[1].node_id, TASK.task_id)
         assert left is not None
-        before = gateways.shares(left)
-        far.core.member_down(CHILDREN[0].node_id, far.now)
-        assert far.core._assignments._gateways[TASK.task_id, "b"].shares(left) & before == before
+        before = gateways.get_stripe_mask(left)
+        far.core.on_member_down(CHILDREN[0].node_id, far.now)
+        assert (
+            far.core._assignments._gateways[TASK.task_id, "b"].get_stripe_mask(left) & before
+            == before
+        )
 
     def test_when_one_dies_another_one_fetches_its_shares(self, far: Replica) -> None:
         far.register(CHILDREN[0], TASK)
         far.register(CHILDREN[1], TASK)
         far.dead.add(CHILDREN[0].node_id)
-        far.core.member_down(CHILDREN[0].node_id, far.now)
+        far.core.on_member_down(CHILDREN[0].node_id, far.now)
         assert shares(run(far, 1.0), CHILDREN[1]) == 0b1111_1111
 
     def test_when_one_gains_nothing_another_one_fetches_its_shares(self, far: Replica) -> None:
         far.register(CHILDREN[0], TASK)
         far.register(CHILDREN[1], TASK)
-        run(far, GATEWAY_TIMEOUT_S - 1)
+        run(far, RELAY_STALL_TIMEOUT_S - 1)
         report(far, CHILDREN[1], 0)
         assert shares(run(far, 2.0), CHILDREN[1]) == 0b1111_1111
 
@@ -503,7 +510,7 @@ class TestZones:
         far.register(CHILDREN[0], TASK)
         mine = far.register(CHILDREN[1], TASK).shares
         others = [piece for piece in range(8) if not mine >> piece & 1]
-        for number in range(FAR_PARENTS):
+        for number in range(MAX_CROSS_ZONE_PARENTS):
             far.register(identity(40 + number), TASK, *others)
         useful = identity(50)
         far.register(useful, TASK, (mine & -mine).bit_length() - 1)
@@ -513,7 +520,7 @@ class TestZones:
         self, far: Replica
     ) -> None:
         far.register(CHILDREN[0], TASK)
-        others = [identity(40 + number) for number in range(FAR_PARENTS)]
+        others = [identity(40 + number) for number in range(MAX_CROSS_ZONE_PARENTS)]
         for other in others:
             far.register(other, TASK, *range(7))
         fast = tuple(ParentReport(other.node_id, 90_000, 1000, 0) for other in others)
@@ -521,7 +528,7 @@ class TestZones:
         report(far, CHILDREN[0], 7, reports=(slower, *fast))
         parents = far_of(run(far, 1.0), CHILDREN[0])
         assert SEED.node_id in parents
-        assert len(parents) == FAR_PARENTS
+        assert len(parents) == MAX_CROSS_ZONE_PARENTS
 
         def far_after(*given: ParentReport) -> tuple[bytes, ...]:
             """Its parents elsewhere after some time in which they gave this."""
@@ -530,7 +537,7 @@ class TestZones:
                 for other in others:
                     report(far, other)
                 report(far, CHILDREN[0], reports=given)
-                run(far, STARVED_S / 3)
+                run(far, STARVATION_TIMEOUT_S / 3)
             return report(far, CHILDREN[0]).far
 
         assert SEED.node_id in far_after(slower)
@@ -538,7 +545,7 @@ class TestZones:
         assert SEED.node_id not in far_after(only_failures), "it gives nothing"
 
     def test_who_has_all_is_preferred_to_those_elsewhere_that_have_some(self, far: Replica) -> None:
-        for number in range(FAR_PARENTS):
+        for number in range(MAX_CROSS_ZONE_PARENTS):
             far.register(identity(40 + number), TASK, *range(7))
         assert SEED.node_id in far.register(CHILDREN[0], TASK).far
 
@@ -585,24 +592,24 @@ class TestZones:
             told.update(fresh)
             report(far, honest, *fresh, task=LARGE)
             for push in run(far, 1.0):
-                if push.to == honest.node_id:
+                if push.child_id == honest.node_id:
                     mine, has_far = push.message.shares, bool(push.message.far)
         assert told == set(range(64))
 
 
-def shares(pushes: list[Push], child: Identity) -> int:
+def shares(pushes: list[PushAssignment], child: Identity) -> int:
     """What a child was told last to fetch from other zones."""
-    return [push.message.shares for push in pushes if push.to == child.node_id][-1]
+    return [push.message.shares for push in pushes if push.child_id == child.node_id][-1]
 
 
-def far_of(pushes: list[Push], child: Identity) -> tuple[bytes, ...]:
+def far_of(pushes: list[PushAssignment], child: Identity) -> tuple[bytes, ...]:
     """The parents in other zones that the child was told of last."""
-    return [push.message.far for push in pushes if push.to == child.node_id][-1]
+    return [push.message.far for push in pushes if push.child_id == child.node_id][-1]
 
 
-def assigned(pushes: list[Push], child: Identity) -> tuple[bytes, ...]:
+def assigned(pushes: list[PushAssignment], child: Identity) -> tuple[bytes, ...]:
     """What a child was told last."""
-    return [push.message.parents for push in pushes if push.to == child.node_id][-1]
+    return [push.message.parents for push in pushes if push.child_id == child.node_id][-1]
 
 
 class TestSessions:
@@ -616,7 +623,7 @@ class TestSessions:
         assert replica.register(CHILDREN[0], TASK).parents == ()
         replica.announce(SEED, held_of(TASK))
         (push,) = run(replica, CONFIG.report_interval_s)
-        assert (push.to, push.message.parents) == (CHILDREN[0].node_id, (SEED.node_id,))
+        assert (push.child_id, push.message.parents) == (CHILDREN[0].node_id, (SEED.node_id,))
 
     def test_a_new_holder_is_given_at_once_to_as_many_as_it_has_room_for(self) -> None:
         replica = Replica()
@@ -632,7 +639,10 @@ class TestSessions:
         replica.register(CHILDREN[0], TASK)
         replica.register(CHILDREN[1], TASK, 0)
         (push,) = run(replica, 0.0)
-        assert (push.to, push.message.parents) == (CHILDREN[0].node_id, (CHILDREN[1].node_id,))
+        assert (push.child_id, push.message.parents) == (
+            CHILDREN[0].node_id,
+            (CHILDREN[1].node_id,),
+        )
 
     def test_a_child_that_reports_its_first_piece_is_given_at_once(self) -> None:
         replica = Replica()
@@ -642,7 +652,10 @@ class TestSessions:
         assert run(replica, 0.0) == []
         report(replica, CHILDREN[1], 0)
         (push,) = run(replica, 0.0)
-        assert (push.to, push.message.parents) == (CHILDREN[0].node_id, (CHILDREN[1].node_id,))
+        assert (push.child_id, push.message.parents) == (
+            CHILDREN[0].node_id,
+            (CHILDREN[1].node_id,),
+        )
 
     def test_a_child_is_a_holder_of_what_it_has(self, replica: Replica) -> None:
         replica.register(CHILDREN[0], TASK, 1, 2)
@@ -664,7 +677,7 @@ class TestSessions:
         for piece, child in enumerate(CHILDREN):
             report(replica, child, piece)
         for push in run(replica, 1.0):
-            parents[push.to] = set(push.message.parents)
+            parents[push.child_id] = set(push.message.parents)
         siblings = {child.node_id for child in CHILDREN}
         for child in CHILDREN:
             mine = parents[child.node_id]
@@ -681,7 +694,7 @@ class TestSessions:
         replica.register(one, TASK, 0, 1)
         assert replica.register(two, TASK, 2).parents == (one.node_id,)
         assert replica.register(same, TASK, 0, 1).parents == (two.node_id,)
-        pushes = {push.to: push.message.parents for push in run(replica, 1.0)}
+        pushes = {push.child_id: push.message.parents for push in run(replica, 1.0)}
         assert pushes[one.node_id] == (two.node_id,)
 
     def test_a_holder_of_another_manifest_is_no_parent(self, replica: Replica) -> None:
@@ -696,8 +709,8 @@ class TestSessions:
         replica.announce(backup, held_of(TASK))
         run(replica, 1.0)
         replica.dead.add(SEED.node_id)
-        (push,) = replica.core.member_down(SEED.node_id, replica.now)
-        assert (push.to, push.message.parents) == (CHILDREN[0].node_id, (backup.node_id,))
+        (push,) = replica.core.on_member_down(SEED.node_id, replica.now)
+        assert (push.child_id, push.message.parents) == (CHILDREN[0].node_id, (backup.node_id,))
 
     def test_a_parent_that_failed_a_child_is_taken_from_it_for_a_while(
         self, replica: Replica
@@ -706,10 +719,10 @@ class TestSessions:
         failure = ParentFailure(SEED.node_id, "a piece did not match")
         assert report(replica, CHILDREN[0], failed=(failure,)).parents == ()
         assert replica.register(CHILDREN[1], TASK).parents == (SEED.node_id,)
-        back = [push for push in run(replica, 10.0) if push.to == CHILDREN[0].node_id]
+        back = [push for push in run(replica, 10.0) if push.child_id == CHILDREN[0].node_id]
         assert back[-1].message.parents == (SEED.node_id,)
         assert report(replica, CHILDREN[0], failed=(failure,)).parents == ()
-        assert not [push for push in run(replica, 9.0) if push.to == CHILDREN[0].node_id]
+        assert not [push for push in run(replica, 9.0) if push.child_id == CHILDREN[0].node_id]
 
     def test_each_ban_of_a_parent_lasts_twice_as_long_as_the_last(self, replica: Replica) -> None:
         replica.register(CHILDREN[0], TASK)
@@ -779,16 +792,16 @@ class TestSessions:
         replica.register(last, TASK, 0)
         for number in range(MAX_CHILDREN):
             replica.register(identity(200 + number), TASK, *range(6))
-        run(replica, PATIENCE_S + REVIEW_INTERVAL_S)
+        run(replica, FREE_PARENT_WAIT_S + REVIEW_INTERVAL_S)
         reply = report(replica, last)
-        assert len(reply.parents) == CONFIG.max_parents + EXTRA_PARENTS
+        assert len(reply.parents) == CONFIG.max_parents + STRAGGLER_EXTRA_PARENTS
 
     def test_a_full_parent_keeps_its_children(self, replica: Replica) -> None:
         for child in CHILDREN[:MAX_CHILDREN]:
             assert replica.register(child, TASK).parents == (SEED.node_id,)
         replica.announce(identity(3), held_of(TASK, 1))
         run(replica, 2 * REVIEW_INTERVAL_S)
-        assert replica.core._assignments.room(SEED.node_id) == 0
+        assert replica.core._assignments.count_free_slots(SEED.node_id) == 0
 
     def test_children_for_whom_nobody_has_room_wait_a_moment_before_they_share(
         self, replica: Replica
@@ -799,15 +812,15 @@ class TestSessions:
         assert replica.register(late, TASK).parents == ()
         replica.now = 0.5
         assert replica.core.handle_timeout(replica.now) == []
-        replica.now = PATIENCE_S
+        replica.now = FREE_PARENT_WAIT_S
         (push,) = replica.core.handle_timeout(replica.now)
-        assert (push.to, push.message.parents) == (late.node_id, (SEED.node_id,))
+        assert (push.child_id, push.message.parents) == (late.node_id, (SEED.node_id,))
 
     def test_a_child_that_registers_again_does_not_begin_anew(self, replica: Replica) -> None:
         for number in range(MAX_CHILDREN):
             replica.register(identity(200 + number), TASK)
         first = replica.register(CHILDREN[0], TASK)
-        replica.now = PATIENCE_S
+        replica.now = FREE_PARENT_WAIT_S
         again = replica.register(CHILDREN[0], TASK)
         assert (first.parents, again.parents) == ((), (SEED.node_id,))
         assert again.version > first.version, "a push that is still on its way is older"
@@ -820,14 +833,17 @@ class TestSessions:
 
     def test_a_finished_child_feeds_others_before_it_is_announced(self, replica: Replica) -> None:
         replica.register(CHILDREN[0], TASK)
-        replica.core.leave(
+        replica.core.on_leave(
             LeaveTask(task_id=TASK.task_id, session=1, complete=True),
             CHILDREN[0].node_id,
             replica.now,
         )
         assert (CHILDREN[0].node_id, 8) in holders(replica)
-        assert replica.core.complete_holders(TASK.task_id) == [SEED.node_id, CHILDREN[0].node_id]
-        assert replica.core._assignments.room(SEED.node_id) == MAX_CHILDREN
+        assert replica.core.list_complete_holders(TASK.task_id) == [
+            SEED.node_id,
+            CHILDREN[0].node_id,
+        ]
+        assert replica.core._assignments.count_free_slots(SEED.node_id) == MAX_CHILDREN
         assert CHILDREN[0].node_id in replica.register(CHILDREN[1], TASK).parents
         replica.announce(CHILDREN[0], held_of(TASK))
         replica.announce(CHILDREN[0], withdrawn=(TASK.task_id,))
@@ -838,7 +854,7 @@ class TestSessions:
     ) -> None:
         replica.register(CHILDREN[0], TASK)
         farewell = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
-        replica.core.leave(farewell, CHILDREN[0].node_id, replica.now)
+        replica.core.on_leave(farewell, CHILDREN[0].node_id, replica.now)
         run(replica, CONFIG.lease_ttl_s)
         assert holders(replica) == []
 
@@ -846,13 +862,13 @@ class TestSessions:
         replica.register(CHILDREN[0], TASK)
         run(replica, CONFIG.lease_ttl_s - 1)
         farewell = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
-        replica.core.leave(farewell, CHILDREN[0].node_id, replica.now)
+        replica.core.on_leave(farewell, CHILDREN[0].node_id, replica.now)
         run(replica, CONFIG.lease_ttl_s - 1)
         assert holders(replica) == [(CHILDREN[0].node_id, 8)]
 
     def test_a_child_that_breaks_off_is_forgotten(self, replica: Replica) -> None:
         replica.register(CHILDREN[0], TASK, 1)
-        replica.core.leave(
+        replica.core.on_leave(
             LeaveTask(task_id=TASK.task_id, session=1, complete=False),
             CHILDREN[0].node_id,
             replica.now,
@@ -875,30 +891,30 @@ class TestSessions:
     def test_sessions_leave_nothing_behind_however_they_end(
         self, replica: Replica, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(scheduler_module, "MAX_PIECES_IN_ALL", SESSION_PIECES + 8)
+        monkeypatch.setattr(scheduler_module, "MAX_TOTAL_PIECES", SESSION_OVERHEAD_PIECES + 8)
         child = CHILDREN[0]
 
         def leave(session: int, *, complete: bool) -> None:
             message = LeaveTask(task_id=TASK.task_id, session=session, complete=complete)
-            replica.core.leave(message, child.node_id, replica.now)
+            replica.core.on_leave(message, child.node_id, replica.now)
 
         for end in (
             lambda: replica.register(child, TASK, session=2),
             lambda: leave(2, complete=False),
             lambda: leave(1, complete=True),
-            lambda: replica.core.member_down(child.node_id, replica.now),
-            lambda: replica.core.generation_over(TASK.task_id),
+            lambda: replica.core.on_member_down(child.node_id, replica.now),
+            lambda: replica.core.on_generation_ended(TASK.task_id),
         ):
             assert replica.register(child, TASK).parents == (SEED.node_id,)
             end()
-        assert replica.core._assignments.room(SEED.node_id) == MAX_CHILDREN - 1
-        replica.core.member_down(child.node_id, replica.now)
-        assert replica.core._assignments.room(SEED.node_id) == MAX_CHILDREN
+        assert replica.core._assignments.count_free_slots(SEED.node_id) == MAX_CHILDREN - 1
+        replica.core.on_member_down(child.node_id, replica.now)
+        assert replica.core._assignments.count_free_slots(SEED.node_id) == MAX_CHILDREN
 
     def test_a_deleted_task_ends_its_sessions_with_the_proof(self, replica: Replica) -> None:
         replica.register(CHILDREN[0], TASK)
         replica.records[TASK.task_id] = Record(tombstone=tombstone_of(TASK))
-        (push,) = replica.core.generation_over(TASK.task_id)
+        (push,) = replica.core.on_generation_ended(TASK.task_id)
         assert push.message.deleted is not None
         assert replica.register(CHILDREN[1], TASK).status == "deleted"
         assert report(replica, CHILDREN[0]).status == "deleted"
@@ -906,9 +922,9 @@ class TestSessions:
     def test_a_child_that_has_finished_needs_no_proof(self, replica: Replica) -> None:
         replica.register(CHILDREN[0], TASK)
         done = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
-        replica.core.leave(done, CHILDREN[0].node_id, replica.now)
+        replica.core.on_leave(done, CHILDREN[0].node_id, replica.now)
         replica.records[TASK.task_id] = Record(tombstone=tombstone_of(TASK))
-        assert replica.core.generation_over(TASK.task_id) == []
+        assert replica.core.on_generation_ended(TASK.task_id) == []
 
     def test_complaints_about_a_parent_end_with_its_restart(self, replica: Replica) -> None:
         replica.announce(OTHER_SEED, held_of(TASK))
@@ -918,16 +934,16 @@ class TestSessions:
         for child in CHILDREN:
             report(replica, child, reports=(failure,))
         assert replica.register(CHILDREN[0], TASK).parents[0] == OTHER_SEED.node_id
-        replica.core.member_down(SEED.node_id, replica.now)
+        replica.core.on_member_down(SEED.node_id, replica.now)
         replica.announce(SEED, held_of(TASK))
         for child in CHILDREN:
-            replica.core.member_down(child.node_id, replica.now)
+            replica.core.on_member_down(child.node_id, replica.now)
         assert [replica.register(child, TASK).parents[0] for child in CHILDREN] == first
 
     def test_a_child_of_replaced_content_keeps_its_parents(self, replica: Replica) -> None:
         parents = replica.register(CHILDREN[0], TASK).parents
         replica.knows(manifest_named("a", generation=2))
-        replica.core.generation_over(TASK.task_id)
+        replica.core.on_generation_ended(TASK.task_id)
         assert run(replica, 10 * REVIEW_INTERVAL_S) == []
         assert report(replica, CHILDREN[0]).parents == parents
 
@@ -937,12 +953,12 @@ class TestSessions:
         for child in CHILDREN[:2]:
             replica.register(child, TASK)
         replica.knows(manifest_named("a", generation=2))
-        replica.core.generation_over(TASK.task_id)
+        replica.core.on_generation_ended(TASK.task_id)
         report(replica, CHILDREN[0], 0)
         report(replica, CHILDREN[1], 1)
         replica.dead.add(SEED.node_id)
-        pushes = replica.core.member_down(SEED.node_id, replica.now)
-        assert {push.to: push.message.parents for push in pushes} == {
+        pushes = replica.core.on_member_down(SEED.node_id, replica.now)
+        assert {push.child_id: push.message.parents for push in pushes} == {
             CHILDREN[0].node_id: (CHILDREN[1].node_id,),
             CHILDREN[1].node_id: (CHILDREN[0].node_id,),
         }
@@ -952,7 +968,7 @@ class TestSessions:
         replica.foreign.add(TASK.task_id)
         for reply in (report(replica, CHILDREN[0]), replica.register(CHILDREN[1], TASK)):
             assert reply == SessionResponse(status="not_replica", replicas=(identity(101).node_id,))
-        assert replica.core.transfers() == ()
+        assert replica.core.list_transfers() == ()
 
     def test_one_peer_cannot_fill_the_memory(self, replica: Replica) -> None:
         huge = [manifest_named(f"huge {number}") for number in range(MAX_PIECES_PER_PEER // 2**22)]
@@ -974,7 +990,7 @@ class TestSessions:
 
     def test_of_many_together_the_greediest_gives_way(self, replica: Replica) -> None:
         task, per_peer = manifest_named("huge"), 2**22
-        count = MAX_PIECES_IN_ALL // (per_peer + SESSION_PIECES)
+        count = MAX_TOTAL_PIECES // (per_peer + SESSION_OVERHEAD_PIECES)
         greedy = [identity(1000 + number) for number in range(count)]
         for peer in greedy:
             replica.register(peer, task, piece_count=per_peer)
@@ -1003,6 +1019,6 @@ def test_many_keys_that_come_and_go_use_up_no_memory() -> None:
     holders = [identity(200 + number) for number in range(20)]
     for holder in holders:
         replica.announce(holder, held_of(TASK))
-        replica.core.member_down(holder.node_id, replica.now)
-    lost = replica.core.lost_holders(TASK.task_id)
+        replica.core.on_member_down(holder.node_id, replica.now)
+    lost = replica.core.list_lost_holders(TASK.task_id)
     assert lost == tuple(one.node_id for one in holders[:MAX_LOST_HOLDERS])

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.schedule.swarm_state import MAX_BANS, Child
+from gossipcache.schedule.swarm_state import MAX_BANS_PER_CHILD, ChildSession
 
 
 def test_a_ban_ends_in_time_or_when_there_are_too_many() -> None:
-    child = Child(
+    child = ChildSession(
         node_id=NodeId(bytes(16)),
         task_id=TaskId(bytes(16)),
         session=1,
@@ -16,12 +16,12 @@ def test_a_ban_ends_in_time_or_when_there_are_too_many() -> None:
         have=0,
         lease_until=1e9,
     )
-    parents = [NodeId(bytes([number]) * 16) for number in range(1, MAX_BANS + 2)]
+    parents = [NodeId(bytes([number]) * 16) for number in range(1, MAX_BANS_PER_CHILD + 2)]
     for parent in parents[:-1]:
-        child.ban(parent, now=1.0, pause_s=4.0)
-    assert child.refuses(parents[0], 4.0)
-    assert not child.refuses(parents[0], 5.0)
-    child.ban(parents[0], now=2.0, pause_s=8.0)
-    child.ban(parents[-1], now=2.0, pause_s=4.0)
-    accepted = [parent for parent in parents if not child.refuses(parent, 4.0)]
+        child.ban(parent, now=1.0, duration_s=4.0)
+    assert child.has_banned(parents[0], 4.0)
+    assert not child.has_banned(parents[0], 5.0)
+    child.ban(parents[0], now=2.0, duration_s=8.0)
+    child.ban(parents[-1], now=2.0, duration_s=4.0)
+    accepted = [parent for parent in parents if not child.has_banned(parent, 4.0)]
     assert accepted == [parents[1]], "the first ban was renewed, so the second one is the oldest"

@@ -16,8 +16,8 @@ from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import LOOPBACK
 from gossipcache.dht.membership.member import Profile, boot_incarnation
 from gossipcache.model.ids import Address, NodeId, parse_address
-from gossipcache.net.datagram_crypto import Boxes
-from gossipcache.net.pool import LinkPool
+from gossipcache.net.datagram_crypto import DatagramCipher
+from gossipcache.net.pool import ConnectionManager
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.messages.membership import Gossip, SyncOpenRequest, SyncOpenResponse
 from gossipcache.protocol.signing import Identity, PublicKey, Signed
@@ -109,9 +109,9 @@ def member_record(
     return profile.sign(identity, boot_incarnation(time.time()), "active").record
 
 
-def boxes(identity: Identity) -> Boxes:
+def boxes(identity: Identity) -> DatagramCipher:
     """Seals datagrams in the name of a key."""
-    return Boxes(identity, os.urandom)
+    return DatagramCipher(identity, os.urandom)
 
 
 def key_of(node: Node) -> PublicKey:
@@ -127,11 +127,11 @@ def gossip(identity: Identity, *records: Signed, cluster_id: bytes = LOOPBACK.cl
 @asynccontextmanager
 async def linked(
     identity: Identity, node: Node, credentials: Credentials | None = None
-) -> AsyncIterator[tuple[LinkPool, NodeId]]:
+) -> AsyncIterator[tuple[ConnectionManager, NodeId]]:
     """Links of a node that consists of a key only, and the id of `node` to talk to."""
     target, victim = parse_address(node.address), NodeId(bytes.fromhex(node.id))
     tls, metrics = tls_of(identity, credentials), Metrics()
-    pool = LinkPool(real_env(), identity, tls.trust, tls, metrics)
+    pool = ConnectionManager(real_env(), identity, tls.trust, tls, metrics)
     pool.members = LinkNode(identity, pool, metrics, {victim: target})
     async with trio.open_nursery() as nursery:
         await nursery.start(pool.serve, None)
@@ -140,7 +140,9 @@ async def linked(
         nursery.cancel_scope.cancel()
 
 
-async def join(pool: LinkPool, victim: NodeId, identity: Identity, address: Address) -> None:
+async def join(
+    pool: ConnectionManager, victim: NodeId, identity: Identity, address: Address
+) -> None:
     """Makes the key a member in the victim's view."""
     opening = SyncOpenRequest(
         cluster_id=LOOPBACK.cluster_id, digest=bytes(16), record=member_record(identity, address)

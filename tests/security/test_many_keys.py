@@ -9,7 +9,7 @@ from gossipcache.model.ids import task_id_of
 from gossipcache.node.content.eviction import may_drop
 from gossipcache.protocol.messages.schedule import ReportPiecesRequest
 from gossipcache.schedule import holder_index
-from gossipcache.schedule.assignments import DRY_S
+from gossipcache.schedule.assignments import PUBLISHER_FALLBACK_DELAY_S
 from tests.fakes.identities import identity
 from tests.fakes.manifests import manifest_named
 from tests.node.harness import World, in_cluster
@@ -48,23 +48,23 @@ def test_many_false_holders_do_not_hide_the_publisher() -> None:
     replica.knows(task)
     for node in (*(identity(number) for number in range(1000, 2000)), publisher):
         replica.announce(node, held_of(task))
-    named = replica.core.holders(task.task_id).holders
+    named = replica.core.find_holders(task.task_id).holders
     assert named[0].node_id == publisher.node_id
     child = identity(2)
     replica.register(child, task)
-    replica.now = DRY_S
+    replica.now = PUBLISHER_FALLBACK_DELAY_S
     replica.core.handle_timeout(replica.now)
     told = ReportPiecesRequest(task_id=task.task_id, session=1, have=(), reports=(), failed=())
-    assert publisher.node_id in replica.core.report(told, child.node_id, replica.now).parents
+    assert publisher.node_id in replica.core.on_report(told, child.node_id, replica.now).parents
 
 
 def test_its_announcements_leave_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(holder_index, "MAX_ANNOUNCED", 20)
+    monkeypatch.setattr(holder_index, "MAX_TOTAL_ENTRIES", 20)
     replica, honest, liar = Replica(), identity(1), identity(2)
     tasks = [held_of(manifest_named(str(number))) for number in range(30)]
     assert len(replica.announce(liar, *tasks).refused) == 10
     assert len(replica.announce(honest, *tasks).refused) == 20
-    replica.core.member_down(liar.node_id, replica.now)
+    replica.core.on_member_down(liar.node_id, replica.now)
     assert len(replica.announce(honest, *tasks).refused) == 10
 
 
@@ -75,7 +75,7 @@ def test_it_has_no_copy_dropped_by_announcing_others() -> None:
         stored = only.store.require(task_id_of("model", ""))
         for key in ("n1", "n2"):
             announcer = world.node(key).services.announcer
-            announcer.set(stored.task_id, stored.manifest_name, 1, 1)
+            announcer.announce(stored.task_id, stored.manifest_name, 1, 1)
             await announcer.flush(stored.task_id, 5.0)
         assert not await world.on("n0", lambda node: may_drop(node.services, stored.task_id))
         await world.export("n2", "model")

@@ -176,13 +176,13 @@ def test_a_pending_datagrams_are_dropped_and_counted(sealed: Sealed) -> None:
     record = member_record(STRANGER, Address("127.0.0.1", 9), cluster_id=cluster_id)
     plain = gossip(STRANGER, record, cluster_id=cluster_id)
     before = sealed.one.metric("datagrams_unsealed")
-    for_another = boxes(STRANGER).seal(plain, key_of(sealed.two))
+    for_another = boxes(STRANGER).encrypt_datagram(plain, key_of(sealed.two))
     bent = bytearray(sealed.tap.datagrams[0])
     bent[-1] ^= 1
     shoot(sealed.one, plain, for_another, bytes(bent), b"", b"x" * 80)
     assert sealed.one.metric("datagrams_unsealed") == before + 5
     refused = sealed.one.metric("members_unadmitted")
-    shoot(sealed.one, boxes(STRANGER).seal(plain, key_of(sealed.one)))
+    shoot(sealed.one, boxes(STRANGER).encrypt_datagram(plain, key_of(sealed.one)))
     assert sealed.one.metric("members_unadmitted") == refused + 1
     sealed.one.expect_members(2)
 

@@ -40,7 +40,7 @@ async def give(cluster: Governed, peer: str, target: str, count: int, size: int 
         stored = services.store.require(task_id_of(cid, ""))
         await bring(services, stored.signed, [cluster.node_id(target)])
         services.store.remove(stored.task_id, "deleted")
-        services.announcer.drop(stored.task_id)
+        services.announcer.withdraw(stored.task_id)
 
     for number in range(count):
         cid = f"{number} of {peer}"

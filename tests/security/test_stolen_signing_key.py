@@ -67,5 +67,5 @@ async def test_pool_closes_connection_when_its_role_came_from_retired_key() -> N
         await thief.ask(honest)
         trust.enact(new.alone, None)
         trust.admitted(THIEF.node_id, admission)
-        honest.pool.reconsider()
+        honest.pool.close_unauthorized()
         assert honest.metrics.value("link_revoked") == 1

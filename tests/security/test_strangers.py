@@ -110,7 +110,7 @@ def test_the_datagram_port(target: Target, what: str, is_sealed: bool) -> None:
     datagrams = DATAGRAMS[what]
     if is_sealed:
         sealing, receiver = boxes(STRANGER), key_of(target.victim)
-        datagrams = [sealing.seal(data, receiver) for data in datagrams]
+        datagrams = [sealing.encrypt_datagram(data, receiver) for data in datagrams]
     shoot(target.victim, *datagrams)
 
 
@@ -121,8 +121,8 @@ def test_what_is_dropped_is_counted(target: Target) -> None:
     shoot(
         target.victim,
         datagram(),
-        sealing.seal(b"\xff", receiver),
-        sealing.seal(datagram(c=b"another!"), receiver),
+        sealing.encrypt_datagram(b"\xff", receiver),
+        sealing.encrypt_datagram(datagram(c=b"another!"), receiver),
     )
     grown = {name: target.victim.metric(name) - before[name] for name in counted}
     assert grown == dict.fromkeys(counted, 1)

@@ -63,7 +63,7 @@ class SwarmNode:
     def serve(self, wire: Wire | None = None) -> None:
         """Answers piece channels from now on."""
         self.links.wire = wire or Wire()
-        self.links.handle_channels(self.server.serve)
+        self.links.register_channel_handler(self.server.serve)
 
 
 class FakeSwarm:

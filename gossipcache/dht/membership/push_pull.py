@@ -25,7 +25,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import DNS, Address, NodeId
 from gossipcache.model.results import Problem
-from gossipcache.net.interface import Links, Peer
+from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.messages.membership import (
     Accusation,
     SyncOpenRequest,
@@ -72,7 +72,7 @@ class Syncing:
     def __init__(
         self,
         trust: Trust,
-        links: Links,
+        links: RpcTransport,
         metrics: Metrics,
         on_decision: Callable[[NodeId, int], Awaitable[None]] | None,
         act: Callable[[Iterable[Effect]], None],
@@ -102,9 +102,9 @@ class Syncing:
         """Set when another member has answered. Set at once if this node expects no others."""
         self.settled = trio.Event()
         """Set when the node has joined, or when no expected member has answered for a while."""
-        links.handle(SyncOpenRequest, self._answer_open)
-        links.handle(SyncRangeRequest, self._answer_range)
-        links.handle(SyncPush, self._take_push)
+        links.register_handler(SyncOpenRequest, self._answer_open)
+        links.register_handler(SyncRangeRequest, self._answer_range)
+        links.register_handler(SyncPush, self._take_push)
 
     def begin(
         self,

@@ -48,7 +48,7 @@ from gossipcache.errors import (
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, NodeId, node_id_of
 from gossipcache.model.results import Problem
-from gossipcache.net.interface import Links, Peer, Security
+from gossipcache.net.interface import Peer, RpcTransport, TransportSecurity
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.membership import (
     Datagram,
@@ -95,8 +95,8 @@ class MembershipService:
         config: NodeConfig,
         identity: Identity,
         trust: Trust,
-        security: Security,
-        links: Links,
+        security: TransportSecurity,
+        links: RpcTransport,
         metrics: Metrics,
         admission: bytes = b"",
         on_decision: Callable[[NodeId, int], Awaitable[None]] | None = None,
@@ -135,8 +135,8 @@ class MembershipService:
         """Set when another member has answered. Set at once if this node expects no others."""
         self.settled = self._syncing.settled
         """Set when the node has joined, or when no expected member has answered for a while."""
-        links.handle(TcpPingRequest, self._answer_ping)
-        links.handle(LeaseRenewalRequest, self._answer_renewal)
+        links.register_handler(TcpPingRequest, self._answer_ping)
+        links.register_handler(LeaseRenewalRequest, self._answer_renewal)
 
     async def run(
         self,
@@ -274,7 +274,7 @@ class MembershipService:
         member = self.member(node_id)
         return "" if member is None else member.zone
 
-    def contacts(self, node_id: NodeId) -> list[NodeId]:
+    def lease_schedulers(self, node_id: NodeId) -> list[NodeId]:
         """The three schedulers to which a node keeps connections: of a peer those with which it has
         a lease, of a scheduler the next ones on the ring. None if all nodes are on one machine,
         where no firewall stands between them."""
@@ -479,7 +479,7 @@ def _deadline(core: SwimCore) -> float:
 class Transport:
     """Sends and receives messages as sealed datagrams, for membership and for others."""
 
-    def __init__(self, security: Security, metrics: Metrics) -> None:
+    def __init__(self, security: TransportSecurity, metrics: Metrics) -> None:
         self._security, self._metrics = security, metrics
         self._kinds: Any = Datagram
         self._hearers: dict[type, Callable[[Any], None]] = {}
@@ -499,7 +499,7 @@ class Transport:
         key = key or self._senders.get(address)
         if self.datagrams is None or key is None:
             return
-        data = self._security.seal(encode(message), key)
+        data = self._security.encrypt_datagram(encode(message), key)
         self._metrics.count("datagrams_sent")
         self._metrics.count("datagram_sent_bytes", len(data))
         try:
@@ -531,7 +531,7 @@ class Transport:
         try:
             if len(data) > _MAX_RECEIVED_BYTES:
                 raise ProtocolError("a datagram that is too large")
-            key, text = self._security.open(data)
+            key, text = self._security.decrypt_datagram(data)
             message = decode(text, self._kinds)
             if isinstance(message, Gossip) and message.sender != node_id_of(key):
                 raise IntegrityError("a datagram in the name of another node")
@@ -553,12 +553,12 @@ PING_INTERVAL_S = 20.0
 PING_TIMEOUT_S = 5.0
 
 
-async def keep_contacts(links: Links, membership: MembershipService, me: NodeId) -> None:
+async def keep_contacts(links: RpcTransport, membership: MembershipService, me: NodeId) -> None:
     """Pings the contacts of this node over connections, until cancelled. This happens at once if
     the contacts or the address of this node have changed."""
 
     def contacts() -> tuple[Address | None, list[NodeId]]:
-        return membership.resolve(me), membership.contacts(me)
+        return membership.resolve(me), membership.lease_schedulers(me)
 
     async def ping(node: NodeId) -> None:
         with suppress(GossipcacheError):

@@ -41,7 +41,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, TaskId, task_id_of
-from gossipcache.net.interface import Links
+from gossipcache.net.interface import RpcTransport
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.messages.paxos import NO_RING, VersionedRing
 from gossipcache.protocol.messages.records import (
@@ -163,7 +163,7 @@ class RecordService:
         config: RecordConfig,
         me: NodeId,
         cluster_id: bytes,
-        links: Links,
+        links: RpcTransport,
         metrics: Metrics,
         around: Surroundings,
         journal_path: PurePath,

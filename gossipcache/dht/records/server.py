@@ -42,7 +42,7 @@ from gossipcache.dht.records.wal import RecordLog
 from gossipcache.dht.ring import REPLICAS, Ring
 from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, NotPermitted, NotReady
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.net.interface import Links, Peer
+from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.codec import Message, encode, take_page
 from gossipcache.protocol.manifest import SignedManifest, open_manifest
 from gossipcache.protocol.messages.diagnostics import (
@@ -147,7 +147,7 @@ class RecordServer:
         env: Env,
         me: NodeId,
         cluster_id: bytes,
-        links: Links,
+        links: RpcTransport,
         metrics: Metrics,
         around: Surroundings,
         journal_path: PurePath,
@@ -184,12 +184,12 @@ class RecordServer:
         the ring have died."""
         self._reset()
         for kind in _ANSWERS:
-            links.handle(kind, self._on_scheduler)
-        links.handle(ReadRecordsRequest, self._read)
-        links.handle(WriteRecordsRequest, self._write)
-        links.handle(WatchRecordRequest, self._await_version)
-        links.handle(ListTasksRequest, self._list_tasks)
-        links.handle(ListChangesRequest, self._list_changes)
+            links.register_handler(kind, self._on_scheduler)
+        links.register_handler(ReadRecordsRequest, self._read)
+        links.register_handler(WriteRecordsRequest, self._write)
+        links.register_handler(WatchRecordRequest, self._await_version)
+        links.register_handler(ListTasksRequest, self._list_tasks)
+        links.register_handler(ListChangesRequest, self._list_changes)
 
     def _reset(self) -> None:
         self.replica = Replica(self._me)

@@ -10,7 +10,7 @@ from gossipcache.errors import Busy, GossipcacheError, TimedOut
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ClockView, ReachView
 from gossipcache.net.interface import Peer
-from gossipcache.net.pool import is_blocked
+from gossipcache.net.pool import is_firewall_error
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.messages.diagnostics import (
     NONCE_BYTES,
@@ -93,7 +93,7 @@ async def handle_ask_call_back(
             address, ClockRequest(), ClockResponse, message.timeout_ms / 1000
         )
     except GossipcacheError as error:
-        is_lost = isinstance(error, TimedOut) or is_blocked(error)
+        is_lost = isinstance(error, TimedOut) or is_firewall_error(error)
         on_request = services.cluster.is_closed and is_lost
         return DialBackResponse(failure=error.message[:MAX_FAILURE], on_request=on_request)
     if found.node_id != peer.node_id:

@@ -25,7 +25,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.config import Role
 from gossipcache.model.ids import NodeId, node_id_of
-from gossipcache.net.interface import Links, Peer
+from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
     CertificateRenewalRequest,
@@ -63,7 +63,7 @@ class Decisions:
         identity: Identity,
         trust: Trust,
         credentials: Credentials | None,
-        links: Links,
+        links: RpcTransport,
         metrics: Metrics,
         path: PurePath,
         schedulers: Callable[[], Iterable[NodeId]],
@@ -95,10 +95,10 @@ class Decisions:
         self._is_replacing = False
         self._reaching = trio.Lock()
         self._writing = trio.Lock()
-        links.handle(PolicyRequest, self._answer)
-        links.handle(PolicyUpdate, self._hear)
-        links.handle(SigningKeyRequest, self._give_signing_key)
-        links.handle(CertificateRenewalRequest, self._renew)
+        links.register_handler(PolicyRequest, self._answer)
+        links.register_handler(PolicyUpdate, self._hear)
+        links.register_handler(SigningKeyRequest, self._give_signing_key)
+        links.register_handler(CertificateRenewalRequest, self._renew)
 
     async def run(self) -> None:
         """Passes decisions on until cancelled. A scheduler also gets the signing key."""

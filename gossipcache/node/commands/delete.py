@@ -115,10 +115,10 @@ async def _find_copies(
     services: NodeContext, task: SignedManifest
 ) -> tuple[list[NodeId], list[DeletedCopy]]:
     """The live holders of a task, and the copies on nodes that are offline."""
-    found = await services.announcer.holders(task.task_id, HOLDERS_TIMEOUT_S)
+    found = await services.announcer.find_holders(task.task_id, HOLDERS_TIMEOUT_S)
     # In this order: a holder that dies between the two questions is in one of the answers.
     known = await availability.ask_replicas(services, task.manifest.cid, task.manifest.tag)
-    holders = [holder.node_id for holder in found.known]
+    holders = [holder.node_id for holder in found.online]
     if services.node_id not in holders and services.store.find(task.task_id) is not None:
         holders.append(services.node_id)  # Its copy is not announced yet.
     offline = {node: _describe_copy(services, node, "offline") for node in found.offline}

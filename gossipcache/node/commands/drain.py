@@ -147,7 +147,7 @@ class _Drain:
             manifest = stored.signed.manifest
             self._stuck[format_task_name(manifest.cid, manifest.tag)] = cause
             return
-        self._services.announcer.drop(stored.task_id)
+        self._services.announcer.withdraw(stored.task_id)
         self.released[stored.task_id] = stored.manifest_name
         self._record_progress(stored, stored.size)
 

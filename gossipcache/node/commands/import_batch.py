@@ -36,7 +36,7 @@ from gossipcache.node.commands.import_ import (
 from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest, sign_manifests
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
-from gossipcache.schedule.client import not_announced
+from gossipcache.schedule.client import announce_timeout_error
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.files.ingest import ingest_small
@@ -215,7 +215,7 @@ class _Batch:
         for file, published in standing:
             log_task_event(services, "import", published.manifest.manifest)
             if file.mine.task_id in untold:
-                self.tell(file.number, not_announced())
+                self.tell(file.number, announce_timeout_error())
                 continue
             result = described(file.content, published, False, started)
             if file.content.request.copies > 1:

@@ -62,7 +62,7 @@ from gossipcache.protocol.messages.diagnostics import (
 )
 from gossipcache.protocol.messages.records import ListedTask, RecordRevision, TaskName
 from gossipcache.requests import TaskQuery
-from gossipcache.schedule.client import HolderInfo, Holders
+from gossipcache.schedule.client import HolderInfo, HolderLookup
 from gossipcache.system.concurrency import run_with_background
 from gossipcache.transfer.download.progress import Cause, ParentFault
 from gossipcache.transfer.store.index import StoredTask
@@ -101,17 +101,17 @@ async def stat(
     deadline = trio.current_time() + timeout_s
     while True:
         signed, holders, unreachable = await _find_manifest_and_holders(services, query, timeout_s)
-        if holders.covered or signed.manifest.size == 0:
+        if holders.has_all_pieces or signed.manifest.size == 0:
             break
         is_conclusive = is_settled(services) and not _is_record_recent(services, task_id)
         if is_conclusive or trio.current_time() >= deadline:
-            lost = await lost_copies(services, signed, holders.known)
+            lost = await lost_copies(services, signed, holders.online)
             raise unavailable(query.cid, query.tag, lost)
         await trio.sleep(RETRY_INTERVAL_S)
     stored = find_local(services, query)
     if stored is not None and stored.manifest_name != signed.name:
         stored = None
-    return build_stat_result(services, signed, stored, holders.known, unreachable)
+    return build_stat_result(services, signed, stored, holders.online, unreachable)
 
 
 def _is_record_recent(services: NodeContext, task_id: TaskId) -> bool:
@@ -121,7 +121,7 @@ def _is_record_recent(services: NodeContext, task_id: TaskId) -> bool:
 
 async def _find_manifest_and_holders(
     services: NodeContext, query: TaskQuery, timeout_s: float
-) -> tuple[SignedManifest, Holders, frozenset[NodeId]]:
+) -> tuple[SignedManifest, HolderLookup, frozenset[NodeId]]:
     """The manifest, the holders, and the unreachable holders. All nodes are asked at the same time.
     Raises the errors of `find_manifest`.
 
@@ -131,7 +131,7 @@ async def _find_manifest_and_holders(
     task_id = task_id_of(query.cid, query.tag)
     record_deadline = trio.current_time() + RECORD_WAIT_S
     manifest: SignedManifest | None = None
-    holders: Holders | None = None
+    holders: HolderLookup | None = None
     faults: tuple[ParentFault, ...] = ()
     lost: list[LostCopy] = []
     manifest_found, holders_checked = trio.Event(), trio.Event()
@@ -139,17 +139,17 @@ async def _find_manifest_and_holders(
     async def find_holders() -> None:
         nonlocal holders, faults, lost
         with suppress(GossipcacheError):
-            holders = await services.announcer.holders(task_id, timeout_s)
-            faults = await _probe_holders(services, holders.known)
-            if not holders.known:
+            holders = await services.announcer.find_holders(task_id, timeout_s)
+            faults = await _probe_holders(services, holders.online)
+            if not holders.online:
                 lost = await offline_copies(services, query.cid, query.tag)
-            elif len(faults) == len(holders.known):
+            elif len(faults) == len(holders.online):
                 lost = unreachable_copies(services, faults)
             if lost:
                 with trio.move_on_at(record_deadline):
                     await manifest_found.wait()
                 is_awaited = (
-                    not holders.known
+                    not holders.online
                     and manifest_found.is_set()
                     and _is_record_recent(services, task_id)
                 )
@@ -169,7 +169,7 @@ async def _find_manifest_and_holders(
         current = await run_with_background(find_holders, find)
         if holders is None:
             # The replicas that were asked may have died, and have successors by now.
-            holders = await services.announcer.holders(task_id, timeout_s)
+            holders = await services.announcer.find_holders(task_id, timeout_s)
         return current, holders, frozenset(fault.parent for fault in faults)
     raise unavailable(query.cid, query.tag, lost)
 
@@ -197,7 +197,7 @@ async def _probe_holders(
     candidates = [info.node_id for info in holders if info.node_id != services.node_id][
         :MAX_PROBED_HOLDERS
     ]
-    probed = [node for node in candidates if not services.transport.reaches(node)]
+    probed = [node for node in candidates if not services.transport.is_reachable(node)]
     if not probed:
         return ()
     faults: dict[NodeId, Cause] = dict.fromkeys(probed, "silent")
@@ -469,8 +469,8 @@ async def diagnose(services: NodeContext, query: TaskQuery) -> Diagnosis:
         if not services.membership.is_alive(NodeId(copy.node_id))
     }
     try:
-        found = await services.announcer.holders(task_id, RESPONSE_TIMEOUT_S)
-        live = [holder.node_id for holder in found.known if holder.node_id not in offline]
+        found = await services.announcer.find_holders(task_id, RESPONSE_TIMEOUT_S)
+        live = [holder.node_id for holder in found.online if holder.node_id not in offline]
     except NodeUnreachable:
         live = []
     replicas = list(services.record_replicas(task_id))

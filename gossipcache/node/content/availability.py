@@ -57,7 +57,7 @@ async def handle_ask_cause(
     _peer: Peer,
     message: AvailabilityRequest,
 ) -> AvailabilityResponse:
-    """Answers `AvailabilityRequest`. `lost_holders`: see `SchedulerService`."""
+    """Answers `AvailabilityRequest`. `list_lost_holders`: see `SchedulerServer`."""
     task_id, now = TaskId(message.task_id), services.env.wall_time()
     record = services.records.local(task_id)
     manifest = None if record is None or record.manifest is None else record.manifest.manifest
@@ -224,16 +224,18 @@ async def judge(
         name = format_task_name(signed.manifest.cid, signed.manifest.tag)
         return Outlook("", TaskNotFound(f"{name} has other content now", "run it again"))
     try:
-        holders = await services.announcer.holders(signed.task_id, ASK_HOLDERS_S)
+        holders = await services.announcer.find_holders(signed.task_id, ASK_HOLDERS_S)
     except (NodeUnreachable, TimedOut):
         holders = None
-    known = () if holders is None else holders.known
+    known = () if holders is None else holders.online
     lost = await lost_copies(services, signed, known, faults)
     if holders is None and not lost:
         lost = [LostCopy("its schedulers", "do not tell who holds it")]
     limit_s = services.config.transfer.no_progress_s
     # Partial holders that together have all pieces will give them.
-    is_shared = holders is None or (holders.covered and not any(one.complete for one in known))
+    is_shared = holders is None or (
+        holders.has_all_pieces and not any(one.complete for one in known)
+    )
     may_be_new = not lost and waited_s < ANNOUNCED_S
     is_lasting = all(copy.lasts_s >= limit_s for copy in lost)
     is_hopeless = is_lasting and not (is_shared or may_be_new)

@@ -249,7 +249,7 @@ async def evict(services: NodeContext, stored: StoredTask, reason: RemovalReason
     task_id, name = stored.task_id, stored.manifest_name
     evicted = await services.env.workers.run(lambda: services.store.evict(task_id, reason, name))
     if evicted:
-        services.announcer.drop(task_id)
+        services.announcer.withdraw(task_id)
     return evicted
 
 
@@ -341,7 +341,7 @@ def note_gone(services: NodeContext, task_id: TaskId) -> None:
     """If the task is no longer here, ends its download, and tells the replicas soon."""
     if services.store.find(task_id) is None:
         services.downloads.end_deleted(task_id)
-        services.announcer.drop(task_id)
+        services.announcer.withdraw(task_id)
 
 
 async def set_aside(services: NodeContext, stored: StoredTask) -> None:
@@ -401,13 +401,13 @@ async def drop_needless(services: NodeContext, need_bytes: int = 0) -> None:
 
 async def may_drop(services: NodeContext, task_id: TaskId, *, others: int = 1) -> bool:
     """Whether this node may drop its complete copy: `others` nodes have shown theirs, and the
-    replicas allow it (`AnnounceService.release`). A damaged copy may always go."""
+    replicas allow it (`SchedulerClient.request_eviction`). A damaged copy may always go."""
     if not await services.env.workers.run(lambda: _is_whole(services.store, task_id)):
         return True
     shown = await shown_copies(services, task_id, others)
     if len(shown) < others:
         return False
-    return await services.announcer.release(task_id, shown, ASK_TIMEOUT_S)
+    return await services.announcer.request_eviction(task_id, shown, ASK_TIMEOUT_S)
 
 
 async def has_other_copies(services: NodeContext, task_id: TaskId, others: int = 1) -> bool:
@@ -437,9 +437,9 @@ async def shown_copies(services: NodeContext, task_id: TaskId, count: int) -> li
     is bound to the node that gives it. Raises `NodeUnreachable`, `TaskNotFound`, and
     `IntegrityError` if this node's own copy is damaged.
     """
-    known = await services.announcer.holders(task_id, ASK_TIMEOUT_S)
+    known = await services.announcer.find_holders(task_id, ASK_TIMEOUT_S)
     holders = [
-        one.node_id for one in known.known if one.complete and one.node_id != services.node_id
+        one.node_id for one in known.online if one.complete and one.node_id != services.node_id
     ]
     if len(holders) < count:
         return []

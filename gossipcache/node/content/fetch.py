@@ -132,7 +132,7 @@ def is_surely_valid(services: NodeContext, stored: StoredTask) -> bool:
     return (
         stored.expires_at is None
         and is_digest_cid(stored.signed.manifest.cid)
-        and services.announcer.is_taken(stored.task_id)
+        and services.announcer.is_confirmed(stored.task_id)
     )
 
 
@@ -352,9 +352,11 @@ def announce(services: NodeContext, task_id: TaskId) -> None:
     if stored is not None and not stored.settled:
         return
     if stored is None or not stored.published:
-        services.announcer.drop(task_id)
+        services.announcer.withdraw(task_id)
         return
-    services.announcer.set(task_id, stored.manifest_name, stored.have.count, stored.piece_count)
+    services.announcer.announce(
+        task_id, stored.manifest_name, stored.have.count, stored.piece_count
+    )
 
 
 # Questions for small content

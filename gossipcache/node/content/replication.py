@@ -207,9 +207,9 @@ def _rank(task_id: TaskId, node: NodeId) -> bytes:
 
 async def other_holders(services: NodeContext, task_id: TaskId) -> list[NodeId]:
     """The other live nodes with a complete copy, by id. Raises `NodeUnreachable`."""
-    holders = await services.announcer.holders(task_id, ASK_TIMEOUT_S)
+    holders = await services.announcer.find_holders(task_id, ASK_TIMEOUT_S)
     return sorted(
-        one.node_id for one in holders.known if one.complete and one.node_id != services.node_id
+        one.node_id for one in holders.online if one.complete and one.node_id != services.node_id
     )
 
 

@@ -99,7 +99,7 @@ class Deliveries:
         """The number of copies that wait."""
         self._refused: _Refused | None = None
         self._making_room = trio.Lock()
-        services.transport.handle(ReplicateRequest, self._on_keep_copy)
+        services.transport.register_handler(ReplicateRequest, self._on_keep_copy)
 
     async def run(self) -> None:
         """Fetches copies until cancelled."""

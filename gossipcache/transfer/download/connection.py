@@ -8,7 +8,7 @@ import trio
 
 from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError, TimedOut
 from gossipcache.model.ids import NodeId
-from gossipcache.net.interface import Links, PieceChannel
+from gossipcache.net.interface import PieceChannel, RpcTransport
 from gossipcache.protocol.bitmap import all_pieces, have_messages, pieces_of
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest
@@ -100,7 +100,7 @@ class _Slot:
     def post(self, message: Message) -> None:
         """Sends a message now or soon. There are at most two for each request, so the queue is
         limited."""
-        if not self.channel.post(message):
+        if not self.channel.send_nowait(message):
             self._unsent.set()
 
     def send_have(self, pieces: int) -> None:
@@ -130,7 +130,12 @@ class ParentConnection:
     `ParentLost` or `ParentRefused`, unless `close` was called."""
 
     def __init__(
-        self, links: Links, node: NodeId, signed: SignedManifest, pages: TreePages, emit: Emit
+        self,
+        links: RpcTransport,
+        node: NodeId,
+        signed: SignedManifest,
+        pages: TreePages,
+        emit: Emit,
     ) -> None:
         self._links = links
         self._node = node
@@ -176,13 +181,13 @@ class ParentConnection:
         """Asks for piece `index`, to be received into `buffer`."""
         opened = self._slots[slot]
         received = PieceReceived(request_id)
-        opened.channel.expect(request_id, buffer, lambda: self._emit(received))
+        opened.channel.expect_piece(request_id, buffer, lambda: self._emit(received))
         opened.post(PieceRequest(request_id=request_id, index=index))
 
     def cancel(self, slot: int, request_id: int) -> None:
         """Cancels a request. The buffer can still be written to for a moment."""
         opened = self._slots[slot]
-        opened.channel.forget(request_id)
+        opened.channel.cancel_piece(request_id)
         opened.post(PieceCancel(request_id=request_id))
 
     def send_have(self, pieces: int) -> None:

@@ -13,7 +13,7 @@ import trio
 from gossipcache.errors import NodeUnreachable
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.net.interface import Links
+from gossipcache.net.interface import RpcTransport
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.protocol.swarm import ParentSource, PieceReport
@@ -255,7 +255,7 @@ class Downloader:
         self,
         env: Env,
         config: TransferConfig,
-        links: Links,
+        links: RpcTransport,
         store: Store,
         metrics: Metrics,
         limits: TransferLimits,

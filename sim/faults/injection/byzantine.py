@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from gossipcache.dht.membership.member import Member
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.model.ids import Address
-from gossipcache.net.connection import Connection, Terms, run_connection
-from gossipcache.net.frames import piece_prefix
+from gossipcache.net.connection import HandshakeParams, NodeConnection, run_connection
+from gossipcache.net.frames import encode_piece_prefix
 from gossipcache.net.interface import ChannelHandler, Peer, PieceChannel
-from gossipcache.net.websocket import frame_header
+from gossipcache.net.websocket import encode_frame_header
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, Message
 from gossipcache.protocol.messages.transfer import (
     InlineContentRequest,
@@ -152,11 +152,11 @@ async def _send_too_much(strike: Strike, fault: OversizedMessage) -> Bites:
     return await _provoke(strike, fault.node, fault.victim, sent)
 
 
-async def _send_raw(data: bytes, connection: Connection) -> None:
+async def _send_raw(data: bytes, connection: NodeConnection) -> None:
     await connection.stream.send_all(data)
 
 
-async def _send_message(data: bytes, connection: Connection) -> None:
+async def _send_message(data: bytes, connection: NodeConnection) -> None:
     await connection.send(data)
 
 
@@ -164,7 +164,7 @@ async def _provoke(
     strike: Strike,
     liar: str,
     victim: str,
-    *provocations: Callable[[Connection], Awaitable[None]],
+    *provocations: Callable[[NodeConnection], Awaitable[None]],
 ) -> Bites:
     """Opens a connection for each of `provocations`; bites those on which the victim hung up.
     A victim that does not is a violation."""
@@ -183,14 +183,14 @@ async def _told_to_go(
     strike: Strike,
     liar: str,
     victim: str,
-    provocation: Callable[[Connection], Awaitable[None]],
+    provocation: Callable[[NodeConnection], Awaitable[None]],
     node: CalledNode,
 ) -> bool:
     life, other = strike.world.machines[liar].life, strike.world.machines[victim]
     assert life is not None
-    terms: Terms = _pool_of(node)._terms
+    terms: HandshakeParams = _pool_of(node)._handshake_params
 
-    async def body(connection: Connection) -> None:
+    async def body(connection: NodeConnection) -> None:
         await provocation(connection)
         while True:
             await connection.receive()
@@ -317,10 +317,10 @@ class _Truncating(_LyingChannel):
     ) -> None:
         """Sends what a parent that dies in the midst of a piece does."""
         self.lies.append(f"half of the piece at {offset}")
-        prefix = piece_prefix(request_id, count)
+        prefix = encode_piece_prefix(request_id, count)
         half = file.read_at(offset, count // 2)
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-            await self._stream.send_all(frame_header(len(prefix) + count) + prefix + half)
+            await self._stream.send_all(encode_frame_header(len(prefix) + count) + prefix + half)
             await self._stream.aclose()
         raise NodeUnreachable("the liar hung up")
 
@@ -392,4 +392,4 @@ class _Promising(_LyingChannel):
 def _pool_of(node: CalledNode) -> Any:
     """The connections of a node. Liars reach into them."""
     links: Any = node.services.transport
-    return links._links
+    return links._transport

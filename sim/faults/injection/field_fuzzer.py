@@ -15,7 +15,7 @@ import trio
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import Trust
 from gossipcache.errors import GossipcacheError
-from gossipcache.net.websocket import BulkStream
+from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol.manifest import MANIFEST_DOMAIN, RENEWAL_DOMAIN, TOMBSTONE_DOMAIN
 from gossipcache.protocol.messages.membership import MEMBER_DOMAIN
 from gossipcache.protocol.messages.schedule import ANNOUNCEMENT_DOMAIN
@@ -121,23 +121,23 @@ class _ExtremeSecurity(PlainSecurity):
             return spoilt(message, identity, rng)
 
         self._spoil = spoil
-        self.frames = type("ExtremeStream", (_ExtremeStream,), {"spoil": staticmethod(spoil)})
+        self.stream_class = type("ExtremeStream", (_ExtremeStream,), {"spoil": staticmethod(spoil)})
 
-    def seal(self, data: bytes, receiver: PublicKey) -> bytes:
+    def encrypt_datagram(self, data: bytes, receiver: PublicKey) -> bytes:
         """Changes datagrams."""
-        return super().seal(self._spoil(data), receiver)
+        return super().encrypt_datagram(self._spoil(data), receiver)
 
 
-class _ExtremeStream(BulkStream):
+class _ExtremeStream(WebSocketStream):
     spoil: Callable[[bytes], bytes]
 
     async def send_messages(self, messages: Sequence[bytes], masks: Sequence[bytes]) -> None:
         """Changes messages."""
         await super().send_messages([self.spoil(each) for each in messages], masks)
 
-    def post(self, messages: Sequence[bytes], masks: Sequence[bytes]) -> bool:
+    def send_nowait(self, messages: Sequence[bytes], masks: Sequence[bytes]) -> bool:
         """Changes messages."""
-        return super().post([self.spoil(each) for each in messages], masks)
+        return super().send_nowait([self.spoil(each) for each in messages], masks)
 
 
 def spoilt(message: bytes, identity: Identity, rng: Random) -> bytes:

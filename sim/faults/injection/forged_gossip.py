@@ -37,7 +37,7 @@ async def gossip(
     )
     others = [machine for machine in world.machines.values() if machine is not liar]
     for other in others:
-        sealed = liar.security.seal(encode(message), other.identity.public_key)
+        sealed = liar.security.encrypt_datagram(encode(message), other.identity.public_key)
         try:
             port.datagrams.send_to(sealed, Address(other.ip, listen.port))
         except OSError:

@@ -30,7 +30,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.config import ALL_ROLES, NodeConfig, Role
 from gossipcache.model.ids import Address, NodeId
-from gossipcache.net.datagram_crypto import Boxes
+from gossipcache.net.datagram_crypto import DatagramCipher
 from gossipcache.net.interface import Peer
 from gossipcache.node.cluster.policy_sync import trust_in
 from gossipcache.protocol.codec import encode
@@ -136,7 +136,7 @@ class Node:
         )
         credentials = None if cluster is None else cluster.credentials(self.identity, roles)
         self.trust = trust_in(credentials, Trust(LOOPBACK if cluster is None else cluster.cluster))
-        self.boxes = boxes = cast(Any, Boxes(self.identity, env.entropy))
+        self.boxes = boxes = cast(Any, DatagramCipher(self.identity, env.entropy))
         self.service = MembershipService(
             env, config, self.identity, self.trust, boxes, self.links, self.metrics,
             b"" if credentials is None else credentials.admission,
@@ -631,7 +631,9 @@ async def test_the_contacts_of_a_peer_are_the_schedulers_that_give_it_a_lease(
         await until(lambda: peer.live() == nodes[5].live() == 7)
         me, schedulers = peer.identity.node_id, [node.identity.node_id for node in nodes]
         following = sorted(schedulers, key=lambda one: (one < me, one))[:3]
-        assert peer.service.contacts(me) == nodes[5].service.contacts(me) == following
+        assert (
+            peer.service.lease_schedulers(me) == nodes[5].service.lease_schedulers(me) == following
+        )
 
 
 def test_a_node_remembers_the_keys_of_the_last_strangers(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ from gossipcache.dht.records.server import Surroundings
 from gossipcache.dht.ring import Ring
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, TaskId, task_id_of
-from gossipcache.net.pool import LoopbackLinks
+from gossipcache.net.pool import LoopbackTransport
 from gossipcache.protocol.manifest import SignedManifest, sign_tombstone
 from gossipcache.system.metrics import Metrics
 from sim.storage.disk import SimDisk
@@ -66,7 +66,7 @@ class Node:
             on_over=lambda task_id: self.over.append(task_id),
         )
         self.service = RecordService(
-            env, RecordConfig(), self.node_id, LOOPBACK.cluster_id, LoopbackLinks(links, links.me),
+            env, RecordConfig(), self.node_id, LOOPBACK.cluster_id, LoopbackTransport(links, links.me),
             self.metrics, around, PurePath("/records"), is_scheduler=self.is_scheduler,
         )  # fmt: skip
         self.scope = trio.CancelScope()

@@ -11,7 +11,7 @@ from gossipcache.errors import Busy, NoSpace, NotPermitted
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.results import DrainResult, Progress
 from gossipcache.net.interface import Peer
-from gossipcache.schedule.server import SchedulerService
+from gossipcache.schedule.server import SchedulerServer
 from sim.cluster.client import CalledNode
 from tests.node.harness import PIECE_BYTES, World, forget, in_cluster
 
@@ -335,15 +335,15 @@ def test_drain_refuses_when_other_scheduler_dies_meanwhile() -> None:
 
 
 def test_drain_returns_after_every_replica_forgot_its_copy(monkeypatch: pytest.MonkeyPatch) -> None:
-    schedulers: list[SchedulerService] = []
-    on_announce = SchedulerService._on_announce
+    schedulers: list[SchedulerServer] = []
+    on_announce = SchedulerServer._on_announce
 
-    async def receive_late(scheduler: SchedulerService, peer: Peer, message: Any) -> Any:
+    async def receive_late(scheduler: SchedulerServer, peer: Peer, message: Any) -> Any:
         schedulers.append(scheduler)
         await trio.sleep(0.1)
         return await on_announce(scheduler, peer, message)
 
-    monkeypatch.setattr(SchedulerService, "_on_announce", receive_late)
+    monkeypatch.setattr(SchedulerServer, "_on_announce", receive_late)
 
     async def test(world: World) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -351,7 +351,7 @@ def test_drain_returns_after_every_replica_forgot_its_copy(monkeypatch: pytest.M
         (task,) = services.store.tasks()
 
         def count_replicas() -> int:
-            copies = (one.copies(task.task_id, task.manifest_name) for one in set(schedulers))
+            copies = (one.list_copies(task.task_id, task.manifest_name) for one in set(schedulers))
             return sum(services.node_id in holders for holders in copies)
 
         await trio.sleep(1)

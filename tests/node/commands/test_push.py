@@ -191,7 +191,7 @@ async def ask_and_die(world: World, count: int) -> int:
         tasks = node.services.store.tasks()
         for one in tasks:
             node.services.store.remove(one.task_id, "deleted")
-            node.services.announcer.drop(one.task_id)
+            node.services.announcer.withdraw(one.task_id)
         for one in tasks:
             refused += len(await bring(node.services, one.signed, [target], wait=False))
 

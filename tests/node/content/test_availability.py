@@ -157,7 +157,7 @@ def test_the_publisher_may_announce_its_copy_later_than_the_record() -> None:
         await world.import_content("n0", "report", SIZE)
         publisher = world.node("n0").services
         (stored,) = publisher.store.tasks()
-        publisher.announcer.drop(stored.task_id)
+        publisher.announcer.withdraw(stored.task_id)
         await trio.sleep(10.0)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.export, "n1", "report")

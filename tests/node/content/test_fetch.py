@@ -180,7 +180,7 @@ def test_many_come_in_few_replies_from_whoever_holds_them() -> None:
         await trio.sleep(1.0)
         tasks = world.node("n4").services.store.tasks()
         assert len(tasks) == 200
-        assert all(announced.is_taken(task.task_id) for task in tasks)
+        assert all(announced.is_confirmed(task.task_id) for task in tasks)
 
     in_cluster(test, nodes=5)
 

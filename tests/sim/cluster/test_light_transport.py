@@ -62,7 +62,7 @@ def test_a_message_to_a_connection_that_has_ended_fails_when_it_is_waited_for() 
         stream, _ = await pair.connected()
         connection = WholeMessages(stream, Metrics(), dialled=True)
         await connection.aclose()
-        assert not connection.post((b"late",), ())
+        assert not connection.send_nowait((b"late",), ())
         with pytest.raises(trio.ClosedResourceError):
             await connection.send_messages((), ())
 

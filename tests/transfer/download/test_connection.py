@@ -11,7 +11,7 @@ import trio
 
 from gossipcache.errors import NodeUnreachable, ProtocolError
 from gossipcache.model.ids import NodeId
-from gossipcache.net.interface import Links
+from gossipcache.net.interface import RpcTransport
 from gossipcache.protocol.messages.transfer import (
     MAX_PAGES_PER_REQUEST,
     DigestPageResponse,
@@ -127,7 +127,7 @@ async def events_of(channel: BreakingChannel, *, closes: bool = False) -> list[E
             connection.cancel(0, request_id=1)
 
     events: list[Event] = []
-    signed, links = manifest_for(b""), cast(Links, channel)
+    signed, links = manifest_for(b""), cast(RpcTransport, channel)
     connection = ParentConnection(links, PARENT, signed, TreePages(signed), emit)
     if closes:
         channel.on_break = connection.close

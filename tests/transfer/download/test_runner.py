@@ -251,7 +251,7 @@ async def test_a_lie_about_the_digest_tree_is_found_out(
         await trio.sleep_forever()
 
     liar, honest = SwarmNode(board, "a"), holder(board, "b")
-    liar.links.handle_channels(lie)
+    liar.links.register_channel_handler(lie)
     swarm = FakeSwarm(liar.node_id)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(child.downloader.download, SIGNED, swarm)
@@ -270,7 +270,7 @@ async def test_the_schedulers_hear_of_a_parent_without_the_task_but_not_of_a_bus
 
     without, busy = SwarmNode(board, "a"), SwarmNode(board, "b")
     without.serve()
-    busy.links.handle_channels(refuse)
+    busy.links.register_channel_handler(refuse)
     swarm = FakeSwarm(without.node_id, busy.node_id, holder(board, "d").node_id)
     await child.downloader.download(SIGNED, swarm)
     assert is_whole(child)
@@ -305,7 +305,7 @@ async def test_requests_that_a_parent_refuses_keep_no_memory(
     taken: list[weakref.ref[Memory]] = []
     child.downloader.buffers = Counted()
     liar = SwarmNode(board, "a")
-    liar.links.handle_channels(partial(refuse_pieces, complete=True))
+    liar.links.register_channel_handler(partial(refuse_pieces, complete=True))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(child.downloader.download, SIGNED, FakeSwarm(liar.node_id))
         await trio.sleep(5)
@@ -324,7 +324,7 @@ async def test_a_parent_that_has_nothing_yet_does_nothing_wrong(
         await channel.aclose()
 
     parent = SwarmNode(board, "a")
-    parent.links.handle_channels(serve)
+    parent.links.register_channel_handler(serve)
     swarm = FakeSwarm(parent.node_id)
     with trio.move_on_after(20):
         await child.downloader.download(SIGNED, swarm)

@@ -114,8 +114,8 @@ async def test_serves_the_pieces_asked_for_in_order(parent: SwarmNode) -> None:
     async with serving(parent) as channel:
         assert await opened(channel) == OpenTaskResponse(complete=True)
         buffers = [bytearray(1), bytearray(PIECE)]
-        channel.expect(1, memoryview(buffers[0]))
-        channel.expect(2, memoryview(buffers[1]))
+        channel.expect_piece(1, memoryview(buffers[0]))
+        channel.expect_piece(2, memoryview(buffers[1]))
         await channel.send(request(1, 10))
         await channel.send(request(2, 3))
         assert await channel.receive() == PieceArrived(1, 1)
@@ -182,7 +182,7 @@ async def test_a_partial_holder_tells_and_serves_what_it_gets_at_once(
         parent.downloader.arrivals.add(TASK, 4)
         assert await channel.receive() == Have(first=0, bits=b"\x08")
         buffer = bytearray(PIECE)
-        channel.expect(1, memoryview(buffer))
+        channel.expect_piece(1, memoryview(buffer))
         await channel.send(request(1, 4))
         assert await channel.receive() == PieceArrived(1, PIECE)
         await channel.send(request(2, 5))
@@ -236,7 +236,7 @@ async def test_a_child_hears_of_new_pieces_as_soon_as_its_last_request_is_answer
     parent.limits.change(LimitsChange(max_uploads=0))
     async with serving(parent) as channel:
         await opened(channel, follow=True)
-        channel.expect(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 3))
         await wait_all_tasks_blocked()
         arrivals.add(TASK, 3)
@@ -269,7 +269,7 @@ async def test_a_piece_that_waited_in_the_queue_is_given_although_the_download_e
     parent.limits.change(LimitsChange(max_uploads=0))
     async with serving(parent) as channel:
         await opened(channel)
-        channel.expect(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 4))
         await wait_all_tasks_blocked()
         parent.shop.download(CONTENT, SIGNED, [4])
@@ -331,7 +331,7 @@ async def test_a_task_that_was_replaced_is_served_to_the_end(parent: SwarmNode) 
         parent.shop.keep(content_of(5 * PIECE, seed=1), generation=2)
         parent.downloader.arrivals.begin(TASK, PieceSet.empty(5))  # Even later content comes in.
         buffer = bytearray(PIECE)
-        channel.expect(1, memoryview(buffer))
+        channel.expect_piece(1, memoryview(buffer))
         await channel.send(request(1, 4))
         assert await channel.receive() == PieceArrived(1, PIECE)
     assert buffer == CONTENT[4 * PIECE : 5 * PIECE]
@@ -404,7 +404,7 @@ async def test_a_cancelled_request_is_not_served(
         await opened(channel)
         buffers = {request_id: bytearray(PIECE) for request_id in (1, 2, 3)}
         for request_id, buffer in buffers.items():
-            channel.expect(request_id, memoryview(buffer))
+            channel.expect_piece(request_id, memoryview(buffer))
             await channel.send(request(request_id, request_id))
         await channel.send(PieceCancel(request_id=2))
         assert await channel.receive() == PieceArrived(1, PIECE)
@@ -493,7 +493,7 @@ async def test_each_request_begins_the_idle_time_anew(
         await opened(channel)
         for request_id in (1, 2, 3):
             await trio.sleep(0.9 * IDLE_TIMEOUT_S)
-            channel.expect(request_id, memoryview(bytearray(PIECE)))
+            channel.expect_piece(request_id, memoryview(bytearray(PIECE)))
             await channel.send(request(request_id, 0))
             assert await channel.receive() == PieceArrived(request_id, PIECE)
         before = trio.current_time()
@@ -510,12 +510,12 @@ async def test_a_child_that_waits_on_another_channel_is_not_idle(
         await opened(busy)
         began = trio.current_time()
         for request_id in range(1, 20):
-            busy.expect(request_id, memoryview(bytearray(PIECE)))
+            busy.expect_piece(request_id, memoryview(bytearray(PIECE)))
             await busy.send(request(request_id, 0))
         for request_id in range(1, 20):
             assert await busy.receive() == PieceArrived(request_id, PIECE)
         assert trio.current_time() - began > IDLE_TIMEOUT_S
-        idle.expect(1, memoryview(bytearray(PIECE)))
+        idle.expect_piece(1, memoryview(bytearray(PIECE)))
         await idle.send(request(1, 0))
         assert await idle.receive() == PieceArrived(1, PIECE)
 
@@ -527,7 +527,7 @@ async def test_a_child_that_waits_for_its_turn_is_not_idle(
     parent.limits.change(LimitsChange(max_uploads=0))
     async with serving(parent) as channel:
         await opened(channel)
-        channel.expect(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 0))
         with trio.move_on_after(IDLE_TIMEOUT_S + 10):
             await piece_from(channel)
@@ -541,7 +541,7 @@ async def test_a_slow_piece_is_not_idleness(parent: SwarmNode, autojump_clock: M
     async with serving(parent, Wire(piece_s=IDLE_TIMEOUT_S / (count - 1))) as channel:
         await opened(channel)
         for request_id in range(1, count + 1):
-            channel.expect(request_id, memoryview(bytearray(PIECE)))
+            channel.expect_piece(request_id, memoryview(bytearray(PIECE)))
             await channel.send(request(request_id, 0))
         for request_id in range(1, count + 1):
             assert await channel.receive() == PieceArrived(request_id, PIECE)
@@ -584,7 +584,7 @@ async def test_a_child_is_not_blamed_for_the_rate_limit_of_its_parent(
     parent.limits.change(LimitsChange(upload_rate=int(PIECE / takes_s)))
     async with serving(parent) as channel:
         await opened(channel)
-        channel.expect(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, memoryview(bytearray(PIECE)))
         before = trio.current_time()
         await channel.send(request(1, 0))
         assert await channel.receive() == PieceArrived(1, PIECE)
@@ -598,7 +598,7 @@ async def test_a_higher_rate_limit_counts_for_the_piece_on_its_way(
     parent.limits.change(LimitsChange(upload_rate=1))
     async with serving(parent) as channel:
         await opened(channel)
-        channel.expect(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 0))
         await trio.sleep(5.0)
         parent.limits.change(LimitsChange(upload_rate=0))
@@ -618,7 +618,7 @@ async def test_uploads_beyond_the_limit_and_beyond_a_few_queue(
 
     async def fetch(channel: FakeChannel) -> None:
         await opened(channel)
-        channel.expect(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 0))
         assert await piece_from(channel) == [], "only a long wait is spoken of"
         done.append(trio.current_time())
@@ -642,7 +642,7 @@ async def test_pieces_do_not_look_slow_beside_many_small_answers(
     async def fetch() -> None:
         async with serving(parent, wire) as channel:
             await opened(channel)
-            channel.expect(1, memoryview(bytearray(PIECE)))
+            channel.expect_piece(1, memoryview(bytearray(PIECE)))
             await channel.send(request(1, 0))
             await piece_from(channel)
             done.append(round(trio.current_time() - before, 1))
@@ -671,7 +671,7 @@ async def test_children_take_turns_however_many_channels_they_open(
         child_end, parent_end = channel_pair(child, parent.node_id, Wire(piece_s=1.0))
         nursery.start_soon(parent.server.serve, parent_end)
         await opened(child_end)
-        child_end.expect(1, memoryview(bytearray(PIECE)))
+        child_end.expect_piece(1, memoryview(bytearray(PIECE)))
         await child_end.send(request(1, 0))
         await piece_from(child_end)
         done.append(child)
@@ -698,7 +698,7 @@ async def test_a_child_is_told_every_two_seconds_that_its_request_is_still_queue
         child_end, parent_end = channel_pair(NodeId(name.encode() * 16), parent.node_id, wire)
         nursery.start_soon(parent.server.serve, parent_end)
         await opened(child_end)
-        child_end.expect(1, memoryview(bytearray(PIECE)))
+        child_end.expect_piece(1, memoryview(bytearray(PIECE)))
         await child_end.send(request(1, 0))
         began = trio.current_time()
         told = told_after[name] = []
@@ -735,7 +735,7 @@ async def test_who_cancels_a_request_keeps_its_place_for_another(
             await trio.sleep(5.0)
             await child_end.send(PieceCancel(request_id=1))
             await child_end.send(request(2, 7))
-        child_end.expect(2 if changes else 1, memoryview(bytearray(PIECE)))
+        child_end.expect_piece(2 if changes else 1, memoryview(bytearray(PIECE)))
         await piece_from(child_end)
         arrived.append(name)
         await child_end.aclose()
@@ -759,7 +759,7 @@ async def test_children_beyond_the_limit_of_channels_are_refused_until_one_is_fr
             assert refused == TaskRefused(code="busy")
             assert await is_cut_off(second)
         await first.send(request(1, 0))
-        first.expect(1, memoryview(bytearray(PIECE)))
+        first.expect_piece(1, memoryview(bytearray(PIECE)))
         assert await first.receive() == PieceArrived(1, PIECE)
     async with serving(parent) as third:
         assert await opened(third) == OpenTaskResponse(complete=True)
@@ -782,7 +782,7 @@ async def test_children_with_many_channels_make_room_for_others(
             assert await is_cut_off(greedy[number])
         third = await stack.enter_async_context(serving(parent, child=NodeId(b"3" * 16)))
         assert isinstance(await opened(third), TaskRefused), "nobody has many any more"
-        greedy[3].expect(1, memoryview(bytearray(PIECE)))
+        greedy[3].expect_piece(1, memoryview(bytearray(PIECE)))
         await greedy[3].send(request(1, 0))
         assert await greedy[3].receive() == PieceArrived(1, PIECE)
 
@@ -828,7 +828,7 @@ async def test_two_children_are_told_of_different_pieces_first(parent: SwarmNode
         asked = [index for index in range(11) if heard >> index & 1]
         for request_id, index in enumerate(asked, start=1):
             await second.send(request(request_id, index))
-            second.expect(request_id, memoryview(bytearray(PIECE)))
+            second.expect_piece(request_id, memoryview(bytearray(PIECE)))
         messages = [await second.receive() for _ in range(FIRST_OFFERS + 1)]
         (news,) = [message for message in messages if isinstance(message, Have)]
         assert not _pieces(news) & heard
@@ -988,6 +988,6 @@ async def test_channel_serves_no_zeros_when_download_restarts_in_another_file(
         await wait_all_tasks_blocked()
         parent.store.remove(TASK, "deleted")
         parent.shop.keep(CONTENT)
-        channel.expect(1, memoryview(bytearray(PIECE)))
+        channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 4))
         assert await channel.receive() == TaskRefused(code="not_found")
