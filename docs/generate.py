@@ -184,7 +184,7 @@ def messages() -> str:
     """Each kind of error, with its exit code and the usual next step."""
     lines = [
         "# Errors\n",
-        "A command that fails prints `error: WHAT. TRY: NEXT STEP.` on stderr. With `--json` it",
+        "A command that fails prints `error: CAUSE` and `hint: NEXT STEP` on stderr. With `--json` it",
         "prints an object with the code too. In Python, each is a class in `gossipcache.errors`.\n",
         "| exit | code | class | what it means | usual next step |",
         "|---|---|---|---|---|",

@@ -1,4 +1,4 @@
-"""The front door: `gossipcache`, or `python -m gossipcache`."""
+"""The entry point of `gossipcache` and `python -m gossipcache`."""
 
 import gc
 import os
@@ -7,43 +7,54 @@ import sys
 
 
 def main() -> int:
-    """Runs one command and returns its exit code.
-
-    While the commands are loaded, Ctrl-C ends the process as the system does, without a traceback.
-    Garbage is looked for while a command runs only: what loading makes stays, and what is there
-    at the end goes with the process. That is an eighth of the time of a short command.
-    """
+    """Set up the process, run a command and return its exit code."""
+    if not _is_supported_platform():
+        sys.stderr.write("error: unsupported operating system: gossipcache requires Linux\n")
+        return 1
+    # Imports create no garbage, and the OS reclaims whatever is left at exit. Skipping those two
+    # collections saves about an eighth of a short command's run time.
     gc.disable()
-    _open_missing_descriptors()
-    at_interrupt = signal.getsignal(signal.SIGINT)
-    if at_interrupt is signal.default_int_handler:  # a shell's `&` has it ignored: leave it so
+    _reopen_closed_stdio()
+    sigint_handler = signal.getsignal(signal.SIGINT)
+    # Let Ctrl-C kill the process without a traceback while it imports. A shell ignores SIGINT in
+    # background jobs, and that must not change.
+    if sigint_handler is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-    from gossipcache.cli import main as run
+    from gossipcache.cli import app
 
-    signal.signal(signal.SIGINT, at_interrupt)
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:
-            # Both act like Ctrl-C, so that a command removes unfinished files.
-            signal.signal(number, signal.default_int_handler)
+    signal.signal(signal.SIGINT, sigint_handler)
+    for signum in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signum) is signal.SIG_DFL:
+            # Treat these like Ctrl-C, so that commands clean up their temporary files.
+            signal.signal(signum, signal.default_int_handler)
     gc.enable()
     try:
-        return run()
+        return app.main()
     finally:
         gc.freeze()
 
 
-def _open_missing_descriptors() -> None:
-    """Puts /dev/null where stdin, stdout or stderr were closed, so that no file or socket takes
-    their numbers and is written to by mistake.
+def _is_supported_platform() -> bool:
+    """Check for Linux, and for a Python build that exposes its system calls."""
+    try:
+        import fcntl  # noqa: F401
+    except ImportError:
+        return False
+    return sys.platform == "linux" and hasattr(os, "O_PATH")
 
-    A closed stdin is opened for writing only: an import of it fails instead of storing nothing.
+
+def _reopen_closed_stdio() -> None:
+    """Open /dev/null on any of descriptors 0 to 2 that is closed.
+
+    Otherwise a file or socket could reuse the descriptor and receive our output. A closed stdin is
+    opened write-only, so that importing it fails instead of storing an empty file.
     """
-    for number, name, mode in ((0, "stdin", "r"), (1, "stdout", "w"), (2, "stderr", "w")):
+    for fd, name, mode in ((0, "stdin", "r"), (1, "stdout", "w"), (2, "stderr", "w")):
         try:
-            os.fstat(number)
+            os.fstat(fd)
         except OSError:
-            os.open(os.devnull, os.O_RDWR if number else os.O_WRONLY)
-            setattr(sys, name, open(number, mode, closefd=False))  # noqa: SIM115
+            os.open(os.devnull, os.O_RDWR if fd else os.O_WRONLY)
+            setattr(sys, name, open(fd, mode, closefd=False))  # noqa: SIM115
 
 
 if __name__ == "__main__":

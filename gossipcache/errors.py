@@ -52,7 +52,7 @@ class GossipcacheError(Exception):
         hint = re.sub(
             r"--[a-z-]+|\B-[Ot] ", lambda flag: _FLAG_TO_KEYWORD.get(flag[0], flag[0]), self.hint
         )
-        return f"{self.message}. TRY: {hint}"
+        return f"{self.message}\nhint: {hint}"
 
 
 class UsageError(GossipcacheError):

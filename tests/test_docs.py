@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 import pytest
 
-from gossipcache.cli import cli
+from gossipcache.cli.app import cli
 from gossipcache.home.settings import load_settings
 from gossipcache.system.metrics import METRICS
 

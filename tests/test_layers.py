@@ -192,7 +192,7 @@ def test_sans_io_cores_do_not_use_trio_or_drivers() -> None:
 def test_cli_starts_and_exports_without_heavy_imports() -> None:
     heavy = {"trio", "msgspec", "nacl", "cbor2", "blake3", "cryptography", "rich", "hashlib"}
     code = (
-        "import sys, gossipcache.cli, gossipcache.system.disk;"
+        "import sys, gossipcache.cli.app, gossipcache.system.disk;"
         "import gossipcache.transfer.files.materialize;"
         "print(*{name.partition('.')[0] for name in sys.modules})"
     )

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import click
 
-from gossipcache.cli import Shared, example, pass_shared, shared_options
+from gossipcache.cli.options import (
+    GlobalOptions,
+    format_examples,
+    global_options,
+    pass_options,
+)
 from gossipcache.model.version import __version__
 
 
-@click.command("help", epilog=example("help export"))
+@click.command("help", epilog=format_examples("help export"))
 @click.argument("command", nargs=-1)
 @click.pass_context
 def help_command(ctx: click.Context, command: tuple[str, ...]) -> None:
@@ -17,9 +22,9 @@ def help_command(ctx: click.Context, command: tuple[str, ...]) -> None:
     root.command.main([*command, "--help"], prog_name=root.info_name, standalone_mode=False)
 
 
-@click.command("version", epilog=example("version"))
-@shared_options
-@pass_shared
-def version_command(shared: Shared) -> None:
+@click.command("version", epilog=format_examples("version"))
+@global_options
+@pass_options
+def version_command(options: GlobalOptions) -> None:
     """Show the version."""
-    shared.show({"version": __version__}, lambda: [f"gossipcache, version {__version__}"])
+    options.print_result({"version": __version__}, lambda: [f"gossipcache, version {__version__}"])

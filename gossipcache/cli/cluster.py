@@ -16,19 +16,17 @@ from typing import Any
 import click
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.cli import (
+from gossipcache.cli.node import check_may_restart, ended_node, start_and_save, task_names
+from gossipcache.cli.options import (
     DURATION,
-    Shared,
-    code_text,
-    example,
-    pass_shared,
-    problem_text,
-    shared_options,
-    shown_address,
-    table,
+    GlobalOptions,
+    format_examples,
+    global_options,
+    pass_options,
+    read_token_argument,
     task_argument,
 )
-from gossipcache.cli.node import check_may_restart, ended_node, start_and_save, task_names
+from gossipcache.cli.output import format_address, format_table
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings, wait_until_listening
 from gossipcache.errors import (
@@ -72,18 +70,18 @@ listen_option = click.option(
 )
 
 
-@click.command("members", epilog=example("members --expect 3 --timeout 30s"))
+@click.command("members", epilog=format_examples("members --expect 3 --timeout 30s"))
 @click.option("--expect", type=click.IntRange(min=1), help="Wait until exactly N are alive.")
 @click.option("--timeout", type=DURATION, help="How long to wait, also for the node to come up.")
-@shared_options
-@pass_shared
-def members_command(shared: Shared, expect: int | None, timeout: float | None) -> None:
+@global_options
+@pass_options
+def members_command(options: GlobalOptions, expect: int | None, timeout: float | None) -> None:
     """List the members of the cluster. With --expect exit 5 if N is not reached.
 
     In JSON, `reachable` says whether a member answers the probes of the cluster, that is, whether
     its state is alive. `gossipcache doctor` also tests the connections.
     """
-    client = ControlClient(shared.home)
+    client = ControlClient(options.home)
     query: dict[str, object] = {}
     if expect is not None and timeout is None:
         timeout = EXPECT_TIMEOUT_S
@@ -95,20 +93,22 @@ def members_command(shared: Shared, expect: int | None, timeout: float | None) -
         query = {"expect": expect, "timeout_s": timeout}
     view = client.call("GET", "/v1/members", query=query, timeout_s=timeout)
     header = ("NAME", "STATE", "ADDRESS", "ROLES", "ZONE", "INCARNATION", "ID")
-    shared.show(view, lambda: table(header, sorted(map(_member_row, view["members"]))))
+    options.print_result(
+        view, lambda: format_table(header, sorted(map(_member_row, view["members"])))
+    )
     for problem in view["problems"]:
-        shared.say(problem_text(problem))
+        options.warn(problem["message"], problem["hint"])
 
 
-@click.command("ring", epilog=example("ring model -t v2"))
+@click.command("ring", epilog=format_examples("ring model -t v2"))
 @task_argument(optional=True)
-@shared_options
-@pass_shared
-def ring_command(shared: Shared, task: TaskQuery | None) -> None:
+@global_options
+@pass_options
+def ring_command(options: GlobalOptions, task: TaskQuery | None) -> None:
     """Show each scheduler's share of the ring. With a cid, also who keeps its record."""
     query = None if task is None else {"cid": task.cid, "tag": task.tag}
-    view = ControlClient(shared.home).call("GET", "/v1/ring", query=query)
-    shared.show(view, lambda: _ring_lines(view, with_task=task is not None))
+    view = ControlClient(options.home).call("GET", "/v1/ring", query=query)
+    options.print_result(view, lambda: _ring_lines(view, with_task=task is not None))
 
 
 @click.group("cluster")
@@ -116,12 +116,12 @@ def cluster_group() -> None:
     """Make a cluster, invite machines, put machines out."""
 
 
-@cluster_group.command("init", epilog=example("cluster init --listen 10.0.0.1:7101"))
+@cluster_group.command("init", epilog=format_examples("cluster init --listen 10.0.0.1:7101"))
 @listen_option
 @click.option("--recovery-file", metavar="PATH", help="Default: recovery.key in the home.")
-@shared_options
-@pass_shared
-def init_command(shared: Shared, listen: str | None, recovery_file: str | None) -> None:
+@global_options
+@pass_options
+def init_command(options: GlobalOptions, listen: str | None, recovery_file: str | None) -> None:
     """Make a cluster, start this node in it, and print the line to run on other machines.
 
     Tasks of this node come along. The recovery file is the key above the cluster: keep it in a safe
@@ -130,7 +130,7 @@ def init_command(shared: Shared, listen: str | None, recovery_file: str | None) 
     from gossipcache.auth.trust import new_cluster
     from gossipcache.protocol.signing import Identity
 
-    home = _own_home(shared, "cluster init")
+    home = _own_home(options, "cluster init")
     if home.read_credentials() is not None:
         raise Conflict(
             f"the home {home.path} belongs to a cluster already",
@@ -144,7 +144,7 @@ def init_command(shared: Shared, listen: str | None, recovery_file: str | None) 
     credentials = new_cluster(root_seed, os.urandom(SEED_BYTES), Identity(home.ensure_node_seed()))
     write_private(recovery, root_seed.hex().encode() + b"\n")
     try:
-        ready = start_in_cluster(shared, credentials, [], listen)
+        ready = start_in_cluster(options, credentials, [], listen)
     except (GossipcacheError, OSError):
         if not home.cluster_path.exists():
             recovery.unlink()
@@ -158,7 +158,7 @@ def init_command(shared: Shared, listen: str | None, recovery_file: str | None) 
         "recovery_file": str(recovery),
         **invite,
     }
-    shared.show(
+    options.print_result(
         view,
         lambda: [
             f"made a cluster; this node serves at {ready['listen']}",
@@ -168,14 +168,14 @@ def init_command(shared: Shared, listen: str | None, recovery_file: str | None) 
         ],
     )
     if parse_address(ready["listen"]).is_loopback:
-        shared.say(
+        options.notify(
             "only nodes on this machine can join, since the address is loopback. For other"
             f" machines, run `gossipcache node restart --listen 0.0.0.0:{DEFAULT_PORT}`, then"
             " `gossipcache cluster invite`"
         )
 
 
-@cluster_group.command("invite", epilog=example("cluster invite --ttl 30d"))
+@cluster_group.command("invite", epilog=format_examples("cluster invite --ttl 30d"))
 @click.option("--role", type=click.Choice(("peer", "scheduler", "auto")), default="peer",
               help="Schedulers keep records and admit nodes; 3 to 15 are enough. With auto, the"
               " first five nodes of the cluster are schedulers.", show_default=True)  # fmt: skip
@@ -185,14 +185,14 @@ def init_command(shared: Shared, listen: str | None, recovery_file: str | None) 
               help="Where new nodes ask, if not at the schedulers of today; a name may stand for"
               " several. Repeatable.")  # fmt: skip
 @click.option("-O", "--output", "target", metavar="FILE", help="Write the code there (0600).")
-@shared_options
-@pass_shared
+@global_options
+@pass_options
 def invite_command(
-    shared: Shared, role: str, ttl: str, addresses: tuple[str, ...], target: str | None
+    options: GlobalOptions, role: str, ttl: str, addresses: tuple[str, ...], target: str | None
 ) -> None:
     """Make another code, for one machine or for hundreds. Its end stops new nodes only."""
     ttl_s = 0.0 if ttl == "none" else parse_lifetime(ttl)
-    client = ControlClient(shared.home)
+    client = ControlClient(options.home)
     wanted = {"ttl_s": ttl_s, "addresses": addresses} | ({} if role == "auto" else {"role": role})
     invite = client.call("POST", "/v1/invites", body=wanted)
     if target is not None:
@@ -200,47 +200,48 @@ def invite_command(
         where = shlex.join(("gossipcache", "join", target))
     else:
         where = f"gossipcache join {invite['code']}"
-    shared.show({**invite, "join": where}, lambda: [where])
-    if not shared.wants_json:  # On stderr, so that the output can go to `join -` or into a file.
-        shared.say(f"to withdraw it: gossipcache cluster revoke {invite['invite']}")
+    options.print_result({**invite, "join": where}, lambda: [where])
+    if not options.is_json:  # On stderr, so that the output can go to `join -` or into a file.
+        options.notify(f"to withdraw it: gossipcache cluster revoke {invite['invite']}")
     if role == "peer":
-        _tell_few_schedulers(shared, client)
+        _tell_few_schedulers(options, client)
 
 
-def _tell_few_schedulers(shared: Shared, client: ControlClient) -> None:
+def _tell_few_schedulers(options: GlobalOptions, client: ControlClient) -> None:
     """Warns who invites peers to a cluster in which few machines may die."""
     members = client.call("GET", "/v1/members")["members"]
     count = sum("scheduler" in one["roles"] and one["state"] == "alive" for one in members)
     if count < SAFE_SCHEDULERS:
-        shared.say(
-            f"warning: the cluster has {counted(count, 'live scheduler')}, and this code adds none."
-            " Without one, nobody finds tasks. TRY: make the code for machines that you trust by"
-            " `gossipcache cluster invite --role auto`."
+        options.warn(
+            f"the cluster has {counted(count, 'live scheduler')}, and this code adds none."
+            " Without one, nobody finds tasks",
+            "make the code for machines that you trust by"
+            " `gossipcache cluster invite --role auto`.",
         )
 
 
-@cluster_group.command("revoke", epilog=example("cluster revoke build-7"))
+@cluster_group.command("revoke", epilog=format_examples("cluster revoke build-7"))
 @click.argument("name", metavar="INVITE|NODE")
 @click.option("--with-nodes", is_flag=True, help="Also put out all nodes that came by the invite.")
 @click.option("-y", "--yes", is_flag=True, help="Do not ask, even if others lose tasks.")
-@shared_options
-@pass_shared
-def revoke_command(shared: Shared, name: str, with_nodes: bool, yes: bool) -> None:
+@global_options
+@pass_options
+def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: bool) -> None:
     """Close an invite, so that it admits nobody any more, or put a node out for good.
 
     Names the tasks that only this node has, and on a terminal asks before others lose them.
     """
-    client = ControlClient(shared.home)
+    client = ControlClient(options.home)
     leaving = {name}
     if with_nodes:
         members = client.call("GET", "/v1/members")["members"]
         leaving = {one["name"] for one in members if one["invite"] == name} or leaving
-    asks = _tell_losses(shared, client, leaving) and not yes and sys.stdin.isatty()
+    asks = _tell_losses(options, client, leaving) and not yes and sys.stdin.isatty()
     if asks and not click.confirm(f"Put {', '.join(sorted(leaving))} out all the same?", err=True):
         raise Interrupted("nothing was revoked", "answer y, or add -y")
     body = {"name": name, "with_nodes": with_nodes}
     view = client.call("POST", "/v1/revocations", body=body)
-    shared.show(
+    options.print_result(
         view,
         lambda: [f"revoked {name}; `gossipcache cluster settings show` lists all that is revoked"],
     )
@@ -250,7 +251,7 @@ def _is_selected(selectors: Iterable[str], node_id_hex: str, name: str) -> bool:
     return any(matches_node(selector, node_id_hex, name) for selector in selectors)
 
 
-def _tell_losses(shared: Shared, client: ControlClient, leaving: set[str]) -> bool:
+def _tell_losses(options: GlobalOptions, client: ControlClient, leaving: set[str]) -> bool:
     """Warns of tasks that only the nodes `leaving` have, by name or id. Returns whether there are
     any. What cannot be found out in time must not hold up a revocation."""
     lost: list[dict[str, Any]] = []
@@ -268,21 +269,21 @@ def _tell_losses(shared: Shared, client: ControlClient, leaving: set[str]) -> bo
             if time.monotonic() > deadline:
                 break
     if lost:
-        shared.say(
-            f"warning: nobody but {', '.join(sorted(leaving))} has {task_names(lost)}; others get"
-            " nothing from a revoked node. TRY: first run `gossipcache node drain` there, or"
-            " `gossipcache export` here."
+        options.warn(
+            f"nobody but {', '.join(sorted(leaving))} has {task_names(lost)}; others get"
+            " nothing from a revoked node",
+            "first run `gossipcache node drain` there, or `gossipcache export` here.",
         )
     return bool(lost)
 
 
-@cluster_group.command("recover", epilog=example("cluster recover recovery.key"))
+@cluster_group.command("recover", epilog=format_examples("cluster recover recovery.key"))
 @click.argument("file")
 @click.option("--without", multiple=True, metavar="NODE", help="Put this node out; repeatable.")
 @click.option("-y", "--yes", is_flag=True, help="Do not ask whether the schedulers are right.")
-@shared_options
-@pass_shared
-def recover_command(shared: Shared, file: str, without: tuple[str, ...], yes: bool) -> None:
+@global_options
+@pass_options
+def recover_command(options: GlobalOptions, file: str, without: tuple[str, ...], yes: bool) -> None:
     """Replace the key that signs certificates, by the recovery FILE. Do this when somebody may have
     this key, as after a scheduler was stolen.
 
@@ -292,9 +293,9 @@ def recover_command(shared: Shared, file: str, without: tuple[str, ...], yes: bo
     This does not undo earlier use of the key: members that a thief admitted are renewed too, unless
     you name them with --without.
     """
-    client = ControlClient(shared.home)
+    client = ControlClient(options.home)
     if without:
-        _tell_losses(shared, client, set(without))
+        _tell_losses(options, client, set(without))
     members = client.call("GET", "/v1/members")["members"]
     kept = [one for one in members if not _is_selected(without, one["id"], one["name"])]
     names = ", ".join(one["name"] for one in kept if "scheduler" in one["roles"])
@@ -305,7 +306,7 @@ def recover_command(shared: Shared, file: str, without: tuple[str, ...], yes: bo
         )
     body = {"root_key": read_seed(Path(file), _RECOVERY_HINT).hex(), "without": without}
     view = client.call("POST", "/v1/recovery", body=body, timeout_s=RECOVERY_TIMEOUT_S)
-    shared.show(
+    options.print_result(
         view,
         lambda: [
             f"the signing key is replaced; new certificates: {view['renewed']} of {view['nodes']}",
@@ -320,20 +321,20 @@ def settings_group() -> None:
     """What holds for the whole cluster."""
 
 
-@settings_group.command("show", epilog=example("cluster settings show"))
-@shared_options
-@pass_shared
-def show_settings_command(shared: Shared) -> None:
+@settings_group.command("show", epilog=format_examples("cluster settings show"))
+@global_options
+@pass_options
+def show_settings_command(options: GlobalOptions) -> None:
     """Show the settings and what is revoked."""
-    view = ControlClient(shared.home).call("GET", "/v1/cluster")
-    shared.show(view, lambda: _settings_lines(view))
+    view = ControlClient(options.home).call("GET", "/v1/cluster")
+    options.print_result(view, lambda: _settings_lines(view))
 
 
-@settings_group.command("set", epilog=example("cluster settings set write=anyone"))
+@settings_group.command("set", epilog=format_examples("cluster settings set write=anyone"))
 @click.argument("changes", nargs=-1, required=True, metavar="NAME=VALUE...")
-@shared_options
-@pass_shared
-def set_command(shared: Shared, changes: tuple[str, ...]) -> None:
+@global_options
+@pass_options
+def set_command(options: GlobalOptions, changes: tuple[str, ...]) -> None:
     """Change settings on all nodes.
 
     write=publisher|anyone: who may delete a task. encryption=on|off: whether content is encrypted
@@ -343,16 +344,16 @@ def set_command(shared: Shared, changes: tuple[str, ...]) -> None:
         if not all(change.partition("=")):
             raise click.UsageError(f"{change!r} changes nothing: write NAME=VALUE.")
     body = dict(change.partition("=")[::2] for change in changes)
-    view = ControlClient(shared.home).call("PUT", "/v1/cluster", body=body)
-    shared.show(view, lambda: _settings_lines(view))
+    view = ControlClient(options.home).call("PUT", "/v1/cluster", body=body)
+    options.print_result(view, lambda: _settings_lines(view))
 
 
-@click.command("join", epilog=example("join gc1-…"))
+@click.command("join", epilog=format_examples("join gc1-…"))
 @click.argument("code")
 @listen_option
-@shared_options
-@pass_shared
-def join_command(shared: Shared, code: str, listen: str | None) -> None:
+@global_options
+@pass_options
+def join_command(options: GlobalOptions, code: str, listen: str | None) -> None:
     """Join a cluster by CODE, and start this node in it.
 
     CODE is what `gossipcache cluster init` or `cluster invite` printed, a file that holds it, or -
@@ -366,8 +367,8 @@ def join_command(shared: Shared, code: str, listen: str | None) -> None:
     )
     from gossipcache.protocol.signing import Identity
 
-    invite = read_code(code_text(code))
-    home = _own_home(shared, "join CODE")
+    invite = read_code(read_token_argument(code))
+    home = _own_home(options, "join CODE")
     read_credentials_for_invite(
         home, invite
     )  # Raises `Conflict` if the home is in another cluster.
@@ -381,29 +382,29 @@ def join_command(shared: Shared, code: str, listen: str | None) -> None:
         home.read_running_node() if new is None and listen is None and home.is_locked() else None
     )
     if running is not None and _sees_members(home, running, seeds):
-        shared.say("this node is in the cluster already; run the command on other machines")
+        options.notify("this node is in the cluster already; run the command on other machines")
         ready = parse_ready_line(running.ready)
         view = ControlClient(home).call("GET", "/v1/members")
     else:
-        ready = start_in_cluster(shared, new, seeds, listen)
+        ready = start_in_cluster(options, new, seeds, listen)
         view = _joined(ControlClient(home))
     count = _alive(view)
-    shared.show(
+    options.print_result(
         {"members": count, "node": ready["node"], "listen": ready["listen"],
          "cluster_id": credentials.cluster_id.hex(), "roles": list(credentials.roles)},
         lambda: [f"joined {counted(count, 'member')}; this node serves at {ready['listen']}"],
     )  # fmt: skip
     for problem in view["problems"]:
-        shared.say(problem_text(problem))
+        options.warn(problem["message"], problem["hint"])
 
 
-def _own_home(shared: Shared, command: str) -> Home:
+def _own_home(options: GlobalOptions, command: str) -> Home:
     """Return the home that `command` puts into a cluster, locked until the command exits.
 
     Raises `NotPermitted` if this user's commands go to the system-wide node, which would not join,
     and `HomeInUse` if another host runs a node on the home.
     """
-    home = shared.home
+    home = options.home
     if home.is_default and not home.is_locked() and not home.cluster_path.exists():
         client = ControlClient(home)
         if client.is_listening() and client.is_to_machine:
@@ -413,7 +414,7 @@ def _own_home(shared: Shared, command: str) -> Home:
                 "as its administrator see docs/machine.md; for a node of your own run `gossipcache"
                 f" --home DIR {command}`",
             )
-    return click.get_current_context().with_resource(shared.lock_home(Home.lock_enrollment))
+    return click.get_current_context().with_resource(options.lock_home(Home.lock_enrollment))
 
 
 def _sees_members(home: Home, running: RunningNode, seeds: list[str]) -> bool:
@@ -442,14 +443,14 @@ def _joined(client: ControlClient) -> dict[str, Any]:
 
 
 def start_in_cluster(
-    shared: Shared, credentials: Credentials | None, seeds: list[str], listen: str | None
+    options: GlobalOptions, credentials: Credentials | None, seeds: list[str], listen: str | None
 ) -> dict[str, str]:
     """Starts the node anew, with new `credentials` if there are any, on an address that other nodes
     can reach. Returns the words of the ready line. If this fails, the node is as it was.
 
     Without an address in the configuration, the node listens on all addresses, unless all nodes to
     join are on this machine."""
-    home, present = shared.home, shared.home.read_credentials()
+    home, present = options.home, options.home.read_credentials()
     usual: Address | None = None
     """Set if this function chooses the address."""
     settings = read_settings(home, {})
@@ -462,18 +463,18 @@ def start_in_cluster(
         # Neighbours on loopback joined without a cluster, so they are not in the new one.
         remote = [str(seed) for seed in settings["join"] if not seed.is_loopback]
         changes["join"], flags["join"] = remote or None, ",".join(seeds or remote)
-    with ended_node(shared), home.lock_startup():
+    with ended_node(options), home.lock_startup():
         try:
             if credentials is not None:
                 home.write_credentials(credentials)
             home.write_seeds(seeds)
             try:
-                ready = start_and_save(shared, flags | {"listen": listen}, changes)
+                ready = start_and_save(options, flags | {"listen": listen}, changes)
             except UsageError:
                 if usual is None or _is_free(usual):
                     raise
                 any_port: dict[str, object] = {"listen": str(replace(usual, port=0))}
-                ready = start_and_save(shared, flags | any_port, changes | any_port)
+                ready = start_and_save(options, flags | any_port, changes | any_port)
         except (GossipcacheError, OSError):
             if present is None and not home.is_locked():  # A slow start may still succeed.
                 home.cluster_path.unlink(missing_ok=True)
@@ -481,9 +482,9 @@ def start_in_cluster(
     words = parse_ready_line(ready)
     port = words["listen"].rpartition(":")[2]
     if usual is not None and port != str(DEFAULT_PORT):
-        shared.say(
-            f"warning: port {DEFAULT_PORT} is in use, so this node took port {port}. TRY: open port"
-            f" {port} in firewalls, or choose a port by --listen HOST:PORT."
+        options.warn(
+            f"port {DEFAULT_PORT} is in use, so this node took port {port}",
+            f"open port {port} in firewalls, or choose a port by --listen HOST:PORT.",
         )
     return words
 
@@ -529,7 +530,7 @@ def _member_row(member: dict[str, Any]) -> tuple[object, ...]:
     return (
         member["name"],
         member["state"],
-        shown_address(member["address"]),
+        format_address(member["address"]),
         ",".join(member["roles"]),
         member["zone"] or "-",
         member["incarnation"],
@@ -540,7 +541,7 @@ def _member_row(member: dict[str, Any]) -> tuple[object, ...]:
 def _ring_lines(view: dict[str, Any], *, with_task: bool) -> list[str]:
     lines = [f"epoch {view['epoch']}"]
     rows = ((node["name"], f"{node['share']:.1%}", node["id"]) for node in view["schedulers"])
-    lines += table(("NAME", "SHARE", "ID"), rows)
+    lines += format_table(("NAME", "SHARE", "ID"), rows)
     if with_task:
         names = {node["id"]: node["name"] for node in view["schedulers"]}
         owner, *replicas = (names.get(node, node) for node in (view["owner"], *view["replicas"]))

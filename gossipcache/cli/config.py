@@ -11,7 +11,8 @@ from typing import Any
 
 import click
 
-from gossipcache.cli import Shared, example, pass_shared, shared_options, table
+from gossipcache.cli.options import GlobalOptions, format_examples, global_options, pass_options
+from gossipcache.cli.output import format_table
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import LIVE_SETTINGS, fetch_running_settings, read_settings
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TimedOut
@@ -33,49 +34,49 @@ def config_group() -> None:
     """Show and change the settings in config.toml."""
 
 
-@config_group.command("show", epilog=example("config show"))
-@shared_options
-@pass_shared
-def show_command(shared: Shared) -> None:
+@config_group.command("show", epilog=format_examples("config show"))
+@global_options
+@pass_options
+def show_command(options: GlobalOptions) -> None:
     """Print each setting's value and origin: environment, file or default."""
-    home = shared.home
+    home = options.home
     settings = read_settings(home, {})
     if settings.warning:
-        shared.say(settings.warning)
+        options.notify(settings.warning)
     rows = [_to_row(setting) for setting in settings]
     columns = ("key", "value", "origin", "source")
-    shared.show(
+    options.print_result(
         {"home": str(home.path), "config_file": str(home.config_path), "settings": rows},
-        lambda: table(
+        lambda: format_table(
             tuple(map(str.upper, columns)),
             (tuple(_format_value(row[column]) or "-" for column in columns) for row in rows),
         ),
     )
 
 
-@config_group.command("get", epilog=example("config get store.quota_bytes"))
+@config_group.command("get", epilog=format_examples("config get store.quota_bytes"))
 @click.argument("key")
-@shared_options
-@pass_shared
-def get_command(shared: Shared, key: str) -> None:
+@global_options
+@pass_options
+def get_command(options: GlobalOptions, key: str) -> None:
     """Print the value that the next start uses, or an empty line if there is none.
 
     Sizes are in bytes and durations in seconds. A note on stderr reports a running node that uses
     another value.
     """
-    setting = read_settings(shared.home, {}).lookup(key)
-    shared.show(_to_row(setting), lambda: [_format_value(setting.json_value)])
-    current = fetch_running_settings(shared.home).get(key, setting.json_value)
+    setting = read_settings(options.home, {}).lookup(key)
+    options.print_result(_to_row(setting), lambda: [_format_value(setting.json_value)])
+    current = fetch_running_settings(options.home).get(key, setting.json_value)
     if current != setting.json_value:
-        shared.say(f"the running node uses another value: {_format_value(current) or 'none'}")
+        options.notify(f"the running node uses another value: {_format_value(current) or 'none'}")
 
 
-@config_group.command("set", epilog=example("config set transfer.upload_rate 100MiB/s"))
+@config_group.command("set", epilog=format_examples("config set transfer.upload_rate 100MiB/s"))
 @click.argument("key")
 @click.argument("value")
-@shared_options
-@pass_shared
-def set_command(shared: Shared, key: str, value: str) -> None:
+@global_options
+@pass_options
+def set_command(options: GlobalOptions, key: str, value: str) -> None:
     """Save a setting in config.toml. Separate the items of a list with commas.
 
     The rate limits and transfer.max_uploads apply to the running node immediately. Other settings
@@ -83,34 +84,34 @@ def set_command(shared: Shared, key: str, value: str) -> None:
     """
     if is_path_setting(key) and value:
         value = absolute_path(os.path.expanduser(value))
-    _change_setting(shared, key, value)
+    _change_setting(options, key, value)
 
 
-@config_group.command("unset", epilog=example("config unset gateway.listen"))
+@config_group.command("unset", epilog=format_examples("config unset gateway.listen"))
 @click.argument("key")
-@shared_options
-@pass_shared
-def unset_command(shared: Shared, key: str) -> None:
+@global_options
+@pass_options
+def unset_command(options: GlobalOptions, key: str) -> None:
     """Remove a setting from config.toml, so that its default applies again."""
-    home = shared.home
+    home = options.home
     saved = parse_config(read_config_text(home), str(home.config_path))
     if key in saved and key not in load_settings({}, {}, "", "").to_json():
         home.prepare()
         update_config(home, {key: None})  # A misspelt key, which keeps the node from starting.
-        shared.show({"key": key}, lambda: [f"removed {key}"])
+        options.print_result({"key": key}, lambda: [f"removed {key}"])
     else:
-        _change_setting(shared, key, None)
+        _change_setting(options, key, None)
 
 
-def _change_setting(shared: Shared, key: str, value: str | None) -> None:
-    home = shared.home
+def _change_setting(options: GlobalOptions, key: str, value: str | None) -> None:
+    home = options.home
     home.prepare()
     home.check_host()
     update_config(home, {key: value}, partial(_check_still_starts, home))
     setting = read_settings(home, {}).lookup(key)
-    warn_if_overridden(shared, [key])
+    warn_if_overridden(options, [key])
     needs_restart = not _apply_setting(home, setting)
-    shared.show(
+    options.print_result(
         _to_row(setting) | {"restart_needed": needs_restart},
         lambda: [f"{key} = {_format_value(setting.json_value) or 'none'} ({setting.origin})"],
     )
@@ -118,12 +119,14 @@ def _change_setting(shared: Shared, key: str, value: str | None) -> None:
     if needs_restart:
         running = home.read_running_node()
         if running is not None and running.mode in ("foreground", "embedded"):
-            shared.say(f"restart process {running.pid} to apply this; its flags take precedence")
+            options.notify(
+                f"restart process {running.pid} to apply this; its flags take precedence"
+            )
         else:
-            shared.say("run `gossipcache node restart` to apply this to the running node")
+            options.notify("run `gossipcache node restart` to apply this to the running node")
     elif client.is_listening() and client.is_to_machine:
-        shared.say(
-            f"warning: this changed {home.config_path}, but your commands use the system-wide node,"
+        options.warn(
+            f"this changed {home.config_path}, but your commands use the system-wide node,"
             " which has its own home; see docs/machine.md"
         )
 
@@ -155,14 +158,14 @@ def _apply_setting(home: Home, setting: Setting) -> bool:
     return setting.key in current and current[setting.key] == setting.json_value
 
 
-def warn_if_overridden(shared: Shared, keys: Iterable[str]) -> None:
+def warn_if_overridden(options: GlobalOptions, keys: Iterable[str]) -> None:
     """Warn about each of `keys` for which the environment overrides `config.toml`."""
-    home = shared.home
+    home = options.home
     text, name = read_config_text(home), str(home.config_path)
     saved, effective = load_settings({}, {}, text, name), load_settings({}, os.environ, text, name)
     for key in keys:
         if saved[key] != effective[key]:
-            shared.say(f"warning: {effective.lookup(key).source} overrides {key} in {name}")
+            options.warn(f"{effective.lookup(key).source} overrides {key} in {name}")
 
 
 def _to_row(setting: Setting) -> dict[str, Any]:

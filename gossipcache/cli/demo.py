@@ -12,7 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from gossipcache.cli import SIZE, ProgressBar, Shared, example, pass_shared, shared_options
+from gossipcache.cli.options import (
+    SIZE,
+    GlobalOptions,
+    format_examples,
+    global_options,
+    pass_options,
+)
 from gossipcache.errors import IntegrityError
 from gossipcache.model.ids import NodeId, task_id_of
 from gossipcache.model.units import format_size
@@ -25,11 +31,11 @@ WRITE_BYTES = 1024 * 1024
 CID = "demo"
 
 
-@click.command("demo", epilog=example("demo"))
+@click.command("demo", epilog=format_examples("demo"))
 @click.option("--size", type=SIZE, default="64MiB", help="Of the file that is passed on.")
-@shared_options
-@pass_shared
-def demo_command(shared: Shared, size: int) -> None:
+@global_options
+@pass_options
+def demo_command(options: GlobalOptions, size: int) -> None:
     """Watch a file survive the death of its node. Three nodes run on this machine: one imports with
     two copies and is killed, another one exports."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -39,12 +45,12 @@ def demo_command(shared: Shared, size: int) -> None:
     from gossipcache.testing import cluster
 
     with (
-        ProgressBar("demo", enabled=shared.shows_progress, say=shared.say) as bar,
+        options.create_progress_bar("demo") as bar,
         cluster(nodes=3) as nodes,
     ):
-        result = _run(nodes, size, shared.say, lambda event: bar(asdict(event)))
+        result = _run(nodes, size, options.notify, lambda event: bar(asdict(event)))
     line = f"done: {format_size(size)} survived the death of the node that imported them"
-    shared.show(result, lambda: [line])
+    options.print_result(result, lambda: [line])
 
 
 def _run(

@@ -10,16 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from gossipcache.cli import (
+from gossipcache.cli.options import (
     LIFETIME,
-    ProgressBar,
-    Shared,
-    code_text,
-    example,
-    pass_shared,
-    shared_options,
-    tell,
+    GlobalOptions,
+    format_examples,
+    global_options,
+    pass_options,
+    read_token_argument,
 )
+from gossipcache.cli.output import print_stderr
 from gossipcache.errors import UsageError
 from gossipcache.model.units import format_size
 
@@ -38,7 +37,7 @@ ttl_option = click.option(
 )
 
 
-@click.command("send", epilog=example("send weights.bin", "send - < weights.bin"))
+@click.command("send", epilog=format_examples("send weights.bin", "send - < weights.bin"))
 @click.argument("paths", metavar="PATH", nargs=-1, required=True)
 @click.option(
     "--listen",
@@ -48,10 +47,10 @@ ttl_option = click.option(
 @click.option("--to", "code", metavar="CODE", help="Send to a machine that runs `get --listen`.")
 @click.option("--follow-links", is_flag=True, help="Send what links in a folder point to.")
 @ttl_option
-@shared_options
-@pass_shared
+@global_options
+@pass_options
 def send_command(
-    shared: Shared,
+    options: GlobalOptions,
     paths: tuple[str, ...],
     listen: str | None,
     code: str | None,
@@ -76,32 +75,32 @@ def send_command(
             f"run `gossipcache send {shlex.quote(path)}` here, and on the other machine the line"
             " that it shows; put several files into a folder",
         )
-    with ProgressBar("send", enabled=shared.shows_progress, say=shared.say) as bar:
+    with options.create_progress_bar("send") as bar:
         stdin = read_stdin(bar) if path == "-" else None
         parcel = Parcel(path, follow_links=follow_links, stdin=stdin)
         if parcel.skipped:
             skipped = ", ".join(parcel.skipped[:3])
-            shared.say(f"warning: not sent, since they are no files: {skipped}")
+            options.warn(f"not sent, since they are no files: {skipped}")
         session = partial(give, parcel=parcel, progress=bar)
         if code is not None:
             hint = "leave out --to, and run the line that this command then shows on the other one"
             taker = call(
-                _handover_code(code), session, shared.say, hint, home=str(shared.home.path)
+                _handover_code(code), session, options.notify, hint, home=str(options.home.path)
             )
         else:
             if stdin is not None:
-                shared.say(
+                options.notify(
                     "the other machine writes a file named stdin; `-O -` there writes to a pipe"
                 )
-            taker = wait(listen, session, shared.say, partial(_show, shared, "get {}"), ttl)
+            taker = wait(listen, session, options.notify, partial(_show, options, "get {}"), ttl)
     size, name = parcel.size, "stdin" if path == "-" else path
-    shared.show(
+    options.print_result(
         {"path": path if path == "-" else os.path.abspath(path), "size": size, "receiver": taker},
         lambda: [f"{taker} has all of {name}: {format_size(size)}"],
     )
 
 
-@click.command("get", epilog=example("get gs1-…", "get gs1-… -O - | tar x"))
+@click.command("get", epilog=format_examples("get gs1-…", "get gs1-… -O - | tar x"))
 @click.argument("code", required=False)
 @click.option(
     "-O",
@@ -116,10 +115,10 @@ def send_command(
 @click.option("--times", is_flag=True, help="Files keep their modification times.")
 @listen_option
 @ttl_option
-@shared_options
-@pass_shared
+@global_options
+@pass_options
 def get_command(
-    shared: Shared,
+    options: GlobalOptions,
     code: str | None,
     output: str | None,
     overwrite: bool,
@@ -151,10 +150,10 @@ def get_command(
         )
     if merge and output is None:
         raise UsageError("cannot merge: no directory is named", "add -O PATH")
-    options = OutputOptions(umask=get_umask(), overwrite=overwrite, times=times)
+    output_options = OutputOptions(umask=get_umask(), overwrite=overwrite, times=times)
     stream = None if output is None else open_output_stream(output, overwrite=overwrite)
-    with ProgressBar("get", enabled=shared.shows_progress, say=shared.say) as bar:
-        session = partial(take, output=output, options=options, progress=bar, merge=merge)
+    with options.create_progress_bar("get") as bar:
+        session = partial(take, output=output, options=output_options, progress=bar, merge=merge)
         if output is not None and stream is not None:
             pipe = Pipe(stream, output)
             session = partial(take_stream, output=pipe, progress=bar)
@@ -164,24 +163,24 @@ def get_command(
                 " other machine can reach this one"
             )
             result = call(
-                _handover_code(code), session, shared.say, hint, home=str(shared.home.path)
+                _handover_code(code), session, options.notify, hint, home=str(options.home.path)
             )
         else:
-            show = partial(_show, shared, "send --to {} PATH")
-            result = wait(listen, session, shared.say, show, ttl, at_once=1)
+            show = partial(_show, options, "send --to {} PATH")
+            result = wait(listen, session, options.notify, show, ttl, at_once=1)
     for warning in result["warnings"]:
-        shared.say(f"warning: {warning}")
+        options.warn(warning)
     if output is None or not is_stdout(output):
-        shared.show(result, lambda: [_line(result)])
-    elif shared.wants_json:
-        tell(json.dumps(result))
+        options.print_result(result, lambda: [_line(result)])
+    elif options.is_json:
+        print_stderr(json.dumps(result))
 
 
 def _handover_code(text: str) -> HandoverCode:
     """Reads a code. Raises `UsageError` with a hint for codes of other commands."""
     from gossipcache.auth.invites import read_handover_code
 
-    code = code_text(text).strip()
+    code = read_token_argument(text).strip()
     if code.startswith("gc1"):
         raise UsageError("this code is for a cluster", f"`gossipcache join {code}`")
     start = code.lower().find("gs1")  # The user may give the whole line.
@@ -193,11 +192,11 @@ def _handover_code(text: str) -> HandoverCode:
     return read_handover_code(code[max(start, 0) :])
 
 
-def _show(shared: Shared, command: str, code: HandoverCode) -> None:
+def _show(options: GlobalOptions, command: str, code: HandoverCode) -> None:
     """Prints the line for the other machine."""
     line = f"gossipcache {command.format(code)}"
-    shared.say("run this on the other machine; Ctrl-C here ends the code:")
-    click.echo(json.dumps({"run": line, "code": str(code)}) if shared.wants_json else line)
+    options.notify("run this on the other machine; Ctrl-C here ends the code:")
+    click.echo(json.dumps({"run": line, "code": str(code)}) if options.is_json else line)
 
 
 def _line(result: dict[str, Any]) -> str:

@@ -16,7 +16,13 @@ from typing import Any
 
 import click
 
-from gossipcache.cli import Shared, example, pass_shared, shared_options, tag_option
+from gossipcache.cli.options import (
+    GlobalOptions,
+    format_examples,
+    global_options,
+    pass_options,
+    tag_option,
+)
 from gossipcache.client.api import ControlClient, task_path
 from gossipcache.client.autostart import read_settings
 from gossipcache.errors import GossipcacheError, IntegrityError, from_os_error
@@ -37,28 +43,30 @@ TRIP_BYTES = 64 * 1024
 TRIP_TTL_S = 60.0
 
 
-@click.command("doctor", epilog=example("doctor"))
+@click.command("doctor", epilog=format_examples("doctor"))
 @click.option(
     "-i", "--cid", help="Also check this task: its copies, and the error of its last export."
 )
 @tag_option
 @click.option("--bundle", metavar="FILE", type=click.Path(path_type=Path),
               help="Also write an archive for a bug report, without secrets.")  # fmt: skip
-@shared_options
-@pass_shared
-def doctor_command(shared: Shared, cid: str | None, tag: str, bundle: Path | None) -> int:
+@global_options
+@pass_options
+def doctor_command(options: GlobalOptions, cid: str | None, tag: str, bundle: Path | None) -> int:
     """Check the key, the disk, the other members and a round trip. Exit 1 on a failure."""
-    findings = list(examine(shared.home))
+    findings = list(examine(options.home))
     if cid is not None:
-        findings += _task(ControlClient(shared.home), cid, tag)
+        findings += _task(ControlClient(options.home), cid, tag)
     ok = all(finding.ok for finding in findings)
     value = {"ok": ok, "checks": [asdict(finding) for finding in findings]}
     if bundle is not None:
         from gossipcache.cli.bundle import write_bundle
 
-        write_bundle(shared.home, bundle, value)
-        shared.say(f"wrote {bundle}. It names machines and tasks, and has no keys and no content")
-    shared.show(value, lambda: report_lines(findings))
+        write_bundle(options.home, bundle, value)
+        options.notify(
+            f"wrote {bundle}. It names machines and tasks, and has no keys and no content"
+        )
+    options.print_result(value, lambda: report_lines(findings))
     return 0 if ok else 1
 
 
@@ -79,8 +87,9 @@ def report_lines(findings: Sequence[Finding]) -> Iterator[str]:
     for finding in findings:
         kind = finding.check.split()[0]
         if not finding.ok:
-            hint = f" TRY: {finding.hint}." if finding.hint else ""
-            yield f"FAIL {finding.check}: {finding.detail}.{hint}"
+            yield f"FAIL {finding.check}: {finding.detail}."
+            if finding.hint:
+                yield f"     hint: {finding.hint}"
         elif fine[kind] <= MAX_FINE:
             yield f"ok   {finding.check}: {finding.detail}."
         elif kind not in counted_kinds:

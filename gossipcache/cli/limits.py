@@ -7,20 +7,22 @@ from typing import Any
 
 import click
 
-from gossipcache.cli import (
+from gossipcache.cli.options import (
     RATE,
-    Shared,
-    example,
-    pass_shared,
-    shared_options,
+    GlobalOptions,
+    format_examples,
+    global_options,
+    pass_options,
     tag_option,
-    task_name,
+)
+from gossipcache.cli.output import (
+    format_task_name,
 )
 from gossipcache.client.api import task_path
 from gossipcache.model.units import format_size
 
 
-@click.command("limits", epilog=example("limits --upload-rate 20MiB/s"))
+@click.command("limits", epilog=format_examples("limits --upload-rate 20MiB/s"))
 @click.option("-i", "--cid", help="Limits of this task alone.")
 @tag_option
 @click.option("--upload-rate", type=RATE, help="What is sent; none: no limit.")
@@ -29,9 +31,9 @@ from gossipcache.model.units import format_size
 @click.option("--task-download-rate", type=RATE, help="What is fetched of each task by itself.")
 @click.option("--max-uploads", type=click.IntRange(1), help="Pieces sent at once.")
 @click.option("--reset", is_flag=True, help="With -i: what holds for each task holds again.")
-@shared_options
-@pass_shared
-def limits_command(shared: Shared, /, cid: str | None, tag: str, **wanted: Any) -> None:
+@global_options
+@pass_options
+def limits_command(options: GlobalOptions, /, cid: str | None, tag: str, **wanted: Any) -> None:
     """Show or change how much the running node sends and fetches.
 
     A change applies immediately, also to running transfers, until the node stops. To keep a limit,
@@ -39,7 +41,7 @@ def limits_command(shared: Shared, /, cid: str | None, tag: str, **wanted: Any) 
     """
     reset = wanted.pop("reset")
     given = {name: value for name, value in wanted.items() if value is not None}
-    client = shared.client()
+    client = options.connect()
     if cid is None:
         if reset or tag:
             raise click.UsageError("--reset and -t are for one task: give -i CID.")
@@ -47,7 +49,7 @@ def limits_command(shared: Shared, /, cid: str | None, tag: str, **wanted: Any) 
         result = client.call(method, "/v1/limits", body=given or None)
         for name, value in given.items():
             keep = f"gossipcache config set transfer.{name} {value}"
-            shared.say(f"this limit applies until the node stops; to keep it, run `{keep}`")
+            options.notify(f"this limit applies until the node stops; to keep it, run `{keep}`")
     else:
         _check_of_task(given, reset)
         path = task_path(cid, "limits")
@@ -57,7 +59,7 @@ def limits_command(shared: Shared, /, cid: str | None, tag: str, **wanted: Any) 
             result = client.call("PUT", path, query={"tag": tag}, body=given)
         else:
             result = client.call("GET", "/v1/limits")
-    shared.show(result, lambda: _lines(result))
+    options.print_result(result, lambda: _lines(result))
 
 
 def _check_of_task(given: dict[str, object], reset: bool) -> None:
@@ -76,7 +78,7 @@ def _lines(found: dict[str, Any]) -> Iterator[str]:
     yield f"uploads   {running} running, {waiting} waiting, {found['max_uploads']} at most at once"
     for task in found["tasks"]:
         up, down = _rate(task["upload_rate"]), _rate(task["download_rate"])
-        yield f"{task_name(task)}: upload {up}, download {down}"
+        yield f"{format_task_name(task)}: upload {up}, download {down}"
 
 
 def _rate(rate: int | None) -> str:

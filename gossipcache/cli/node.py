@@ -11,16 +11,14 @@ from typing import Any, TypeVar, cast
 
 import click
 
-from gossipcache.cli import (
-    ProgressBar,
-    Shared,
-    code_text,
-    example,
-    pass_shared,
-    problem_text,
-    shared_options,
-    task_name,
+from gossipcache.cli.options import (
+    GlobalOptions,
+    format_examples,
+    global_options,
+    pass_options,
+    read_token_argument,
 )
+from gossipcache.cli.output import format_task_name
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import (
     GossipcacheError,
@@ -101,13 +99,13 @@ def node_group() -> None:
     """Run, start, stop this home's node."""
 
 
-@node_group.command("run", epilog=example("node run --listen 127.0.0.1:7101"))
+@node_group.command("run", epilog=format_examples("node run --listen 127.0.0.1:7101"))
 @_run_options
 @click.option("--invite", metavar="CODE",
               help="Join by this code, or file with a code, unless this is a member.")  # fmt: skip
-@shared_options
-@pass_shared
-def run_command(shared: Shared, /, invite: str | None, **flags: object) -> None:
+@global_options
+@pass_options
+def run_command(options: GlobalOptions, /, invite: str | None, **flags: object) -> None:
     """Run in the foreground until SIGINT or SIGTERM; a second signal forces an exit.
 
     Flags apply to this run only, and are not saved in config.toml.
@@ -122,16 +120,16 @@ def run_command(shared: Shared, /, invite: str | None, **flags: object) -> None:
         from gossipcache.auth.invites import read_code
         from gossipcache.client.enroll import join_before_start
 
-        seeds = join_before_start(shared.home, read_code(code_text(invite)))
+        seeds = join_before_start(options.home, read_code(read_token_argument(invite)))
         wanted["join"] = (*seeds, *cast("tuple[str, ...]", wanted.get("join", ())))
-    run_foreground(shared.home, wanted)
+    run_foreground(options.home, wanted)
 
 
-@node_group.command("start", epilog=example("node start --quota 100GiB"))
+@node_group.command("start", epilog=format_examples("node start --quota 100GiB"))
 @_run_options
-@shared_options
-@pass_shared
-def start_command(shared: Shared, /, **flags: object) -> None:
+@global_options
+@pass_options
+def start_command(options: GlobalOptions, /, **flags: object) -> None:
     """Run in the background; returns when the node serves.
 
     Once the node has started, the flags are saved in config.toml and apply to every later start;
@@ -141,33 +139,33 @@ def start_command(shared: Shared, /, **flags: object) -> None:
     0 and a warning if the node knows members of last time: these may be starting too. Exit 10 if
     --join names a node of another cluster.
     """
-    _start(shared, _by_key(flags))
+    _start(options, _by_key(flags))
 
 
-@node_group.command("restart", epilog=example("node restart --quota 200GiB"))
+@node_group.command("restart", epilog=format_examples("node restart --quota 200GiB"))
 @_run_options
-@shared_options
-@pass_shared
-def restart_command(shared: Shared, /, **flags: object) -> None:
+@global_options
+@pass_options
+def restart_command(options: GlobalOptions, /, **flags: object) -> None:
     """Stop the node and start it again. Flags are saved in config.toml, as by `node start`.
 
     A node that runs in the foreground has to be started again there, a service by its manager.
     """
     from gossipcache.client.autostart import read_settings
 
-    home, wanted = shared.home, _by_key(flags)
+    home, wanted = options.home, _by_key(flags)
     read_settings(home, wanted)  # Nothing ends for a wrong flag.
-    with ended_node(shared):
-        _start(shared, wanted)
+    with ended_node(options):
+        _start(options, wanted)
 
 
 @contextmanager
-def ended_node(shared: Shared) -> Iterator[None]:
+def ended_node(options: GlobalOptions) -> Iterator[None]:
     """Ends the node on `home` for a block that starts it in another way. If the block fails, the
     node comes back as it was."""
     from gossipcache.client.autostart import start_background_node
 
-    home = shared.home
+    home = options.home
     check_may_restart(home)
     before = home.read_running_node() if home.is_locked() else None
     if home.is_locked():
@@ -179,8 +177,8 @@ def ended_node(shared: Shared) -> Iterator[None]:
             try:
                 start_background_node(home, "background", {})
             except (GossipcacheError, OSError):  # The first error says what is wrong.
-                shared.say(
-                    "warning: the node is now stopped, because it cannot start with the settings"
+                options.warn(
+                    "the node is now stopped, because it cannot start with the settings"
                     f" in {home.config_path}; fix the cause, or run `gossipcache config unset KEY`"
                 )
         raise
@@ -197,7 +195,9 @@ def check_may_restart(home: Home) -> None:
         )
 
 
-def start_and_save(shared: Shared, flags: dict[str, object], changes: dict[str, object]) -> str:
+def start_and_save(
+    options: GlobalOptions, flags: dict[str, object], changes: dict[str, object]
+) -> str:
     """Start the node with `flags`, write `changes` to `config.toml`, and return the ready line.
 
     Nothing is written if the start fails, so that a bad flag cannot break later starts.
@@ -205,79 +205,81 @@ def start_and_save(shared: Shared, flags: dict[str, object], changes: dict[str, 
     from gossipcache.client.autostart import start_background_node
 
     try:
-        ready = start_background_node(shared.home, "background", flags)
+        ready = start_background_node(options.home, "background", flags)
     except (TimedOut, KeyboardInterrupt):
-        if shared.home.is_locked():  # We have stopped waiting, but the node is still coming up.
-            _save_settings(shared, changes)
+        if options.home.is_locked():  # We have stopped waiting, but the node is still coming up.
+            _save_settings(options, changes)
         raise
-    _save_settings(shared, changes)
+    _save_settings(options, changes)
     return ready
 
 
-def _save_settings(shared: Shared, changes: dict[str, object]) -> None:
+def _save_settings(options: GlobalOptions, changes: dict[str, object]) -> None:
     from gossipcache.cli.config import warn_if_overridden
     from gossipcache.home.config_file import update_config
 
     if not changes:
         return
     try:
-        update_config(shared.home, changes)
+        update_config(options.home, changes)
     except (GossipcacheError, OSError) as error:
         cause = normalize_error(error).message
-        shared.say(f"warning: the next start will lose {', '.join(changes)}: {cause}")
+        options.warn(f"the next start will lose {', '.join(changes)}: {cause}")
     else:
-        warn_if_overridden(shared, changes)
+        warn_if_overridden(options, changes)
 
 
-def _start(shared: Shared, wanted: dict[str, object]) -> None:
+def _start(options: GlobalOptions, wanted: dict[str, object]) -> None:
     from gossipcache.client.autostart import find_matching_node, read_settings
 
     changes = dict(wanted)
     seeds = changes.pop("join", None)
     if changes.pop("forget_members", False) and seeds is None:
         wanted, changes = wanted | {"join": ""}, changes | {"join": None}
-    read_settings(shared.home, wanted)  # Reject an invalid flag before we create the home.
-    with shared.lock_home(Home.lock_startup) as home:  # Another command may start it concurrently.
+    read_settings(options.home, wanted)  # Reject an invalid flag before we create the home.
+    with options.lock_home(Home.lock_startup) as home:  # Another command may start it concurrently.
         settings = read_settings(home, wanted)
         if settings.warning:
-            shared.say(settings.warning)
+            options.notify(settings.warning)
         is_newcomer = bool(wanted.get("join")) and not home.has_saved_members()
         running = find_matching_node(home, settings)
         if running is not None:
-            _save_settings(shared, changes)
-        ready = running or start_and_save(shared, wanted, changes)
-    shared.show(parse_ready_line(ready), lambda: [ready])
+            _save_settings(options, changes)
+        ready = running or start_and_save(options, wanted, changes)
+    options.print_result(parse_ready_line(ready), lambda: [ready])
     problems = ControlClient(home).call("GET", "/v1/members", timeout_s=5.0)["problems"]
     # A seed that is down may come back, but one that rejects us would fail every later start.
     is_rejected = any(each["code"] not in (NodeUnreachable.code, "renamed") for each in problems)
     if seeds is not None and not is_rejected:
-        _save_settings(shared, {"join": seeds})
+        _save_settings(options, {"join": seeds})
     for problem in problems:
         is_final = is_newcomer or problem["code"] != NodeUnreachable.code
         if is_final and running is None:
             raise from_code(problem["code"], problem["message"], problem["hint"])
-        shared.say(problem_text(problem))
+        options.warn(problem["message"], problem["hint"])
 
 
-@node_group.command("stop", epilog=example("node stop"))
-@shared_options
-@pass_shared
-def stop_command(shared: Shared) -> None:
+@node_group.command("stop", epilog=format_examples("node stop"))
+@global_options
+@pass_options
+def stop_command(options: GlobalOptions) -> None:
     """End the node; it tells its members first.
 
     Says which tasks no other node has. Others cannot get them until the node runs again; use
     `gossipcache node drain` to give them away first.
     """
-    home, client = shared.home, ControlClient(shared.home)
+    home, client = options.home, ControlClient(options.home)
     was_running, only_here = home.is_locked(), None
     if was_running:
         only_here = end_node(home, look=True)
     elif client.is_listening() and client.is_to_machine:
         was_running, only_here = True, _end_machine_node(client)
     only_here = only_here or {"tasks": []}
-    _tell_only_here(shared, only_here)
+    _tell_only_here(options, only_here)
     message = "stopped" if was_running else f"no node runs on the home {home.path}"
-    shared.show({"stopped": was_running, "only_here": only_here["tasks"]}, lambda: [message])
+    options.print_result(
+        {"stopped": was_running, "only_here": only_here["tasks"]}, lambda: [message]
+    )
 
 
 def _end_machine_node(client: ControlClient) -> dict[str, Any] | None:
@@ -293,15 +295,16 @@ def _end_machine_node(client: ControlClient) -> dict[str, Any] | None:
     return answer.get("only_here")
 
 
-def _tell_only_here(shared: Shared, only_here: dict[str, Any]) -> None:
+def _tell_only_here(options: GlobalOptions, only_here: dict[str, Any]) -> None:
     if tasks := only_here["tasks"]:
-        shared.say(
-            f"warning: only this node has {task_names(tasks)}; others cannot get this until"
-            " the node runs again. TRY: `gossipcache node start`, then `node drain`."
+        options.warn(
+            f"only this node has {task_names(tasks)}; others cannot get this until"
+            " the node runs again",
+            "`gossipcache node start`, then `node drain`.",
         )
     if count := only_here.get("unchecked"):
-        shared.say(
-            f"warning: no scheduler said in time whether other nodes have {counted(count, 'task')}"
+        options.warn(
+            f"no scheduler said in time whether other nodes have {counted(count, 'task')}"
             " of this node"
         )
 
@@ -309,13 +312,13 @@ def _tell_only_here(shared: Shared, only_here: dict[str, Any]) -> None:
 def task_names(tasks: list[dict[str, Any]]) -> str:
     """The first ones by name, and how many more there are."""
     more = f" and {len(tasks) - MAX_NAMED} more" if len(tasks) > MAX_NAMED else ""
-    return ", ".join(map(task_name, tasks[:MAX_NAMED])) + more
+    return ", ".join(map(format_task_name, tasks[:MAX_NAMED])) + more
 
 
-@node_group.command("drain", epilog=example("node drain"))
-@shared_options
-@pass_shared
-def drain_command(shared: Shared) -> None:
+@node_group.command("drain", epilog=format_examples("node drain"))
+@global_options
+@pass_options
+def drain_command(options: GlobalOptions) -> None:
     """Give what only this node has to other nodes, then end the node.
 
     Each task gets as many copies on other nodes as `import --copies` asked for, or as nodes are
@@ -324,12 +327,12 @@ def drain_command(shared: Shared) -> None:
 
     The last scheduler refuses with exit code 10 while other members depend on it.
     """
-    home = shared.home
+    home = options.home
     home.check_node_can_be_stopped()
-    with ProgressBar("draining", enabled=shared.shows_progress, say=shared.say) as bar:
+    with options.create_progress_bar("draining") as bar:
         result = ControlClient(home).run("/v1/drain", body={}, on_progress=bar)
     _await_end(home)
-    shared.show(result, lambda: _drain_lines(result))
+    options.print_result(result, lambda: _drain_lines(result))
 
 
 def _drain_lines(result: dict[str, Any]) -> list[str]:
@@ -337,15 +340,15 @@ def _drain_lines(result: dict[str, Any]) -> list[str]:
     return [f"drained and stopped: copied {result['copied']} of {tasks} ({size})"]
 
 
-@node_group.command("status", epilog=example("node status"))
-@shared_options
-@pass_shared
-def status_command(shared: Shared) -> None:
+@node_group.command("status", epilog=format_examples("node status"))
+@global_options
+@pass_options
+def status_command(options: GlobalOptions) -> None:
     """Show how the node is, and why this one answers: exit 0 if it serves, 4 if not."""
     from gossipcache.client.arguments import find_checkout_root
     from gossipcache.client.checkout_cache import CheckoutCache
 
-    client = ControlClient(shared.home)
+    client = ControlClient(options.home)
     try:
         status = client.call("GET", "/v1/status", timeout_s=5.0)
     except NodeUnreachable as error:
@@ -354,27 +357,27 @@ def status_command(shared: Shared) -> None:
         message = f"{error.message}{explain_system_node_access(client.home)}"
         raise NodeUnreachable(message, error.hint) from error
     status |= _answering(client)
-    outputs = CheckoutCache(find_checkout_root(shared.home))
+    outputs = CheckoutCache(find_checkout_root(options.home))
     sizes = [output.size_bytes for output in outputs.scan() if output.is_complete]
     status |= {
         "outputs": len(sizes),
         "outputs_bytes": sum(sizes),
         "outputs_path": str(outputs.path),
     }
-    shared.show(status, lambda: _status_lines(status))
+    options.print_result(status, lambda: _status_lines(status))
 
 
-@node_group.command("logs", epilog=example("node logs --follow"))
+@node_group.command("logs", epilog=format_examples("node logs --follow"))
 @click.option("-n", "--lines", default=100, show_default=True, help="How many of the last lines.")
 @click.option("-f", "--follow", is_flag=True, help="Show new lines too, until Ctrl-C.")
-@shared_options
-@pass_shared
-def logs_command(shared: Shared, lines: int, follow: bool) -> None:
+@global_options
+@pass_options
+def logs_command(options: GlobalOptions, lines: int, follow: bool) -> None:
     """Show the log of a node that runs in the background.
 
     A node in the foreground logs to its terminal, and a service to the log of the system.
     """
-    home = shared.home
+    home = options.home
     running = home.read_running_node() if home.is_locked() else None
     if running is not None and running.mode == "foreground":
         message = f"process {running.pid} runs in the foreground, and logs there"

@@ -19,24 +19,25 @@ from typing import Any
 
 import click
 
-from gossipcache.cli import (
+from gossipcache.cli.options import (
     DURATION,
     LIFETIME,
-    ProgressBar,
-    Shared,
+    GlobalOptions,
     check_digest,
-    example,
+    format_examples,
+    global_options,
     no_start_option,
-    pass_shared,
-    printable,
-    required,
-    shared_options,
-    shown_address,
+    pass_options,
     tag_option,
     task_argument,
-    task_name,
-    tell,
-    tell_error,
+)
+from gossipcache.cli.output import (
+    ProgressBar,
+    escape_control_chars,
+    format_address,
+    format_task_name,
+    print_error,
+    print_stderr,
 )
 from gossipcache.client.api import ControlClient, request_fields, task_path, task_query_fields
 from gossipcache.client.exports import export, get_umask, is_stdout
@@ -62,7 +63,7 @@ MAX_TOLD = 3
 """Paths that one warning names."""
 
 
-@click.command("import", epilog=example("import -i model -t v2 weights.bin"))
+@click.command("import", epilog=format_examples("import -i model -t v2 weights.bin"))
 @click.option("-i", "--cid", help="Content id; default: made from the content.")
 @tag_option
 @click.option("-I", "--input", "source", metavar="PATH", help="File, folder, or - for stdin.")
@@ -84,11 +85,16 @@ MAX_TOLD = 3
     "--timeout", "timeout_s", type=DURATION, default=0.0, help="Give up after this long (0: never)."
 )
 @no_start_option
-@shared_options
+@global_options
 @click.argument("path", nargs=-1)
-@pass_shared
+@pass_options
 def import_command(
-    shared: Shared, /, source: str | None, path: tuple[str, ...], no_start: bool, **options: Any
+    options: GlobalOptions,
+    /,
+    source: str | None,
+    path: tuple[str, ...],
+    no_start: bool,
+    **flags: Any,
 ) -> None:
     """Put a file, a folder or stdin into the cache.
 
@@ -111,10 +117,12 @@ def import_command(
     --if-digest replaces only content with this digest, or with `none` only a name that is free;
     otherwise the exit code is 8.
     """
-    wanted = ImportRequest(None, **options)
+    wanted = ImportRequest(None, **flags)
     paths = path if source is None else (source, *path)
     for given in paths or (None,):
-        _check_is_local(required(given, "the file", "PATH or -I PATH"))
+        if not given:
+            raise click.UsageError("missing argument 'PATH'")
+        _check_is_local(given)
     if len(paths) > 1:
         _check_several(paths, wanted.cid)
     if wanted.cid is not None:
@@ -125,12 +133,12 @@ def import_command(
         check_stdin_position()
     elif len(paths) == 1:
         ImportSource.from_path(absolute_path(paths[0]))  # A wrong path needs no node.
-    client = shared.client(may_start=not no_start)
+    client = options.connect(autostart=not no_start)
     if len(paths) > 1:
-        _import_several(shared, client, paths, wanted)
+        _import_several(options, client, paths, wanted)
         return
     (source,) = paths
-    with ProgressBar("import", enabled=shared.shows_progress, say=shared.say) as bar:
+    with options.create_progress_bar("import") as bar:
         if source == "-":
             parts = _stdin_parts(bar)
             query = request_fields(wanted)
@@ -138,19 +146,19 @@ def import_command(
         else:
             named = wanted._replace(path=PurePath(absolute_path(source)))
             result = client.import_path(named, bar)
-    _tell_notes(shared, result, wanted.ttl_s)
-    shared.show(result, lambda: _import_lines(source, wanted.cid, result))
+    _tell_notes(options, result, wanted.ttl_s)
+    options.print_result(result, lambda: _import_lines(source, wanted.cid, result))
 
 
-@click.command("stat", epilog=example("stat model -t v2"))
-@task_argument(pinned=True)
+@click.command("stat", epilog=format_examples("stat model -t v2"))
+@task_argument(verifiable=True)
 @click.option("-l", "--local", is_flag=True, help="Ask this node's store only.")
 @click.option("--timeout", type=DURATION, default=10.0, help="Give up after this long (0: never).")
 @no_start_option
-@shared_options
-@pass_shared
+@global_options
+@pass_options
 def stat_command(
-    shared: Shared, task: TaskQuery, local: bool, timeout: float, no_start: bool
+    options: GlobalOptions, task: TaskQuery, local: bool, timeout: float, no_start: bool
 ) -> None:
     """Show a task, and which nodes have it.
 
@@ -160,19 +168,19 @@ def stat_command(
     answered; the text says "cannot be reached" if it did not.
     """
     query = task_query_fields(task) | {"local": local, "timeout_s": timeout}
-    client = shared.client(may_start=not no_start)
+    client = options.connect(autostart=not no_start)
     found = client.call("GET", task_path(task.cid), query=query, timeout_s=timeout or None)
     if local and not found["local"]["complete"]:
         raise TaskNotFound(
             f"{task.cid} is not complete on this node", "leave out --local, or export it"
         )
     for warning in found["warnings"]:
-        shared.say(f"warning: {warning}")
-    shared.show(found, lambda: _stat_lines(found))
+        options.warn(warning)
+    options.print_result(found, lambda: _stat_lines(found))
 
 
-@click.command("export", epilog=example("export model -t v2 weights.bin"))
-@task_argument(pinned=True, then="target")
+@click.command("export", epilog=format_examples("export model -t v2 weights.bin"))
+@task_argument(verifiable=True, path_option="target")
 @click.option("-O", "--output", "target", metavar="PATH", help="Where to write; - for stdout.")
 @click.option("-l", "--local", is_flag=True, help="Use this node's store only.")
 @click.option("--overwrite", is_flag=True, help="Replace files of the same name; all others stay.")
@@ -187,10 +195,10 @@ def stat_command(
     "--timeout", "timeout_s", type=DURATION, default=0.0, help="Give up after this long (0: never)."
 )
 @no_start_option
-@shared_options
-@pass_shared
+@global_options
+@pass_options
 def export_command(
-    shared: Shared, /, task: TaskQuery, target: str | None, no_start: bool, **options: Any
+    options: GlobalOptions, /, task: TaskQuery, target: str | None, no_start: bool, **flags: Any
 ) -> None:
     """Write a task to a file or folder.
 
@@ -215,37 +223,37 @@ def export_command(
         words = ("gossipcache", "export", "-i", task.cid, *tag, "-O", "FILE")
         raise UsageError("the output is missing", f"name it: `{shlex.join(words)}`")
     _check_is_local(target)
-    if options["link"] and options["times"]:
+    if flags["link"] and flags["times"]:
         raise UsageError(
             "--link and --times exclude each other, since a linked file has the time of the cache's"
             " own copy",
             "leave out one of the two",
         )
-    client = shared.client(may_start=not no_start)
+    client = options.connect(autostart=not no_start)
     for_folder, umask = target.endswith("/"), get_umask()
     path = PurePath(target if target == "-" else absolute_path(target))  # `./-` is a file.
-    wanted = ExportRequest(task, path, requires_directory=for_folder, umask=umask, **options)
-    with ProgressBar("export", enabled=shared.shows_progress, say=shared.say) as bar:
+    wanted = ExportRequest(task, path, requires_directory=for_folder, umask=umask, **flags)
+    with options.create_progress_bar("export") as bar:
         result = export(client, wanted, bar)
     for warning in result["warnings"]:
-        shared.say(f"warning: {warning}")
+        options.warn(warning)
     if not is_stdout(target):
-        shared.show(result, lambda: _export_lines(result))
-    elif shared.wants_json:
-        tell(json.dumps(result))
+        options.print_result(result, lambda: _export_lines(result))
+    elif options.is_json:
+        print_stderr(json.dumps(result))
 
 
-@click.command("delete", epilog=example("delete model -t v2"))
-@task_argument(pinned=True)
+@click.command("delete", epilog=format_examples("delete model -t v2"))
+@task_argument(verifiable=True)
 @click.option("-l", "--local", is_flag=True, help="Drop this node's copy only.")
 @click.option("--force", is_flag=True, help="With --local: even the cluster's last copy.")
 @click.option("-y", "--yes", is_flag=True, help="Ask no question.")
 @click.option("--timeout", type=DURATION, default=10.0, help="How long holders may take.")
 @no_start_option
-@shared_options
-@pass_shared
+@global_options
+@pass_options
 def delete_command(
-    shared: Shared,
+    options: GlobalOptions,
     task: TaskQuery,
     local: bool,
     force: bool,
@@ -266,14 +274,14 @@ def delete_command(
     from gossipcache.client.checkout_cache import CheckoutCache
 
     query = task_query_fields(task) | {"local": local, "force": force, "timeout_s": timeout}
-    client = shared.client(may_start=not no_start)
+    client = options.connect(autostart=not no_start)
     if not (yes or local) and sys.stdin.isatty():
         _ask_about_others(client, task)
-    name = task_name({"cid": task.cid, "tag": task.tag})
+    name = format_task_name({"cid": task.cid, "tag": task.tag})
     wait_s = timeout + timeout if timeout else None
     result = client.call("DELETE", task_path(task.cid), query=query, timeout_s=wait_s)
-    CheckoutCache(find_checkout_root(shared.home)).remove_task(task)
-    shared.show(result, lambda: _delete_lines(name, result["copies"], local=local))
+    CheckoutCache(find_checkout_root(options.home)).remove_task(task)
+    options.print_result(result, lambda: _delete_lines(name, result["copies"], local=local))
     if pending := [copy for copy in result["copies"] if not copy["dropped"]]:
         nodes = "; ".join(f"{_node(copy)}: {copy['cause']}" for copy in pending)
         raise PartialFailure(
@@ -309,7 +317,7 @@ def _ask_about_others(client: ControlClient, task: TaskQuery) -> None:
     last = versions[-1]
     if last["publisher"] == client.call("GET", "/v1/status")["id"]:
         return
-    question = f"{printable(last['name'])} published {printable(task.cid)}. Delete it everywhere?"
+    question = f"{escape_control_chars(last['name'])} published {escape_control_chars(task.cid)}. Delete it everywhere?"
     if not click.confirm(question, err=True):
         raise Interrupted("nothing was deleted", "answer y, or add -y")
 
@@ -338,22 +346,22 @@ def _check_several(paths: tuple[str, ...], cid: str | None) -> None:
 
 
 def _import_several(
-    shared: Shared, client: ControlClient, paths: tuple[str, ...], wanted: ImportRequest
+    options: GlobalOptions, client: ControlClient, paths: tuple[str, ...], wanted: ImportRequest
 ) -> None:
     """Imports each path as a task. Raises `PartialFailure` if some fail."""
     errors: list[GossipcacheError] = []
     for batch in _batches(paths):
-        with ProgressBar("import", enabled=shared.shows_progress, say=shared.say) as bar:
+        with options.create_progress_bar("import") as bar:
             ended = _import_batch(client, batch, wanted, bar)
         for path, result in zip(batch, ended, strict=True):
             if isinstance(result, GossipcacheError):
                 message = f"{path} was not imported ({result.message})"
                 error = from_code(result.code, message, result.hint)
-                tell_error(error, as_json=shared.wants_json)
+                print_error(error, home=options.home_path, as_json=options.is_json)
                 errors.append(result)
             else:
-                _tell_notes(shared, result, wanted.ttl_s)
-                shared.show({"path": path} | result, partial(_import_line, path, result))
+                _tell_notes(options, result, wanted.ttl_s)
+                options.print_result({"path": path} | result, partial(_import_line, path, result))
     hint = "mend what the errors above say, and import these paths again"
     if len(errors) == len(paths):
         codes = {error.code for error in errors}
@@ -399,26 +407,26 @@ def _import_batch(
     return [asdict(one.get()) if one.error is None else one.error for one in ended]
 
 
-def _tell_notes(shared: Shared, result: dict[str, Any], ttl_s: float | None) -> None:
+def _tell_notes(options: GlobalOptions, result: dict[str, Any], ttl_s: float | None) -> None:
     """Prints warnings about a successful import."""
     if ttl_s is not None and result["already_present"]:
-        _tell_longer_life(shared, result.get("expires_at"), time.time() + ttl_s)
+        _tell_longer_life(options, result.get("expires_at"), time.time() + ttl_s)
     if skipped := result.get("skipped"):
         more = f" and {len(skipped) - MAX_TOLD} more" if len(skipped) > MAX_TOLD else ""
-        shared.say(
-            f"warning: left out {', '.join(skipped[:MAX_TOLD])}{more}, since the cache takes no"
+        options.warn(
+            f"left out {', '.join(skipped[:MAX_TOLD])}{more}, since the cache takes no"
             " sockets, pipes and devices, no unfinished output, and no home of a node"
         )
     for warning in result["warnings"]:
-        shared.say(f"warning: {warning}")
+        options.warn(warning)
 
 
-def _tell_longer_life(shared: Shared, expires_at: int | None, asked: float) -> None:
+def _tell_longer_life(options: GlobalOptions, expires_at: int | None, asked: float) -> None:
     """Says that an earlier import needs the task for longer than this one."""
     if expires_at is None:
-        shared.say("note: the task does not expire, since an earlier import has no --ttl")
+        options.notify("note: the task does not expire, since an earlier import has no --ttl")
     elif expires_at > asked + 1:
-        shared.say(
+        options.notify(
             f"note: the task expires later, at {format_utc(expires_at)}, for an earlier import"
         )
 
@@ -459,15 +467,15 @@ def _piped() -> PipeChunk:
 
 def _import_line(path: str, result: dict[str, Any]) -> list[str]:
     there = ", was already there" if result["already_present"] else ""
-    return [f"imported {path}: {task_name(result)} ({format_size(result['size'])}{there})"]
+    return [f"imported {path}: {format_task_name(result)} ({format_size(result['size'])}{there})"]
 
 
 def _import_lines(source: str, cid: str | None, result: dict[str, Any]) -> Iterator[str]:
     """`source` and `cid`: as the user gave them."""
     if result["already_present"]:
-        yield f"was already there: {task_name(result)}; this node has a whole copy now"
+        yield f"was already there: {format_task_name(result)}; this node has a whole copy now"
     else:
-        yield f"imported: {task_name(result)}"
+        yield f"imported: {format_task_name(result)}"
     digest = "" if result["digest"] == result["cid"] else f", {result['digest']}"
     yield f"size {format_size(result['size'])}, {counted(result['pieces'], 'piece')}{digest}"
     copies = f"content on {counted(result['copies'], 'node')}, "
@@ -486,7 +494,7 @@ def _import_lines(source: str, cid: str | None, result: dict[str, Any]) -> Itera
 
 
 def _stat_lines(found: dict[str, Any]) -> Iterator[str]:
-    yield task_name(found)
+    yield format_task_name(found)
     pieces = counted(found["pieces"], "piece")
     yield f"size       {found['size']} ({format_size(found['size'])}), {pieces}"
     yield f"digest     {found['digest']}"
@@ -513,7 +521,7 @@ def _delete_lines(name: str, copies: list[dict[str, Any]], *, local: bool) -> It
 
 
 def _node(node: dict[str, Any]) -> str:
-    return f"{node['name']} {shown_address(node['address'])}"
+    return f"{node['name']} {format_address(node['address'])}"
 
 
 def _export_lines(result: dict[str, Any]) -> Iterator[str]:

@@ -7,15 +7,22 @@ from dataclasses import asdict
 
 import click
 
-from gossipcache.cli import RATE, SIZE, Shared, example, pass_shared, shared_options
 from gossipcache.cli.forecast import Broadcast, Forecast, forecast
+from gossipcache.cli.options import (
+    RATE,
+    SIZE,
+    GlobalOptions,
+    format_examples,
+    global_options,
+    pass_options,
+)
 from gossipcache.model.units import format_size
 
 NODE_RATE_BYTES_S = 500 * 2**20
 """What a node received, decrypted and verified on two processors (`bench/RESULTS.md`)."""
 
 
-@click.command("plan", epilog=example("plan --nodes 800 --size 140GB --link 25Gbit"))
+@click.command("plan", epilog=format_examples("plan --nodes 800 --size 140GB --link 25Gbit"))
 @click.option("--nodes", type=click.IntRange(2), required=True, help="Machines that want the file.")
 @click.option("--size", type=SIZE, required=True, help="Size of the file.")
 @click.option("--link", type=RATE, required=True, help="Of each machine, as 25Gbit or 1GiB/s.")
@@ -23,10 +30,10 @@ NODE_RATE_BYTES_S = 500 * 2**20
               help="Racks or data centres. Default: 3, but at most --nodes.")  # fmt: skip
 @click.option("--node-rate", type=RATE, default=NODE_RATE_BYTES_S,
               help="What a machine's processors manage. With two: 500MiB/s.")  # fmt: skip
-@shared_options
-@pass_shared
+@global_options
+@pass_options
 def plan_command(
-    shared: Shared, /, nodes: int, size: int, link: int, zones: int | None, node_rate: int
+    options: GlobalOptions, /, nodes: int, size: int, link: int, zones: int | None, node_rate: int
 ) -> None:
     """Forecast how long a file takes to reach all machines.
 
@@ -48,7 +55,7 @@ def plan_command(
         width = max(map(len, rows))
         yield from (f"{what:{width}}  {value}" for what, value in rows.items())
 
-    shared.show(asdict(found) | {"one_server_s": one_server_s}, lines)
+    options.print_result(asdict(found) | {"one_server_s": one_server_s}, lines)
 
 
 def _rows(found: Forecast, zones: int) -> dict[str, str]:

@@ -6,27 +6,27 @@ from typing import Any
 
 import click
 
-from gossipcache.cli import (
+from gossipcache.cli.history import warn_if_missing
+from gossipcache.cli.options import (
     DURATION,
-    ProgressBar,
-    Shared,
-    example,
+    GlobalOptions,
+    format_examples,
+    global_options,
     no_start_option,
-    pass_shared,
-    shared_options,
-    table,
+    pass_options,
     task_argument,
-    task_name,
-    tell_if_absent,
 )
+from gossipcache.cli.output import format_table, format_task_name
 from gossipcache.client.api import task_path, task_query_fields
 from gossipcache.errors import PartialFailure, UsageError
 from gossipcache.model.units import counted
 from gossipcache.requests import TaskQuery
 
 
-@click.command("push", epilog=example("push model -t v2 --to all", "push model --to zone=east"))
-@task_argument(pinned=True)
+@click.command(
+    "push", epilog=format_examples("push model -t v2 --to all", "push model --to zone=east")
+)
+@task_argument(verifiable=True)
 @click.option(
     "--to",
     "chosen",
@@ -38,10 +38,10 @@ from gossipcache.requests import TaskQuery
 @click.option(
     "--timeout", type=DURATION, default=0.0, help="Wait no longer than this (0: no limit)."
 )
-@shared_options
-@pass_shared
+@global_options
+@pass_options
 def push_command(
-    shared: Shared, task: TaskQuery, chosen: tuple[str, ...], no_wait: bool, timeout: float
+    options: GlobalOptions, task: TaskQuery, chosen: tuple[str, ...], no_wait: bool, timeout: float
 ) -> None:
     """Copy a task to chosen nodes. Users there then have it at once.
 
@@ -55,24 +55,26 @@ def push_command(
             "no node is named", "add --to all, --to NODE or --to zone=Z; see `gossipcache members`"
         )
     wanted = task_query_fields(task) | {"to": chosen, "no_wait": no_wait, "timeout_s": timeout}
-    with ProgressBar("copying", enabled=shared.shows_progress, say=shared.say) as bar:
-        result = shared.client().run(task_path(task.cid, "push"), body=wanted, on_progress=bar)
-    shared.show(result, lambda: map(_push_line, result["copies"]))
+    with options.create_progress_bar("copying") as bar:
+        result = options.connect().run(task_path(task.cid, "push"), body=wanted, on_progress=bar)
+    options.print_result(result, lambda: map(_push_line, result["copies"]))
     if missing := [copy for copy in result["copies"] if copy["state"] == "missing"]:
         raise PartialFailure(
-            f"{task_name(result)} is missing on {len(missing)} of the"
+            f"{format_task_name(result)} is missing on {len(missing)} of the"
             f" {counted(len(result['copies']), 'chosen node')}",
             "the lines above say why; push again when that is mended",
         )
 
 
-@click.command("follow", epilog=example("follow policy -t latest", "follow --list"))
+@click.command("follow", epilog=format_examples("follow policy -t latest", "follow --list"))
 @task_argument(optional=True)
 @click.option("--list", "shows_all", is_flag=True, help="Show the followed tasks.")
 @no_start_option
-@shared_options
-@pass_shared
-def follow_command(shared: Shared, task: TaskQuery | None, shows_all: bool, no_start: bool) -> None:
+@global_options
+@pass_options
+def follow_command(
+    options: GlobalOptions, task: TaskQuery | None, shows_all: bool, no_start: bool
+) -> None:
     """Have this node always keep the newest content of a task.
 
     The node fetches new content as soon as there is any, also after a restart, until `unfollow`.
@@ -84,27 +86,29 @@ def follow_command(shared: Shared, task: TaskQuery | None, shows_all: bool, no_s
     if shows_all:
         if task is not None:
             raise UsageError("--list shows all followed tasks", "leave out the name of the task")
-        found = shared.client(may_start=not no_start).call("GET", "/v1/followed")
+        found = options.connect(autostart=not no_start).call("GET", "/v1/followed")
         header = ("CID", "TAG", "STATE", "DIGEST")
-        shared.show(found, lambda: table(header, map(_followed_row, found["tasks"])))
+        options.print_result(
+            found, lambda: format_table(header, map(_followed_row, found["tasks"]))
+        )
         return
     if task is None:
         raise click.UsageError("Missing the task: give -i CID.")
-    client = shared.client(may_start=not no_start)
+    client = options.connect(autostart=not no_start)
     followed = client.call("PUT", task_path(task.cid, "follow"), query={"tag": task.tag})
-    shared.show(followed, lambda: [f"{task_name(followed)}: followed by this node"])
-    tell_if_absent(shared, client, task)
+    options.print_result(followed, lambda: [f"{format_task_name(followed)}: followed by this node"])
+    warn_if_missing(options, client, task)
 
 
-@click.command("unfollow", epilog=example("unfollow policy -t latest"))
+@click.command("unfollow", epilog=format_examples("unfollow policy -t latest"))
 @task_argument()
-@shared_options
-@pass_shared
-def unfollow_command(shared: Shared, task: TaskQuery) -> None:
+@global_options
+@pass_options
+def unfollow_command(options: GlobalOptions, task: TaskQuery) -> None:
     """End `follow`. The content stays until its room is needed."""
     path = task_path(task.cid, "follow")
-    ended = shared.client().call("DELETE", path, query={"tag": task.tag})
-    shared.show(ended, lambda: [f"{task_name(ended)}: not followed any more"])
+    ended = options.connect().call("DELETE", path, query={"tag": task.tag})
+    options.print_result(ended, lambda: [f"{format_task_name(ended)}: not followed any more"])
 
 
 def _followed_row(task: dict[str, Any]) -> tuple[object, ...]:

@@ -8,52 +8,55 @@ from typing import Any
 
 import click
 
-from gossipcache.cli import (
-    Shared,
-    example,
+from gossipcache.cli.options import (
+    GlobalOptions,
+    format_examples,
+    global_options,
     no_start_option,
-    pass_shared,
-    shared_options,
-    table,
+    pass_options,
     task_argument,
-    task_name,
 )
+from gossipcache.cli.output import format_table, format_task_name
 from gossipcache.client.api import task_path, task_query_fields
 from gossipcache.errors import IntegrityError, NotPermitted, PartialFailure, from_code
 from gossipcache.model.units import counted, format_age, format_size, format_utc
 from gossipcache.requests import TaskQuery
 
 
-@click.command("ls", epilog=example("ls --all mod"))
+@click.command("ls", epilog=format_examples("ls --all mod"))
 @click.option("-a", "--all", "of_all", is_flag=True, help="The tasks of the whole cluster.")
 @no_start_option
-@shared_options
+@global_options
 @click.argument("prefix", default="")
-@pass_shared
-def ls_command(shared: Shared, of_all: bool, no_start: bool, prefix: str) -> None:
+@pass_options
+def ls_command(options: GlobalOptions, of_all: bool, no_start: bool, prefix: str) -> None:
     """List the tasks of this node, or with --all of the whole cluster.
 
     With PREFIX, only tasks whose cid begins with it. Exit 7 if so many schedulers are silent that
     tasks can be missing.
     """
-    client = shared.client(may_start=not no_start)
+    client = options.connect(autostart=not no_start)
     if of_all:
-        _show_all(shared, client.list_cluster(prefix))
+        _show_all(options, client.list_cluster(prefix))
         return
     listed = client.call("GET", "/v1/tasks", query={"prefix": prefix})
     header = ("CID", "TAG", "SIZE", "COMPLETE", "PINNED", "LAST USE", "EXPIRES")
-    shared.show(listed, lambda: table(header, map(_row, listed["tasks"])))
+    options.print_result(listed, lambda: format_table(header, map(_row, listed["tasks"])))
     if not listed["tasks"]:
         which = f" whose name begins with {prefix}" if prefix else ""
-        shared.say(f"this node has no task{which}; --all looks in the whole cluster")
+        options.notify(f"this node has no task{which}; --all looks in the whole cluster")
 
 
-def _show_all(shared: Shared, listed: dict[str, Any]) -> None:
+def _show_all(options: GlobalOptions, listed: dict[str, Any]) -> None:
     header = ("CID", "TAG", "SIZE", "COPIES", "HOLDERS", "AGE", "PUBLISHER")
     now = time.time()
     if not listed["tasks"]:
-        shared.say("no node has such a task; `gossipcache members` shows the nodes of the cluster")
-    shared.show(listed, lambda: table(header, (_row_of_all(one, now) for one in listed["tasks"])))
+        options.notify(
+            "no node has such a task; `gossipcache members` shows the nodes of the cluster"
+        )
+    options.print_result(
+        listed, lambda: format_table(header, (_row_of_all(one, now) for one in listed["tasks"]))
+    )
     if silent := [node["name"] for node in listed["silent"]]:
         raise PartialFailure(
             f"tasks can be missing, since {len(silent)} schedulers do not answer:"
@@ -62,29 +65,29 @@ def _show_all(shared: Shared, listed: dict[str, Any]) -> None:
         )
 
 
-@click.command("pin", epilog=example("pin model -t v2"))
-@task_argument(pinned=True)
-@shared_options
-@pass_shared
-def pin_command(shared: Shared, task: TaskQuery) -> None:
+@click.command("pin", epilog=format_examples("pin model -t v2"))
+@task_argument(verifiable=True)
+@global_options
+@pass_options
+def pin_command(options: GlobalOptions, task: TaskQuery) -> None:
     """Never evict this node's copy of a task."""
-    _set_pin(shared, "PUT", task)
+    _set_pin(options, "PUT", task)
 
 
-@click.command("unpin", epilog=example("unpin model -t v2"))
-@task_argument(pinned=True)
-@shared_options
-@pass_shared
-def unpin_command(shared: Shared, task: TaskQuery) -> None:
+@click.command("unpin", epilog=format_examples("unpin model -t v2"))
+@task_argument(verifiable=True)
+@global_options
+@pass_options
+def unpin_command(options: GlobalOptions, task: TaskQuery) -> None:
     """Let this node's copy of a task be evicted again."""
-    _set_pin(shared, "DELETE", task)
+    _set_pin(options, "DELETE", task)
 
 
-@click.command("gc", epilog=example("gc --dry-run"))
+@click.command("gc", epilog=format_examples("gc --dry-run"))
 @click.option("--dry-run", is_flag=True, help="Show what would go.")
-@shared_options
-@pass_shared
-def gc_command(shared: Shared, dry_run: bool) -> None:
+@global_options
+@pass_options
+def gc_command(options: GlobalOptions, dry_run: bool) -> None:
     """Remove unused files to free disk space. The last copy in the cluster is kept.
 
     Also removes your outputs of `Cache.get` whose content is no longer in the store, even if a
@@ -93,9 +96,9 @@ def gc_command(shared: Shared, dry_run: bool) -> None:
     from gossipcache.client.arguments import find_checkout_root
     from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
 
-    client, verb = shared.client(), "would remove" if dry_run else "removed"
+    client, verb = options.connect(), "would remove" if dry_run else "removed"
     outputs, look_up = (
-        CheckoutCache(find_checkout_root(shared.home)),
+        CheckoutCache(find_checkout_root(options.home)),
         partial(look_up_tasks, client),
     )
 
@@ -107,12 +110,12 @@ def gc_command(shared: Shared, dry_run: bool) -> None:
     try:
         result = client.call("POST", "/v1/gc", body={"dry_run": dry_run})
     except NotPermitted:
-        shared.say(remove_outputs()[1])
+        options.notify(remove_outputs()[1])
         raise
     totals, outputs_line = remove_outputs()
     result |= totals
     removed = counted(len(result["removed"]), "task")
-    shared.show(
+    options.print_result(
         result,
         lambda: [
             f"{verb} {removed}, {format_size(result['freed_bytes'])}",
@@ -122,19 +125,19 @@ def gc_command(shared: Shared, dry_run: bool) -> None:
     )
 
 
-@click.command("verify", epilog=example("verify model -t v2"))
-@task_argument(pinned=True, optional=True)
-@shared_options
-@pass_shared
-def verify_command(shared: Shared, task: TaskQuery | None) -> None:
+@click.command("verify", epilog=format_examples("verify model -t v2"))
+@task_argument(verifiable=True, optional=True)
+@global_options
+@pass_options
+def verify_command(options: GlobalOptions, task: TaskQuery | None) -> None:
     """Hash one task or all again. Bad pieces are fetched again from other nodes (exit 6)."""
     body = None if task is None else task._asdict()
-    result = shared.client().call("POST", "/v1/verify", body=body)
-    shared.show(result, lambda: _verify_lines(result))
+    result = options.connect().call("POST", "/v1/verify", body=body)
+    options.print_result(result, lambda: _verify_lines(result))
     if result["bad"]:
         rotten = sum(len(task["bad"]) for task in result["rotten"])
         repaired = sum(len(task["bad"]) for task in result["rotten"] if task["repaired"])
-        lost = [task_name(task) for task in result["rotten"] if task["lost"]]
+        lost = [format_task_name(task) for task in result["rotten"] if task["lost"]]
         hint = f"import the right file of {', '.join(lost[:3])} again" if lost else "check the disk"
         raise IntegrityError(
             f"{counted(rotten, 'piece')} on this node's disk changed after being stored"
@@ -150,10 +153,12 @@ def verify_command(shared: Shared, task: TaskQuery | None) -> None:
         )
 
 
-def _set_pin(shared: Shared, method: str, task: TaskQuery) -> None:
-    result = shared.client().call(method, task_path(task.cid, "pin"), query=task_query_fields(task))
+def _set_pin(options: GlobalOptions, method: str, task: TaskQuery) -> None:
+    result = options.connect().call(
+        method, task_path(task.cid, "pin"), query=task_query_fields(task)
+    )
     state = "pinned" if result["pinned"] else "not pinned"
-    shared.show(result, lambda: [f"{result['cid']}: {state}"])
+    options.print_result(result, lambda: [f"{result['cid']}: {state}"])
 
 
 def _row(task: dict[str, Any]) -> tuple[object, ...]:
@@ -195,7 +200,9 @@ def _verify_lines(result: dict[str, Any]) -> list[str]:
         bad = len(task["bad"])
         end = f", lost: {task['cause']}" if task["lost"] else ""
         lines.append(
-            f"{task_name(task)}: {bad} bad, {bad if task['repaired'] else 0} repaired{end}"
+            f"{format_task_name(task)}: {bad} bad, {bad if task['repaired'] else 0} repaired{end}"
         )
-    lines += [f"{task_name(task)}: not checked: {task['cause']}" for task in result["unchecked"]]
+    lines += [
+        f"{format_task_name(task)}: not checked: {task['cause']}" for task in result["unchecked"]
+    ]
     return lines

@@ -53,7 +53,7 @@ def told() -> Iterator[None]:
     try:
         yield
     except UsageError as error:
-        click.echo(f"error: {error.message}. TRY: {error.hint}.", err=True)
+        click.echo(f"error: {error.message}\nhint: {error.hint}", err=True)
         sys.exit(2)
 
 

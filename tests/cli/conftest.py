@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from gossipcache.cli import main
+from gossipcache.cli.app import main
 from gossipcache.home.directory import Home
 from tests.fakes.served import Served, served
 

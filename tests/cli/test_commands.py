@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from gossipcache import __version__
 from gossipcache.auth.invites import write_code
-from gossipcache.cli import code_text
 from gossipcache.cli.doctor import Finding, report_lines
-from gossipcache.cli.reference import reference
+from gossipcache.cli.options import read_token_argument
+from gossipcache.cli.reference import render_reference
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import Address
 from gossipcache.model.results import Problem, UncheckedTask
@@ -309,7 +309,7 @@ def test_the_output_of_invite_is_what_join_reads(run: Run, fake: Served, tmp_pat
     assert done.out == "gossipcache join gc1-code\n"
     assert "cluster revoke" in done.err
     (tmp_path / "file").write_text(f"run this on other machines:\n  {done.out}")
-    assert code_text(str(tmp_path / "file")).strip() == "gc1-code"
+    assert read_token_argument(str(tmp_path / "file")).strip() == "gc1-code"
     path = tmp_path / "my code"
     assert run("cluster", "invite", "-O", str(path)).out == f"gossipcache join '{path}'\n"
 
@@ -385,7 +385,7 @@ def test_a_word_that_is_no_command_leads_to_the_command(run: Run, typed: str, me
 
 def test_stat_loads_nothing_heavy(fake: Served) -> None:
     code = (
-        "import sys; from gossipcache.cli import main;"
+        "import sys; from gossipcache.cli.app import main;"
         f"code = main(['--home', {str(fake.home.path)!r}, '--format', 'json', 'stat', 'x']);"
         "print(code, *sys.modules)"
     )
@@ -399,4 +399,6 @@ def test_stat_loads_nothing_heavy(fake: Served) -> None:
 
 def test_the_reference_is_up_to_date() -> None:
     path = Path(__file__).parents[2] / "docs" / "cli.md"
-    assert path.read_text() == reference(), "run: python -m gossipcache.cli.reference > docs/cli.md"
+    assert path.read_text() == render_reference(), (
+        "run: python -m gossipcache.cli.reference > docs/cli.md"
+    )

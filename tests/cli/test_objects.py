@@ -355,7 +355,7 @@ def test_interrupted_export_exits_130_and_is_cancelled(
     def press_ctrl_c(_bar: object, _event: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("gossipcache.cli.ProgressBar.__call__", press_ctrl_c)
+    monkeypatch.setattr("gossipcache.cli.output.ProgressBar.__call__", press_ctrl_c)
     fake.node.tasks["x", ""] = b"data"
     fake.node.hang = True
     done = run("export", "-i", "x", "-O", str(tmp_path / "out"))

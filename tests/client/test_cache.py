@@ -216,7 +216,7 @@ def test_a_closed_cache_can_be_used_again(cache: Cache) -> None:
 def test_errors_say_what_to_do_next_and_go_to_other_processes(cache: Cache) -> None:
     with pytest.raises(TaskNotFound) as caught:
         cache.stat("x")
-    assert str(caught.value) == f"no task x. TRY: {TaskNotFound.default_hint}"
+    assert str(caught.value) == f"no task x\nhint: {TaskNotFound.default_hint}"
     for again in (copy.copy(caught.value), loads(dumps(caught.value))):
         assert isinstance(again, TaskNotFound)
         assert (str(again), again.hint) == (str(caught.value), caught.value.hint)

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from bench.netns import GOSSIPCACHE, Machine, create_network
-from gossipcache.cli import main
+from gossipcache.cli.app import main
 from gossipcache.client.autostart import start_background_node
 from gossipcache.errors import TimedOut
 from gossipcache.home.directory import read_seed

@@ -250,7 +250,7 @@ def test_only_the_administrator_stops_and_configures_the_node(shared: Shared) ->
         ("limits", "--upload-rate", "1MB/s"),
     ):  # fmt: skip
         refusal = shared.refusal(ALICE, *command)
-        assert "TRY: " in refusal
+        assert "hint: " in refusal
     shared.gossipcache(0, "verify")
     shared.gossipcache(NODE, "--home", "/var/lib/gossipcache", "limits", "--upload-rate", "1MB/s")
     assert "stopped" in shared.gossipcache(0, "node", "stop").stdout

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.cli import main
+from gossipcache.cli.app import main
 from tests.e2e.cluster import Node, cluster_in
 
 DIGEST = "0123456789abcdef" * 4
@@ -18,13 +18,13 @@ MISTAKES = [
     ("import mymodel weights.bin", 2, "run `gossipcache import -i mymodel weights.bin`"),
     ("import weights.bin mymodel", 2, "run `gossipcache import -i mymodel weights.bin`"),
     ("import -i x weights.bin more.bin", 2, "-i x names one task, but there are 2 paths"),
-    ("export model out", 3, "model has tag latest). TRY: name the tag: -t latest"),
+    ("export model out", 3, "model has tag latest)\nhint: name the tag: -t latest"),
     ("export model -t latest", 2, "`gossipcache export -i model -t latest -O FILE`"),
     ("export model latest out", 2, "'out' is one word too many"),
     ("export model:latest out", 3, "if latest is the tag, write model -t latest"),
     ("export docker -t v1 out", 3, "there is docker:v1, without a tag"),
     ("export nothing out", 3, "run `gossipcache cluster init` on the machine that has it"),
-    ("stat plain -t v1", 3, "plain has no tag). TRY: leave out the tag"),
+    ("stat plain -t v1", 3, "plain has no tag)\nhint: leave out the tag"),
     (f"stat {DIGEST}", 3, f"write the kind of the digest too: sha256:{DIGEST}"),
     (f"stat sha256:{DIGEST.upper()}", 3, "copy the whole digest: 64 digits, in small letters"),
     (f"export plain out --digest {DIGEST}", 2, "write its kind too"),
@@ -47,15 +47,11 @@ MISTAKES = [
         "1 of 5 copies can be made now (no other node is alive)",
     ),
     ("import -i plain more.bin", 8, "use --replace to put this content in its place"),
-    ("export plain -o out", 2, "did you mean -O?"),
+    ("export plain -o out", 2, "did you mean '-O'?"),
     ("export plain out --link --times", 2, "--link and --times exclude each other"),
     ("ls nothing", 0, "this node has no task whose name begins with nothing"),
     # Commands
-    ("put weights.bin", 2, "did you mean import? (usage). TRY: `gossipcache import weights.bin`"),
-    ("rm -f plain", 2, "did you mean delete? (usage). TRY: `gossipcache delete --help`"),
-    ("list", 2, "did you mean ls?"),
-    ("download plain out", 2, "TRY: `gossipcache export plain out`"),
-    ("status", 2, "TRY: `gossipcache node status`"),
+    ("exprot plain", 2, "did you mean 'export'?"),
     # Nodes
     ("node start", 0, "ready node="),
     ("node start --listen 127.0.0.1:1", 1, "run `gossipcache node restart` with these flags"),

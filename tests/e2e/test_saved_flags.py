@@ -12,8 +12,9 @@ import click
 import pytest
 
 from gossipcache import Cache
-from gossipcache.cli import main, shared_options
+from gossipcache.cli.app import main
 from gossipcache.cli.node import restart_command, start_command
+from gossipcache.cli.options import global_options
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
 from gossipcache.home.directory import Home, parse_ready_line
@@ -72,7 +73,7 @@ def read_running(home: Home) -> tuple[dict[str, Any], dict[str, str]]:
 
 @pytest.mark.parametrize("command", [start_command, restart_command])
 def test_flag_table_is_complete(command: click.Command) -> None:
-    common = {option.opts[0] for option in shared_options(click.Command("")).params}
+    common = {option.opts[0] for option in global_options(click.Command("")).params}
     flags = {option.opts[0] for option in command.params}
     assert flags - common == FLAGS.keys() | MEMBERSHIP_FLAGS
 

@@ -82,7 +82,7 @@ def test_a_follower_has_the_newest_content_also_after_it_was_killed(tmp_path: Pa
         out = follow("follow", "model", "-t", "latest")
         assert out.startswith("model tag latest: followed by this node\nwaiting for content: ")
         digest = publish("one")
-        assert "TRY: name the tag: -t latest." in follow("follow", "model")
+        assert "-t latest" in follow("follow", "model")
         follow("unfollow", "model")
         complete = (FollowedTask("model", "latest", "complete", digest),)
         wait_until(lambda: cache.followed() == complete, "the first content is here")

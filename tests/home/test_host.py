@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache import Cache
-from gossipcache.cli import main
+from gossipcache.cli.app import main
 from gossipcache.errors import HomeInUse
 from gossipcache.home import host
 from gossipcache.home.directory import Home, RunningNode, resolve_home

@@ -283,7 +283,7 @@ class Syncing:
         if is_final or trio.current_time() >= self._patient_until:
             self.settled.set()
             for problem in self.problems():
-                _log.warning("%s. TRY: %s", problem.message, problem.hint)
+                _log.warning("%s; hint: %s", problem.message, problem.hint)
 
     def _why_alone(self) -> GossipcacheError:
         """The error of the nodes to join. Errors of seeds come first."""
@@ -316,7 +316,7 @@ class Syncing:
         if found.message not in self._copies:
             if len(self._copies) >= MAX_COPIES:
                 return
-            _log.warning("%s. TRY: %s", found.message, found.hint)
+            _log.warning("%s; hint: %s", found.message, found.hint)
         self._copies[found.message] = now + COPY_SHOWN_S
 
     def _see_copy(self, peer: Peer, record: Signed) -> None:

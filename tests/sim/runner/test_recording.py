@@ -66,7 +66,7 @@ def test_what_is_no_recording_is_refused(tmp_path: Path, text: str) -> None:
         read_recording(path)
     result = CliRunner().invoke(main, ["replay", str(path)])
     assert result.exit_code == 2
-    assert "TRY:" in result.output
+    assert "hint:" in result.output
 
 
 def test_a_file_that_is_not_there_is_a_usage_error(tmp_path: Path) -> None:

@@ -50,7 +50,7 @@ def test_storm(name: str) -> None:
 def test_an_unknown_scenario_is_a_usage_error() -> None:
     result = CliRunner().invoke(main, ["run", "--scenario", "nope"])
     assert result.exit_code == 2
-    assert "TRY:" in result.output
+    assert "hint:" in result.output
 
 
 def test_the_list_can_be_searched() -> None:

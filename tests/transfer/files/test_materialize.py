@@ -202,7 +202,7 @@ def test_a_folder_and_a_file_never_replace_each_other(
     else:
         (target / "sub").symlink_to("../other")
     before = os.listdir(target)
-    with pytest.raises(Conflict, match=r" is (a folder|a link|not a folder|not a file)\. TRY"):
+    with pytest.raises(Conflict, match=r" is (a folder|a link|not a folder|not a file)\nhint"):
         put_out(os_shop, target, overwrite=True)
     assert os.listdir(target) == before
     assert os.listdir(other) == []

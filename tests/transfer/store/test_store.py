@@ -163,7 +163,7 @@ def test_a_download_with_missing_pieces_is_not_finished(shop: Shop) -> None:
     signed = manifest_for(content)
     shop.store.begin(signed, tree_of(content))
     shop.download(content, signed, [1])
-    with pytest.raises(IntegrityError, match=r"lacks 1 piece\. TRY"):
+    with pytest.raises(IntegrityError, match=r"lacks 1 piece\nhint"):
         shop.store.finish(TASK)
 
 

@@ -1,8 +1,0 @@
-"""`python -m gossipcache.cli`."""
-
-import sys
-
-from gossipcache.cli import main
-
-if __name__ == "__main__":
-    sys.exit(main())

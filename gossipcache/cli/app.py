@@ -1,0 +1,201 @@
+"""The command table, and the conversion of exceptions into messages and exit codes."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from itertools import pairwise
+from typing import TextIO
+
+import click
+
+from gossipcache.cli.options import GlobalOptions, global_options
+from gossipcache.cli.output import print_error
+from gossipcache.errors import GossipcacheError, Interrupted, UsageError, normalize_error
+from gossipcache.model.version import __version__
+
+# Each command's `module:attribute` in this package, by section of `--help`.
+COMMAND_SECTIONS = {
+    "Files": {
+        "import": "objects:import_command",
+        "export": "objects:export_command",
+        "ls": "store:ls_command",
+        "stat": "objects:stat_command",
+        "delete": "objects:delete_command",
+        "history": "history:history_command",
+        "watch": "history:watch_command",
+    },
+    "Sharing": {
+        "send": "direct:send_command",
+        "get": "direct:get_command",
+        "push": "replication:push_command",
+        "follow": "replication:follow_command",
+        "unfollow": "replication:unfollow_command",
+    },
+    "Cluster": {
+        "cluster": "cluster:cluster_group",
+        "join": "cluster:join_command",
+        "members": "cluster:members_command",
+        "ring": "cluster:ring_command",
+        "plan": "plan:plan_command",
+    },
+    "Node": {
+        "node": "node:node_group",
+        "config": "config:config_group",
+        "limits": "limits:limits_command",
+        "pin": "store:pin_command",
+        "unpin": "store:unpin_command",
+        "gc": "store:gc_command",
+        "verify": "store:verify_command",
+        "doctor": "doctor:doctor_command",
+    },
+    "Other": {
+        "demo": "demo:demo_command",
+        "help": "about:help_command",
+        "version": "about:version_command",
+    },
+}
+COMMANDS = {name: path for section in COMMAND_SECTIONS.values() for name, path in section.items()}
+
+
+def load_command(name: str) -> click.Command:
+    """Import and return the top-level command `name`."""
+    module, attribute = COMMANDS[name].split(":")
+    command: click.Command = getattr(import_module(f"gossipcache.cli.{module}"), attribute)
+    return command
+
+
+class LazyGroup(click.Group):
+    """The root command, which imports a subcommand only when it is used."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        """Return the command names in the order of `--help`."""
+        return list(COMMANDS)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Import the command `cmd_name`, or return None if it does not exist."""
+        return load_command(cmd_name) if cmd_name in COMMANDS else None
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Look up the command in `args`, suggesting similar names if it does not exist."""
+        name = args[0]
+        # Click takes its suggestions from `self.commands`, which is empty in a lazy group.
+        if name not in COMMANDS and not name.startswith("-") and not ctx.resilient_parsing:
+            raise click.NoSuchCommand(name, possibilities=COMMANDS, ctx=ctx)
+        return super().resolve_command(ctx, args)
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the commands by section, followed by the options."""
+        width = max(map(len, COMMANDS))
+        for title, names in COMMAND_SECTIONS.items():
+            commands = {name: load_command(name) for name in names}
+            rows = [
+                (name.ljust(width), command.get_short_help_str(limit=sys.maxsize))
+                for name, command in commands.items()
+                if not command.hidden
+            ]
+            with formatter.section(title):
+                formatter.write_dl(rows)
+        click.Command.format_options(self, ctx, formatter)
+
+    def invoke(self, ctx: click.Context) -> object:
+        """Run the subcommand, raising `Interrupted` on Ctrl-C before click can handle it."""
+        try:
+            return super().invoke(ctx)
+        except KeyboardInterrupt as error:
+            raise Interrupted("interrupted") from error
+
+
+@click.group(
+    cls=LazyGroup,
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+    epilog="\b\nRun 'gossipcache COMMAND --help' for more information on a command.\n"
+    'Shell completion: eval "$(_GOSSIPCACHE_COMPLETE=bash_source gossipcache)"',
+)
+@global_options
+@click.version_option(__version__, prog_name="gossipcache")
+def cli() -> None:
+    """Share files between machines through a peer-to-peer cache."""
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run a command and return its exit code. Errors are printed without a traceback."""
+    args = list(sys.argv[1:] if argv is None else argv)
+    options = GlobalOptions()
+    try:
+        exit_code = cli.main(args, prog_name="gossipcache", standalone_mode=False, obj=options)
+        sys.stdout.flush()
+    except click.exceptions.NoArgsIsHelpError as error:
+        click.echo(error.ctx.get_help() if error.ctx else "", err=True)
+        return UsageError.exit_code
+    except BrokenPipeError:
+        _redirect_to_devnull(sys.stdout)
+        return 1
+    except (Exception, KeyboardInterrupt) as exception:
+        failure = _convert_exception(exception)
+        print_error(failure, home=options.home_path, as_json=_is_json_requested(args))
+        exit_code = failure.exit_code
+    _flush_or_discard_output()
+    return exit_code if isinstance(exit_code, int) else 0
+
+
+def _convert_exception(error: BaseException) -> GossipcacheError:
+    if isinstance(error, GossipcacheError | OSError):
+        return normalize_error(error)
+    if isinstance(error, KeyboardInterrupt | click.Abort):
+        return Interrupted("interrupted")
+    if isinstance(error, click.ClickException):
+        return _convert_click_error(error)
+    return GossipcacheError(
+        f"internal error: {type(error).__name__}: {error}", "this is a bug; please report it"
+    )
+
+
+def _convert_click_error(error: click.ClickException) -> UsageError:
+    ctx = error.ctx if isinstance(error, click.UsageError) else None
+    suggestions: list[str] = []
+    if isinstance(error, click.NoSuchCommand):
+        message = f"unknown command {error.command_name!r}"
+        suggestions = error.possibilities or []
+    elif isinstance(error, click.NoSuchOption):
+        message = f"unknown option {error.option_name!r}"
+        suggestions = error.possibilities or []
+        # Click suggests only long options, but -o for -O is a common typo.
+        other_case = error.option_name.swapcase()
+        if ctx is not None and any(other_case in param.opts for param in ctx.command.params):
+            suggestions = [other_case]
+    else:
+        sentence = error.format_message().removesuffix(".")
+        message = sentence[:1].lower() + sentence[1:]
+    if suggestions:
+        return UsageError(message, f"did you mean {suggestions[0]!r}?")
+    command_path = "gossipcache" if ctx is None else ctx.command_path
+    return UsageError(message, f"run '{command_path} --help' for usage")
+
+
+def _is_json_requested(args: list[str]) -> bool:
+    """Check the raw arguments for JSON output, because click may have failed to parse them."""
+    if "--json" in args or "--format=json" in args or ("--format", "json") in pairwise(args):
+        return True
+    has_format = any(arg.partition("=")[0] == "--format" for arg in args)
+    return not has_format and os.environ.get("GOSSIPCACHE_FORMAT") == "json"
+
+
+def _flush_or_discard_output() -> None:
+    """Flush stdout and stderr, discarding whatever cannot be written.
+
+    Otherwise Python would flush again at exit, and a full disk would change the exit code to 120.
+    """
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except OSError:
+            _redirect_to_devnull(stream)
+
+
+def _redirect_to_devnull(stream: TextIO) -> None:
+    os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())

@@ -1,0 +1,285 @@
+"""Options, arguments and parameter types shared by several commands."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from functools import wraps
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+import click
+
+from gossipcache.cli.output import (
+    ProgressBar,
+    add_home_option,
+    escape_control_chars,
+    print_stderr,
+)
+from gossipcache.client.api import ControlClient
+from gossipcache.errors import UsageError
+from gossipcache.home.directory import Home, resolve_home
+from gossipcache.model.units import parse_duration, parse_lifetime, parse_rate, parse_size
+from gossipcache.requests import TaskQuery
+
+F = TypeVar("F", bound=Callable[..., Any])
+T = TypeVar("T", int, float)
+
+OUTPUT_FORMATS = ("human", "json")
+MAX_TOKEN_FILE_BYTES = 64 * 1024
+PATH_MAX = 4096
+
+
+@dataclass(slots=True)
+class GlobalOptions:
+    """The options that every command accepts, and the I/O that depends on them."""
+
+    home_path: str | None = None
+    format: str | None = None
+    quiet: bool = False
+    no_progress: bool = False
+    _home: Home | None = None
+
+    @property
+    def home(self) -> Home:
+        """The home directory, from `--home`, `GOSSIPCACHE_HOME` or the user's default."""
+        if self._home is None:
+            self._home = resolve_home(self.home_path)
+        return self._home
+
+    @contextmanager
+    def lock_home(self, lock: Callable[[Home], AbstractContextManager[None]]) -> Iterator[Home]:
+        """Create the home directory and hold `lock` on it.
+
+        Raises:
+            HomeInUse: Another host is using the directory.
+        """
+        while True:
+            home = self.home
+            home.prepare()
+            with lock(home):
+                # Another host may have claimed the default home while we waited for the lock.
+                self._home = resolve_home(self.home_path)
+                if self._home.path == home.path:
+                    home.check_host()
+                    yield home
+                    return
+
+    @property
+    def is_json(self) -> bool:
+        """Whether `--json`, `--format` or `GOSSIPCACHE_FORMAT` selects JSON output."""
+        output_format = self.format or os.environ.get("GOSSIPCACHE_FORMAT", "human")
+        if output_format not in OUTPUT_FORMATS:
+            raise UsageError(
+                f"invalid GOSSIPCACHE_FORMAT: {output_format!r}",
+                f"use {' or '.join(OUTPUT_FORMATS)}",
+            )
+        return output_format == "json"
+
+    def connect(self, *, autostart: bool = False) -> ControlClient:
+        """Return a client for the local node.
+
+        Args:
+            autostart: Start a standalone node if none is running and no cluster is configured.
+
+        Raises:
+            NodeUnreachable: No node is running.
+        """
+        home = self.home
+        client = ControlClient(home)
+        if client.is_listening() and not home.has_lower_process_limits():
+            return client
+        from gossipcache.client.autostart import find_node
+
+        return find_node(client, start=autostart, announce=self.notify)
+
+    def create_progress_bar(self, title: str) -> ProgressBar:
+        """Return a progress bar that is drawn only if stderr is a terminal."""
+        enabled = sys.stderr.isatty() and not self.quiet and not self.no_progress
+        return ProgressBar(title, enabled=enabled, notify=self.notify)
+
+    def notify(self, message: str) -> None:
+        """Print `message` to stderr, unless `--quiet` is set."""
+        if not self.quiet:
+            print_stderr(escape_control_chars(add_home_option(message, self.home_path)))
+
+    def warn(self, message: str, hint: str | None = None) -> None:
+        """Print a `warning:` line and an optional `hint:` line, unless `--quiet` is set."""
+        self.notify(f"warning: {message}")
+        if hint:
+            self.print_hint(hint)
+
+    def print_hint(self, hint: str) -> None:
+        """Print a `hint:` line, unless `--quiet` is set."""
+        self.notify(f"hint: {hint}")
+
+    def print_result(self, result: dict[str, Any], render: Callable[[], Iterable[str]]) -> None:
+        """Print `result` to stdout as JSON, or as the lines of text that `render` returns."""
+        if self.is_json:
+            click.echo(json.dumps(result))
+        else:
+            for line in render():
+                click.echo(escape_control_chars(line))
+
+
+pass_options = click.make_pass_decorator(GlobalOptions, ensure=True)
+
+
+def global_options(command: F) -> F:
+    """Add the options of `GlobalOptions`, so that they also work after the command name."""
+    for decorate in reversed((
+        click.option("--home", type=click.Path(), metavar="DIR", **_store_as("home_path"),
+                     help="Directory for the node's configuration and cache."),
+        click.option("--format", type=click.Choice(OUTPUT_FORMATS), **_store_as("format"),
+                     hidden=True, help="Output format (default: human)."),
+        click.option("--json", "as_json", flag_value="json", **_store_as("format"),
+                     help="Print the result as JSON."),
+        click.option("-q", "--quiet", is_flag=True, default=None, **_store_as("quiet"),
+                     help="Print only results and errors."),
+        click.option("--no-progress", is_flag=True, default=None, **_store_as("no_progress"),
+                     hidden=True, help="Hide progress bars."),
+    )):  # fmt: skip
+        command = decorate(command)
+    return command
+
+
+def _store_as(attribute: str) -> dict[str, Any]:
+    """Return the `click.option` arguments that store the value in `GlobalOptions`."""
+
+    def store(ctx: click.Context, _param: click.Parameter, value: Any) -> None:
+        options = ctx.ensure_object(GlobalOptions)
+        if value is not None:
+            setattr(options, attribute, value)
+
+    return {"expose_value": False, "callback": store}
+
+
+class QuantityType(click.ParamType[T]):
+    """A number with a unit, such as `64KiB`, `30s` or `100MiB/s`."""
+
+    def __init__(self, name: str, parse: Callable[[str], T]) -> None:
+        self.name = name
+        self._parse: Callable[[str], T] = parse
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> T:
+        """Return `value` in bytes, seconds or bytes per second."""
+        if not isinstance(value, str):  # Defaults are already numbers.
+            return cast("T", value)
+        try:
+            return self._parse(value)
+        except UsageError as error:
+            prefix = "" if param is None else f"{param.opts[-1]}: "
+            raise UsageError(prefix + error.message, error.hint) from error
+
+
+SIZE = QuantityType("size", parse_size)
+DURATION = QuantityType("duration", parse_duration)
+LIFETIME = QuantityType("duration", parse_lifetime)
+RATE = QuantityType("rate", parse_rate)
+
+tag_option = click.option("-t", "--tag", default="", metavar="TAG", help="Version tag, such as v1.")
+no_start_option = click.option(
+    "--no-start", is_flag=True, hidden=True, help="Do not start a node if none is running."
+)
+
+
+def timeout_option(default_s: float) -> Callable[[F], F]:
+    """Add `--timeout`, which the command receives as `timeout_s`. Zero means no timeout."""
+    default = f"{default_s:g}s; 0 disables it" if default_s else "none"
+    return click.option(
+        "--timeout",
+        "timeout_s",
+        type=DURATION,
+        default=default_s,
+        help=f"Maximum time to wait (default: {default}).",
+    )
+
+
+def task_argument(
+    *, verifiable: bool = False, optional: bool = False, path_option: str = ""
+) -> Callable[[F], F]:
+    """Add `NAME`, `-i/--cid` and `-t/--tag`, which the command receives as a `TaskQuery`.
+
+    Args:
+        verifiable: Also add `--digest` and `--publisher`.
+        optional: Pass `task=None` if no name is given.
+        path_option: The name of an option that may also be given as a second argument.
+    """
+
+    def decorate(command: F) -> F:
+        @wraps(command)
+        def wrapper(
+            *args: Any, cid: str | None, tag: str, positionals: tuple[str, ...], **kwargs: Any
+        ) -> Any:
+            if path_option:
+                cid, kwargs[path_option] = _fill_unset(positionals, cid, kwargs[path_option])
+            else:
+                (cid,) = _fill_unset(positionals, cid)
+            digest, publisher = kwargs.pop("digest", None), kwargs.pop("publisher", None)
+            if optional and not (cid or tag or digest or publisher):
+                return command(*args, task=None, **kwargs)
+            if not cid:
+                raise click.UsageError("missing argument 'NAME'")
+            if digest is not None:
+                check_digest(digest)
+            return command(*args, task=TaskQuery(cid, tag, digest, publisher), **kwargs)
+
+        metavar = ("[NAME]" if optional else "NAME") + (" [PATH]" if path_option else "")
+        decorators = [
+            click.argument("positionals", nargs=-1, metavar=metavar),
+            click.option("-i", "--cid", metavar="NAME", hidden=True, help="Same as NAME."),
+            tag_option,
+        ]
+        if verifiable:
+            decorators += [
+                click.option("--digest", metavar="DIGEST", hidden=True,
+                             help="Fail unless the content has this digest (ALGORITHM:HEX)."),
+                click.option("--publisher", metavar="NODE", hidden=True,
+                             help="Fail unless the node with this ID published the content."),
+            ]  # fmt: skip
+        for decorator in reversed(decorators):
+            wrapper = decorator(wrapper)
+        return cast("F", wrapper)
+
+    return decorate
+
+
+def _fill_unset(positionals: tuple[str, ...], *values: str | None) -> list[str | None]:
+    """Replace each None in `values` with the next positional argument, and reject any extras."""
+    remaining = list(positionals)
+    filled = [remaining.pop(0) if value is None and remaining else value for value in values]
+    if remaining:
+        raise click.UsageError(f"unexpected argument {remaining[0]!r}")
+    return filled
+
+
+def check_digest(digest: str) -> None:
+    """Raise `UsageError` if `digest` has no algorithm prefix."""
+    if ":" not in digest:
+        raise UsageError(
+            f"invalid digest: {digest!r}", "include the algorithm, as in sha256:0123..."
+        )
+
+
+def format_examples(*commands: str) -> str:
+    """Return a help epilog that lists `commands`."""
+    # Click does not rewrap a paragraph that starts with a backspace character.
+    return "\n".join(("\b", "Examples:", *(f"  gossipcache {command}" for command in commands)))
+
+
+def read_token_argument(argument: str) -> str:
+    """Return the invite token or transfer code in `argument`, in that file, or on stdin (`-`).
+
+    The text may be the complete output of `cluster init` or `cluster invite`.
+    """
+    text, path = argument, Path(argument)
+    is_literal = argument.lower().startswith(("gc1", "gs1")) or len(argument) >= PATH_MAX
+    if argument == "-":
+        text = sys.stdin.read(MAX_TOKEN_FILE_BYTES)
+    elif not is_literal and path.is_file():
+        text = path.read_text(errors="replace")[:MAX_TOKEN_FILE_BYTES]
+    return text.rpartition("gossipcache join ")[2]

@@ -1,0 +1,181 @@
+"""Format errors, tables and progress bars for the terminal."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from gossipcache.errors import GossipcacheError
+from gossipcache.model.units import format_size
+
+if TYPE_CHECKING:
+    from rich.progress import Progress, TaskID
+
+# A quoted command, unless the text goes on to say that it is to be run on another machine.
+_LOCAL_COMMAND = r"(['`])gossipcache (?!--home)(?![^'`]*\1 (?:there\b|on (?!this\b)))"
+
+
+def print_stderr(line: str) -> None:
+    """Print `line` to stderr, ignoring write errors so that they cannot fail the command."""
+    with suppress(OSError):
+        click.echo(line, err=True)
+
+
+def print_error(error: GossipcacheError, *, home: str | None, as_json: bool) -> None:
+    """Print the `error:` and `hint:` lines, followed by a JSON object if `as_json` is set."""
+    hint = add_home_option(error.hint, home)
+    print_stderr(f"error: {_to_single_line(error.message)}")
+    print_stderr(f"hint: {_to_single_line(hint)}")
+    if as_json:
+        fields = {"code": error.code, "message": error.message, "hint": hint}
+        print_stderr(json.dumps({"error": fields}))
+
+
+def add_home_option(text: str, home: str | None) -> str:
+    """Insert `--home` into the commands quoted in `text`, so that they work as printed.
+
+    A command that is followed by "on <machine>" or "there" is left unchanged, because `home` is a
+    path on this machine.
+    """
+    if home is None:
+        return text
+    return re.sub(_LOCAL_COMMAND, lambda match: f"{match[0]}--home {shlex.quote(home)} ", text)
+
+
+def _to_single_line(text: str) -> str:
+    return escape_control_chars(" ".join(text.split()))
+
+
+def escape_control_chars(text: str) -> str:
+    """Escape unprintable characters, so that remote names cannot inject terminal sequences."""
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
+
+
+def format_table(header: tuple[str, ...], rows: Iterable[tuple[object, ...]]) -> list[str]:
+    """Return `header` and `rows` as lines of left-aligned columns."""
+    lines = [header, *(tuple(map(str, row)) for row in rows)]
+    widths = [max(len(line[column]) for line in lines) for column in range(len(header))]
+    return [
+        "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip()
+        for line in lines
+    ]
+
+
+def format_fields(fields: Sequence[tuple[str, str]]) -> list[str]:
+    """Return one `label: value` line per field, with the values aligned."""
+    width = max(len(label) for label, _ in fields) + 1
+    return [f"{label + ':':<{width}} {value}" for label, value in fields]
+
+
+def format_list(items: Sequence[str], limit: int) -> str:
+    """Join the first `limit` items with commas, and count the rest: `a, b and 3 more`."""
+    rest = f" and {len(items) - limit} more" if len(items) > limit else ""
+    return ", ".join(items[:limit]) + rest
+
+
+def format_task_name(task: dict[str, Any]) -> str:
+    """Return `name (tag v1)`, falling back to the task id if the name is unknown."""
+    return f"{task['cid'] or task['task_id']}" + (f" (tag {task['tag']})" if task["tag"] else "")
+
+
+def format_address(address: str) -> str:
+    """Return `address`, or `local` for a standalone node, which does not listen on a port."""
+    return "local" if address.endswith(":0") else address
+
+
+class ProgressBar:
+    """A callback that renders the control API's progress events on stderr.
+
+    `rich` is slow to import, so it is loaded on the first event.
+
+    Args:
+        title: The label to show until an event names a phase.
+        enabled: Whether to draw the bar.
+        notify: Called when the transfer starts waiting for a node, even if the bar is disabled.
+    """
+
+    def __init__(self, title: str, *, enabled: bool, notify: Callable[[str], None]) -> None:
+        self._notify = notify
+        self._wait_reason = ""
+        self._phase = title
+        self._enabled = enabled
+        self._progress: Progress | None = None
+        self._task_id: TaskID | None = None
+
+    def __enter__(self) -> ProgressBar:
+        return self
+
+    def __exit__(
+        self,
+        exc_type: type[BaseException] | None,
+        exc_value: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if self._progress is not None:
+            self._progress.stop()
+
+    def __call__(self, event: dict[str, Any]) -> None:
+        """Update the bar from a progress event."""
+        wait_reason = event.get("waits_for") or ""
+        if wait_reason and wait_reason != self._wait_reason:
+            self._notify(f"waiting for {wait_reason}")
+        self._wait_reason = wait_reason
+        if not self._enabled:
+            return
+        if self._progress is None:
+            self._start()
+        assert self._progress is not None
+        assert self._task_id is not None
+        phase = event.get("phase") or self._phase
+        if phase != self._phase:
+            self._phase = phase
+            # Phases run at different speeds, so restart the rate and time estimates.
+            self._progress.reset(self._task_id)
+        sources = len(event.get("sources") or ())
+        self._progress.update(
+            self._task_id,
+            description=phase,
+            completed=event["done_bytes"],
+            total=event.get("total_bytes") or None,
+            sources=f"{sources} source{'' if sources == 1 else 's'}" if sources else "",
+        )
+
+    def _start(self) -> None:
+        from rich.console import Console
+        from rich.progress import (
+            BarColumn,
+            DownloadColumn,
+            Progress,
+            ProgressColumn,
+            Task,
+            TextColumn,
+            TimeRemainingColumn,
+        )
+        from rich.text import Text
+
+        class RateColumn(ProgressColumn):
+            """The transfer rate in binary units; rich's own column uses powers of 1000."""
+
+            def render(self, task: Task) -> Text:
+                speed = task.finished_speed or task.speed
+                return Text(f"{format_size(speed)}/s" if speed else "")
+
+        self._progress = Progress(
+            TextColumn("{task.description}", markup=False),
+            BarColumn(),
+            DownloadColumn(binary_units=True),
+            RateColumn(),
+            TimeRemainingColumn(),
+            TextColumn("{task.fields[sources]}"),
+            console=Console(stderr=True),
+            transient=True,
+        )
+        self._task_id = self._progress.add_task(self._phase, total=None, sources="")
+        self._progress.start()
