@@ -729,7 +729,7 @@ def test_get_erases_old_bytes_when_new_file_has_zeros(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, zeros: slice, can_punch: bool
 ) -> None:
     if not can_punch:
-        monkeypatch.setattr(OsFile, "punch", lambda *_: False)
+        monkeypatch.setattr(OsFile, "punch_hole", lambda *_: False)
     data = bytearray(made_file(tmp_path / "file", PART_BYTES + 100))
     interrupt_get(tmp_path / "file", tmp_path / "copy")
     data[zeros] = bytes(len(data[zeros]))

@@ -230,7 +230,7 @@ def test_where_no_holes_can_be_made_each_task_has_a_pack(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for kind in (SimFile, OsFile):
-        monkeypatch.setattr(kind, "punch", lambda *_: False)
+        monkeypatch.setattr(kind, "punch_hole", lambda *_: False)
     shop.reopen()
     shop.keep_packed(CONTENT, "a cid", "two", "three")
     assert len(files(shop)) == 3
@@ -410,7 +410,7 @@ def test_a_removal_that_fails_does_not_keep_the_room_of_others(disk: SimDisk) ->
 
 
 def test_new_files_are_not_all_open_at_once(disk: SimDisk, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(SimFile, "punch", lambda *_: False)
+    monkeypatch.setattr(SimFile, "punch_hole", lambda *_: False)
     shop = Shop(disk, HOME)
     packing, open_before = shop.store.pack(), disk.open_files
     for cid in ("one", "two", "three"):
