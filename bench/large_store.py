@@ -12,9 +12,9 @@ from pathlib import Path, PurePath
 from statistics import median
 
 from bench.report import Figure, Job, Report
-from gossipcache.auth.trust import LOOPBACK
+from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.model.config import StoreConfig
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import Manifest, sign_manifest
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.disk import OsDisk
@@ -74,8 +74,8 @@ def _fill_store(root: Path, count: int) -> None:
             content, cid = os.urandom(64), f"task {number}"
             tree = DigestTree(piece_digest(content))
             manifest = Manifest(
-                cluster_id=LOOPBACK.cluster_id,
-                task_id=task_id_of(cid, ""),
+                cluster_id=LOOPBACK_CLUSTER.cluster_id,
+                task_id=derive_task_id(cid, ""),
                 cid=cid,
                 tag="",
                 generation=1,

@@ -35,7 +35,7 @@ from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, parse_address
 from gossipcache.node.node import Node
 from gossipcache.protocol.signing import SEED_BYTES, Identity
-from gossipcache.system.real_env import real_env
+from gossipcache.system.real_env import create_real_env
 from sim.cluster.security import Authority, PlainSecurity
 
 AUTHORITY = Authority(random.Random(1))
@@ -293,7 +293,7 @@ async def _run_node(directory: Path, ip: str, name: str, join: tuple[Address, ..
     config = NodeConfig(home=home, name=name, listen=Address(ip, 0), join=join)
     identity = Identity(os.urandom(SEED_BYTES))
     credentials = AUTHORITY.credentials(identity)
-    node = Node(real_env(), config, identity, credentials, PlainSecurity)
+    node = Node(create_real_env(), config, identity, credentials, PlainSecurity)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.run)
         _print_event(node=name, address=str(node.address))

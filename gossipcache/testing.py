@@ -20,7 +20,7 @@ from gossipcache.client.autostart import freeze_gc_after_imports
 from gossipcache.client.cache import Cache
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.home.directory import Home
-from gossipcache.system.fork_safety import close_in_children, no_fork
+from gossipcache.system.fork_safety import close_in_children, fork_lock
 
 START_TIMEOUT_S = 60.0
 """How long a start may take on a busy machine."""
@@ -62,7 +62,7 @@ class LocalNode(Cache):
         self.home.mkdir(mode=0o700, exist_ok=True)
         environment = {k: text for k, text in os.environ.items() if not k.startswith("GOSSIPCACHE")}
         command = [sys.executable, "-P", "-m", "gossipcache.testing", str(self.home)]
-        with no_fork:
+        with fork_lock:
             self._parent_socket, child_socket = socket.socketpair()
             close_in_children(self._parent_socket)
             close_in_children(child_socket)

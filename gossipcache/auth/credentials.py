@@ -10,9 +10,17 @@ from typing import Any, NamedTuple
 
 from gossipcache.errors import UnsupportedVersion, UsageError
 
-FILE_NAME = "cluster.json"
-_VERSION = 1
-_BYTES = ("cluster_id", "root_key", "admission", "signing_keys", "policy", "signing_seed", "code")
+CREDENTIALS_FILE_NAME = "cluster.json"
+_FORMAT_VERSION = 1
+_HEX_FIELDS = (
+    "cluster_id",
+    "root_key",
+    "admission",
+    "signing_keys",
+    "policy",
+    "signing_seed",
+    "code",
+)
 
 
 class Credentials(NamedTuple):
@@ -42,22 +50,22 @@ class Credentials(NamedTuple):
 
 def encode_credentials(credentials: Credentials) -> bytes:
     """The text of the file."""
-    fields: dict[str, Any] = {"version": _VERSION, **credentials._asdict()}
-    for name in _BYTES:
+    fields: dict[str, Any] = {"version": _FORMAT_VERSION, **credentials._asdict()}
+    for name in _HEX_FIELDS:
         fields[name] = fields[name].hex()
     return json.dumps(fields, indent=1).encode() + b"\n"
 
 
-def decode_credentials(data: bytes, where: str) -> Credentials:
+def decode_credentials(data: bytes, path: str) -> Credentials:
     """The credentials in `data`. Raises `UnsupportedVersion` or `UsageError`; shows no secret."""
     try:
         fields = json.loads(data)
-        if fields.pop("version") > _VERSION:
-            raise UnsupportedVersion(f"{where} is from a newer version of gossipcache")
-        for name in _BYTES:
+        if fields.pop("version") > _FORMAT_VERSION:
+            raise UnsupportedVersion(f"{path} is from a newer version of gossipcache")
+        for name in _HEX_FIELDS:
             fields[name] = bytes.fromhex(fields[name])
         return Credentials(**fields | {"roles": tuple(fields["roles"])})
     except (ValueError, KeyError, TypeError, AttributeError):
         raise UsageError(
-            f"{where} is damaged", "remove it, and run `gossipcache join CODE` with a new code"
+            f"{path} is damaged", "remove it, and run `gossipcache join CODE` with a new code"
         ) from None

@@ -1,7 +1,7 @@
 """Decides which nodes take part in the cluster, and with which roles.
 
-`Trust` is what one node knows of the schedulers' decisions. Certificates, member records and open
-connections are all judged by `Trust.judge`.
+`TrustStore` is what one node knows of the schedulers' decisions. Certificates, member records and open
+connections are all judged by `TrustStore.authorize`.
 
 Certificates (X.509 with Ed25519 keys) have three levels:
 
@@ -25,42 +25,42 @@ from typing import TYPE_CHECKING, Any
 from gossipcache.auth.credentials import Credentials
 from gossipcache.errors import IntegrityError, NotPermitted, ProtocolError
 from gossipcache.model.config import ALL_ROLES, Role, WritePolicy
-from gossipcache.model.ids import NodeId, node_id_of
+from gossipcache.model.ids import NodeId, derive_node_id
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.policy import (
-    INVITE_BYTES,
+    INVITE_ID_BYTES,
     Admission,
     Policy,
     SigningKeys,
-    first_policy,
-    open_admission,
-    open_policy,
-    open_signing_keys,
+    initial_policy,
     sign_admission,
     sign_policy,
     sign_signing_keys,
+    verify_admission,
+    verify_policy,
+    verify_signing_keys,
 )
 from gossipcache.protocol.signing import Identity, PublicKey, Signed
 
 if TYPE_CHECKING:
     from cryptography import x509
 
-MAX_ADMISSIONS = 50_000
+MAX_CACHED_ADMISSIONS = 50_000
 """More than there can be members. The oldest one is forgotten, and checked again if its node
 shows it."""
-ASK_FOR_CODE = "run `gossipcache cluster invite` on a member, and `gossipcache join CODE` here"
+REJOIN_HINT = "run `gossipcache cluster invite` on a member, and `gossipcache join CODE` here"
 CLUSTER_ID_BYTES = 8
-FOUNDER = bytes(INVITE_BYTES)
+FOUNDER_INVITE = bytes(INVITE_ID_BYTES)
 """The invite of the node that made the cluster."""
-_FIRST_DAY = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-_LAST_DAY = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
+_NOT_VALID_BEFORE = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+_NOT_VALID_AFTER = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
 _SERIAL_BYTES = 16
-_ED25519_HEAD = bytes.fromhex("302a300506032b6570032100")
+_ED25519_SPKI_PREFIX = bytes.fromhex("302a300506032b6570032100")
 """What stands before the public key in a certificate (RFC 8410)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Cluster:
+class ClusterIdentity:
     """A cluster's id (8 bytes) and its root key. Without a root key, anybody on this machine takes
     part."""
 
@@ -68,17 +68,17 @@ class Cluster:
     root_key: PublicKey = b""
 
     @property
-    def is_closed(self) -> bool:
+    def requires_admission(self) -> bool:
         """Whether only admitted nodes take part."""
         return bool(self.root_key)
 
 
-LOOPBACK = Cluster(b"loopback")
+LOOPBACK_CLUSTER = ClusterIdentity(b"loopback")
 """The cluster of nodes that belong to no cluster and listen on loopback only."""
 
 
 @dataclass(frozen=True, slots=True)
-class Admitted:
+class NodeClaims:
     """What an admission or a checked certificate says about a node."""
 
     node_id: NodeId
@@ -87,19 +87,19 @@ class Admitted:
     signing_key: PublicKey = b""
 
 
-class Trust:
+class TrustStore:
     """The decisions of the schedulers, as far as this node knows them."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ClusterIdentity) -> None:
         self.cluster = cluster
         self.signed_keys: Signed | None = None
         self.signed_policy: Signed | None = None
         self.keys: SigningKeys | None = None
         self.policy: Policy | None = None
-        self._admissions: dict[NodeId, tuple[bytes, Admitted]] = {}
+        self._admissions: dict[NodeId, tuple[bytes, NodeClaims]] = {}
 
     @property
-    def number(self) -> int:
+    def version(self) -> int:
         """Grows with each decision; 0: none is known."""
         return ((self.keys.number if self.keys else 0) << 32) + self.policy_number
 
@@ -113,23 +113,23 @@ class Trust:
         """The keys whose signatures count, the current one first."""
         return () if self.keys is None else self.keys.keys
 
-    def enact(self, signed_keys: Signed | None, signed_policy: Signed | None) -> bool:
+    def apply_update(self, signed_keys: Signed | None, signed_policy: Signed | None) -> bool:
         """Accepts decisions if they are newer than the known ones, and returns whether any is.
         Raises `IntegrityError` or `ProtocolError`, and then accepts none of them."""
-        if not self.cluster.is_closed:
+        if not self.cluster.requires_admission:
             return False
-        before = self.keys, self.signed_keys
-        has_new_keys = self._take_keys(signed_keys)
+        previous = self.keys, self.signed_keys
+        has_new_keys = self._apply_keys(signed_keys)
         try:
-            return self._take_policy(signed_policy) or has_new_keys
+            return self._apply_policy(signed_policy) or has_new_keys
         except (IntegrityError, ProtocolError):
-            self.keys, self.signed_keys = before
+            self.keys, self.signed_keys = previous
             raise
 
-    def _take_keys(self, signed: Signed | None) -> bool:
+    def _apply_keys(self, signed: Signed | None) -> bool:
         if signed is None or signed == self.signed_keys:
             return False
-        keys = open_signing_keys(signed, self.cluster.root_key, self.cluster.cluster_id)
+        keys = verify_signing_keys(signed, self.cluster.root_key, self.cluster.cluster_id)
         # If two schedulers replace the key at once, all nodes choose the same one.
         if self.keys is not None and self.signed_keys is not None:
             known = self.keys.number, self.signed_keys.payload
@@ -138,34 +138,38 @@ class Trust:
         self.keys, self.signed_keys = keys, signed
         return True
 
-    def _take_policy(self, signed: Signed | None) -> bool:
+    def _apply_policy(self, signed: Signed | None) -> bool:
         if signed is None or signed == self.signed_policy:
             return False
-        policy = open_policy(signed, self.signing_keys, self.cluster.cluster_id)
+        policy = verify_policy(signed, self.signing_keys, self.cluster.cluster_id)
         # If two schedulers have signed two with one number, all nodes choose the same one.
-        known = None if self.policy is None else self._rank(self.policy, self.signed_policy)
-        if known is not None and self._rank(policy, signed) <= known:
+        known = (
+            None
+            if self.policy is None
+            else self._policy_precedence(self.policy, self.signed_policy)
+        )
+        if known is not None and self._policy_precedence(policy, signed) <= known:
             return False
         self.policy, self.signed_policy = policy, signed
         return True
 
-    def _rank(self, policy: Policy, signed: Signed | None) -> tuple[bool, int, bytes]:
+    def _policy_precedence(self, policy: Policy, signed: Signed | None) -> tuple[bool, int, bytes]:
         assert signed is not None
         is_current = signed.key == self.signing_keys[0]
         return is_current, policy.number, signed.payload
 
-    def judge(self, admitted: Admitted) -> frozenset[str]:
+    def authorize(self, claims: NodeClaims) -> frozenset[str]:
         """The roles that a node may have now. Raises `NotPermitted` if it may not be here."""
-        if not self.cluster.is_closed:
-            return admitted.roles
-        if admitted.signing_key not in self.signing_keys:
+        if not self.cluster.requires_admission:
+            return claims.roles
+        if claims.signing_key not in self.signing_keys:
             # A connection can be older than the node's present certificate.
-            admitted = self.newest(admitted.node_id) or admitted
-        if admitted.signing_key not in self.signing_keys:
-            raise NotPermitted("the node's certificate was replaced by a newer one", ASK_FOR_CODE)
-        if self._is_revoked(admitted.node_id, admitted.invite):
-            raise NotPermitted("the node was revoked", ASK_FOR_CODE)
-        return admitted.roles
+            claims = self.cached_claims(claims.node_id) or claims
+        if claims.signing_key not in self.signing_keys:
+            raise NotPermitted("the node's certificate was replaced by a newer one", REJOIN_HINT)
+        if self._is_revoked(claims.node_id, claims.invite):
+            raise NotPermitted("the node was revoked", REJOIN_HINT)
+        return claims.roles
 
     def _is_revoked(self, node: NodeId, invite: bytes) -> bool:
         policy = self.policy
@@ -173,96 +177,102 @@ class Trust:
             node in policy.revoked_nodes or invite in policy.revoked_invites
         )
 
-    def has_revoked(self, node: NodeId) -> bool:
+    def is_node_revoked(self, node: NodeId) -> bool:
         """Whether a node was put out, by itself or with all nodes of its invite."""
-        admitted = self.newest(node)
-        return self._is_revoked(node, b"" if admitted is None else admitted.invite)
+        claims = self.cached_claims(node)
+        return self._is_revoked(node, b"" if claims is None else claims.invite)
 
     def may_write(self, node: NodeId, publisher: NodeId) -> bool:
         """Whether `node` may delete or replace what `publisher` has published. Schedulers may do
         this after `publisher` was revoked, to free the names that it has taken."""
         if self.policy is None or self.policy.write == "anyone" or node == publisher:
             return True
-        writer = self.newest(node)
+        writer = self.cached_claims(node)
         return (
             writer is not None
             and "scheduler" in writer.roles
             and not self._is_revoked(node, writer.invite)
-            and self.has_revoked(publisher)
+            and self.is_node_revoked(publisher)
         )
 
-    def grant(self, node: NodeId, claimed: frozenset[str], admission: bytes) -> frozenset[str]:
+    def authorize_member(
+        self, node: NodeId, claimed: frozenset[str], admission: bytes
+    ) -> frozenset[str]:
         """The roles that `node` may have now, out of `claimed`, by the `admission` in its member
         record. Raises `NotPermitted`."""
-        if not self.cluster.is_closed:
+        if not self.cluster.requires_admission:
             return claimed
-        return claimed & self.judge(self.admitted(node, admission))
+        return claimed & self.authorize(self.verify_claims(node, admission))
 
-    def newest(self, node: NodeId) -> Admitted | None:
+    def cached_claims(self, node: NodeId) -> NodeClaims | None:
         """What the last valid admission of a member said."""
-        known = self._admissions.get(node)
-        return None if known is None else known[1]
+        cached = self._admissions.get(node)
+        return None if cached is None else cached[1]
 
-    def share_of(self, node: NodeId) -> bytes | None:
+    def quota_group(self, node: NodeId) -> bytes | None:
         """The invite by which a peer came. All peers of an invite together may use a share of what
         all nodes share. None: no such limit holds, since schedulers are trusted."""
-        if not self.cluster.is_closed:
+        if not self.cluster.requires_admission:
             return None
-        known = self.newest(node)
-        if known is None:
+        claims = self.cached_claims(node)
+        if claims is None:
             return b""  # All unknown nodes have one share.
-        return None if "scheduler" in known.roles else known.invite
+        return None if "scheduler" in claims.roles else claims.invite
 
     def is_scheduler(self, node: NodeId) -> bool:
         """Return whether `node` is known to hold a valid admission as a scheduler.
 
         Without a cluster, every node can admit itself as one.
         """
-        if not self.cluster.is_closed:
+        if not self.cluster.requires_admission:
             return True
-        admitted = self.newest(node)
+        claims = self.cached_claims(node)
         try:
-            return admitted is not None and "scheduler" in self.judge(admitted)
+            return claims is not None and "scheduler" in self.authorize(claims)
         except NotPermitted:
             return False
 
-    def has_renewed(self, node: NodeId) -> bool:
+    def has_current_admission(self, node: NodeId) -> bool:
         """Whether a member shows an admission by the current signing key."""
-        newest = self.newest(node)
-        return newest is not None and newest.signing_key == self.signing_keys[0]
+        claims = self.cached_claims(node)
+        return claims is not None and claims.signing_key == self.signing_keys[0]
 
-    def admitted(self, node: NodeId, admission: bytes) -> Admitted:
+    def verify_claims(self, node: NodeId, admission: bytes) -> NodeClaims:
         """What `admission` says about `node`. Raises `NotPermitted` if it is not valid."""
-        known = self._admissions.get(node)
+        cached = self._admissions.get(node)
         if (
-            known is not None
-            and known[0] == admission
-            and known[1].signing_key in self.signing_keys
+            cached is not None
+            and cached[0] == admission
+            and cached[1].signing_key in self.signing_keys
         ):
-            return known[1]
+            return cached[1]
         try:
-            found, key = open_admission(admission, self.signing_keys, self.cluster.cluster_id, node)
+            verified, key = verify_admission(
+                admission, self.signing_keys, self.cluster.cluster_id, node
+            )
         except (IntegrityError, ProtocolError) as error:
             raise NotPermitted(f"a node without a valid admission ({error.message})") from error
-        admitted = _admitted(found, key)
-        self._admissions[node] = admission, admitted
-        if len(self._admissions) > MAX_ADMISSIONS:  # One code is enough for any number of keys.
+        claims = _claims_from_admission(verified, key)
+        self._admissions[node] = admission, claims
+        if (
+            len(self._admissions) > MAX_CACHED_ADMISSIONS
+        ):  # One code is enough for any number of keys.
             del self._admissions[next(iter(self._admissions))]
-        return admitted
+        return claims
 
 
-def _admitted(admission: Admission, key: PublicKey) -> Admitted:
-    return Admitted(NodeId(admission.node_id), frozenset(admission.roles), admission.invite, key)
+def _claims_from_admission(admission: Admission, key: PublicKey) -> NodeClaims:
+    return NodeClaims(NodeId(admission.node_id), frozenset(admission.roles), admission.invite, key)
 
 
 # Certificates
 
 
 @dataclass(frozen=True, slots=True)
-class Authority:
+class CertificateAuthority:
     """What a scheduler has to admit nodes."""
 
-    cluster: Cluster
+    cluster: ClusterIdentity
     root: str
     """The root certificate (PEM)."""
     signing_key: Identity
@@ -271,45 +281,47 @@ class Authority:
     def admit(self, key: PublicKey, roles: Iterable[Role], invite: bytes) -> tuple[str, bytes]:
         """The certificates (PEM) and the admission of the node with the public `key`."""
         sorted_roles = tuple(sorted(roles))
-        admission = Admission(self.cluster.cluster_id, node_id_of(key), sorted_roles, invite)
-        own = _certificate(
+        admission = Admission(self.cluster.cluster_id, derive_node_id(key), sorted_roles, invite)
+        leaf = _issue_certificate(
             key, self.signing_key, self.signing_key.public_key, roles=sorted_roles, invite=invite
         )
-        return own + self.signing_certificate, sign_admission(admission, self.signing_key)
+        return leaf + self.signing_certificate, sign_admission(admission, self.signing_key)
 
 
-def authority_of(credentials: Credentials) -> Authority | None:
+def load_authority(credentials: Credentials) -> CertificateAuthority | None:
     """The authority of a scheduler. None for a node without the signing key."""
     if not credentials.signing_seed:
         return None
-    return Authority(
-        Cluster(credentials.cluster_id, credentials.root_key),
+    return CertificateAuthority(
+        ClusterIdentity(credentials.cluster_id, credentials.root_key),
         credentials.root,
         Identity(credentials.signing_seed),
         credentials.signing_certificate,
     )
 
 
-def new_cluster(
+def create_cluster(
     root_seed: bytes, signing_seed: bytes, founder: Identity, write: WritePolicy = "publisher"
 ) -> Credentials:
     """Makes a cluster. Returns the credentials of its first node. The seeds are secret random bytes
     (32 each); `root_seed` belongs into the recovery file."""
     root, signing_key = Identity(root_seed), Identity(signing_seed)
-    root_pem = _certificate(root.public_key, root, root.public_key, ca_depth=1)
-    cluster = Cluster(root_hash(root_pem)[:CLUSTER_ID_BYTES], root.public_key)
+    root_pem = _issue_certificate(root.public_key, root, root.public_key, ca_depth=1)
+    cluster = ClusterIdentity(hash_root_certificate(root_pem)[:CLUSTER_ID_BYTES], root.public_key)
     keys = SigningKeys(cluster_id=cluster.cluster_id, number=1, keys=(signing_key.public_key,))
-    return first_credentials(
-        Authority(cluster, root_pem, signing_key, signing_certificate(root, signing_key)),
+    return issue_own_credentials(
+        CertificateAuthority(
+            cluster, root_pem, signing_key, issue_signing_certificate(root, signing_key)
+        ),
         founder,
         signing_keys=sign_signing_keys(keys, root),
-        policy=sign_policy(first_policy(cluster.cluster_id, write), signing_key),
+        policy=sign_policy(initial_policy(cluster.cluster_id, write), signing_key),
         signing_seed=signing_seed,
     )
 
 
-def first_credentials(
-    authority: Authority,
+def issue_own_credentials(
+    authority: CertificateAuthority,
     node: Identity,
     *,
     signing_keys: Signed,
@@ -317,7 +329,7 @@ def first_credentials(
     signing_seed: bytes,
 ) -> Credentials:
     """The credentials of a scheduler that admits itself."""
-    chain, admission = authority.admit(node.public_key, ALL_ROLES, FOUNDER)
+    chain, admission = authority.admit(node.public_key, ALL_ROLES, FOUNDER_INVITE)
     return Credentials(
         cluster_id=authority.cluster.cluster_id,
         root_key=authority.cluster.root_key,
@@ -333,36 +345,36 @@ def first_credentials(
 
 
 @dataclass(frozen=True, slots=True)
-class NewSigningKey:
+class SigningKeyRotation:
     """What the root key signs when the signing key is replaced."""
 
     seed: bytes
     certificate: str
-    both: Signed
+    transitional_keys: Signed
     """The old key counts too, until all nodes have new certificates."""
-    alone: Signed
+    final_keys: Signed
     """Only the new key counts."""
 
 
-def replace_signing_key(root_seed: bytes, seed: bytes, present: SigningKeys) -> NewSigningKey:
+def rotate_signing_key(root_seed: bytes, seed: bytes, current: SigningKeys) -> SigningKeyRotation:
     """Signs a new signing key, made of `seed`, by the root key of the recovery file."""
     root, key = Identity(root_seed), Identity(seed)
 
-    def keys(number: int, *counting: PublicKey) -> Signed:
-        statement = SigningKeys(cluster_id=present.cluster_id, number=number, keys=counting)
+    def sign_keys(number: int, *valid_keys: PublicKey) -> Signed:
+        statement = SigningKeys(cluster_id=current.cluster_id, number=number, keys=valid_keys)
         return sign_signing_keys(statement, root)
 
-    return NewSigningKey(
+    return SigningKeyRotation(
         seed,
-        signing_certificate(root, key),
-        both=keys(present.number + 1, key.public_key, present.keys[0]),
-        alone=keys(present.number + 2, key.public_key),
+        issue_signing_certificate(root, key),
+        transitional_keys=sign_keys(current.number + 1, key.public_key, current.keys[0]),
+        final_keys=sign_keys(current.number + 2, key.public_key),
     )
 
 
-def signing_certificate(root: Identity, signing_key: Identity) -> str:
+def issue_signing_certificate(root: Identity, signing_key: Identity) -> str:
     """The certificate (PEM) of a signing key."""
-    return _certificate(signing_key.public_key, root, root.public_key, ca_depth=0)
+    return _issue_certificate(signing_key.public_key, root, root.public_key, ca_depth=0)
 
 
 def loopback_credentials(node: Identity) -> Credentials:
@@ -372,23 +384,25 @@ def loopback_credentials(node: Identity) -> Credentials:
     machine takes part, and connections run the same code as in every other cluster.
     """
     root, signing_key = (Identity(name.ljust(32, b".")) for name in (b"loopback root", b"loopback"))
-    root_pem = _certificate(root.public_key, root, root.public_key, ca_depth=1)
-    authority = Authority(LOOPBACK, root_pem, signing_key, signing_certificate(root, signing_key))
-    chain, _ = authority.admit(node.public_key, ALL_ROLES, FOUNDER)
-    return Credentials(LOOPBACK.cluster_id, b"", root_pem, chain, b"", b"", b"", ())
+    root_pem = _issue_certificate(root.public_key, root, root.public_key, ca_depth=1)
+    authority = CertificateAuthority(
+        LOOPBACK_CLUSTER, root_pem, signing_key, issue_signing_certificate(root, signing_key)
+    )
+    chain, _ = authority.admit(node.public_key, ALL_ROLES, FOUNDER_INVITE)
+    return Credentials(LOOPBACK_CLUSTER.cluster_id, b"", root_pem, chain, b"", b"", b"", ())
 
 
-def root_hash(root_pem: str) -> bytes:
+def hash_root_certificate(root_pem: str) -> bytes:
     """The SHA-256 of a root certificate, which names the cluster."""
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(root_pem)).digest()
 
 
-def root_key(root_pem: str) -> PublicKey:
+def extract_root_key(root_pem: str) -> PublicKey:
     """The public key in a root certificate."""
-    return ssl.PEM_cert_to_DER_cert(root_pem).partition(_ED25519_HEAD)[2][:32]
+    return ssl.PEM_cert_to_DER_cert(root_pem).partition(_ED25519_SPKI_PREFIX)[2][:32]
 
 
-def read_certificate(der: bytes | None) -> tuple[PublicKey, Admitted]:
+def parse_node_certificate(der: bytes | None) -> tuple[PublicKey, NodeClaims]:
     """Return the key and the claims of the certificate that a TLS handshake has verified.
 
     TLS proves possession of the certified key, not of the key in the subject's name, so the two
@@ -410,26 +424,28 @@ def read_certificate(der: bytes | None) -> tuple[PublicKey, Admitted]:
         (invite,) = values(certificate.subject, NameOID.ORGANIZATION_NAME)
         (issuer,) = values(certificate.issuer, NameOID.COMMON_NAME)
         roles = frozenset(values(certificate.subject, NameOID.ORGANIZATIONAL_UNIT_NAME))
-        key = _key_of(subject)
-        admitted = Admitted(node_id_of(key), roles, bytes.fromhex(invite), _key_of(issuer))
+        key = _common_name_to_key(subject)
+        claims = NodeClaims(
+            derive_node_id(key), roles, bytes.fromhex(invite), _common_name_to_key(issuer)
+        )
         is_proven = certificate.public_key() == ed25519.Ed25519PublicKey.from_public_bytes(key)
     except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm) as error:
         raise NotPermitted("cannot authenticate node: it has no node certificate") from error
     if not is_proven:
         raise NotPermitted("cannot authenticate node: its certificate names another node's key")
-    return key, admitted
+    return key, claims
 
 
-def _name_of(key: PublicKey) -> str:
+def _key_to_common_name(key: PublicKey) -> str:
     """52 characters; a `CN` has at most 64."""
     return base64.b32encode(key).decode().rstrip("=").lower()
 
 
-def _key_of(name: str) -> PublicKey:
+def _common_name_to_key(name: str) -> PublicKey:
     return base64.b32decode(name.upper() + "====")
 
 
-def _certificate(
+def _issue_certificate(
     key: PublicKey,
     issuer: Identity,
     issuer_key: PublicKey,
@@ -444,26 +460,31 @@ def _certificate(
     from cryptography.hazmat.primitives.asymmetric import ed25519
     from cryptography.x509.oid import NameOID
 
-    fields = [(NameOID.COMMON_NAME, _name_of(key)), (NameOID.ORGANIZATION_NAME, invite.hex())]
+    fields = [
+        (NameOID.COMMON_NAME, _key_to_common_name(key)),
+        (NameOID.ORGANIZATION_NAME, invite.hex()),
+    ]
     fields += [(NameOID.ORGANIZATIONAL_UNIT_NAME, role) for role in roles]
     subject = _x509_name(x509, fields)
     is_ca = ca_depth is not None
     public_key = ed25519.Ed25519PublicKey.from_public_bytes(key)
-    by = ed25519.Ed25519PublicKey.from_public_bytes(issuer_key)
+    issuer_public_key = ed25519.Ed25519PublicKey.from_public_bytes(issuer_key)
     usage = x509.KeyUsage(not is_ca, False, False, False, False, is_ca, is_ca, False, False)
     serial = hashlib.sha256(issuer_key + repr((key, fields)).encode()).digest()[:_SERIAL_BYTES]
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .issuer_name(_x509_name(x509, [(NameOID.COMMON_NAME, _name_of(issuer_key))]))
+        .issuer_name(_x509_name(x509, [(NameOID.COMMON_NAME, _key_to_common_name(issuer_key))]))
         .public_key(public_key)
         .serial_number(int.from_bytes(serial) | 1)
-        .not_valid_before(_FIRST_DAY)
-        .not_valid_after(_LAST_DAY)
+        .not_valid_before(_NOT_VALID_BEFORE)
+        .not_valid_after(_NOT_VALID_AFTER)
         .add_extension(x509.BasicConstraints(is_ca, ca_depth), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(by), critical=False)
+        .add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_public_key), critical=False
+        )
     )
     signer = ed25519.Ed25519PrivateKey.from_private_bytes(issuer.seed)
     return builder.sign(signer, None).public_bytes(serialization.Encoding.PEM).decode()

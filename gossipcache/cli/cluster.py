@@ -47,7 +47,7 @@ from gossipcache.home.directory import (
     write_private,
 )
 from gossipcache.model.ids import Address, matches_node, parse_address
-from gossipcache.model.units import counted, parse_lifetime
+from gossipcache.model.units import format_count, parse_lifetime
 from gossipcache.requests import TaskQuery
 
 EXPECT_TIMEOUT_S = 10.0
@@ -127,7 +127,7 @@ def init_command(options: GlobalOptions, listen: str | None, recovery_file: str 
     Tasks of this node come along. The recovery file is the key above the cluster: keep it in a safe
     place off this machine.
     """
-    from gossipcache.auth.trust import new_cluster
+    from gossipcache.auth.trust import create_cluster
     from gossipcache.protocol.signing import Identity
 
     home = _own_home(options, "cluster init")
@@ -141,7 +141,9 @@ def init_command(options: GlobalOptions, listen: str | None, recovery_file: str 
         raise Conflict(f"{recovery} exists already", "give another --recovery-file")
     check_may_restart(home)
     root_seed = os.urandom(SEED_BYTES)
-    credentials = new_cluster(root_seed, os.urandom(SEED_BYTES), Identity(home.ensure_node_seed()))
+    credentials = create_cluster(
+        root_seed, os.urandom(SEED_BYTES), Identity(home.ensure_node_seed())
+    )
     write_private(recovery, root_seed.hex().encode() + b"\n")
     try:
         ready = start_in_cluster(options, credentials, [], listen)
@@ -213,7 +215,7 @@ def _tell_few_schedulers(options: GlobalOptions, client: ControlClient) -> None:
     count = sum("scheduler" in one["roles"] and one["state"] == "alive" for one in members)
     if count < SAFE_SCHEDULERS:
         options.warn(
-            f"the cluster has {counted(count, 'live scheduler')}, and this code adds none."
+            f"the cluster has {format_count(count, 'live scheduler')}, and this code adds none."
             " Without one, nobody finds tasks",
             "make the code for machines that you trust by"
             " `gossipcache cluster invite --role auto`.",
@@ -359,7 +361,7 @@ def join_command(options: GlobalOptions, code: str, listen: str | None) -> None:
     CODE is what `gossipcache cluster init` or `cluster invite` printed, a file that holds it, or -
     for stdin. Tasks of this node come along. Exit 4 if no scheduler answers, 10 if it refuses.
     """
-    from gossipcache.auth.invites import read_code
+    from gossipcache.auth.invites import parse_invite_token
     from gossipcache.client.enroll import (
         can_keep_credentials,
         read_credentials_for_invite,
@@ -367,7 +369,7 @@ def join_command(options: GlobalOptions, code: str, listen: str | None) -> None:
     )
     from gossipcache.protocol.signing import Identity
 
-    invite = read_code(read_token_argument(code))
+    invite = parse_invite_token(read_token_argument(code))
     home = _own_home(options, "join CODE")
     read_credentials_for_invite(
         home, invite
@@ -392,7 +394,7 @@ def join_command(options: GlobalOptions, code: str, listen: str | None) -> None:
     options.print_result(
         {"members": count, "node": ready["node"], "listen": ready["listen"],
          "cluster_id": credentials.cluster_id.hex(), "roles": list(credentials.roles)},
-        lambda: [f"joined {counted(count, 'member')}; this node serves at {ready['listen']}"],
+        lambda: [f"joined {format_count(count, 'member')}; this node serves at {ready['listen']}"],
     )  # fmt: skip
     for problem in view["problems"]:
         options.warn(problem["message"], problem["hint"])
@@ -492,12 +494,12 @@ def start_in_cluster(
 def _host_for(seeds: list[Address]) -> str:
     """Where a node listens that is to join these nodes, or to begin a cluster. A node speaks either
     IPv4 or IPv6."""
-    from gossipcache.system.sockets import outward_host
+    from gossipcache.system.sockets import find_external_ip
 
     if seeds:
         is_ipv6 = all(":" in seed.host and not seed.is_dns for seed in seeds)
     else:
-        is_ipv6 = not outward_host(socket.AF_INET) and bool(outward_host(socket.AF_INET6))
+        is_ipv6 = not find_external_ip(socket.AF_INET) and bool(find_external_ip(socket.AF_INET6))
     if seeds and all(seed.is_loopback for seed in seeds):
         return "::1" if is_ipv6 else "127.0.0.1"
     return "::" if is_ipv6 else "0.0.0.0"

@@ -20,7 +20,7 @@ from gossipcache.cli.options import (
     pass_options,
 )
 from gossipcache.errors import IntegrityError
-from gossipcache.model.ids import NodeId, task_id_of
+from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.model.units import format_size
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ def _tag_for(node: LocalNode, importer: str, replica: str, exporter: str) -> str
     for number in itertools.count(1):
         tag = f"try-{number}"
         ring = node.client.call("GET", "/v1/ring", query={"cid": CID, "tag": tag})
-        place = next(next_places(task_id_of(CID, tag), others, [""]))
+        place = next(next_places(derive_task_id(CID, tag), others, [""]))
         if ring["owner"] == importer and place.hex() == replica:
             return tag
     raise AssertionError("unreachable")

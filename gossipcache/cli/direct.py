@@ -23,7 +23,7 @@ from gossipcache.errors import UsageError
 from gossipcache.model.units import format_size
 
 if TYPE_CHECKING:
-    from gossipcache.auth.invites import HandoverCode
+    from gossipcache.auth.invites import TransferCode
 
 listen_option = click.option(
     "--listen",
@@ -176,9 +176,9 @@ def get_command(
         print_stderr(json.dumps(result))
 
 
-def _handover_code(text: str) -> HandoverCode:
+def _handover_code(text: str) -> TransferCode:
     """Reads a code. Raises `UsageError` with a hint for codes of other commands."""
-    from gossipcache.auth.invites import read_handover_code
+    from gossipcache.auth.invites import parse_transfer_code
 
     code = read_token_argument(text).strip()
     if code.startswith("gc1"):
@@ -189,10 +189,10 @@ def _handover_code(text: str) -> HandoverCode:
             f"{text!r} is no code of `gossipcache send`",
             f"`gossipcache export {shlex.quote(text)} PATH` gets a task from the cache",
         )
-    return read_handover_code(code[max(start, 0) :])
+    return parse_transfer_code(code[max(start, 0) :])
 
 
-def _show(options: GlobalOptions, command: str, code: HandoverCode) -> None:
+def _show(options: GlobalOptions, command: str, code: TransferCode) -> None:
     """Prints the line for the other machine."""
     line = f"gossipcache {command.format(code)}"
     options.notify("run this on the other machine; Ctrl-C here ends the code:")

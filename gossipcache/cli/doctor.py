@@ -29,7 +29,7 @@ from gossipcache.errors import GossipcacheError, IntegrityError, from_os_error
 from gossipcache.home.directory import Home
 from gossipcache.home.settings import check_exposure
 from gossipcache.model.ids import parse_address
-from gossipcache.model.units import counted, format_size, format_time
+from gossipcache.model.units import format_count, format_size, format_time
 
 LOW_DISK_BYTES = 2**30
 DIAL_TIMEOUT_S = 3.0
@@ -294,5 +294,5 @@ def _round_trip(client: ControlClient) -> str:
             raise IntegrityError("the cache gave back other bytes", "run `gossipcache verify`")
     finally:
         client.call("DELETE", task_path(cid), timeout_s=TRIP_TIMEOUT_S)
-    replicas = counted(imported["record_copies"], "replica")
+    replicas = format_count(imported["record_copies"], "replica")
     return f"{format_size(TRIP_BYTES)} in and out, record on {replicas}"

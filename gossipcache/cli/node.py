@@ -29,7 +29,7 @@ from gossipcache.errors import (
     normalize_error,
 )
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, absolute_path, parse_ready_line
-from gossipcache.model.units import counted, format_size
+from gossipcache.model.units import format_count, format_size
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -117,10 +117,10 @@ def run_command(options: GlobalOptions, /, invite: str | None, **flags: object) 
 
     wanted = _by_key(flags)
     if invite is not None:
-        from gossipcache.auth.invites import read_code
+        from gossipcache.auth.invites import parse_invite_token
         from gossipcache.client.enroll import join_before_start
 
-        seeds = join_before_start(options.home, read_code(read_token_argument(invite)))
+        seeds = join_before_start(options.home, parse_invite_token(read_token_argument(invite)))
         wanted["join"] = (*seeds, *cast("tuple[str, ...]", wanted.get("join", ())))
     run_foreground(options.home, wanted)
 
@@ -304,7 +304,7 @@ def _tell_only_here(options: GlobalOptions, only_here: dict[str, Any]) -> None:
         )
     if count := only_here.get("unchecked"):
         options.warn(
-            f"no scheduler said in time whether other nodes have {counted(count, 'task')}"
+            f"no scheduler said in time whether other nodes have {format_count(count, 'task')}"
             " of this node"
         )
 
@@ -336,7 +336,7 @@ def drain_command(options: GlobalOptions) -> None:
 
 
 def _drain_lines(result: dict[str, Any]) -> list[str]:
-    size, tasks = format_size(result["copied_bytes"]), counted(result["tasks"], "task")
+    size, tasks = format_size(result["copied_bytes"]), format_count(result["tasks"], "task")
     return [f"drained and stopped: copied {result['copied']} of {tasks} ({size})"]
 
 
@@ -461,9 +461,9 @@ def _status_lines(status: dict[str, Any]) -> list[str]:
         f"answers  at {status['control']}: {status['reason']}",
         f"listens  {status['listen'] or 'on no network port'} ({', '.join(status['roles'])})",
         f"members  {status['members_alive']} alive",
-        f"store    {counted(status['tasks'], 'task')}, {format_size(status['store_bytes'])}",
+        f"store    {format_count(status['tasks'], 'task')}, {format_size(status['store_bytes'])}",
         f"outputs  {status['outputs']} of Cache.get, {format_size(status['outputs_bytes'])}"
         f" in {status['outputs_path']}",
-        f"keeps    {counted(status['records'], 'record')} of tasks",
+        f"keeps    {format_count(status['records'], 'record')} of tasks",
         f"up       {int(status['uptime_s'] // 86400)} d {since}",
     ]

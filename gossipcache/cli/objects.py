@@ -52,8 +52,8 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.home.directory import absolute_path
-from gossipcache.model.ids import checked_name
-from gossipcache.model.units import counted, format_size, format_utc
+from gossipcache.model.ids import encode_task_name
+from gossipcache.model.units import format_count, format_size, format_utc
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, ImportRequest, TaskQuery
 
 STDIN_BYTES = 1024 * 1024
@@ -126,7 +126,7 @@ def import_command(
     if len(paths) > 1:
         _check_several(paths, wanted.cid)
     if wanted.cid is not None:
-        checked_name(wanted.cid, wanted.tag)
+        encode_task_name(wanted.cid, wanted.tag)
     if wanted.if_digest not in (None, "none"):
         check_digest(wanted.if_digest)
     if paths == ("-",):
@@ -477,11 +477,11 @@ def _import_lines(source: str, cid: str | None, result: dict[str, Any]) -> Itera
     else:
         yield f"imported: {format_task_name(result)}"
     digest = "" if result["digest"] == result["cid"] else f", {result['digest']}"
-    yield f"size {format_size(result['size'])}, {counted(result['pieces'], 'piece')}{digest}"
-    copies = f"content on {counted(result['copies'], 'node')}, "
+    yield f"size {format_size(result['size'])}, {format_count(result['pieces'], 'piece')}{digest}"
+    copies = f"content on {format_count(result['copies'], 'node')}, "
     if result["already_present"] and result["copies"] == 1:
         copies = ""  # Others can have it too: without --copies, an import does not look.
-    records = counted(result["record_copies"], "scheduler")
+    records = format_count(result["record_copies"], "scheduler")
     yield f"{copies}record on {records}, {result['seconds']:.2f} s"
     is_named = source != "-" and not source.startswith("/dev/fd/")  # that is `<(command)`
     output = os.path.basename(absolute_path(source)) or "FOLDER" if is_named else "FILE"
@@ -495,7 +495,7 @@ def _import_lines(source: str, cid: str | None, result: dict[str, Any]) -> Itera
 
 def _stat_lines(found: dict[str, Any]) -> Iterator[str]:
     yield format_task_name(found)
-    pieces = counted(found["pieces"], "piece")
+    pieces = format_count(found["pieces"], "piece")
     yield f"size       {found['size']} ({format_size(found['size'])}), {pieces}"
     yield f"digest     {found['digest']}"
     names, publisher = found["names"], found["publisher"]
@@ -506,7 +506,7 @@ def _stat_lines(found: dict[str, Any]) -> Iterator[str]:
     if found["expires_at"] is not None:
         yield f"expires    {format_utc(found['expires_at'])}"
     for holder in found["holders"]:
-        part = "complete" if holder["complete"] else counted(holder["pieces"], "piece")
+        part = "complete" if holder["complete"] else format_count(holder["pieces"], "piece")
         lost = "" if holder["reachable"] else ", cannot be reached"
         yield f"holder     {_node(holder)} {part}{lost}"
 

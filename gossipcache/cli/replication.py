@@ -19,7 +19,7 @@ from gossipcache.cli.options import (
 from gossipcache.cli.output import format_table, format_task_name
 from gossipcache.client.api import task_path, task_query_fields
 from gossipcache.errors import PartialFailure, UsageError
-from gossipcache.model.units import counted
+from gossipcache.model.units import format_count
 from gossipcache.requests import TaskQuery
 
 
@@ -61,7 +61,7 @@ def push_command(
     if missing := [copy for copy in result["copies"] if copy["state"] == "missing"]:
         raise PartialFailure(
             f"{format_task_name(result)} is missing on {len(missing)} of the"
-            f" {counted(len(result['copies']), 'chosen node')}",
+            f" {format_count(len(result['copies']), 'chosen node')}",
             "the lines above say why; push again when that is mended",
         )
 

@@ -19,7 +19,7 @@ from gossipcache.cli.options import (
 from gossipcache.cli.output import format_table, format_task_name
 from gossipcache.client.api import task_path, task_query_fields
 from gossipcache.errors import IntegrityError, NotPermitted, PartialFailure, from_code
-from gossipcache.model.units import counted, format_age, format_size, format_utc
+from gossipcache.model.units import format_age, format_count, format_size, format_utc
 from gossipcache.requests import TaskQuery
 
 
@@ -104,7 +104,9 @@ def gc_command(options: GlobalOptions, dry_run: bool) -> None:
 
     def remove_outputs() -> tuple[dict[str, int], str]:
         sizes = [output.size_bytes for output in outputs.remove_orphans(look_up, dry_run=dry_run)]
-        line = f"{verb} {counted(len(sizes), 'output')} of Cache.get, {format_size(sum(sizes))}"
+        line = (
+            f"{verb} {format_count(len(sizes), 'output')} of Cache.get, {format_size(sum(sizes))}"
+        )
         return {"removed_outputs": len(sizes), "removed_outputs_bytes": sum(sizes)}, line
 
     try:
@@ -114,12 +116,12 @@ def gc_command(options: GlobalOptions, dry_run: bool) -> None:
         raise
     totals, outputs_line = remove_outputs()
     result |= totals
-    removed = counted(len(result["removed"]), "task")
+    removed = format_count(len(result["removed"]), "task")
     options.print_result(
         result,
         lambda: [
             f"{verb} {removed}, {format_size(result['freed_bytes'])}",
-            f"kept {counted(result['kept_last_copies'], 'last copy', 'last copies')}",
+            f"kept {format_count(result['kept_last_copies'], 'last copy', 'last copies')}",
             outputs_line,
         ],
     )
@@ -140,15 +142,15 @@ def verify_command(options: GlobalOptions, task: TaskQuery | None) -> None:
         lost = [format_task_name(task) for task in result["rotten"] if task["lost"]]
         hint = f"import the right file of {', '.join(lost[:3])} again" if lost else "check the disk"
         raise IntegrityError(
-            f"{counted(rotten, 'piece')} on this node's disk changed after being stored"
-            f" ({repaired} repaired from peers, {counted(len(lost), 'task')} lost)",
+            f"{format_count(rotten, 'piece')} on this node's disk changed after being stored"
+            f" ({repaired} repaired from peers, {format_count(len(lost), 'task')} lost)",
             hint,
         )
     if result["unchecked"]:
         first = result["unchecked"][0]
         raise from_code(
             first["code"],
-            f"{counted(len(result['unchecked']), 'task')} could not be checked: {first['cause']}",
+            f"{format_count(len(result['unchecked']), 'task')} could not be checked: {first['cause']}",
             "mend that, then run `gossipcache verify` again",
         )
 
@@ -194,7 +196,7 @@ def _time(seconds: float | None) -> str:
 
 def _verify_lines(result: dict[str, Any]) -> list[str]:
     lines = [
-        f"checked {counted(result['checked'], 'task')}, {len(result['rotten'])} with bad pieces"
+        f"checked {format_count(result['checked'], 'task')}, {len(result['rotten'])} with bad pieces"
     ]
     for task in result["rotten"]:
         bad = len(task["bad"])

@@ -37,7 +37,7 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.home.directory import Home
-from gossipcache.model.ids import checked_name
+from gossipcache.model.ids import encode_task_name
 from gossipcache.requests import FetchRequest, ImportRequest, TaskQuery
 
 if TYPE_CHECKING:
@@ -215,7 +215,7 @@ class ControlClient:
             return _unwrap_result(response.read_final_line(on_progress))
 
     def wait_for_version(self, task: TaskQuery, after: int) -> dict[str, Any]:
-        """The fields of the newest `Version` of the task, as soon as it is later than `after`; 0:
+        """The fields of the newest `TaskVersion` of the task, as soon as it is later than `after`; 0:
         any. If the node ends meanwhile, waits until it is back."""
         query = task_query_fields(task) | {"after": after, "timeout_s": LONG_POLL_TIMEOUT_S}
         path = task_path(task.cid, "next")
@@ -507,7 +507,7 @@ def task_query_fields(task: TaskQuery) -> dict[str, object]:
 def task_path(cid: str, *parts: str) -> str:
     """The path of a task in the control API, with more `parts` behind it. Raises `UsageError` if no
     task can have this cid."""
-    checked_name(cid, "")
+    encode_task_name(cid, "")
     return "/".join(("/v1/tasks", quote(cid, safe=""), *parts))
 
 

@@ -21,7 +21,7 @@ from gossipcache.client.arguments import (
 )
 from gossipcache.client.batches import export_files, import_files
 from gossipcache.client.cache import Cache
-from gossipcache.model.results import ExportResult, ImportResult, Version
+from gossipcache.model.results import ExportResult, ImportResult, TaskVersion
 from gossipcache.requests import TaskQuery
 
 P = ParamSpec("P")
@@ -89,7 +89,7 @@ class AsyncCache:
     list_all = _make_async(Cache.list_all)
     members = _make_async(Cache.members)
 
-    def watch(self, cid: str, tag: str = "") -> AsyncIterator[Version]:
+    def watch(self, cid: str, tag: str = "") -> AsyncIterator[TaskVersion]:
         """As `Cache.watch`, for `async for`."""
         return _VersionIterator(self, TaskQuery(cid, tag))
 
@@ -125,13 +125,13 @@ class AsyncCache:
             raise
 
 
-class _VersionIterator(AsyncIterator[Version]):
+class _VersionIterator(AsyncIterator[TaskVersion]):
     """Not a generator, since Trio warns of one that a `break` leaves unfinished."""
 
     def __init__(self, cache: AsyncCache, task: TaskQuery) -> None:
         self._cache, self._task, self._last = cache, task, 0
 
-    async def __anext__(self) -> Version:
+    async def __anext__(self) -> TaskVersion:
         task, last = self._task, self._last
         version = await self._cache._run_in_thread(
             lambda cache: cache._wait_for_version(task, last)

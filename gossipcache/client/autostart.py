@@ -29,7 +29,7 @@ from gossipcache.errors import (
 from gossipcache.home.config_file import read_config_text
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, RunMode, open_private
 from gossipcache.requests import LimitsChange
-from gossipcache.system.fork_safety import close_in_children, no_fork
+from gossipcache.system.fork_safety import close_in_children, fork_lock
 
 if TYPE_CHECKING:
     from gossipcache.home.settings import Settings
@@ -113,7 +113,7 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
 
     home.prepare()
     home.warn_if_store_is_remote()
-    with no_fork:  # a forked child with a copy of `theirs` would hide that the node has ended
+    with fork_lock:  # a forked child with a copy of `theirs` would hide that the node has ended
         ours, theirs = socket.socketpair()
         close_in_children(ours)
         close_in_children(theirs)
@@ -134,7 +134,7 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
                 pass_fds=(theirs.fileno(),), start_new_session=True,
             )  # fmt: skip
         report = _read_startup_report(ours)
-    child.wait()  # it has handed its work to a child of its own (`leave_caller`)
+    child.wait()  # it has handed its work to a child of its own (`detach`)
     if "ready" in report:
         return report["ready"]
     if "code" in report:

@@ -107,7 +107,7 @@ def export_files(
             if index in failed:
                 results[index] = BatchResult(path, None, failed[index])
             else:
-                result = fetch_result.exported(str(path), time.monotonic() - started)
+                result = fetch_result.to_export_result(str(path), time.monotonic() - started)
                 results[index] = BatchResult(path, result, None)
 
     def export_one(request: ExportRequest) -> ExportResult:

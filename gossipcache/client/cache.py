@@ -43,16 +43,16 @@ from gossipcache.errors import Conflict, GossipcacheError, TaskNotFound, UsageEr
 from gossipcache.model.results import (
     ClusterTasks,
     DeleteResult,
+    DirectoryFile,
     ExportResult,
-    FolderFile,
     FollowedTask,
     ImportResult,
     LocalTask,
-    MemberView,
+    MemberInfo,
     Progress,
     PushResult,
     StatResult,
-    Version,
+    TaskVersion,
 )
 from gossipcache.requests import ImportRequest, TaskQuery
 
@@ -384,14 +384,14 @@ class Cache:
 
     def files(
         self, cid: str, tag: str = "", *, digest: str | None = None, publisher: str | None = None
-    ) -> tuple[FolderFile, ...]:
+    ) -> tuple[DirectoryFile, ...]:
         """The paths and sizes of the files in a folder, for `open` and `read`. Empty for a file.
 
         Raises `TaskNotFound`, `NodeUnreachable`.
         """
         query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
         response = self._ensure_node().call("GET", task_path(cid, "files"), query=query)
-        return _convert(response["files"], tuple[FolderFile, ...])
+        return _convert(response["files"], tuple[DirectoryFile, ...])
 
     def export(
         self,
@@ -484,7 +484,7 @@ class Cache:
         response = self._ensure_node().call("GET", task_path(cid), query=query, timeout_s=limit_s)
         return _convert(response, StatResult)
 
-    def watch(self, cid: str, tag: str = "") -> Iterator[Version]:
+    def watch(self, cid: str, tag: str = "") -> Iterator[TaskVersion]:
         """Yields the present version of a task, and each later one as soon as it is there.
 
             for version in cache.watch("policy", "latest"):
@@ -499,10 +499,10 @@ class Cache:
             yield version
             after = version.version
 
-    def _wait_for_version(self, task: TaskQuery, after: int) -> Version:
+    def _wait_for_version(self, task: TaskQuery, after: int) -> TaskVersion:
         # Only the first call starts a node: a later one waits until the node is back.
         client = self._client if after else self._ensure_node()
-        return _convert(client.wait_for_version(task, after), Version)
+        return _convert(client.wait_for_version(task, after), TaskVersion)
 
     def push(
         self,
@@ -608,10 +608,10 @@ class Cache:
         """
         return _convert(self._ensure_node().list_cluster(prefix), ClusterTasks)
 
-    def members(self) -> tuple[MemberView, ...]:
+    def members(self) -> tuple[MemberInfo, ...]:
         """The members of the node's cluster."""
         return _convert(
-            self._ensure_node().call("GET", "/v1/members")["members"], tuple[MemberView, ...]
+            self._ensure_node().call("GET", "/v1/members")["members"], tuple[MemberInfo, ...]
         )
 
     def _ensure_node(self) -> ControlClient:

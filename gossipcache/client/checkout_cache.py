@@ -29,7 +29,7 @@ import msgspec
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import GossipcacheError, NoSpace, TimedOut, from_os_error
 from gossipcache.home.directory import FileLock
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import StoreLookup
 from gossipcache.requests import MAX_BATCH_ENTRIES, TaskQuery
 
@@ -77,7 +77,7 @@ class CheckoutCache:
         wait for that, up to `timeout_s`. Raises `TimedOut` and the errors of `write`.
         """
         assert task.digest is not None
-        task_id = task_id_of(task.cid, task.tag).hex()
+        task_id = derive_task_id(task.cid, task.tag).hex()
         directory = self.path / task_id / f"{_shorten_digest(task.digest)}-{size_bytes}"
         path, is_new = directory / _file_name(task.cid), False
         try:
@@ -153,7 +153,7 @@ class CheckoutCache:
 
     def remove_task(self, task: TaskQuery) -> None:
         """Remove all versions of a task."""
-        self._remove_checkouts(self._scan_task(task_id_of(task.cid, task.tag).hex()))
+        self._remove_checkouts(self._scan_task(derive_task_id(task.cid, task.tag).hex()))
 
     def _remove_checkouts(self, checkouts: Iterable[Checkout]) -> list[Checkout]:
         """Remove and return those outputs that no `get` has used since the scan."""

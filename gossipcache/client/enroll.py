@@ -17,14 +17,14 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.invites import Code
+from gossipcache.auth.invites import InviteToken
 from gossipcache.auth.trust import (
     CLUSTER_ID_BYTES,
-    Cluster,
-    Trust,
-    read_certificate,
-    root_hash,
-    root_key,
+    ClusterIdentity,
+    TrustStore,
+    extract_root_key,
+    hash_root_certificate,
+    parse_node_certificate,
 )
 from gossipcache.errors import (
     Busy,
@@ -63,7 +63,7 @@ _MAX_RESPONSE_BYTES = MAX_POLICY_BYTES + MAX_ENROLLMENT_MESSAGE_BYTES
 M = TypeVar("M", bound=Message)
 
 
-def request_admission(home: Home, invite: Code) -> tuple[Credentials, list[str]]:
+def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, list[str]]:
     """Gets the credentials for the node of `home`, and the addresses of members.
 
     Raises `NotPermitted` if the scheduler refuses, `NodeUnreachable` if none of the addresses in
@@ -97,7 +97,7 @@ def request_admission(home: Home, invite: Code) -> tuple[Credentials, list[str]]
     )
 
 
-def join_before_start(home: Home, invite: Code) -> list[str]:
+def join_before_start(home: Home, invite: InviteToken) -> list[str]:
     """Joins a cluster before the node of `home` starts. Returns the addresses of members.
 
     A home that is in this cluster already needs the code no more. But another code than the last
@@ -121,11 +121,11 @@ def join_before_start(home: Home, invite: Code) -> list[str]:
     return seeds
 
 
-def _fingerprint_invite(invite: Code) -> bytes:
+def _fingerprint_invite(invite: InviteToken) -> bytes:
     return hashlib.sha256(invite.token).digest()[:8]
 
 
-def read_credentials_for_invite(home: Home, invite: Code) -> Credentials | None:
+def read_credentials_for_invite(home: Home, invite: InviteToken) -> Credentials | None:
     """Those of this home in the cluster of the code. Raises `Conflict` if it is in another one."""
     home.prepare()
     current = home.read_credentials()
@@ -141,13 +141,13 @@ def read_credentials_for_invite(home: Home, invite: Code) -> Credentials | None:
 def can_keep_credentials(issued: Credentials, current: Credentials, node: NodeId) -> bool:
     """Whether the `present` credentials of this `node` still count, with all roles of those that a
     scheduler has just `given`. Then the node has to keep them: they may hold the signing key."""
-    trust = Trust(Cluster(issued.cluster_id, issued.root_key))
-    trust.enact(decode(issued.signing_keys, Signed), decode(issued.policy, Signed))
+    trust = TrustStore(ClusterIdentity(issued.cluster_id, issued.root_key))
+    trust.apply_update(decode(issued.signing_keys, Signed), decode(issued.policy, Signed))
     try:
-        roles = trust.grant(node, frozenset(current.roles), current.admission)
+        roles = trust.authorize_member(node, frozenset(current.roles), current.admission)
     except NotPermitted:
         return False
-    return trust.has_renewed(node) and roles >= set(issued.roles)
+    return trust.has_current_admission(node) and roles >= set(issued.roles)
 
 
 def _resolve_addresses(addresses: Iterable[Address]) -> Iterator[Address]:
@@ -163,7 +163,7 @@ def _resolve_addresses(addresses: Iterable[Address]) -> Iterator[Address]:
 
 
 def _enroll_with(
-    address: Address, invite: Code, identity: Identity
+    address: Address, invite: InviteToken, identity: Identity
 ) -> tuple[Credentials, tuple[str, ...]]:
     # The root certificate is no secret, and its hash stands in the code. So the first connection
     # needs no trust. The token goes out on the second one only, to a scheduler that has proved
@@ -171,7 +171,7 @@ def _enroll_with(
     with _connect_tls(address, None) as stream:
         try:
             root = _call(stream, RootCertificateRequest(), RootCertificateResponse).certificate
-            full_hash = root_hash(root)
+            full_hash = hash_root_certificate(root)
         except (GossipcacheError, ValueError) as error:
             raise ProtocolError("the node there shows no cluster") from error
     if not full_hash.startswith(invite.root_hash):
@@ -180,7 +180,7 @@ def _enroll_with(
             "get a new code: run `gossipcache cluster invite` on a scheduler",
         )
     with _connect_tls(address, root) as stream:
-        _, scheduler = read_certificate(stream.getpeercert(binary_form=True))
+        _, scheduler = parse_node_certificate(stream.getpeercert(binary_form=True))
         if "scheduler" not in scheduler.roles:
             raise ProtocolError(f"the node at {address} is no scheduler")
         request = EnrollmentClaim(invite.token, full_hash)
@@ -188,7 +188,7 @@ def _enroll_with(
         response = _call(stream, EnrollmentRequest(request=signed), EnrollmentResponse)
     credentials = Credentials(
         cluster_id=full_hash[:CLUSTER_ID_BYTES],
-        root_key=root_key(root),
+        root_key=extract_root_key(root),
         root=root,
         chain=response.chain,
         admission=response.admission,

@@ -21,8 +21,8 @@ from weakref import finalize
 
 from gossipcache.errors import NotPermitted, SourceChanged
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, short_socket_path
-from gossipcache.system.fd_passing import ROOM_BYTES, files_in, user_of, with_file
-from gossipcache.system.fork_safety import close_in_children, no_fork
+from gossipcache.system.fd_passing import FD_ANCILLARY_BYTES, get_peer_uid, pack_fd, unpack_fds
+from gossipcache.system.fork_safety import close_in_children, fork_lock
 
 if TYPE_CHECKING:
     from io import BufferedReader
@@ -97,7 +97,7 @@ class HttpConnection:
             raise
 
     def _connect(self, path: Path, timeout_s: float | None) -> None:
-        with no_fork:
+        with fork_lock:
             sock = self._socket = socket.socket(socket.AF_UNIX)
             close_in_children(sock)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
@@ -121,7 +121,7 @@ class HttpConnection:
         to a process of the user who ran `sudo`.
         """
         assert self._socket is not None
-        user = user_of(self._socket.getsockopt)
+        user = get_peer_uid(self._socket.getsockopt)
         if user not in (0, self._uid):
             raise NotPermitted(
                 f"the node on {self._home.path} is that of user {user}, and you are {self._uid}",
@@ -210,7 +210,7 @@ class HttpConnection:
             for part in parts:
                 if file is not None:
                     view = memoryview(part)  # type: ignore[arg-type]
-                    sent = self._socket.sendmsg([view], with_file(file))
+                    sent = self._socket.sendmsg([view], pack_fd(file))
                     self._socket.sendall(view[sent:])
                     file = None
                 elif isinstance(part, PipeChunk):
@@ -280,8 +280,8 @@ class _FdReceivingReader(io.RawIOBase):
     def readinto(self, buffer: WriteableBuffer) -> int:
         """As of any stream. Raises `OSError`, and `TimeoutError` as the socket does."""
         flags = socket.MSG_CMSG_CLOEXEC
-        count, ancillary, _, _ = self._socket.recvmsg_into([buffer], ROOM_BYTES, flags)
-        self._fds += files_in(ancillary)
+        count, ancillary, _, _ = self._socket.recvmsg_into([buffer], FD_ANCILLARY_BYTES, flags)
+        self._fds += unpack_fds(ancillary)
         return count
 
 

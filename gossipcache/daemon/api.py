@@ -50,16 +50,16 @@ from gossipcache.model.config import Role
 from gossipcache.model.ids import parse_address
 from gossipcache.model.results import (
     ClusterTasks,
+    DirectoryFile,
     DrainResult,
-    FolderFile,
     ImportResult,
-    InviteView,
+    InviteInfo,
+    KeyRotationProgress,
     NodeStatus,
-    RecoveryView,
-    ReportProgress,
+    ProgressCallback,
     StoreLookup,
 )
-from gossipcache.model.units import checked_rate, parse_rate
+from gossipcache.model.units import parse_rate, validate_rate
 from gossipcache.node.audit import current_user
 from gossipcache.node.commands.export import Provided
 from gossipcache.node.commands.read import TaskReader
@@ -72,7 +72,7 @@ from gossipcache.requests import (
     TaskQuery,
 )
 from gossipcache.system.concurrency import run_with_background
-from gossipcache.system.disk import OsFile, memory_file
+from gossipcache.system.disk import OsFile, create_memory_file
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.mtimes import MAX_TIMES_BYTES
 
@@ -242,10 +242,10 @@ class ControlApi:
 
     async def _invite(
         self, role: Role | None = None, ttl_s: float | None = None, addresses: tuple[str, ...] = ()
-    ) -> InviteView:
+    ) -> InviteInfo:
         return await self._node.invite(role, ttl_s, [parse_address(text) for text in addresses])
 
-    async def _recover(self, root_key: str, without: tuple[str, ...] = ()) -> RecoveryView:
+    async def _recover(self, root_key: str, without: tuple[str, ...] = ()) -> KeyRotationProgress:
         if re.fullmatch("[0-9a-f]{64}", root_key) is None:
             raise UsageError("'root_key' in the request is no key", "send what the file contains")
         return await self._node.recover(bytes.fromhex(root_key), without)
@@ -272,7 +272,9 @@ class ControlApi:
         await self._node.unfollow(task)
         return {"cid": task.cid, "tag": task.tag}
 
-    async def _files(self, task: TaskQuery, timeout_s: float | None = 30) -> tuple[FolderFile, ...]:
+    async def _files(
+        self, task: TaskQuery, timeout_s: float | None = 30
+    ) -> tuple[DirectoryFile, ...]:
         async with self._node.open_reader(task, prefetch=False, timeout_s=timeout_s) as reader:
             return await reader.list_files()
 
@@ -286,7 +288,7 @@ class ControlApi:
         if request.headers.get("content-type", "").partition(";")[0].strip() == OCTET_STREAM_TYPE:
             wanted = _read(ImportRequest, request, request.query)
 
-            async def upload(progress: ReportProgress) -> ImportResult:
+            async def upload(progress: ProgressCallback) -> ImportResult:
                 async with aclosing(exchange.iter_body()) as body:
                     return await self._node.import_file(wanted, body, progress=progress)
 
@@ -312,7 +314,7 @@ class ControlApi:
         with ExitStack() as stack:
             async with _received_file(exchange, None) as room:
 
-                async def provide(progress: ReportProgress) -> Provided:
+                async def provide(progress: ProgressCallback) -> Provided:
                     provided = await self._node.open_export(wanted, room, progress=progress)
                     if not provided.content.is_own:
                         stack.callback(provided.content.file.close)
@@ -403,7 +405,7 @@ class ControlApi:
     async def _drain(self, exchange: Exchange) -> None:
         is_drained = False
 
-        async def drain(progress: ReportProgress) -> DrainResult:
+        async def drain(progress: ProgressCallback) -> DrainResult:
             nonlocal is_drained
             result = await self._node.drain(progress)
             is_drained = True
@@ -425,7 +427,9 @@ class ControlApi:
             self._stop()
 
 
-async def _stream_progress(exchange: Exchange, verb: Callable[[ReportProgress], Awaitable[R]]) -> R:
+async def _stream_progress(
+    exchange: Exchange, verb: Callable[[ProgressCallback], Awaitable[R]]
+) -> R:
     """Runs `verb`, and writes lines with its progress."""
     await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
     return await ProgressWriter(exchange.write).run(verb)
@@ -482,7 +486,7 @@ def _as_descriptor(file: DiskFile) -> Iterator[int]:
     if (known := file.fileno()) is not None:
         yield known
         return
-    made = OsFile(memory_file(), PurePath("content"))
+    made = OsFile(create_memory_file(), PurePath("content"))
     with closing(made):
         made.write_at(0, file.read_at(0, file.size()))
         yield made.fileno()
@@ -674,7 +678,7 @@ def _value(parameter: _Parameter, value: object) -> Any:
         if kind in (str, bool) and type(value) is kind:
             return value
         if name.endswith("_rate"):
-            return parse_rate(value) if isinstance(value, str) else checked_rate(_whole(value, 0))
+            return parse_rate(value) if isinstance(value, str) else validate_rate(_whole(value, 0))
         if name.endswith("_s"):  # 0 means: without end
             seconds = msgspec.convert(value, float, strict=False)
             if 0 <= seconds <= MAX_TIMEOUT_S:

@@ -27,10 +27,10 @@ from gossipcache.home.directory import Home, RunningNode
 from gossipcache.home.settings import Settings, check_exposure
 from gossipcache.model.ids import Address, parse_address
 from gossipcache.node.node import Node
-from gossipcache.protocol.policy import unchecked_admission
+from gossipcache.protocol.policy import decode_unverified_admission
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.concurrency import only_error, supervise
-from gossipcache.system.real_env import real_env
+from gossipcache.system.real_env import create_real_env
 from gossipcache.system.sockets import TrioNetwork
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ async def running_node(
     """
     credentials, identity = prepare_home(home, settings), Identity(home.ensure_node_seed())
     if credentials is not None:
-        admission = unchecked_admission(credentials.admission)
+        admission = decode_unverified_admission(credentials.admission)
         if admission is None or admission.node_id != identity.node_id:
             raise NotPermitted(
                 f"{home.cluster_path} admits another key than {home.key_path}",
@@ -88,7 +88,7 @@ async def running_node(
             config = replace(config, listen=await _reuse_port(home, config.listen))
         if credentials is not None and not config.join:
             config = replace(config, join=tuple(map(parse_address, home.read_seeds())))
-    node = Node(real_env(), config, identity, credentials)
+    node = Node(create_real_env(), config, identity, credentials)
     async with trio.open_nursery() as nursery:
         try:
             await nursery.start(node.run)

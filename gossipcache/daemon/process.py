@@ -31,7 +31,7 @@ from gossipcache.home.directory import Home, RunMode, RunningNode
 from gossipcache.home.settings import Settings
 from gossipcache.node.node import Node
 from gossipcache.system.concurrency import only_error, run_and_log_errors, supervise
-from gossipcache.system.daemonize import allow_many_files, lasting_limits, leave_caller
+from gossipcache.system.daemonize import detach, find_low_hard_limits, raise_open_file_limit
 
 FORCE_EXIT_TIMEOUT_S = 4.5
 """After this long an end that was asked for is forced; what is on disk stands in any case."""
@@ -100,8 +100,8 @@ def run_process(home: Home, settings: Settings, mode: RunMode, on_ready: OnReady
     gc.set_threshold(*GC_THRESHOLDS)
     with suppress(AttributeError):  # another C library
         ctypes.CDLL(None).mallopt(_M_ARENA_MAX, MALLOC_ARENAS)
-    allow_many_files()
-    limits = lasting_limits()
+    raise_open_file_limit()
+    limits = find_low_hard_limits()
     if mode == "foreground":
         limits.pop("PRIORITY", None)  # The user has chosen this.
     if limits:
@@ -268,7 +268,7 @@ def main() -> int:
     """Runs the background node that the order on the command line asks for."""
     launch_args = json.loads(sys.argv[1])
     startup_pipe = StartupPipe(launch_args["report_fd"])
-    leave_caller()
+    detach()
     home = Home(Path(launch_args["home"]))
     try:
         settings = _load_settings_and_configure_logging(home, launch_args["flags"], home.log_path)

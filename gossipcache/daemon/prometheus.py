@@ -15,9 +15,16 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from gossipcache.system.metrics import BOUNDS_S, METRICS, Histogram, Key, Metric, Metrics
+from gossipcache.system.metrics import (
+    HISTOGRAM_BOUNDS_S,
+    METRICS,
+    Histogram,
+    MetricDefinition,
+    Metrics,
+    SeriesKey,
+)
 
-_BUCKET_LABELS = (*(f"{bound:g}" for bound in BOUNDS_S), "+Inf")
+_BUCKET_LABELS = (*(f"{bound:g}" for bound in HISTOGRAM_BOUNDS_S), "+Inf")
 
 Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
 V = TypeVar("V")
@@ -62,7 +69,9 @@ class _NodeCollector(Collector):
                 yield family
 
 
-def _labeled_values(metric: Metric, values: Mapping[Key, V], default: V) -> list[tuple[Key, V]]:
+def _labeled_values(
+    metric: MetricDefinition, values: Mapping[SeriesKey, V], default: V
+) -> list[tuple[SeriesKey, V]]:
     """The values of a metric, each with its labels. A metric without labels is there from the
     start, with the value `first`, so that Prometheus sees the first change."""
     if not metric.labels:

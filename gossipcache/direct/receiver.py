@@ -40,7 +40,7 @@ from gossipcache.protocol.messages.direct import (
 from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.system.filesystem import decode_path, encode_path
-from gossipcache.system.real_env import ThreadLane
+from gossipcache.system.real_env import ThreadSerialWorker
 from gossipcache.transfer.files.atomic_write import OutputOptions, hidden_name
 from gossipcache.transfer.files.chunks import write_sparse
 from gossipcache.transfer.files.listing import Listing, decode_listing
@@ -343,7 +343,7 @@ async def _receive_parts(
     at, received_bytes = offer.listing_size, 0
     buffers = cycle([memoryview(bytearray(PART_BYTES)) for _ in range(2)])
     part_or_end: Any = PartHeader | EndOfTransfer
-    with closing(ThreadLane()) as writing:
+    with closing(ThreadSerialWorker()) as writing:
         while isinstance(message := await partner.receive(part_or_end), PartHeader):
             end = message.offset + message.size
             # The sender may skip only what we hold.

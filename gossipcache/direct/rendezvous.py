@@ -20,8 +20,8 @@ from typing import Any, TypeVar
 
 import trio
 
-from gossipcache.auth.invites import SECRET_BYTES, HandoverCode
-from gossipcache.auth.trust import Cluster, Trust, new_cluster
+from gossipcache.auth.invites import TRANSFER_SECRET_BYTES, TransferCode
+from gossipcache.auth.trust import ClusterIdentity, TrustStore, create_cluster
 from gossipcache.errors import (
     ClusterMismatch,
     GossipcacheError,
@@ -47,8 +47,8 @@ from gossipcache.protocol.signing import SEED_BYTES, Identity
 from gossipcache.system.concurrency import only_error, run_with_background
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import BytesFile
-from gossipcache.system.real_env import real_env
-from gossipcache.system.sockets import TcpStream, interface_hosts, reachable
+from gossipcache.system.real_env import create_real_env
+from gossipcache.system.sockets import TcpStream, advertised_address, iter_interface_addresses
 
 DEFAULT_PORT = 7111
 """Another one is taken if this is in use."""
@@ -222,7 +222,7 @@ Session = Callable[[Partner], Awaitable[R]]
 """The work of one machine after the connection is made."""
 
 
-def call(code: HandoverCode, session: Session[R], say: Say, hint: str, *, home: str = "") -> R:
+def call(code: TransferCode, session: Session[R], say: Say, hint: str, *, home: str = "") -> R:
     """Runs `session` with the machine that waits for `code`. If the connection breaks, calls again
     as long as this brings something.
 
@@ -254,7 +254,7 @@ def call(code: HandoverCode, session: Session[R], say: Say, hint: str, *, home: 
     return result
 
 
-def _caller_key_path(code: HandoverCode, home: str) -> str:
+def _caller_key_path(code: TransferCode, home: str) -> str:
     name = hashlib.blake2b(os.fsencode(home), key=code.secret, digest_size=16).hexdigest()
     directory = os.environ.get("TMPDIR") or "/var/tmp"  # Unlike /tmp, it survives a reboot.
     return os.path.join(directory, f"gossipcache-{os.geteuid()}-{name}.key")
@@ -283,7 +283,7 @@ def wait(
     listen: str | None,
     session: Session[R],
     say: Say,
-    show: Callable[[HandoverCode], None],
+    show: Callable[[TransferCode], None],
     ttl_s: float,
     *,
     at_once: float = math.inf,
@@ -302,7 +302,7 @@ def wait(
 
     async def run() -> R:
         listener, addresses = _listener(listen)
-        code = HandoverCode(os.urandom(SECRET_BYTES), addresses)
+        code = TransferCode(os.urandom(TRANSFER_SECRET_BYTES), addresses)
         security = _security(code.secret, os.urandom(SEED_BYTES))
         strangers, sessions = HandshakeLimiter(), trio.CapacityLimiter(at_once)
         results: list[R] = []
@@ -379,9 +379,9 @@ def _security(secret: bytes, seed: bytes) -> TlsSecurity:
         for name in (b"handover root", b"handover signing")
     )
     identity = Identity(seed)
-    credentials = new_cluster(root_seed, signing_seed, identity)
-    trust = Trust(Cluster(credentials.cluster_id, credentials.root_key))
-    return TlsSecurity(real_env(), identity, credentials, trust)
+    credentials = create_cluster(root_seed, signing_seed, identity)
+    trust = TrustStore(ClusterIdentity(credentials.cluster_id, credentials.root_key))
+    return TlsSecurity(create_real_env(), identity, credentials, trust)
 
 
 async def _proven(
@@ -423,9 +423,9 @@ async def _proven(
         raise
 
 
-async def _dial(code: HandoverCode, security: TlsSecurity, hint: str) -> Partner:
+async def _dial(code: TransferCode, security: TlsSecurity, hint: str) -> Partner:
     """Calls all addresses at once, and takes the first that answers."""
-    env = real_env()
+    env = create_real_env()
     found: list[Partner] = []
     failures: dict[Address, Exception] = {}
 
@@ -451,7 +451,7 @@ async def _dial(code: HandoverCode, security: TlsSecurity, hint: str) -> Partner
 
 
 def _why_none(
-    failures: dict[Address, Exception], code: HandoverCode, hint: str
+    failures: dict[Address, Exception], code: TransferCode, hint: str
 ) -> GossipcacheError:
     for address, error in failures.items():
         if isinstance(error, UnsupportedVersion | _CodeInUse):
@@ -517,10 +517,10 @@ def _bound(address: Address, *, is_for_all: bool) -> socket.socket:
 def own_hosts() -> list[str]:
     """The addresses at which other machines may reach this one, the most likely ones first."""
     found = [
-        reachable(Address(host, 0), family).host
+        advertised_address(Address(host, 0), family).host
         for host, family in (("0.0.0.0", socket.AF_INET), ("::", socket.AF_INET6))
     ]
-    for name, host in interface_hosts():
+    for name, host in iter_interface_addresses():
         if not os.path.exists(f"/sys/class/net/{name}/bridge"):  # leads to containers here
             found.append(str(host))
     with suppress(OSError), open("/proc/net/if_inet6") as table:

@@ -34,7 +34,7 @@ from gossipcache.protocol.messages.direct import (
 from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.system.filesystem import DiskFile, encode_path
-from gossipcache.system.real_env import ThreadLane
+from gossipcache.system.real_env import ThreadSerialWorker
 from gossipcache.transfer.files.ingest import changed, open_source
 from gossipcache.transfer.files.ingest_tree import find_tree
 from gossipcache.transfer.files.listing import encode_listing
@@ -160,7 +160,7 @@ class Reader:
         """
         buffers = cycle([memoryview(bytearray(PART_BYTES)) for _ in range(2)])
         previous: tuple[int, memoryview] | None = None
-        with closing(ThreadLane()) as reading:
+        with closing(ThreadSerialWorker()) as reading:
             for offset in offsets:
                 part = next(buffers)[: self._parcel.size - offset]
                 reading.submit(partial(self._read, offset, part))  # Waits until `previous` is read.

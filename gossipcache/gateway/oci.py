@@ -32,7 +32,7 @@ from gossipcache.httpd.server import (
     parse_uint,
     status_for_error,
 )
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 
 JSON = ("content-type", "application/json")
 MAX_MANIFEST_BYTES = 4 * 2**20
@@ -174,7 +174,7 @@ class Registry(Dialect):
             raise RegistryError(400, "MANIFEST_INVALID", f"{reference!r} cannot be a tag")
         subject = None if manifest.subject is None else _digest(manifest.subject.digest)
         await self._check_all(manifest.needs, f"sha256:{hashlib.sha256(data).hexdigest()}")
-        needed_by = () if digest else (task_id_of(repository, reference),)
+        needed_by = () if digest else (derive_task_id(repository, reference),)
         content = await self.contents.put_bytes(data, digest, needed_by)
         if digest is None:
             await self.store(repository, content, reference, kind=manifest.type)
@@ -194,7 +194,7 @@ class Registry(Dialect):
         found = await self.contents.find_all(map(_digest, digests))
         missing = [digest for digest in digests if digest not in found]
         try:
-            await self.room.note_need([*found], task_id_of(manifest, ""))
+            await self.room.note_need([*found], derive_task_id(manifest, ""))
         except TaskNotFound as error:
             missing.append(error.message.partition(" ")[0])
         if missing:

@@ -15,7 +15,7 @@ from gossipcache.gateway.frontend import Dialect, names_etag
 from gossipcache.gateway.objects.gc import BUILD_CONTENT
 from gossipcache.gateway.objects.refs import OCTETS, Entry, Value
 from gossipcache.httpd.server import Exchange
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 
 HTML = ("content-type", "text/html; charset=utf-8")
 XML = ("content-type", "application/xml; charset=utf-8")
@@ -86,7 +86,7 @@ class PlainHttp(Dialect):
             # We would replace the file with this fragment (RFC 9110, 14.5).
             raise UsageError("cannot write part of a file", "send all of it, without Content-Range")
         instead_of = await self.condition(exchange.request.headers, cid)
-        content = await self.contents.receive(exchange, needed_by=(task_id_of(cid, ""),))
+        content = await self.contents.receive(exchange, needed_by=(derive_task_id(cid, ""),))
         kind = exchange.request.headers.get("content-type", OCTETS)
         value = await self.store(cid, content, kind=kind, instead_of=instead_of)
         await exchange.respond(201, b"", [("etag", value.etag)])

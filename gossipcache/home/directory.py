@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from gossipcache.auth.credentials import (
-    FILE_NAME,
+    CREDENTIALS_FILE_NAME,
     Credentials,
     decode_credentials,
     encode_credentials,
@@ -42,7 +42,7 @@ from gossipcache.home.host import (
     identify_process,
     is_on_network_file_system,
 )
-from gossipcache.system.fork_safety import close_in_children, no_fork
+from gossipcache.system.fork_safety import close_in_children, fork_lock
 
 HOME_VERSION = 1
 SEED_BYTES = 32
@@ -97,7 +97,7 @@ class Home:
         of the machine."""
         self.config_path = self.path / "config.toml"
         self.key_path = self.path / "node.key"
-        self.cluster_path = self.path / FILE_NAME
+        self.cluster_path = self.path / CREDENTIALS_FILE_NAME
         self.log_path = self.path / "node.log"
         self.token_path = self.path / "http.token"
         self.checkouts_path = self.path / "files"
@@ -459,9 +459,9 @@ class Home:
         running = self.read_running_node()
         if running is None or running.mode != "auto" or not running.limits:
             return False
-        from gossipcache.system.daemonize import lasting_limits  # not needed as a rule
+        from gossipcache.system.daemonize import find_low_hard_limits  # not needed as a rule
 
-        own = lasting_limits()
+        own = find_low_hard_limits()
         is_lower = any(own.get(name, math.inf) > limit for name, limit in running.limits.items())
         return is_lower and self.is_locked() and self.find_other_host() is None
 
@@ -712,7 +712,7 @@ class FileLock:
 
     def __init__(self, path: Path) -> None:
         make_private_directories(path.parent)
-        with no_fork:
+        with fork_lock:
             try:
                 self._descriptor = open_private(path, os.O_RDWR)
             except OSError as error:

@@ -27,13 +27,13 @@ from gossipcache.model.config import (
     SwimConfig,
     TransferConfig,
 )
-from gossipcache.model.ids import Address, is_numeric, is_unicast, parse_address
+from gossipcache.model.ids import Address, is_ip_address, is_unicast, parse_address
 from gossipcache.model.units import (
-    checked_rate,
     parse_duration,
     parse_rate,
     parse_size,
     parse_size_or_percentage,
+    validate_rate,
 )
 
 CONFIG_VERSION = 1
@@ -169,7 +169,7 @@ def check_exposure(settings: Settings, *, in_cluster: bool) -> None:
         )
     own: Address = settings["advertise"] or settings["listen"]
     # A single name may be one of this machine. `dns:` is for clusters of several machines.
-    resolvable = [seed for seed in settings["join"] if is_numeric(seed.host) or seed.is_dns]
+    resolvable = [seed for seed in settings["join"] if is_ip_address(seed.host) or seed.is_dns]
     seeds = [seed for seed in resolvable if not seed.is_loopback]
     if seeds and own.is_loopback:
         raise UsageError(
@@ -450,7 +450,7 @@ def _size_or_percentage(value: object) -> str:
 def _rate(value: object) -> int | None:
     """Bytes a second; None for no limit, which is written `none` or 0."""
     if _is_number(value):
-        return checked_rate(cast(float, value)) or None
+        return validate_rate(cast(float, value)) or None
     return parse_rate(_text(value)) or None
 
 

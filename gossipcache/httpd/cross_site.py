@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from gossipcache.errors import NotPermitted
 from gossipcache.httpd.server import HttpRequest, add_default_port
-from gossipcache.model.ids import Address, is_numeric, is_unicast
+from gossipcache.model.ids import Address, is_ip_address, is_unicast
 
 
 def check_host(request: HttpRequest, address: Address) -> None:
@@ -16,8 +16,8 @@ def check_host(request: HttpRequest, address: Address) -> None:
     names = [address.host, *(("localhost", "127.0.0.1", "::1") if address.is_loopback else ())]
     if host in {str(Address(name, address.port)) for name in names}:
         return
-    is_wildcard = is_numeric(address.host) and not is_unicast(address.host)
-    if is_wildcard and is_numeric(host.rpartition(":")[0].strip("[]")):
+    is_wildcard = is_ip_address(address.host) and not is_unicast(address.host)
+    if is_wildcard and is_ip_address(host.rpartition(":")[0].strip("[]")):
         return  # Rebinding needs a name.
     raise NotPermitted(f"invalid Host header: {host!r}", "use the address in `node status`")
 

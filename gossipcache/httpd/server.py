@@ -39,8 +39,8 @@ import msgspec
 import trio
 
 from gossipcache.errors import Busy, GossipcacheError, Interrupted, UsageError, from_os_error
-from gossipcache.model.results import Outcome, Progress, ReportProgress
-from gossipcache.system.fd_passing import ROOM_BYTES, files_in, user_of, with_file
+from gossipcache.model.results import BatchItemResult, Progress, ProgressCallback
+from gossipcache.system.fd_passing import FD_ANCILLARY_BYTES, get_peer_uid, pack_fd, unpack_fds
 from gossipcache.system.filesystem import Buffer
 from gossipcache.system.fork_safety import close_in_children
 
@@ -414,7 +414,7 @@ class HttpServer:
             user = None
             if is_unix_socket:
                 stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, UNIX_SEND_BUFFER_BYTES)
-                user = user_of(stream.getsockopt)
+                user = get_peer_uid(stream.getsockopt)
             slots = self._limiters.setdefault(user, _ConnectionLimiter(self._max_connections))
             wire = ServerConnection(stream, is_unix_socket, slots, self._unauthenticated, self._tls)
             try:
@@ -644,11 +644,11 @@ class ServerConnection:
         flags = socket.MSG_CMSG_CLOEXEC
         try:
             data, ancillary, _, _ = await self._socket.recvmsg(
-                RECEIVE_SIZE_BYTES, ROOM_BYTES, flags
+                RECEIVE_SIZE_BYTES, FD_ANCILLARY_BYTES, flags
             )
         except OSError as error:
             raise trio.BrokenResourceError("the connection broke") from error
-        self.fds += files_in(ancillary)
+        self.fds += unpack_fds(ancillary)
         if len(self.fds) > 1:
             excess, self.fds = self.fds[1:], self.fds[:1]
             await close_fds(excess)
@@ -697,7 +697,7 @@ class ServerConnection:
             await self._stream.send_all(data)  # If this is cancelled, the stream is broken.
             return len(data)
         try:
-            return await self._socket.sendmsg([data], [] if fd is None else with_file(fd))
+            return await self._socket.sendmsg([data], [] if fd is None else pack_fd(fd))
         except OSError as error:
             raise trio.BrokenResourceError("the connection broke") from error
 
@@ -991,7 +991,7 @@ class ProgressWriter:
         self._latest = progress
         self._wakeup.set()
 
-    async def run(self, operation: Callable[[ReportProgress], Awaitable[R]]) -> R:
+    async def run(self, operation: Callable[[ProgressCallback], Awaitable[R]]) -> R:
         """Runs `verb`, writes its progress, and returns its result. Raises its errors."""
         failed: Exception | None = None
         async with trio.open_nursery() as nursery:
@@ -1032,7 +1032,7 @@ class OutcomeWriter:
         self.count = 0
         self.failed = 0
 
-    def report(self, index: int, outcome: Outcome) -> None:
+    def report(self, index: int, outcome: BatchItemResult) -> None:
         """The entry with this number has ended."""
         self.count += 1
         if isinstance(outcome, GossipcacheError):
@@ -1043,7 +1043,7 @@ class OutcomeWriter:
         self._wakeup.set()
 
     async def run(
-        self, operation: Callable[[Callable[[int, Outcome], None]], Awaitable[None]]
+        self, operation: Callable[[Callable[[int, BatchItemResult], None]], Awaitable[None]]
     ) -> None:
         """Runs `verb`, and writes what it notes."""
         async with trio.open_nursery() as nursery:

@@ -23,11 +23,11 @@ MAX_CID_BYTES = 1280
 MAX_TAG_BYTES = 256
 
 _TASK_DOMAIN = b"gossipcache/task/1"
-_REMEMBERED = 2048
+_TASK_ID_CACHE_SIZE = 2048
 """Remembered ids of names, since each is often asked for several times."""
 
 
-def node_id_of(public_key: bytes) -> NodeId:
+def derive_node_id(public_key: bytes) -> NodeId:
     """The id of the node with this public key (32 bytes)."""
     return NodeId(_blake2b(public_key, NODE_ID_BYTES))
 
@@ -48,18 +48,21 @@ def matches_node(selector: str, node_id_hex: str, *aliases: str) -> bool:
     return selector in aliases if node_id is None else node_id.hex() == node_id_hex
 
 
-@lru_cache(_REMEMBERED)
-def task_id_of(cid: str, tag: str) -> TaskId:
+@lru_cache(_TASK_ID_CACHE_SIZE)
+def derive_task_id(cid: str, tag: str) -> TaskId:
     """The id of the task with this `cid` and `tag`. Length prefixes keep (a, bc) and (ab, c) apart.
     Raises `UsageError` if the cid is empty or either is too long."""
-    parts = (_TASK_DOMAIN, *checked_name(cid, tag))
+    parts = (_TASK_DOMAIN, *encode_task_name(cid, tag))
     framed = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
     return TaskId(_blake2b(framed, TASK_ID_BYTES))
 
 
-def checked_name(cid: str, tag: str) -> tuple[bytes, bytes]:
+def encode_task_name(cid: str, tag: str) -> tuple[bytes, bytes]:
     """A task's name as bytes. Raises `UsageError` if the cid is empty or either is too long."""
-    name = _encoded(cid, "cid", MAX_CID_BYTES), _encoded(tag, "tag", MAX_TAG_BYTES)
+    name = (
+        _encode_name_part(cid, "cid", MAX_CID_BYTES),
+        _encode_name_part(tag, "tag", MAX_TAG_BYTES),
+    )
     if not name[0]:
         raise UsageError("the cid is empty", "name the task with -i CID")
     return name
@@ -71,19 +74,21 @@ def _blake2b(data: bytes, size: int) -> bytes:
     return blake2b(data, digest_size=size).digest()
 
 
-def _encoded(text: str, what: str, limit_bytes: int) -> bytes:
+def _encode_name_part(text: str, label: str, limit_bytes: int) -> bytes:
     if not isinstance(text, str):  # a caller of the library without type checks
-        raise WrongType(f"the {what} is of type {type(text).__name__}", f"give the {what} as text")
+        raise WrongType(
+            f"the {label} is of type {type(text).__name__}", f"give the {label} as text"
+        )
     try:
         encoded = text.encode()
     except UnicodeEncodeError as error:
-        raise UsageError(f"the {what} is not valid Unicode text") from error
+        raise UsageError(f"the {label} is not valid Unicode text") from error
     if len(encoded) > limit_bytes:
-        raise UsageError(f"the {what} is {len(encoded)} bytes long, the limit is {limit_bytes}")
+        raise UsageError(f"the {label} is {len(encoded)} bytes long, the limit is {limit_bytes}")
     return encoded
 
 
-DNS = "dns:"
+DNS_PREFIX = "dns:"
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -101,17 +106,17 @@ class Address:
     @property
     def is_dns(self) -> bool:
         """Whether it stands for several nodes."""
-        return self.host.startswith(DNS)
+        return self.host.startswith(DNS_PREFIX)
 
     @property
     def is_loopback(self) -> bool:
         """Whether only this machine can reach it."""
-        if not is_numeric(self.host):
+        if not is_ip_address(self.host):
             return self.host == "localhost"
         return ipaddress.ip_address(self.host).is_loopback
 
 
-def is_numeric(host: str) -> bool:
+def is_ip_address(host: str) -> bool:
     """Whether `host` is an IP address (without a zone), so that no resolver is asked for it."""
     try:
         ipaddress.ip_address(host)
@@ -122,7 +127,7 @@ def is_numeric(host: str) -> bool:
 
 def is_unicast(host: str) -> bool:
     """Whether `host` is the IP address of a single node."""
-    if not is_numeric(host):
+    if not is_ip_address(host):
         return False
     address = ipaddress.ip_address(host)
     return not (address.is_unspecified or address.is_multicast)

@@ -39,7 +39,7 @@ class ImportResult(Struct, frozen=True):
     """`link`, `reflink` or `copy`: how the store got the file."""
 
 
-class Version(Struct, frozen=True):
+class TaskVersion(Struct, frozen=True):
     """One version of a task."""
 
     version: int
@@ -52,12 +52,12 @@ class Version(Struct, frozen=True):
     """Empty: the task was deleted."""
 
 
-class NextVersion(Struct, frozen=True):
+class WatchResult(Struct, frozen=True):
     """`watch`: a later version of a task than the one that is known."""
 
     cid: str
     tag: str
-    version: Version | None
+    version: TaskVersion | None
     """None: there was none in the given time."""
 
 
@@ -66,10 +66,10 @@ class HistoryResult(Struct, frozen=True):
 
     cid: str
     tag: str
-    versions: tuple[Version, ...]
+    versions: tuple[TaskVersion, ...]
 
 
-class ClusterView(Struct, frozen=True):
+class ClusterInfo(Struct, frozen=True):
     """The settings and the revocations of the whole cluster."""
 
     cluster_id: str
@@ -86,7 +86,7 @@ class ClusterView(Struct, frozen=True):
     """The nodes that came by these invites are revoked too."""
 
 
-class InviteView(Struct, frozen=True):
+class InviteInfo(Struct, frozen=True):
     """A code for new nodes."""
 
     code: str
@@ -98,14 +98,14 @@ class InviteView(Struct, frozen=True):
     """Seconds since 1970."""
 
 
-class RecoveryView(Struct, frozen=True):
+class KeyRotationProgress(Struct, frozen=True):
     """How many nodes have a new certificate after the signing key was replaced."""
 
     renewed: int
     nodes: int
 
 
-class Holder(Struct, frozen=True):
+class HolderStatus(Struct, frozen=True):
     """A node that has pieces of a task."""
 
     node: str
@@ -142,7 +142,7 @@ class StatResult(Struct, frozen=True):
     publisher: str
     owner: str | None
     replicas: tuple[str, ...]
-    holders: tuple[Holder, ...]
+    holders: tuple[HolderStatus, ...]
     local: LocalCopy
     expires_at: int | None
     warnings: tuple[str, ...] = ()
@@ -151,7 +151,7 @@ class StatResult(Struct, frozen=True):
     out."""
 
 
-class Source(Struct, frozen=True):
+class DownloadSource(Struct, frozen=True):
     """A node that gave pieces of an export."""
 
     node: str
@@ -165,7 +165,7 @@ class FetchResult(Struct, frozen=True):
     size: int
     resumed_bytes: int
     digest: str
-    sources: tuple[Source, ...] = ()
+    sources: tuple[DownloadSource, ...] = ()
     warnings: tuple[str, ...] = ()
     listing_size: int = 0
     """Of a folder: the length of the listing at the head of the content. 0 for a file."""
@@ -180,13 +180,13 @@ class FetchResult(Struct, frozen=True):
     """The modification time of the open file when the node verified it. A user can write to the
     file through a hard link, so the caller compares this after copying. None for a private file."""
 
-    def exported(self, path: str, seconds: float, method: str = "copy") -> ExportResult:
+    def to_export_result(self, path: str, seconds: float, method: str = "copy") -> ExportResult:
         """The result of the export that has put this content at `path`."""
         return ExportResult(
             path=path,
             size=self.size,
             seconds=seconds,
-            bytes_by_source={one.node: one.size_bytes for one in self.sources},
+            bytes_by_source={source.node: source.size_bytes for source in self.sources},
             resumed_bytes=self.resumed_bytes,
             digest=self.digest,
             sources=self.sources,
@@ -205,7 +205,7 @@ class ExportResult(Struct, frozen=True):
     """By the source's node id."""
     resumed_bytes: int
     digest: str
-    sources: tuple[Source, ...] = ()
+    sources: tuple[DownloadSource, ...] = ()
     """The same with names."""
     warnings: tuple[str, ...] = ()
     method: str = "copy"
@@ -257,7 +257,7 @@ class NamedNode(Struct, frozen=True):
     name: str
 
 
-class FolderFile(Struct, frozen=True):
+class DirectoryFile(Struct, frozen=True):
     """A file in a folder of the cache, or a link to one."""
 
     path: str
@@ -290,7 +290,7 @@ class ClusterTasks(Struct, frozen=True):
     """More tasks follow after this cid and tag."""
 
 
-class Transfer(Struct, frozen=True):
+class TransferInfo(Struct, frozen=True):
     """A node that fetches a task now. Small tasks arrive so quickly that they are not listed."""
 
     cid: str
@@ -306,11 +306,11 @@ class Transfer(Struct, frozen=True):
 class ClusterTransfers(Struct, frozen=True):
     """The transfers of the cluster. `silent`: see `ClusterTasks`."""
 
-    transfers: tuple[Transfer, ...]
+    transfers: tuple[TransferInfo, ...]
     silent: tuple[NamedNode, ...]
 
 
-class Change(Struct, frozen=True):
+class ChangeEvent(Struct, frozen=True):
     """One change of a task, with the node that made it."""
 
     cid: str
@@ -328,7 +328,7 @@ class Change(Struct, frozen=True):
 class ClusterChanges(Struct, frozen=True):
     """The last changes in the cluster, the latest first. `silent`: see `ClusterTasks`."""
 
-    changes: tuple[Change, ...]
+    changes: tuple[ChangeEvent, ...]
     silent: tuple[NamedNode, ...]
 
 
@@ -359,12 +359,12 @@ class VerifyResult(Struct, frozen=True):
     bad: dict[str, tuple[int, ...]]
     """By cid, for all tags together."""
     repaired: dict[str, tuple[int, ...]]
-    rotten: tuple[RottenTask, ...] = ()
+    rotten: tuple[CorruptTask, ...] = ()
     """The same by task."""
     unchecked: tuple[UncheckedTask, ...] = ()
 
 
-class RottenTask(Struct, frozen=True):
+class CorruptTask(Struct, frozen=True):
     """A task with bad pieces; `repaired`: it is whole again."""
 
     cid: str
@@ -388,7 +388,7 @@ class UncheckedTask(Struct, frozen=True):
     cause: str
 
 
-class LimitsView(Struct, frozen=True):
+class LimitsInfo(Struct, frozen=True):
     """`limits`: rates in bytes a second, None for no limit."""
 
     upload_rate: int | None
@@ -412,7 +412,7 @@ class TaskLimits(Struct, frozen=True):
     download_rate: int | None
 
 
-class MemberView(Struct, frozen=True):
+class MemberInfo(Struct, frozen=True):
     """One row of `members`."""
 
     id: str
@@ -430,7 +430,7 @@ class MemberView(Struct, frozen=True):
     """The invite by which the member came, in hex."""
 
 
-class ClockView(Struct, frozen=True):
+class ClockOffset(Struct, frozen=True):
     """How far another member's clock is ahead of this node's (negative: behind), with an error of
     up to `within_s`."""
 
@@ -440,7 +440,7 @@ class ClockView(Struct, frozen=True):
     within_s: float
 
 
-class Problem(Struct, frozen=True):
+class JoinFailure(Struct, frozen=True):
     """Why a node cannot join its cluster: the code of an error, its message with the cause, and the
     next step."""
 
@@ -449,7 +449,7 @@ class Problem(Struct, frozen=True):
     hint: str
 
 
-class AskedNode(Struct, frozen=True):
+class ProbedNode(Struct, frozen=True):
     """A node that was asked whether it can be reached."""
 
     id: str
@@ -468,16 +468,16 @@ class FailedExport(Struct, frozen=True):
     hint: str
 
 
-class Diagnosis(Struct, frozen=True):
+class TaskDiagnosis(Struct, frozen=True):
     """`doctor -i CID`: the schedulers with the record of a task, and the nodes with its content."""
 
-    schedulers: tuple[AskedNode, ...]
-    holders: tuple[AskedNode, ...]
+    schedulers: tuple[ProbedNode, ...]
+    holders: tuple[ProbedNode, ...]
     failed_export: FailedExport | None
     """The error of the last export at this node, if any."""
 
 
-class ReachView(Struct, frozen=True):
+class Reachability(Struct, frozen=True):
     """Whether another member can reach this node."""
 
     node: str
@@ -573,7 +573,7 @@ class FollowedTask(Struct, frozen=True):
     """Why it is missing."""
 
 
-class SoleCopy(Struct, frozen=True):
+class UnreplicatedTask(Struct, frozen=True):
     """A task that only this node has."""
 
     cid: str
@@ -581,11 +581,11 @@ class SoleCopy(Struct, frozen=True):
     size: int
 
 
-class OnlyHere(Struct, frozen=True):
+class UnreplicatedTasks(Struct, frozen=True):
     """The tasks without a copy on any other live node, by cid and tag. `unchecked`: how many tasks
     were not checked for lack of time."""
 
-    tasks: tuple[SoleCopy, ...]
+    tasks: tuple[UnreplicatedTask, ...]
     unchecked: int
 
 
@@ -600,8 +600,8 @@ class Progress(Struct, frozen=True):
     """The nodes that should give but do not, with the reasons. Empty while bytes come in."""
 
 
-Outcome = ImportResult | ExportResult | GossipcacheError
+BatchItemResult = ImportResult | ExportResult | GossipcacheError
 """The result or error of one of many imports or exports."""
 
 
-ReportProgress = Callable[[Progress], None]
+ProgressCallback = Callable[[Progress], None]

@@ -18,17 +18,17 @@ _BIT_FACTORS = {
     f"{prefix}bit": 1000**power / 8 for power, prefix in enumerate(("k", "m", "g"), start=1)
 }
 _DURATION_FACTORS = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
-_QUANTITY = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]*)")
+_QUANTITY_PATTERN = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]*)")
 MIN_RATE = 16 * 1024
 """Other nodes take a slower sender for stalled."""
 _MAX_DURATION_S = 100 * 365 * 86400.0
-_LAST_DAY_S = 253_402_214_400.0
+_MAX_TIMESTAMP_S = 253_402_214_400.0
 """The last day that `datetime` knows: 9999-12-31."""
 
 
 def parse_size(text: str) -> int:
     """Bytes in `text`: `4096`, `64KiB` and `64K` (1024), `1.5GB` (1000). Raises `UsageError`."""
-    value = _quantity(text, _SIZE_FACTORS)
+    value = _parse_quantity(text, _SIZE_FACTORS)
     if value is None or value >= 2**63:
         raise UsageError(f"{text!r} is not a size", "write a number and a unit, such as 64KiB")
     return int(value)
@@ -40,7 +40,7 @@ def parse_size_or_percentage(text: str) -> tuple[int, float]:
     Raises `UsageError`.
     """
     number, percent_sign, rest = text.strip().partition("%")
-    value = _quantity(number, {"": 1} if percent_sign else _SIZE_FACTORS)
+    value = _parse_quantity(number, {"": 1} if percent_sign else _SIZE_FACTORS)
     if value is None or rest or value > (100 if percent_sign else 2**63):
         raise UsageError(
             f"invalid size or percentage: {text!r}", "write a size such as 10GiB, or 0% to 100%"
@@ -55,14 +55,14 @@ def parse_rate(text: str) -> int:
         return 0
     # Units are otherwise case-insensitive, but "Mb" and "Mbps" conventionally mean bits.
     quantity = re.sub(r"(?<=[KMG])b(ps)?$", "bit", text.strip().removesuffix("/s"))
-    rate = _quantity(quantity, _SIZE_FACTORS | _BIT_FACTORS)
+    rate = _parse_quantity(quantity, _SIZE_FACTORS | _BIT_FACTORS)
     if rate is None:
         hint = "write a number and a unit, such as 100MiB/s or 1Gbit/s, or none"
         raise UsageError(f"{text!r} is not a rate", hint)
-    return checked_rate(rate)
+    return validate_rate(rate)
 
 
-def checked_rate(rate: float) -> int:
+def validate_rate(rate: float) -> int:
     """`rate`, which is 0 or at least `MIN_RATE`. Raises `UsageError`."""
     if rate and not MIN_RATE <= rate < 2**63:
         raise UsageError(
@@ -77,7 +77,7 @@ def parse_duration(text: str) -> float:
 
     Raises `UsageError`.
     """
-    value = _quantity(text, _DURATION_FACTORS)
+    value = _parse_quantity(text, _DURATION_FACTORS)
     if value is None or value > _MAX_DURATION_S:
         raise UsageError(f"{text!r} is not a duration", "write a number and a unit, such as 30s")
     return value
@@ -93,16 +93,16 @@ def parse_lifetime(text: str) -> float:
     return parse_duration(text)
 
 
-def format_size(count: float) -> str:
+def format_size(size_bytes: float) -> str:
     """`count` bytes as a person reads them: `1.5 MiB`."""
     for unit in ("B", "KiB", "MiB", "GiB"):
-        if count < 1024:
-            return f"{count:.0f} B" if unit == "B" else f"{count:.1f} {unit}"
-        count /= 1024
-    return f"{count:.1f} TiB"
+        if size_bytes < 1024:
+            return f"{size_bytes:.0f} B" if unit == "B" else f"{size_bytes:.1f} {unit}"
+        size_bytes /= 1024
+    return f"{size_bytes:.1f} TiB"
 
 
-def counted(count: int, noun: str, plural: str = "") -> str:
+def format_count(count: int, noun: str, plural: str = "") -> str:
     """A number of things: `1 piece`, `3 pieces`."""
     return f"{count} {noun if count == 1 else plural or noun + 's'}"
 
@@ -115,29 +115,32 @@ def format_age(seconds: float) -> str:
     return f"{max(seconds, 0):.0f} s"
 
 
-def format_time(at: float, now: float) -> str:
+def format_time(timestamp: float, now: float) -> str:
     """When `at` was (seconds since 1970) in this machine's time zone: `12:03`, with the date if
     that was not today."""
     from datetime import datetime  # few commands need it
 
-    then, today = datetime.fromtimestamp(_with_a_date(at)), datetime.fromtimestamp(now).date()
+    then, today = (
+        datetime.fromtimestamp(_clamp_timestamp(timestamp)),
+        datetime.fromtimestamp(now).date(),
+    )
     return then.strftime("%H:%M" if then.date() == today else "%Y-%m-%d %H:%M")
 
 
-def format_utc(at: float) -> str:
+def format_utc(timestamp: float) -> str:
     """`at` (seconds since 1970) as `2026-01-31 12:03:00Z`."""
     from datetime import UTC, datetime
 
-    return f"{datetime.fromtimestamp(_with_a_date(at), UTC):%Y-%m-%d %H:%M:%SZ}"
+    return f"{datetime.fromtimestamp(_clamp_timestamp(timestamp), UTC):%Y-%m-%d %H:%M:%SZ}"
 
 
-def _with_a_date(at: float) -> float:
+def _clamp_timestamp(timestamp: float) -> float:
     """`at`, or the nearest time that has a date. Other nodes name any number."""
-    return min(max(at, 0.0), _LAST_DAY_S)
+    return min(max(timestamp, 0.0), _MAX_TIMESTAMP_S)
 
 
-def _quantity(text: str, factors: Mapping[str, float]) -> float | None:
-    match = _QUANTITY.fullmatch(text.strip())
+def _parse_quantity(text: str, factors: Mapping[str, float]) -> float | None:
+    match = _QUANTITY_PATTERN.fullmatch(text.strip())
     if match is None:
         return None
     number, unit = match.groups()

@@ -112,13 +112,15 @@ class AeadStream(ByteStream):
         await self._raw.wait_send_all_might_not_block()
 
     async def send_file(self, file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
-        self._raw.leave_unsent(2 * MAX_RECORD_BYTES)  # more would delay a piece that a reader needs
+        self._raw.set_unsent_limit(
+            2 * MAX_RECORD_BYTES
+        )  # more would delay a piece that a reader needs
         end = offset + count
         unsent = memoryview(self._encrypt_record(memoryview(head)) if head else b"")
         buffers = _buffer_pool.pop() if _buffer_pool else _allocate_buffers()
         while unsent or offset < end:
             work = partial(self._send_until_blocked, file, offset, end, unsent, *buffers)
-            offset, unsent = await self._raw.in_thread(work)
+            offset, unsent = await self._raw.run_with_fd(work)
             if unsent:
                 await self._raw.wait_send_all_might_not_block()
         if len(_buffer_pool) < _MAX_POOLED_BUFFERS:
@@ -182,7 +184,7 @@ class AeadStream(ByteStream):
             buffer[: len(data)] = data
             return len(data)
         while True:
-            count = await self._raw.in_thread(partial(self._decrypt_into, buffer))
+            count = await self._raw.run_with_fd(partial(self._decrypt_into, buffer))
             if count is not None:
                 self.undecrypted_bytes = 0
                 return count
@@ -199,7 +201,7 @@ class AeadStream(ByteStream):
                 into = self._reserve_buffer(missing + _READ_AHEAD_BYTES)
                 count = _try_io(lambda: os.readv(fd, [into]))  # noqa: B023
                 if count is None:
-                    self._raw.wake_at(missing)
+                    self._raw.set_receive_low_watermark(missing)
                     if time.monotonic() < deadline and _poll_socket(fd, select.POLLIN):
                         continue
                     return filled or None

@@ -10,13 +10,9 @@ from dataclasses import dataclass
 from typing import Any, Literal, Protocol, cast
 
 import trio
-from trio_websocket import (
-    ConnectionClosed,
-    HandshakeError,
-    WebSocketConnection,
-)
+from trio_websocket import ConnectionClosed, HandshakeError, WebSocketConnection
 
-from gossipcache.auth.trust import ASK_FOR_CODE, Admitted, Trust
+from gossipcache.auth.trust import REJOIN_HINT, NodeClaims, TrustStore
 from gossipcache.errors import (
     DuplicateNodeKey,
     GossipcacheError,
@@ -88,7 +84,7 @@ class HandshakeParams:
     run_id: bytes
     """See `Hello`."""
     security: ConnectionLayers
-    trust: Trust
+    trust: TrustStore
     entropy: Callable[[int], bytes]
     metrics: Metrics
     enrollment_handler: EnrollmentHandler | None = None
@@ -103,7 +99,7 @@ class NodeConnection:
         stream: WebSocketStream,
         peer: Peer,
         purpose: ConnectionPurpose,
-        admitted: Admitted,
+        admitted: NodeClaims,
         entropy: Callable[[int], bytes],
         local: Address,
     ) -> None:
@@ -424,7 +420,7 @@ class _Handshake:
         if secured.admitted is None:
             return frozenset()
         try:
-            roles = self._params.trust.judge(secured.admitted)
+            roles = self._params.trust.authorize(secured.admitted)
         except GossipcacheError as error:
             code = cast(RefusalCode, error.code)
             await _send_greeting(
@@ -441,7 +437,7 @@ class _Handshake:
         assert secured.admitted is not None
         greeting = await _receive_greeting(secured.stream)
         if isinstance(greeting, HandshakeRefusal):
-            hint = ASK_FOR_CODE if greeting.code == NotPermitted.code else None
+            hint = REJOIN_HINT if greeting.code == NotPermitted.code else None
             raise from_code(greeting.code, REFUSAL_PREFIX + greeting.message, hint)
         if secured.public_key == self._params.own_key:
             if greeting.run == self._params.run_id:
@@ -449,7 +445,7 @@ class _Handshake:
             raise DuplicateNodeKey(REFUSAL_PREFIX + "another node runs with the same key")
         if self._expected_node not in (None, secured.admitted.node_id):
             raise NodeUnreachable("another node answers at this address")
-        return self._params.trust.judge(secured.admitted)
+        return self._params.trust.authorize(secured.admitted)
 
 
 async def _send_greeting(stream: ByteStream, greeting: Hello | HandshakeRefusal) -> None:

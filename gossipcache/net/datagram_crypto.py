@@ -35,7 +35,7 @@ class DatagramCipher:
         self._run_id = entropy(_RUN_ID_BYTES)
         self._sequence_number = 0
         self._get_box: Callable[[PublicKey], nacl.public.Box] = lru_cache(_BOX_CACHE_SIZE)(
-            identity.box
+            identity.make_box
         )
         self._replay_windows: OrderedDict[tuple[PublicKey, bytes], tuple[int, int]] = OrderedDict()
         """By sender and run: the highest number, and which of the last ones came (bits)."""

@@ -145,7 +145,9 @@ class FrameScanner:
     def charge_rate_limits(self, byte_count: int, now: float) -> float:
         """Accounts `byte_count` ordinary bytes; how long to wait before reading on, seconds."""
         frames, self._uncharged_frames = self._uncharged_frames, 0
-        return max(self._frame_bucket.take(frames, now), self._byte_bucket.take(byte_count, now))
+        return max(
+            self._frame_bucket.consume(frames, now), self._byte_bucket.consume(byte_count, now)
+        )
 
     def next_timeout(self) -> float | None:
         """When a half message that has begun must have ended."""
@@ -236,7 +238,7 @@ class FrameScanner:
         if header.opcode in (CLOSE, PING, PONG):
             if header.payload_size > 125 or not header.final:
                 raise FrameError("control_frame", "a control frame that is long or in parts")
-            if header.opcode != CLOSE and self._ping_bucket.take(1, now):
+            if header.opcode != CLOSE and self._ping_bucket.consume(1, now):
                 raise FrameError("ping_flood", "too many pings")
         elif header.opcode in (BINARY, CONTINUATION):
             self._validate_data_frame(header)

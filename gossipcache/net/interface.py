@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.trust import Admitted
+from gossipcache.auth.trust import NodeClaims
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.rpc import ConnectionPurpose
@@ -42,7 +42,7 @@ class SecureSession:
     purpose: ConnectionPurpose
     public_key: PublicKey
     """Empty for a newcomer, which has no certificate yet."""
-    admitted: Admitted | None
+    admitted: NodeClaims | None
 
 
 class TransportSecurity(Protocol):

@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeVar
 
 import trio
 
-from gossipcache.auth.trust import Trust
+from gossipcache.auth.trust import TrustStore
 from gossipcache.errors import (
     Busy,
     GossipcacheError,
@@ -51,7 +51,7 @@ from gossipcache.protocol.signing import Identity
 from gossipcache.system.concurrency import log_failure, run_and_log_errors
 from gossipcache.system.env import BoundPort, ByteStream, Env
 from gossipcache.system.metrics import Metrics
-from gossipcache.system.rate_limit import SourceBudgets
+from gossipcache.system.rate_limit import PerSourceRateLimiter
 
 M = TypeVar("M", bound=Message)
 R = TypeVar("R", bound=Message)
@@ -104,15 +104,15 @@ class ConnectionManager:
         self,
         env: Env,
         identity: Identity,
-        trust: Trust,
+        trust: TrustStore,
         security: ConnectionLayers,
         metrics: Metrics,
-        signature_limiter: SourceBudgets | None = None,
+        signature_limiter: PerSourceRateLimiter | None = None,
         enrollment_handler: EnrollmentHandler | None = None,
     ) -> None:
         """`trust` judges who connects. `budget` bounds the signatures checked for one node. `admit`
         answers newcomers."""
-        self._signature_limiter = signature_limiter or SourceBudgets()
+        self._signature_limiter = signature_limiter or PerSourceRateLimiter()
         self._env, self._metrics = env, metrics
         self._trust = trust
         self._handshake_params = HandshakeParams(
@@ -140,7 +140,7 @@ class ConnectionManager:
         ] = {}
         """Who waits for a piece channel that a node opens to this one."""
         self._firewalled_until: dict[NodeId, float] = {}
-        self._dial_limiter = SourceBudgets(TRIGGERED_DIALS_BURST, TRIGGERED_DIALS_PER_S)
+        self._dial_limiter = PerSourceRateLimiter(TRIGGERED_DIALS_BURST, TRIGGERED_DIALS_PER_S)
         self.register_handler(ReverseDialRequest, self._relay_dial_request)
         self.register_handler(ReverseDialNotification, self._on_dial_node)
         self.register_handler(ReverseUploadNotification, self._on_reverse_channel_request)
@@ -242,7 +242,7 @@ class ConnectionManager:
 
     def _check_roles(self, connection: NodeConnection) -> None:
         # The roles may come from a certificate that a stolen, since retired, signing key issued.
-        if not connection.peer.roles <= self._trust.judge(connection.admitted):
+        if not connection.peer.roles <= self._trust.authorize(connection.admitted):
             raise NotPermitted("cannot keep connection: the node's roles have changed")
 
     def on_local_address_lost(self, host: str) -> None:
@@ -527,7 +527,7 @@ class ConnectionManager:
             raise
 
     def _check_dial_limit(self, node: NodeId) -> None:
-        if self._dial_limiter.is_spent(node, trio.current_time()):
+        if self._dial_limiter.is_exhausted(node, trio.current_time()):
             raise Busy("the node has others dial it too often")
 
     async def _on_dial_node(self, peer: Peer, message: ReverseDialNotification) -> None:

@@ -44,7 +44,7 @@ from gossipcache.protocol.messages.rpc import (
     RpcResponse,
 )
 from gossipcache.system.metrics import Metrics
-from gossipcache.system.rate_limit import SourceBudgets
+from gossipcache.system.rate_limit import PerSourceRateLimiter
 
 R = TypeVar("R", bound=Message)
 
@@ -308,7 +308,7 @@ class RpcConnection:
         connection: NodeConnection,
         handlers: HandlerRegistry,
         metrics: Metrics,
-        signature_limiter: SourceBudgets,
+        signature_limiter: PerSourceRateLimiter,
     ) -> None:
         """`budget` says whether signatures of the peer are still checked."""
         self.peer = connection.peer
@@ -507,14 +507,14 @@ class RpcConnection:
         return self._protocol.send_response(call_id, response)
 
     def _check_signature_limit(self) -> None:
-        if self._signature_limiter.is_spent(self.peer.node_id, trio.current_time()):
+        if self._signature_limiter.is_exhausted(self.peer.node_id, trio.current_time()):
             self._metrics.count("link_dropped", reason="unpaid")
             raise Busy("too many signatures of this node did not hold")
 
     def _penalize_bad_signature(self, error: GossipcacheError) -> None:
         """What the peer sent was no statement of whom it named."""
         if isinstance(error, IntegrityError):
-            self._signature_limiter.blame(self.peer.node_id, 1, trio.current_time())
+            self._signature_limiter.penalize(self.peer.node_id, 1, trio.current_time())
 
     def _start_notification_handler(self, message: Message) -> None:
         if self._active_notifications >= MAX_INBOUND_CALLS:

@@ -18,7 +18,7 @@ from typing import Literal
 import trio
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.trust import Trust, loopback_credentials, read_certificate
+from gossipcache.auth.trust import TrustStore, loopback_credentials, parse_node_certificate
 from gossipcache.errors import ClusterMismatch, ProtocolError, UnsupportedVersion
 from gossipcache.model.ids import Address
 from gossipcache.net.aead_stream import AeadStream
@@ -27,7 +27,7 @@ from gossipcache.net.interface import SecureSession
 from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.signing import Identity
-from gossipcache.system.disk import memory_file
+from gossipcache.system.disk import create_memory_file
 from gossipcache.system.env import ByteStream, Env
 from gossipcache.system.sockets import TcpStream
 
@@ -58,7 +58,7 @@ class TlsSecurity(DatagramCipher):
     stream_class: type[WebSocketStream] = WebSocketStream
 
     def __init__(
-        self, env: Env, identity: Identity, credentials: Credentials | None, trust: Trust
+        self, env: Env, identity: Identity, credentials: Credentials | None, trust: TrustStore
     ) -> None:
         """Without `credentials` the node belongs to no cluster, and meets nodes of this machine
         only."""
@@ -103,7 +103,7 @@ class TlsSecurity(DatagramCipher):
             )
         if purpose == "join":
             return SecureSession(TlsStream(ssl_stream, raw), purpose, b"", None)
-        key, admitted = read_certificate(ssl_stream.getpeercert(binary_form=True))
+        key, admitted = parse_node_certificate(ssl_stream.getpeercert(binary_form=True))
         stream: ByteStream = TlsStream(ssl_stream, raw)
         if purpose in ("pieces", "upload"):
             stream = await self._switch_to_aead(ssl_stream, raw, side)
@@ -137,7 +137,7 @@ class TlsSecurity(DatagramCipher):
 
     def _configure_alpn(self, contexts: _SslContexts) -> None:
         policy = self.trust.policy
-        allow_cleartext = not self.trust.cluster.is_closed or (
+        allow_cleartext = not self.trust.cluster.requires_admission or (
             policy and policy.encryption == "off"
         )
         piece_protocols = [_ALPN_CLEAR_PIECES, _ALPN_PIECES] if allow_cleartext else [_ALPN_PIECES]
@@ -216,7 +216,7 @@ class TlsStream(ByteStream):
 def _in_memory_path(data: bytes) -> Iterator[str]:
     """A path at which `data` can be read: `ssl` takes a key by path only. The file is in memory,
     since the disk may be full and `/tmp` read-only."""
-    descriptor = memory_file()
+    descriptor = create_memory_file()
     try:
         os.write(descriptor, data)
         yield f"/proc/self/fd/{descriptor}"

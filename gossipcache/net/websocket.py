@@ -44,7 +44,7 @@ from gossipcache.protocol.codec import MAX_MESSAGE_BYTES
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
-from gossipcache.system.rate_limit import SLICE_BYTES
+from gossipcache.system.rate_limit import THROTTLED_SLICE_BYTES
 
 WEBSOCKET_PATH = "/gossipcache"
 _HOST = "gossipcache"
@@ -260,7 +260,7 @@ class WebSocketStream(trio.abc.Stream):
         header = encode_frame_header(len(prefix) + count)
         first = count
         if throttle is not None:
-            first = min(SLICE_BYTES, count)
+            first = min(THROTTLED_SLICE_BYTES, count)
             await throttle(
                 first
             )  # Once the head is sent, the rest of a small piece must follow soon.
@@ -272,8 +272,8 @@ class WebSocketStream(trio.abc.Stream):
                 await self._send_slices(file, offset + first, offset + count, throttle)
 
     async def _send_slices(self, file: DiskFile, start: int, end: int, throttle: Throttle) -> None:
-        for offset in range(start, end, SLICE_BYTES):
-            size = min(SLICE_BYTES, end - offset)
+        for offset in range(start, end, THROTTLED_SLICE_BYTES):
+            size = min(THROTTLED_SLICE_BYTES, end - offset)
             await throttle(size)
             await self._stream.send_file(file, offset, size)
 

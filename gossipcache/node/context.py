@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from gossipcache.auth.trust import Cluster
+from gossipcache.auth.trust import ClusterIdentity
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordService
 from gossipcache.errors import (
@@ -22,8 +22,8 @@ from gossipcache.errors import (
     normalize_error,
 )
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import NodeId, TaskId, task_id_of
-from gossipcache.model.results import FailedExport, Progress, ReportProgress, Source
+from gossipcache.model.ids import NodeId, TaskId, derive_task_id
+from gossipcache.model.results import DownloadSource, FailedExport, Progress, ProgressCallback
 from gossipcache.net.interface import RpcTransport
 from gossipcache.node.cluster.policy_sync import Decisions
 from gossipcache.protocol.codec import Message
@@ -69,7 +69,7 @@ class NodeContext:
     env: Env
     config: NodeConfig
     identity: Identity
-    cluster: Cluster
+    cluster: ClusterIdentity
     metrics: Metrics
     transport: RpcTransport
     membership: MembershipService
@@ -144,10 +144,11 @@ class NodeContext:
         member = self.membership.member(node)
         return member.name if member is not None else node.hex()
 
-    def sources_of(self, bytes_by_source: Mapping[NodeId, int]) -> tuple[Source, ...]:
+    def sources_of(self, bytes_by_source: Mapping[NodeId, int]) -> tuple[DownloadSource, ...]:
         """The nodes that gave these bytes, with their names."""
         return tuple(
-            Source(node.hex(), self.name_of(node), count) for node, count in bytes_by_source.items()
+            DownloadSource(node.hex(), self.name_of(node), count)
+            for node, count in bytes_by_source.items()
         )
 
     async def request_all(
@@ -225,7 +226,7 @@ class ProgressTracker:
 
 
 @asynccontextmanager
-async def track_progress(report: ReportProgress | None) -> AsyncIterator[ProgressTracker]:
+async def track_progress(report: ProgressCallback | None) -> AsyncIterator[ProgressTracker]:
     """Gives the block a meter. Calls `report` several times a second from the first phase on, and
     once more when the block has succeeded."""
     tracker, failure = ProgressTracker(), None
@@ -317,7 +318,7 @@ def format_task_name(cid: str, tag: str) -> str:
 @contextmanager
 def record_export_failure(services: NodeContext, query: TaskQuery) -> Iterator[None]:
     """Remembers the error with which an export ends, until a later export of the task succeeds."""
-    failed, task_id = services.failed_exports, task_id_of(query.cid, query.tag)
+    failed, task_id = services.failed_exports, derive_task_id(query.cid, query.tag)
     try:
         yield
     except (GossipcacheError, OSError) as error:

@@ -21,41 +21,41 @@ from gossipcache.errors import (
     normalize_error,
 )
 from gossipcache.model.config import NodeConfig, Role, WritePolicy
-from gossipcache.model.ids import Address, TaskId, task_id_of
+from gossipcache.model.ids import Address, TaskId, derive_task_id
 from gossipcache.model.results import (
-    ClockView,
+    BatchItemResult,
+    ClockOffset,
     ClusterChanges,
+    ClusterInfo,
     ClusterTasks,
     ClusterTransfers,
-    ClusterView,
     DeleteResult,
-    Diagnosis,
     DrainResult,
     FollowedTask,
     GcResult,
     HistoryResult,
     ImportResult,
-    InviteView,
-    LimitsView,
+    InviteInfo,
+    JoinFailure,
+    KeyRotationProgress,
+    LimitsInfo,
     LocalTask,
-    MemberView,
-    NextVersion,
+    MemberInfo,
     NodeStatus,
-    OnlyHere,
-    Outcome,
-    Problem,
+    ProgressCallback,
     PushResult,
-    ReachView,
-    RecoveryView,
-    ReportProgress,
+    Reachability,
     RingResult,
     RingShare,
     StatResult,
     StoreLookup,
+    TaskDiagnosis,
     TaskLimits,
+    UnreplicatedTasks,
     VerifyResult,
+    WatchResult,
 )
-from gossipcache.model.units import counted
+from gossipcache.model.units import format_count
 from gossipcache.model.version import __version__
 from gossipcache.net.tls import TlsSecurity
 from gossipcache.node import audit
@@ -207,7 +207,7 @@ class Node:
         request: ImportRequest,
         source: import_.Source,
         *,
-        progress: ReportProgress | None = None,
+        progress: ProgressCallback | None = None,
     ) -> ImportResult:
         """Puts an open file or a stream into the cache; see `node.importing`."""
         with time_command(self.metrics, "import"):
@@ -226,13 +226,13 @@ class Node:
     async def import_files(
         self,
         requests: Sequence[ImportRequest],
-        on_outcome: Callable[[int, Outcome], None],
+        on_outcome: Callable[[int, BatchItemResult], None],
         contents: Sequence[bytes],
     ) -> None:
         """Imports many small contents at once; see `node.import_batches`."""
         started_at = trio.current_time()
 
-        def record_outcome(number: int, outcome: Outcome) -> None:
+        def record_outcome(number: int, outcome: BatchItemResult) -> None:
             record_command(self.metrics, "import", started_at, outcome)
             on_outcome(number, outcome)
 
@@ -252,7 +252,7 @@ class Node:
 
     async def wait_for_version(
         self, task: TaskQuery, after: int = 0, *, timeout_s: float = WATCH_TIMEOUT_S
-    ) -> NextVersion:
+    ) -> WatchResult:
         """Waits for content that is later than the version `after`; 0: for any."""
         return await inspecting.wait_for_version(self.services, task, after, timeout_s)
 
@@ -261,7 +261,7 @@ class Node:
         request: FetchRequest,
         fallback_file: DiskFile | None = None,
         *,
-        progress: ReportProgress | None = None,
+        progress: ProgressCallback | None = None,
     ) -> export.Provided:
         """The whole content of a task as an open file; see `node.exporting`."""
         with (
@@ -295,7 +295,7 @@ class Node:
             self.services, task, path=path, prefetch=prefetch, local=local, timeout_s=timeout_s
         )
 
-    async def diagnose(self, task: TaskQuery) -> Diagnosis:
+    async def diagnose(self, task: TaskQuery) -> TaskDiagnosis:
         """Which nodes have the record and the content of a task, and whether they answer."""
         return await inspecting.diagnose(self.services, task)
 
@@ -305,7 +305,7 @@ class Node:
             return await deleting.delete(self.services, request)
 
     async def push(
-        self, request: PushRequest, *, progress: ReportProgress | None = None
+        self, request: PushRequest, *, progress: ProgressCallback | None = None
     ) -> PushResult:
         """Copies a task to chosen nodes; see `node.pushing`."""
         with time_command(self.metrics, "push"):
@@ -324,13 +324,13 @@ class Node:
         """The followed tasks."""
         return self.follower.tasks()
 
-    async def drain(self, progress: ReportProgress | None = None) -> DrainResult:
+    async def drain(self, progress: ProgressCallback | None = None) -> DrainResult:
         """Copies tasks without another copy to other nodes; see `node.draining`. After that the
         node can end."""
         async with track_progress(progress) as tracker:
             return await draining.drain(self.services, tracker)
 
-    async def find_unreplicated(self) -> OnlyHere:
+    async def find_unreplicated(self) -> UnreplicatedTasks:
         """The tasks that nobody can get when this node ends."""
         return await draining.find_unreplicated(self.services)
 
@@ -371,11 +371,11 @@ class Node:
         """Hashes one task or all again, and repairs bad pieces from other nodes."""
         return await maintenance.verify(self.services, task)
 
-    def limits(self) -> LimitsView:
+    def limits(self) -> LimitsInfo:
         """The limits for transfers, and the running uploads."""
         limits = self.services.limits
         task_ids = sorted({**limits.upload.task_rates, **limits.download.task_rates})
-        return LimitsView(
+        return LimitsInfo(
             upload_rate=limits.upload.rate,
             download_rate=limits.download.rate,
             task_upload_rate=limits.upload.task_rate,
@@ -392,23 +392,23 @@ class Node:
             task_id=task_id.hex(),
             cid="" if stored is None else stored.signed.manifest.cid,
             tag="" if stored is None else stored.signed.manifest.tag,
-            upload_rate=limits.upload.rate_of(task_id),
-            download_rate=limits.download.rate_of(task_id),
+            upload_rate=limits.upload.get_task_rate(task_id),
+            download_rate=limits.download.get_task_rate(task_id),
         )
 
-    def change_limits(self, wanted: LimitsChange) -> LimitsView:
+    def change_limits(self, wanted: LimitsChange) -> LimitsInfo:
         """Sets new limits, which hold until the node ends. Returns all limits."""
         self.services.limits.change(wanted)
         return self.limits()
 
-    def change_task_limits(self, task: TaskQuery, wanted: TaskLimitsChange) -> LimitsView:
+    def change_task_limits(self, task: TaskQuery, wanted: TaskLimitsChange) -> LimitsInfo:
         """The same for one task, which need not be here yet."""
-        self.services.limits.change_task(task_id_of(task.cid, task.tag), wanted)
+        self.services.limits.change_task(derive_task_id(task.cid, task.tag), wanted)
         return self.limits()
 
     # The decisions of the schedulers
 
-    def cluster_policy(self) -> ClusterView:
+    def cluster_policy(self) -> ClusterInfo:
         """The settings and revocations of the cluster, as far as this node knows them."""
         return admin.cluster_view(self.services)
 
@@ -417,7 +417,7 @@ class Node:
         write: WritePolicy | None = None,
         encryption: Literal["on", "off"] | None = None,
         admission: Literal["open", "closed"] | None = None,
-    ) -> ClusterView:
+    ) -> ClusterInfo:
         """Changes settings of the whole cluster; see `Decisions.decide`."""
         changes = {"write": write, "encryption": encryption, "admission": admission}
         await self.services.policy.decide(**changes)
@@ -427,25 +427,25 @@ class Node:
 
     async def invite(
         self, role: Role | None, ttl_s: float | None, addresses: Sequence[Address] = ()
-    ) -> InviteView:
+    ) -> InviteInfo:
         """Makes a code for new nodes; see `node.deciding`."""
         return await admin.invite(self.services, role, ttl_s, addresses)
 
-    async def revoke(self, name: str, *, with_nodes: bool = False) -> ClusterView:
+    async def revoke(self, name: str, *, with_nodes: bool = False) -> ClusterInfo:
         """Closes an invite, or puts a node out; see `node.deciding`."""
         await admin.revoke(self.services, name, with_nodes=with_nodes)
         return self.cluster_policy()
 
-    async def recover(self, root_seed: bytes, without: Sequence[str]) -> RecoveryView:
+    async def recover(self, root_seed: bytes, without: Sequence[str]) -> KeyRotationProgress:
         """Replaces the cluster's signing key; see `node.deciding`."""
         return await admin.recover(self.services, root_seed, without)
 
     # The cluster and this node
 
-    def members(self) -> tuple[MemberView, ...]:
+    def members(self) -> tuple[MemberInfo, ...]:
         """All known members with this node, by id."""
         return tuple(
-            MemberView(
+            MemberInfo(
                 id=member.node_id.hex(),
                 name=member.name,
                 address=str(member.address),
@@ -461,7 +461,7 @@ class Node:
             for member in self.services.membership.members()
         )
 
-    def problems(self) -> tuple[Problem, ...]:
+    def problems(self) -> tuple[JoinFailure, ...]:
         """Why this node is alone unexpectedly, which nodes use the same key, and for an hour which
         tasks got new names when they came along into the cluster."""
         problems = self.services.membership.problems()
@@ -476,7 +476,7 @@ class Node:
         )
         message = f"names of this node have other content in the cluster. Its own {listed}"
         hint = "`gossipcache ls` shows what this node has"
-        return (*problems, Problem("renamed", message, hint))
+        return (*problems, JoinFailure("renamed", message, hint))
 
     async def wait_for_join(self, timeout_s: float) -> None:
         """Returns when this node has joined its cluster, knows why it cannot, or `timeout_s` is
@@ -484,7 +484,7 @@ class Node:
         with trio.move_on_after(timeout_s):
             await self.services.membership.settled.wait()
 
-    async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberView, ...]:
+    async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberInfo, ...]:
         """Waits until exactly `expect` members are alive, as far as this node knows. Raises
         `TimedOut`."""
         membership = self.services.membership
@@ -494,7 +494,7 @@ class Node:
                 if self._alive_count() == expect:
                     return self.members()
                 await membership.wait_change(seen)
-        alive = counted(self._alive_count(), "member is", "members are")
+        alive = format_count(self._alive_count(), "member is", "members are")
         message = f"{alive} alive after {timeout_s:.3g} s, not {expect}"
         for problem in membership.problems():
             raise TimedOut(f"{message}: {problem.message}", problem.hint)
@@ -505,11 +505,11 @@ class Node:
     def _alive_count(self) -> int:
         return sum(member.state == "alive" for member in self.services.membership.members())
 
-    async def measure_clock_offsets(self) -> tuple[ClockView, ...]:
+    async def measure_clock_offsets(self) -> tuple[ClockOffset, ...]:
         """The difference between this node's clock and the clocks of other alive members."""
         return await health_checks.read_clocks(self.services)
 
-    async def check_reachability(self) -> tuple[ReachView, ...]:
+    async def check_reachability(self) -> tuple[Reachability, ...]:
         """Whether other members can reach this node."""
         return await health_checks.read_reach(self.services, REACHABILITY_TIMEOUT_S)
 
@@ -517,7 +517,9 @@ class Node:
         """The share of each scheduler on the ring. With a task, also its replicas."""
         services = self.services
         ring = services.membership.ring()
-        replicas = () if task is None else services.record_replicas(task_id_of(task.cid, task.tag))
+        replicas = (
+            () if task is None else services.record_replicas(derive_task_id(task.cid, task.tag))
+        )
         return RingResult(
             epoch=ring.epoch.hex(),
             schedulers=tuple(
@@ -595,7 +597,7 @@ def time_command(metrics: Metrics, verb: str) -> Iterator[None]:
 
 
 def record_command(
-    metrics: Metrics, verb: str, started_at: float, outcome: Outcome | None = None
+    metrics: Metrics, verb: str, started_at: float, outcome: BatchItemResult | None = None
 ) -> None:
     """The same for one of many tasks, which began at `began_at` (monotonic s)."""
     result = outcome.code if isinstance(outcome, GossipcacheError) else "ok"

@@ -10,7 +10,7 @@ import trio
 
 from gossipcache.auth import credentials as credentials_file
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.trust import LOOPBACK, Cluster, Trust
+from gossipcache.auth.trust import LOOPBACK_CLUSTER, ClusterIdentity, TrustStore
 from gossipcache.dht.membership.service import MembershipService, keep_contacts
 from gossipcache.dht.membership.snapshot import FILE_NAME, LastMembers
 from gossipcache.dht.records.client import RecordService
@@ -47,7 +47,7 @@ from gossipcache.node.content.replication import keep_copies
 from gossipcache.node.content.replication_queue import Deliveries
 from gossipcache.node.context import NodeContext
 from gossipcache.protocol.codec import PROTOCOL_MAX
-from gossipcache.protocol.manifest import SignedManifest, open_tombstone
+from gossipcache.protocol.manifest import SignedManifest, verify_tombstone
 from gossipcache.protocol.messages.diagnostics import (
     AvailabilityRequest,
     ClockRequest,
@@ -66,7 +66,7 @@ from gossipcache.schedule.server import SchedulerServer
 from gossipcache.system.concurrency import log_errors, supervise
 from gossipcache.system.env import BoundPort, Env
 from gossipcache.system.metrics import Metrics
-from gossipcache.system.rate_limit import SourceBudgets
+from gossipcache.system.rate_limit import PerSourceRateLimiter
 from gossipcache.transfer.download.manager import Downloads
 from gossipcache.transfer.download.runner import Downloader
 from gossipcache.transfer.limits import TransferLimits
@@ -75,7 +75,7 @@ from gossipcache.transfer.upload.server import PieceServer
 
 _log = logging.getLogger(__name__)
 
-SecurityFactory = Callable[[Env, Identity, Credentials | None, Trust], ConnectionLayers]
+SecurityFactory = Callable[[Env, Identity, Credentials | None, TrustStore], ConnectionLayers]
 """Makes what encrypts and proves identities between nodes."""
 STARTUP_RECOVERY_WAIT_S = 1.0
 """How long the start of a node waits until its tasks are published."""
@@ -101,12 +101,12 @@ class NodeServices:
         store: Store,
     ) -> None:
         self._config = config
-        cluster = LOOPBACK
+        cluster = LOOPBACK_CLUSTER
         if credentials is not None:
-            cluster = Cluster(credentials.cluster_id, credentials.root_key)
-        trust = trust_in(credentials, Trust(cluster))
+            cluster = ClusterIdentity(credentials.cluster_id, credentials.root_key)
+        trust = trust_in(credentials, TrustStore(cluster))
         self._security = security = make_security(env, identity, credentials, trust)
-        rate_limiter = SourceBudgets()
+        rate_limiter = PerSourceRateLimiter()
         pool = ConnectionManager(
             env,
             identity,
@@ -132,7 +132,7 @@ class NodeServices:
             credentials,
             transport,
             metrics,
-            config.home / credentials_file.FILE_NAME,
+            config.home / credentials_file.CREDENTIALS_FILE_NAME,
             schedulers=self._other_schedulers,
             others=self._other_live_members,
             on_change=self._on_policy_changed,
@@ -172,11 +172,11 @@ class NodeServices:
                 schedulers=self._membership.schedulers,
                 is_sole_scheduler=self._is_sole_scheduler,
                 may_write=trust.may_write,
-                share_of=trust.share_of,
+                share_of=trust.quota_group,
                 reach_policy=policy.reach,
                 copies=lambda task_id, name: self._scheduler.list_copies(task_id, name),
                 on_over=lambda task_id: self._scheduler.on_generation_ended(task_id),
-                on_void=lambda node, count: rate_limiter.blame(node, count, trio.current_time()),
+                on_void=lambda node, count: rate_limiter.penalize(node, count, trio.current_time()),
             ),
             config.home / f"records-{cluster.cluster_id.hex()}",
             is_scheduler="scheduler" in config.roles,
@@ -335,7 +335,7 @@ class NodeServices:
             loop = partial(self._member_snapshot.keep, self._membership)
             metrics = services.metrics
             nursery.start_soon(supervise, metrics, "keeping the list of members", loop)
-            if services.cluster.is_closed and "scheduler" in self._config.roles:
+            if services.cluster.requires_admission and "scheduler" in self._config.roles:
                 loop = partial(
                     keep_contacts, services.transport, self._membership, services.node_id
                 )
@@ -430,7 +430,7 @@ class NodeServices:
         """A replica reports a deletion. If this node holds a later generation, the replica has lost
         the record of that one, and gets it back."""
         await accept_tombstone(self.services, tombstone, manifest)
-        deletion = open_tombstone(tombstone, manifest, self.services.cluster.cluster_id)
+        deletion = verify_tombstone(tombstone, manifest, self.services.cluster.cluster_id)
         stored = self.services.store.find(deletion.task_id)
         if stored is not None and stored.generation > deletion.tombstone.generation:
             await self._restore_record(deletion.task_id)

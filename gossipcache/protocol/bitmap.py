@@ -16,7 +16,7 @@ from gossipcache.protocol.messages.schedule import MAX_PIECE_RUNS, PieceRun
 from gossipcache.protocol.messages.transfer import MAX_HAVE_BYTES, Have
 from gossipcache.protocol.swarm import STRIPE_COUNT
 
-_ONES = re.compile("1+")
+_RUN_OF_ONES = re.compile("1+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ class PieceSet(Collection[int]):
     @classmethod
     def full(cls, total: int) -> PieceSet:
         """All of `total` pieces."""
-        return cls(all_pieces(total), total)
+        return cls(full_bitmap(total), total)
 
     @classmethod
     def from_bytes(cls, data: bytes, total: int) -> PieceSet:
@@ -58,43 +58,43 @@ class PieceSet(Collection[int]):
 
     def missing(self) -> list[int]:
         """The pieces that are not in the set, in order."""
-        return list(PieceSet(all_pieces(self.total) & ~self.bits, self.total))
+        return list(PieceSet(full_bitmap(self.total) & ~self.bits, self.total))
 
     def with_pieces(self, pieces: Collection[int]) -> PieceSet:
         """This set and `pieces`."""
-        return PieceSet(self.bits | bitmap_of(pieces, self.total), self.total)
+        return PieceSet(self.bits | indexes_to_bitmap(pieces, self.total), self.total)
 
     def without(self, pieces: Collection[int]) -> PieceSet:
         """This set less `pieces`."""
-        return PieceSet(self.bits & ~bitmap_of(pieces, self.total), self.total)
+        return PieceSet(self.bits & ~indexes_to_bitmap(pieces, self.total), self.total)
 
     def __contains__(self, index: object) -> bool:
         return isinstance(index, int) and index >= 0 and bool(self.bits >> index & 1)
 
     def __iter__(self) -> Iterator[int]:
-        for run in runs_of(self.bits):
+        for run in bitmap_to_runs(self.bits):
             yield from range(run.first, run.first + run.count)
 
     def __len__(self) -> int:
         return self.count
 
 
-_MIRROR = bytes(int(f"{byte:08b}"[::-1], 2) for byte in range(256))
+_REVERSED_BITS = bytes(int(f"{byte:08b}"[::-1], 2) for byte in range(256))
 
 
-def to_bitmap(bits: bytes) -> int:
+def decode_bitfield(bits: bytes) -> int:
     """Turns bytes in the bit order of BEP 3 into an integer."""
-    return int.from_bytes(bits.translate(_MIRROR), "little")
+    return int.from_bytes(bits.translate(_REVERSED_BITS), "little")
 
 
-def to_bits(bitmap: int, total: int) -> bytes:
-    """The opposite of `to_bitmap`, for `total` pieces."""
-    return bitmap.to_bytes(-(-total // 8), "little").translate(_MIRROR)
+def encode_bitfield(bitmap: int, total: int) -> bytes:
+    """The opposite of `decode_bitfield`, for `total` pieces."""
+    return bitmap.to_bytes(-(-total // 8), "little").translate(_REVERSED_BITS)
 
 
-def have_messages(pieces: int, total: int) -> Iterator[Have]:
+def make_have_messages(pieces: int, total: int) -> Iterator[Have]:
     """`pieces` (bitmap) as slices. Slices without any piece are left out."""
-    bits = to_bits(pieces, total)
+    bits = encode_bitfield(pieces, total)
     for start in range(0, len(bits), MAX_HAVE_BYTES):
         part = bits[start : start + MAX_HAVE_BYTES].rstrip(b"\0")
         skipped = len(part) - len(part.lstrip(b"\0"))
@@ -102,20 +102,20 @@ def have_messages(pieces: int, total: int) -> Iterator[Have]:
             yield Have(first=8 * (start + skipped), bits=part[skipped:])
 
 
-def pieces_of(have: Have, total: int) -> int:
+def decode_have(have: Have, total: int) -> int:
     """The pieces (bitmap) of a slice. Raises `ProtocolError` if one is not below `total`."""
-    pieces = to_bitmap(have.bits) << have.first
+    pieces = decode_bitfield(have.bits) << have.first
     if pieces >> total:
         raise ProtocolError("a bitmap with pieces beyond the last")
     return pieces
 
 
-def all_pieces(piece_count: int) -> int:
+def full_bitmap(piece_count: int) -> int:
     """The bitmap with all pieces."""
     return (1 << piece_count) - 1
 
 
-def bitmap_of_runs(runs: Iterable[PieceRun], piece_count: int) -> int:
+def runs_to_bitmap(runs: Iterable[PieceRun], piece_count: int) -> int:
     """The bitmap of `runs`, in ascending order. Parts that overlap or exceed `piece_count` are cut
     off.
 
@@ -131,7 +131,7 @@ def bitmap_of_runs(runs: Iterable[PieceRun], piece_count: int) -> int:
     return int("".join(reversed(digits)) or "0", 2)
 
 
-def bitmap_of(pieces: Collection[int], piece_count: int) -> int:
+def indexes_to_bitmap(pieces: Collection[int], piece_count: int) -> int:
     """The bitmap of single pieces. Pieces out of range are left out."""
     digits = bytearray(b"0" * piece_count)
     for index in pieces:
@@ -140,20 +140,21 @@ def bitmap_of(pieces: Collection[int], piece_count: int) -> int:
     return int(digits or b"0", 2)
 
 
-def runs_of(bits: int) -> list[PieceRun]:
+def bitmap_to_runs(bits: int) -> list[PieceRun]:
     """A bitmap as ascending runs."""
     digits = f"{bits:b}"[::-1]
     return [
-        PieceRun(found.start(), found.end() - found.start()) for found in _ONES.finditer(digits)
+        PieceRun(match.start(), match.end() - match.start())
+        for match in _RUN_OF_ONES.finditer(digits)
     ]
 
 
-def cut_runs(runs: list[PieceRun]) -> tuple[tuple[PieceRun, ...], list[PieceRun]]:
+def split_runs(runs: list[PieceRun]) -> tuple[tuple[PieceRun, ...], list[PieceRun]]:
     """The runs that fit into one message, and the rest."""
     return tuple(runs[:MAX_PIECE_RUNS]), runs[MAX_PIECE_RUNS:]
 
 
-def pieces_of_shares(shares: int, piece_count: int) -> int:
+def stripes_to_bitmap(stripes: int, piece_count: int) -> int:
     """The pieces (bitmap) of a bitmap of shares."""
     rows = -(-piece_count // STRIPE_COUNT)
-    return int.from_bytes(bytes([shares]) * rows, "little") & (1 << piece_count) - 1
+    return int.from_bytes(bytes([stripes]) * rows, "little") & (1 << piece_count) - 1

@@ -26,10 +26,10 @@ from gossipcache.model.ids import (
     TASK_ID_BYTES,
     NodeId,
     TaskId,
-    task_id_of,
+    derive_task_id,
 )
 from gossipcache.protocol.codec import MapRecord, decode, encode
-from gossipcache.protocol.signing import Identity, Signed, verify, verify_shared
+from gossipcache.protocol.signing import Identity, Signed, verify, verify_batched
 
 MANIFEST_DOMAIN = b"gossipcache/manifest/1"
 TOMBSTONE_DOMAIN = b"gossipcache/tombstone/1"
@@ -37,7 +37,7 @@ RENEWAL_DOMAIN = b"gossipcache/renewal/1"
 MAX_MANIFEST_BYTES = 4 * 1024
 MAX_TOMBSTONE_BYTES = 8 * 1024
 MAX_RENEWAL_BYTES = 2 * 1024
-MAX_NEEDERS = 32
+MAX_REFERRERS = 32
 MAX_PIECES = 2**22
 """Of one task: 16 TiB in 4 MiB pieces, 64 TiB in 16 MiB pieces; bounds what a bitmap takes."""
 MAX_SMALL_PIECES, SMALL_PIECE_BYTES = 4096, 64 * 1024
@@ -53,7 +53,7 @@ Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Copies = Annotated[int, Meta(ge=1, le=1000)]
 Generation = Annotated[int, Meta(ge=1, le=2**63 - 1)]
-Needers = Annotated[tuple[TaskIdBytes, ...], Meta(max_length=MAX_NEEDERS)]
+ReferrerIds = Annotated[tuple[TaskIdBytes, ...], Meta(max_length=MAX_REFERRERS)]
 
 
 class Manifest(MapRecord, frozen=True, kw_only=True):
@@ -83,7 +83,7 @@ class Manifest(MapRecord, frozen=True, kw_only=True):
     """Of a file: whether it is a program. The listing of a tree says this of its files."""
     times: bytes = b""
     """The modification times of the files (`transfer.files.times`). Empty: not known."""
-    needed_by: Needers | None = None
+    needed_by: ReferrerIds | None = None
     """The tasks whose content names this one, such as the tags of an image. When none of them does
     so any more, this task may be deleted. None: it is there for its own sake."""
 
@@ -97,13 +97,13 @@ class Manifest(MapRecord, frozen=True, kw_only=True):
         return min(self.piece_size, self.size - index * self.piece_size)
 
     @property
-    def reach(self) -> tuple[float, int]:
+    def retention(self) -> tuple[float, int]:
         """When it expires (infinity: never), and its copies."""
         return (inf if self.expires_at is None else self.expires_at), self.copies
 
     def is_expired(self, now_s: float) -> bool:
         """Whether the task has ended by this time, in seconds since 1970."""
-        return now_s >= self.reach[0]
+        return now_s >= self.retention[0]
 
     @property
     def is_content_addressed(self) -> bool:
@@ -122,7 +122,7 @@ class Renewal(MapRecord, frozen=True, kw_only=True):
     manifest_name: Digest
     expires_at: Count | None
     copies: Copies
-    needed_by: Needers | None = None
+    needed_by: ReferrerIds | None = None
 
 
 @dataclass(frozen=True)
@@ -140,9 +140,9 @@ class SignedManifest:
         return self.signed.signer
 
     @cached_property
-    def name(self) -> bytes:
+    def hash(self) -> bytes:
         """BLAKE2b-256 of the exact header: tells this manifest from every other (32 bytes)."""
-        return manifest_name(self.signed)
+        return hash_manifest(self.signed)
 
     @property
     def task_id(self) -> TaskId:
@@ -183,7 +183,7 @@ class SignedTombstone:
         return TaskId(self.tombstone.task_id)
 
 
-def manifest_name(signed: Signed) -> bytes:
+def hash_manifest(signed: Signed) -> bytes:
     """BLAKE2b-256 over the header's exact bytes and the publisher's key."""
     return hashlib.blake2b(signed.payload + signed.key, digest_size=32).digest()
 
@@ -195,18 +195,18 @@ def sign_manifest(manifest: Manifest, identity: Identity) -> SignedManifest:
 
 def sign_manifests(manifests: Sequence[Manifest], identity: Identity) -> list[SignedManifest]:
     """The same for many, by fewer signatures."""
-    signed = identity.sign_all(MANIFEST_DOMAIN, [encode(manifest) for manifest in manifests])
-    return [SignedManifest(*both) for both in zip(signed, manifests, strict=True)]
+    signed = identity.sign_batch(MANIFEST_DOMAIN, [encode(manifest) for manifest in manifests])
+    return [SignedManifest(*pair) for pair in zip(signed, manifests, strict=True)]
 
 
-def renew(
-    standing: SignedManifest,
+def renew_manifest(
+    current: SignedManifest,
     expires_at: int | None,
     copies: int,
     identity: Identity,
     needed_by: tuple[bytes, ...] | None = (),
     *,
-    is_always_new: bool = False,
+    force: bool = False,
 ) -> SignedManifest:
     """`standing` with a life until `expires_at` (None: for ever) at least, and `copies` at least.
     `needed_by`: more tasks that need it; None: it is there for its own sake too.
@@ -214,77 +214,77 @@ def renew(
     Returns `standing` itself if it has all this. With `is_always_new` there is a new renewal in any
     case, which gives the record a new version.
     """
-    known = standing.manifest
-    if known.expires_at is None or expires_at is None:
+    existing = current.manifest
+    if existing.expires_at is None or expires_at is None:
         expires_at = None
     renewal = Renewal(
-        manifest_name=standing.name,
-        expires_at=None if expires_at is None else max(expires_at, known.expires_at or 0),
-        copies=max(copies, known.copies),
-        needed_by=_together(known.needed_by, needed_by),
+        manifest_name=current.hash,
+        expires_at=None if expires_at is None else max(expires_at, existing.expires_at or 0),
+        copies=max(copies, existing.copies),
+        needed_by=_merge_referrers(existing.needed_by, needed_by),
     )
     wanted = (renewal.expires_at, renewal.copies, renewal.needed_by)
-    if wanted == (known.expires_at, known.copies, known.needed_by) and not is_always_new:
-        return standing
-    return with_renewal(standing, identity.sign(RENEWAL_DOMAIN, encode(renewal)))
+    if wanted == (existing.expires_at, existing.copies, existing.needed_by) and not force:
+        return current
+    return apply_renewal(current, identity.sign(RENEWAL_DOMAIN, encode(renewal)))
 
 
-def open_renewal(manifest: SignedManifest, renewal: Signed) -> SignedManifest:
+def verify_renewal(manifest: SignedManifest, renewal: Signed) -> SignedManifest:
     """`manifest` with a renewal, checked. Raises `IntegrityError` or `ProtocolError`."""
     verify(renewal, RENEWAL_DOMAIN)
-    return with_renewal(manifest, renewal)
+    return apply_renewal(manifest, renewal)
 
 
-def with_renewal(manifest: SignedManifest, renewal: Signed) -> SignedManifest:
+def apply_renewal(manifest: SignedManifest, renewal: Signed) -> SignedManifest:
     """The same where it is known that the signature of the renewal holds."""
-    found = decode(renewal.payload, Renewal, MAX_RENEWAL_BYTES)
-    if found.manifest_name != manifest.name:
+    decoded = decode(renewal.payload, Renewal, MAX_RENEWAL_BYTES)
+    if decoded.manifest_name != manifest.hash:
         raise IntegrityError("a renewal of another manifest")
-    known = manifest.manifest
-    is_endless = known.expires_at is None or found.expires_at is None
-    expires_at = None if is_endless else max(known.expires_at or 0, found.expires_at or 0)
+    existing = manifest.manifest
+    never_expires = existing.expires_at is None or decoded.expires_at is None
+    expires_at = None if never_expires else max(existing.expires_at or 0, decoded.expires_at or 0)
     renewed = replace(
-        known,
+        existing,
         expires_at=expires_at,
-        copies=max(known.copies, found.copies),
-        needed_by=_together(known.needed_by, found.needed_by),
+        copies=max(existing.copies, decoded.copies),
+        needed_by=_merge_referrers(existing.needed_by, decoded.needed_by),
     )
     return SignedManifest(manifest.signed, renewed, renewal)
 
 
-def _together(
-    known: tuple[bytes, ...] | None, more: tuple[bytes, ...] | None
+def _merge_referrers(
+    existing: tuple[bytes, ...] | None, added: tuple[bytes, ...] | None
 ) -> tuple[bytes, ...] | None:
     """All that need a task. None, so that it stays, if there are too many to name."""
-    if known is None or more is None:
+    if existing is None or added is None:
         return None
-    found = tuple(dict.fromkeys((*known, *more)))
-    return found if len(found) <= MAX_NEEDERS else None
+    merged = tuple(dict.fromkeys((*existing, *added)))
+    return merged if len(merged) <= MAX_REFERRERS else None
 
 
-def open_manifest(signed: Signed, cluster_id: bytes) -> SignedManifest:
+def verify_manifest(signed: Signed, cluster_id: bytes) -> SignedManifest:
     """The manifest in `signed`, checked. Raises `IntegrityError` or `ProtocolError`."""
-    verify_shared(signed, MANIFEST_DOMAIN)
-    return verified_manifest(signed, cluster_id)
+    verify_batched(signed, MANIFEST_DOMAIN)
+    return decode_trusted_manifest(signed, cluster_id)
 
 
-def verified_manifest(signed: Signed, cluster_id: bytes) -> SignedManifest:
+def decode_trusted_manifest(signed: Signed, cluster_id: bytes) -> SignedManifest:
     """The same where it is known that the signature of these very bytes holds."""
     manifest = decode(signed.payload, Manifest, MAX_MANIFEST_BYTES)
     if manifest.cluster_id != cluster_id:
         raise IntegrityError("a manifest of another cluster")
-    if manifest.task_id != task_id_of(manifest.cid, manifest.tag):
+    if manifest.task_id != derive_task_id(manifest.cid, manifest.tag):
         raise IntegrityError("a manifest whose task id is not that of its cid and tag")
-    check_shape(manifest)
+    validate_manifest(manifest)
     return SignedManifest(signed, manifest)
 
 
-def check_shape(manifest: Manifest) -> None:
+def validate_manifest(manifest: Manifest) -> None:
     """Raises `ProtocolError` or `IntegrityError` for a manifest that no node accepts."""
-    most = MAX_SMALL_PIECES if manifest.piece_size < SMALL_PIECE_BYTES else MAX_PIECES
-    if manifest.piece_count > most:
+    max_pieces = MAX_SMALL_PIECES if manifest.piece_size < SMALL_PIECE_BYTES else MAX_PIECES
+    if manifest.piece_count > max_pieces:
         raise ProtocolError(
-            f"the task has {manifest.piece_count} pieces, the limit for their size is {most}",
+            f"the task has {manifest.piece_count} pieces, the limit for their size is {max_pieces}",
             "its publisher must cut it into larger pieces",
         )
     if manifest.listing_size > MAX_LISTING_BYTES:
@@ -310,33 +310,33 @@ def is_digest_cid(cid: str) -> bool:
 
 
 def sign_tombstone(
-    dead: SignedManifest, identity: Identity, *, policy_number: int, deleted_at: int
+    deleted: SignedManifest, identity: Identity, *, policy_number: int, deleted_at: int
 ) -> SignedTombstone:
     """The deletion of `dead`."""
     tombstone = Tombstone(
-        cluster_id=dead.manifest.cluster_id,
-        task_id=dead.manifest.task_id,
-        generation=dead.manifest.generation,
-        manifest_name=dead.name,
+        cluster_id=deleted.manifest.cluster_id,
+        task_id=deleted.manifest.task_id,
+        generation=deleted.manifest.generation,
+        manifest_name=deleted.hash,
         policy_number=policy_number,
         deleted_at=deleted_at,
     )
     signed = identity.sign(TOMBSTONE_DOMAIN, encode(tombstone))
-    return SignedTombstone(signed, dead, tombstone)
+    return SignedTombstone(signed, deleted, tombstone)
 
 
-def open_tombstone(signed: Signed, dead: Signed, cluster_id: bytes) -> SignedTombstone:
+def verify_tombstone(signed: Signed, deleted: Signed, cluster_id: bytes) -> SignedTombstone:
     """The tombstone in `signed`, checked against the manifest `dead` that it embeds.
 
     Raises `IntegrityError` or `ProtocolError`.
     """
-    manifest = open_manifest(dead, cluster_id)
+    manifest = verify_manifest(deleted, cluster_id)
     tombstone = decode(verify(signed, TOMBSTONE_DOMAIN), Tombstone, MAX_TOMBSTONE_BYTES)
     if (
         tombstone.cluster_id != cluster_id
         or tombstone.task_id != manifest.manifest.task_id
         or tombstone.generation != manifest.manifest.generation
-        or tombstone.manifest_name != manifest.name
+        or tombstone.manifest_name != manifest.hash
     ):
         raise IntegrityError("a tombstone that does not fit the manifest it names")
     return SignedTombstone(signed, manifest, tombstone)

@@ -24,17 +24,17 @@ from gossipcache.protocol.signing import Identity, PublicKey, Signature, Signed,
 ADMISSION_DOMAIN = b"gossipcache/admission/1"
 POLICY_DOMAIN = b"gossipcache/policy/1"
 SIGNING_KEYS_DOMAIN = b"gossipcache/signing-keys/1"
-INVITE_BYTES = 5
+INVITE_ID_BYTES = 5
 MAX_ADMISSION_BYTES = 176
 """Most bytes of an admission with its signature. Two member records with admissions fit into a
 datagram."""
 MAX_POLICY_BYTES = 48 * 1024
-MAX_REVOKED = 1024
+MAX_REVOCATIONS = 1024
 MAX_POLICY_NUMBER = 2**32 - 1
 
-InviteId = Annotated[bytes, Meta(min_length=INVITE_BYTES, max_length=INVITE_BYTES)]
-SealedAdmission = Annotated[bytes, Meta(max_length=MAX_ADMISSION_BYTES)]
-"""An encoded `StampedAdmission`. Empty in a cluster on loopback that has no keys."""
+InviteId = Annotated[bytes, Meta(min_length=INVITE_ID_BYTES, max_length=INVITE_ID_BYTES)]
+EncodedAdmission = Annotated[bytes, Meta(max_length=MAX_ADMISSION_BYTES)]
+"""An encoded `SignedAdmission`. Empty in a cluster on loopback that has no keys."""
 
 
 class Admission(CompactRecord, frozen=True):
@@ -46,7 +46,7 @@ class Admission(CompactRecord, frozen=True):
     invite: InviteId
 
 
-class StampedAdmission(CompactRecord, frozen=True):
+class SignedAdmission(CompactRecord, frozen=True):
     """An admission's exact bytes and the signature of the cluster's signing key."""
 
     payload: Annotated[bytes, Meta(max_length=MAX_ADMISSION_BYTES - 68)]
@@ -75,19 +75,19 @@ class Policy(MapRecord, frozen=True, kw_only=True):
     """"off": content travels in clear. All else stays encrypted."""
     admission: Literal["open", "closed"] = "open"
     """"closed": no invite admits a new node."""
-    revoked_nodes: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_REVOKED)] = ()
-    closed_invites: Annotated[tuple[InviteId, ...], Meta(max_length=MAX_REVOKED)] = ()
+    revoked_nodes: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
+    closed_invites: Annotated[tuple[InviteId, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
     """These admit nobody any more."""
-    revoked_invites: Annotated[tuple[InviteId, ...], Meta(max_length=MAX_REVOKED)] = ()
+    revoked_invites: Annotated[tuple[InviteId, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
     """The nodes that came by these invites are revoked too."""
 
 
-def first_policy(cluster_id: bytes, write: WritePolicy = "publisher") -> Policy:
+def initial_policy(cluster_id: bytes, write: WritePolicy = "publisher") -> Policy:
     """The policy of a new cluster."""
     return Policy(cluster_id=cluster_id, number=1, write=write)
 
 
-def amended(
+def amend_policy(
     policy: Policy,
     *,
     write: WritePolicy | None = None,
@@ -103,9 +103,9 @@ def amended(
         "closed_invites": {*policy.closed_invites, *closed_invites, *revoked_invites},
         "revoked_invites": {*policy.revoked_invites, *revoked_invites},
     }
-    if max(map(len, lists.values())) > MAX_REVOKED:
+    if max(map(len, lists.values())) > MAX_REVOCATIONS:
         raise UsageError(
-            f"a cluster holds at most {MAX_REVOKED} revocations of a kind",
+            f"a cluster holds at most {MAX_REVOCATIONS} revocations of a kind",
             "revoke an invite with all its nodes instead of single nodes",
         )
     return replace(
@@ -118,51 +118,51 @@ def amended(
     )
 
 
-def restarted(policy: Policy) -> Policy:
+def cap_policy_number(policy: Policy) -> Policy:
     """`policy` with room for higher numbers, for the first decision of a new signing key. A thief
     of the old key may have signed the highest number, so that nobody could decide any more."""
     return replace(policy, number=min(policy.number, MAX_POLICY_NUMBER // 2))
 
 
-def merged(newer: Policy, other: Policy) -> Policy:
+def merge_revocations(newer: Policy, other: Policy) -> Policy:
     """`newer` with the revocations of both, if two schedulers changed the policy at once. `newer`
     itself if it has them all."""
-    lacks = {
+    missing = {
         name: set(getattr(other, name)) - set(getattr(newer, name))
         for name in ("revoked_nodes", "closed_invites", "revoked_invites")
     }
-    return amended(newer, **lacks) if any(lacks.values()) else newer  # type: ignore[arg-type]
+    return amend_policy(newer, **missing) if any(missing.values()) else newer  # type: ignore[arg-type]
 
 
 def sign_admission(admission: Admission, signing_key: Identity) -> bytes:
     """`admission` with the signature of the signing key."""
     signed = signing_key.sign(ADMISSION_DOMAIN, encode(admission))
-    return encode(StampedAdmission(signed.payload, signed.signature))
+    return encode(SignedAdmission(signed.payload, signed.signature))
 
 
-def open_admission(
-    stamped: bytes, keys: Iterable[PublicKey], cluster_id: bytes, node: NodeId
+def verify_admission(
+    encoded: bytes, keys: Iterable[PublicKey], cluster_id: bytes, node: NodeId
 ) -> tuple[Admission, PublicKey]:
     """The admission of `node` in `stamped`, and which of the signing `keys` has signed it. Raises
     `IntegrityError` or `ProtocolError`."""
-    found = decode(stamped, StampedAdmission, MAX_ADMISSION_BYTES)
+    signed = decode(encoded, SignedAdmission, MAX_ADMISSION_BYTES)
     for key in keys:
         try:
-            verify(Signed(found.payload, key, found.signature), ADMISSION_DOMAIN)
+            verify(Signed(signed.payload, key, signed.signature), ADMISSION_DOMAIN)
         except IntegrityError:
             continue
-        admission = decode(found.payload, Admission)
+        admission = decode(signed.payload, Admission)
         if (admission.cluster_id, admission.node_id) != (cluster_id, node):
             raise IntegrityError("an admission of another node")
         return admission, key
     raise IntegrityError("an admission that no signing key of the cluster has signed")
 
 
-def unchecked_admission(stamped: bytes) -> Admission | None:
+def decode_unverified_admission(encoded: bytes) -> Admission | None:
     """What `stamped` says. Its signature is checked elsewhere. None if it is no admission."""
     try:
-        found = decode(stamped, StampedAdmission, MAX_ADMISSION_BYTES)
-        return decode(found.payload, Admission)
+        signed = decode(encoded, SignedAdmission, MAX_ADMISSION_BYTES)
+        return decode(signed.payload, Admission)
     except ProtocolError:
         return None
 
@@ -172,7 +172,7 @@ def sign_policy(policy: Policy, signing_key: Identity) -> Signed:
     return signing_key.sign(POLICY_DOMAIN, encode(policy))
 
 
-def open_policy(signed: Signed, keys: Iterable[PublicKey], cluster_id: bytes) -> Policy:
+def verify_policy(signed: Signed, keys: Iterable[PublicKey], cluster_id: bytes) -> Policy:
     """The policy in `signed`. Raises `IntegrityError` or `ProtocolError`."""
     if signed.key not in keys:
         raise IntegrityError("a policy that no signing key of the cluster has signed")
@@ -187,7 +187,7 @@ def sign_signing_keys(keys: SigningKeys, root: Identity) -> Signed:
     return root.sign(SIGNING_KEYS_DOMAIN, encode(keys))
 
 
-def open_signing_keys(signed: Signed, root_key: PublicKey, cluster_id: bytes) -> SigningKeys:
+def verify_signing_keys(signed: Signed, root_key: PublicKey, cluster_id: bytes) -> SigningKeys:
     """The signing keys in `signed`. Raises `IntegrityError` or `ProtocolError`."""
     if signed.key != root_key:
         raise IntegrityError("signing keys that the cluster's root key has not signed")

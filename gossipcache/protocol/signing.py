@@ -21,28 +21,30 @@ import nacl.signing
 from msgspec import Meta
 
 from gossipcache.errors import IntegrityError
-from gossipcache.model.ids import NodeId, node_id_of
+from gossipcache.model.ids import NodeId, derive_node_id
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, CompactRecord
 
 SEED_BYTES = 32
 SIGNATURE_BYTES = 64
 BATCH_DOMAIN = b"gossipcache/batch/1"
 MAX_BATCH_DEPTH = 4
-MAX_BATCH = 2**MAX_BATCH_DEPTH
+MAX_SIGNATURE_BATCH = 2**MAX_BATCH_DEPTH
 """Most statements with one signature. More would save little, and make each path longer."""
 _HASH_BYTES = 32
-_NOTHING = bytes(_HASH_BYTES)
+_EMPTY_LEAF = bytes(_HASH_BYTES)
 """Fills empty places in a tree."""
-_LEAF = b"gossipcache/leaf"
-_NODE = b"gossipcache/node"
+_LEAF_PERSONALIZATION = b"gossipcache/leaf"
+_NODE_PERSONALIZATION = b"gossipcache/node"
 _MAX_SIGNATURE_BYTES = SIGNATURE_BYTES + 1 + MAX_BATCH_DEPTH * _HASH_BYTES
 
-_PKCS8_HEAD = bytes.fromhex("302e020100300506032b657004220420")
-_PEM = "-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n"
+_PKCS8_PREFIX = bytes.fromhex("302e020100300506032b657004220420")
+_PEM_TEMPLATE = "-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n"
 
 PublicKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Signature = Annotated[bytes, Meta(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
-MaybeShared = Annotated[bytes, Meta(min_length=SIGNATURE_BYTES, max_length=_MAX_SIGNATURE_BYTES)]
+SignatureWithProof = Annotated[
+    bytes, Meta(min_length=SIGNATURE_BYTES, max_length=_MAX_SIGNATURE_BYTES)
+]
 
 
 class Signed(CompactRecord, frozen=True):
@@ -51,12 +53,12 @@ class Signed(CompactRecord, frozen=True):
 
     payload: Annotated[bytes, Meta(max_length=MAX_MESSAGE_BYTES)]
     key: PublicKey
-    signature: MaybeShared
+    signature: SignatureWithProof
 
     @property
     def signer(self) -> NodeId:
         """The id of the node that claims to have signed. Not proven before `verify`."""
-        return node_id_of(self.key)
+        return derive_node_id(self.key)
 
 
 class Identity:
@@ -66,7 +68,7 @@ class Identity:
         """`seed`: 32 secret random bytes."""
         self._key = nacl.signing.SigningKey(seed)
         self.public_key = bytes(self._key.verify_key)
-        self.node_id = node_id_of(self.public_key)
+        self.node_id = derive_node_id(self.public_key)
 
     @property
     def seed(self) -> bytes:
@@ -75,53 +77,55 @@ class Identity:
 
     def private_pem(self) -> str:
         """The secret half as `ssl` reads it (PKCS #8, RFC 8410)."""
-        return _PEM.format(base64.b64encode(_PKCS8_HEAD + self.seed).decode())
+        return _PEM_TEMPLATE.format(base64.b64encode(_PKCS8_PREFIX + self.seed).decode())
 
-    def box(self, other: PublicKey) -> nacl.public.Box:
+    def make_box(self, other: PublicKey) -> nacl.public.Box:
         """Encrypts and authenticates between this node and the one with the public key `other`."""
         public_key = nacl.signing.VerifyKey(other).to_curve25519_public_key()
         return nacl.public.Box(self._key.to_curve25519_private_key(), public_key)
 
     def sign(self, domain: bytes, payload: bytes) -> Signed:
         """Signs `payload` for `domain`. The signature is not valid for other domains."""
-        signature = self._key.sign(_domained(domain, payload)).signature
+        signature = self._key.sign(_prefix_domain(domain, payload)).signature
         return Signed(payload, self.public_key, signature)
 
-    def sign_all(self, domain: bytes, payloads: Sequence[bytes]) -> list[Signed]:
-        """Signs many payloads with fewer signatures. Verify each with `verify_shared`."""
+    def sign_batch(self, domain: bytes, payloads: Sequence[bytes]) -> list[Signed]:
+        """Signs many payloads with fewer signatures. Verify each with `verify_batched`."""
         signed: list[Signed] = []
-        for at in range(0, len(payloads), MAX_BATCH):
-            signed += self._sign_together(domain, payloads[at : at + MAX_BATCH])
+        for start in range(0, len(payloads), MAX_SIGNATURE_BATCH):
+            signed += self._sign_merkle_root(domain, payloads[start : start + MAX_SIGNATURE_BATCH])
         return signed
 
-    def _sign_together(self, domain: bytes, payloads: Sequence[bytes]) -> Iterator[Signed]:
+    def _sign_merkle_root(self, domain: bytes, payloads: Sequence[bytes]) -> Iterator[Signed]:
         if len(payloads) == 1:
             yield self.sign(domain, payloads[0])
             return
-        levels = _tree([_leaf(domain, payload) for payload in payloads])
+        levels = _build_merkle_tree([_hash_leaf(domain, payload) for payload in payloads])
         signature = self.sign(BATCH_DOMAIN, levels[-1][0]).signature
-        for place, payload in enumerate(payloads):
-            beside = [level[place >> up ^ 1] for up, level in enumerate(levels[:-1])]
-            shared = b"".join((signature, bytes((place,)), *beside))
-            yield Signed(payload, self.public_key, shared)
+        for index, payload in enumerate(payloads):
+            siblings = [level[index >> height ^ 1] for height, level in enumerate(levels[:-1])]
+            signature_with_proof = b"".join((signature, bytes((index,)), *siblings))
+            yield Signed(payload, self.public_key, signature_with_proof)
 
 
 def verify(signed: Signed, domain: bytes) -> bytes:
     """The payload, if its signature is valid for `domain`. Raises `IntegrityError`."""
-    _check(signed.key, _domained(domain, signed.payload), signed.signature)
+    _verify_signature(signed.key, _prefix_domain(domain, signed.payload), signed.signature)
     return signed.payload
 
 
-def verify_shared(signed: Signed, domain: bytes) -> bytes:
+def verify_batched(signed: Signed, domain: bytes) -> bytes:
     """The same for signatures that may be shared. Raises `IntegrityError`."""
     if len(signed.signature) == SIGNATURE_BYTES:
         return verify(signed, domain)
-    signature, way = signed.signature[:SIGNATURE_BYTES], signed.signature[SIGNATURE_BYTES:]
-    _check_root(signed.key, _root(_leaf(domain, signed.payload), way), signature)
+    signature, proof = signed.signature[:SIGNATURE_BYTES], signed.signature[SIGNATURE_BYTES:]
+    _verify_root_signature(
+        signed.key, _root_from_proof(_hash_leaf(domain, signed.payload), proof), signature
+    )
     return signed.payload
 
 
-def _check(key: bytes, message: bytes, signature: bytes) -> None:
+def _verify_signature(key: bytes, message: bytes, signature: bytes) -> None:
     try:
         nacl.signing.VerifyKey(key).verify(message, signature)
     except (nacl.exceptions.CryptoError, ValueError) as error:
@@ -129,41 +133,45 @@ def _check(key: bytes, message: bytes, signature: bytes) -> None:
 
 
 @lru_cache(maxsize=256)
-def _check_root(key: bytes, root: bytes, signature: bytes) -> None:
+def _verify_root_signature(key: bytes, root: bytes, signature: bytes) -> None:
     # Only valid signatures are remembered, not errors.
-    _check(key, _domained(BATCH_DOMAIN, root), signature)
+    _verify_signature(key, _prefix_domain(BATCH_DOMAIN, root), signature)
 
 
-def _root(leaf: bytes, way: bytes) -> bytes:
+def _root_from_proof(leaf: bytes, proof: bytes) -> bytes:
     """The root at the end of the path `way` from a leaf. The path has the place of the leaf, then
     one hash for each level. Each bit of the place tells the side of the hash."""
-    depth, rest = divmod(len(way) - 1, _HASH_BYTES)
-    place = way[0]
-    if rest or not 1 <= depth <= MAX_BATCH_DEPTH or place >> depth:
+    depth, rest = divmod(len(proof) - 1, _HASH_BYTES)
+    index = proof[0]
+    if rest or not 1 <= depth <= MAX_BATCH_DEPTH or index >> depth:
         raise IntegrityError("a shared signature of a wrong form")
-    for up in range(depth):
-        beside = way[1 + up * _HASH_BYTES : 1 + (up + 1) * _HASH_BYTES]
-        leaf = _node(beside, leaf) if place >> up & 1 else _node(leaf, beside)
+    for height in range(depth):
+        sibling = proof[1 + height * _HASH_BYTES : 1 + (height + 1) * _HASH_BYTES]
+        leaf = _hash_node(sibling, leaf) if index >> height & 1 else _hash_node(leaf, sibling)
     return leaf
 
 
-def _tree(leaves: list[bytes]) -> list[list[bytes]]:
+def _build_merkle_tree(leaves: list[bytes]) -> list[list[bytes]]:
     """All levels of the tree over `leaves`, filled up to a power of two."""
-    leaves += [_NOTHING] * ((1 << (len(leaves) - 1).bit_length()) - len(leaves))
+    leaves += [_EMPTY_LEAF] * ((1 << (len(leaves) - 1).bit_length()) - len(leaves))
     levels = [leaves]
     while len(levels[-1]) > 1:
-        below = levels[-1]
-        levels.append([_node(below[at], below[at + 1]) for at in range(0, len(below), 2)])
+        children = levels[-1]
+        levels.append(
+            [_hash_node(children[left], children[left + 1]) for left in range(0, len(children), 2)]
+        )
     return levels
 
 
-def _leaf(domain: bytes, payload: bytes) -> bytes:
-    return blake2b(_domained(domain, payload), digest_size=_HASH_BYTES, person=_LEAF).digest()
+def _hash_leaf(domain: bytes, payload: bytes) -> bytes:
+    return blake2b(
+        _prefix_domain(domain, payload), digest_size=_HASH_BYTES, person=_LEAF_PERSONALIZATION
+    ).digest()
 
 
-def _node(left: bytes, right: bytes) -> bytes:
-    return blake2b(left + right, digest_size=_HASH_BYTES, person=_NODE).digest()
+def _hash_node(left: bytes, right: bytes) -> bytes:
+    return blake2b(left + right, digest_size=_HASH_BYTES, person=_NODE_PERSONALIZATION).digest()
 
 
-def _domained(domain: bytes, payload: bytes) -> bytes:
+def _prefix_domain(domain: bytes, payload: bytes) -> bytes:
     return len(domain).to_bytes(2, "big") + domain + payload

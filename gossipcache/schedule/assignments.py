@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.protocol.bitmap import pieces_of_shares
+from gossipcache.protocol.bitmap import stripes_to_bitmap
 from gossipcache.protocol.messages.schedule import AnnouncedTask
 from gossipcache.protocol.swarm import CrossZonePlan
 from gossipcache.schedule.holder_index import HolderIndex
@@ -334,7 +334,7 @@ def _compute_stripe_coverage(
 ) -> dict[NodeId, float]:
     """How useful parents in other zones are for the shares that the child fetches there. The other
     pieces come from its own zone. Nothing is known of parents that have no session."""
-    missing = child.missing & pieces_of_shares(stripes, child.piece_count)
+    missing = child.missing & stripes_to_bitmap(stripes, child.piece_count)
     coverage = dict(other_zones)
     for parent, fraction in other_zones.items():
         uploader = swarm.uploaders.get(parent)

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 from gossipcache.errors import Busy, ProtocolError
 from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.protocol.bitmap import all_pieces, bitmap_of_runs
+from gossipcache.protocol.bitmap import full_bitmap, runs_to_bitmap
 from gossipcache.protocol.codec import encode, take_page
 from gossipcache.protocol.messages.diagnostics import MAX_LISTED_TRANSFERS, RunningTransfer
 from gossipcache.protocol.messages.records import TaskName
@@ -224,7 +224,7 @@ class Scheduler:
             session=message.session,
             manifest_name=message.manifest_name,
             piece_count=message.piece_count,
-            have=bitmap_of_runs(message.have, message.piece_count),
+            have=runs_to_bitmap(message.have, message.piece_count),
             lease_until=now + self._config.lease_ttl_s,
             registered_at=now if previous is None else previous.registered_at,
             last_progress_at=now,
@@ -269,7 +269,7 @@ class Scheduler:
             self._assign_parents(child, now)
         had_none = not child.have
         before = child.have
-        child.have |= bitmap_of_runs(message.have, child.piece_count)
+        child.have |= runs_to_bitmap(message.have, child.piece_count)
         if child.have != before:
             child.last_progress_at = now
         if had_none and child.have:
@@ -286,7 +286,7 @@ class Scheduler:
         if not message.complete:
             self._close_session(child)
             return
-        child.have = all_pieces(child.piece_count)
+        child.have = full_bitmap(child.piece_count)
         self._sessions.get_swarm(child.task_id).add_uploader(child)
         child.is_complete = True
         child.depth = 0

@@ -14,8 +14,14 @@ from dataclasses import dataclass
 from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.protocol.bitmap import all_pieces, bitmap_of, bitmap_of_runs, cut_runs, runs_of
-from gossipcache.protocol.manifest import SignedManifest, open_tombstone
+from gossipcache.protocol.bitmap import (
+    bitmap_to_runs,
+    full_bitmap,
+    indexes_to_bitmap,
+    runs_to_bitmap,
+    split_runs,
+)
+from gossipcache.protocol.manifest import SignedManifest, verify_tombstone
 from gossipcache.protocol.messages.schedule import (
     MAX_PARENT_REPORTS,
     MAX_PARENTS,
@@ -81,7 +87,7 @@ class SessionState:
         self._replicas_of = replicas_of
         self._is_alive = is_alive
         self._rng = rng
-        self._have = bitmap_of(have, self._piece_count)
+        self._have = indexes_to_bitmap(have, self._piece_count)
         self._unreported_pieces = 0
         self._reports: dict[NodeId, ParentReport] = {}
         self._failed_parents: dict[NodeId, ParentFailure] = {}
@@ -112,7 +118,7 @@ class SessionState:
         """These pieces came in since the last report. The first pieces are reported at once, since
         the child can then feed others."""
         self._is_urgent = self._is_urgent or not self._have
-        fresh = bitmap_of(have, self._piece_count)
+        fresh = indexes_to_bitmap(have, self._piece_count)
         self._have |= fresh
         self._unreported_pieces |= fresh
         for report in reports:
@@ -134,7 +140,7 @@ class SessionState:
         session."""
         if self._replica is None:
             return None
-        complete = self._have == all_pieces(self._piece_count)
+        complete = self._have == full_bitmap(self._piece_count)
         return self._replica, LeaveTask(
             task_id=self.task_id, session=self._session_id, complete=complete
         )
@@ -244,15 +250,15 @@ class SessionState:
     # Messages
 
     def _build_registration(self, replica: NodeId) -> SendSessionRequest:
-        have, overflow = cut_runs(runs_of(self._have))
-        self._unreported_pieces = bitmap_of_runs(overflow, self._piece_count)
+        have, overflow = split_runs(bitmap_to_runs(self._have))
+        self._unreported_pieces = runs_to_bitmap(overflow, self._piece_count)
         self._replica, self._version, self._select_replica_at = replica, 0, None
         parents = tuple(
             parent for parent in self.next_parents or () if parent not in self._failed_parents
         )
         message = RegisterPeerRequest(
             task_id=self.task_id,
-            manifest_name=self._manifest.name,
+            manifest_name=self._manifest.hash,
             session=self._session_id,
             piece_count=self._piece_count,
             have=have,
@@ -262,8 +268,8 @@ class SessionState:
         return SendSessionRequest(replica, message, timeout_s)
 
     def _build_report(self, replica: NodeId) -> SendSessionRequest:
-        have, _ = cut_runs(runs_of(self._unreported_pieces))
-        self._in_flight_pieces = bitmap_of_runs(have, self._piece_count)
+        have, _ = split_runs(bitmap_to_runs(self._unreported_pieces))
+        self._in_flight_pieces = runs_to_bitmap(have, self._piece_count)
         message = ReportPiecesRequest(
             task_id=self.task_id,
             session=self._session_id,
@@ -309,7 +315,7 @@ class SessionState:
         """Checks that this manifest or a later one was deleted."""
         manifest = self._manifest.manifest
         try:
-            verified = open_tombstone(proof.tombstone, proof.manifest, manifest.cluster_id)
+            verified = verify_tombstone(proof.tombstone, proof.manifest, manifest.cluster_id)
         except (IntegrityError, ProtocolError):
             return False
         if verified.task_id != self.task_id or verified.tombstone.generation < manifest.generation:

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from gossipcache.errors import NotReady
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.protocol.bitmap import all_pieces
+from gossipcache.protocol.bitmap import full_bitmap
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.messages.records import RecordRevision
 from gossipcache.protocol.messages.schedule import DeletionProof
@@ -68,13 +68,13 @@ class ClusterState:
         record = self.record_of(task_id)
         if record is None or record.manifest is None:
             return None
-        return record.manifest.name, record.manifest.manifest.piece_count
+        return record.manifest.hash, record.manifest.manifest.piece_count
 
     def list_previous_publishers(self, task_id: TaskId, manifest_name: bytes) -> tuple[NodeId, ...]:
         """The nodes that may still give replaced content, which its publisher keeps for a while.
         Empty if this manifest was not replaced."""
         record = self.record_of(task_id)
-        if record is None or record.manifest is None or record.manifest.name == manifest_name:
+        if record is None or record.manifest is None or record.manifest.hash == manifest_name:
             return ()
         publishers = (NodeId(revision.publisher) for revision in reversed(record.history))
         return tuple(filter(self.is_alive, dict.fromkeys(publishers)))
@@ -135,7 +135,7 @@ class ChildSession:
     @property
     def missing(self) -> int:
         """The bit set of the missing pieces."""
-        return ~self.have & all_pieces(self.piece_count)
+        return ~self.have & full_bitmap(self.piece_count)
 
     def is_starved_by(self, parent: NodeId, now: float) -> bool:
         """Whether this parent has given the child nothing for long."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import NamedTuple
 
-from gossipcache.protocol.bitmap import pieces_of_shares
+from gossipcache.protocol.bitmap import stripes_to_bitmap
 from gossipcache.protocol.swarm import STRIPE_COUNT
 from gossipcache.schedule.outliers import compute_slow_threshold
 from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S, ChildSession
@@ -88,7 +88,7 @@ class ZoneStripes:
             return None
         for stripe, relay in enumerate(self._relays):
             last_progress_at = max(self._progress[child][stripe].at, self._assigned_at[stripe])
-            missing = pieces_of_shares(1 << stripe, child.piece_count) & child.missing
+            missing = stripes_to_bitmap(1 << stripe, child.piece_count) & child.missing
             if relay is not child and missing and now >= last_progress_at + STARVATION_TIMEOUT_S:
                 return stripe
         return None
@@ -144,5 +144,5 @@ class ZoneStripes:
 
     @staticmethod
     def _count_received(stripe: int, relay: ChildSession) -> int:
-        pieces = pieces_of_shares(1 << stripe, relay.piece_count)
+        pieces = stripes_to_bitmap(1 << stripe, relay.piece_count)
         return (relay.have & pieces).bit_count()

@@ -32,36 +32,38 @@ from gossipcache.system.filesystem import (
 )
 
 FILE_MODE = 0o600
-FOLDER_MODE = 0o700
+DIR_MODE = 0o700
 
-WRITE_BYTES = 256 * 1024
+MAX_WRITE_BYTES = 256 * 1024
 """What is written at once. For larger writes the page cache takes its memory in large blocks. A
 virtual machine gives free blocks of this size back to its host. To get them again takes up to 15
 times as long as the write."""
 _RENAME_FLAGS: dict[RenameMode, int] = {"replace": 0, "new": 1, "exchange": 2}
 """RENAME_NOREPLACE and RENAME_EXCHANGE of renameat2(2)."""
-_PUNCH_HOLE = 3
+_PUNCH_HOLE_FLAGS = 3
 """FALLOC_FL_PUNCH_HOLE, with FALLOC_FL_KEEP_SIZE."""
 _ACL_USER, _ACL_GROUP, _ACL_MASK, _ACL_OTHER = 1, 4, 16, 32
 """Tags of the entries of an ACL that correspond to the mode."""
 _FICLONE = 0x40049409
 _MFD_CLOEXEC = 1
-_NO_MODES = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS))
-_FULL = frozenset((errno.ENOSPC, errno.EDQUOT))
-_NO_CLONE = frozenset(
+_CHMOD_UNSUPPORTED_ERRNOS = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS))
+_DISK_FULL_ERRNOS = frozenset((errno.ENOSPC, errno.EDQUOT))
+_CLONE_UNSUPPORTED_ERRNOS = frozenset(
     (errno.EOPNOTSUPP, errno.EXDEV, errno.EINVAL, errno.ENOTTY, errno.ENOSYS, errno.ETXTBSY)
 )
 # O_NONBLOCK keeps a named pipe in the place of a file from stopping the worker for ever.
 _OPEN_FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY
-_FOLDER_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+_DIR_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _SYNC_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK
-_SYNCED_AT_ONCE = 8
+_MAX_CONCURRENT_FSYNCS = 8
 """`sync_all` uses up to this many threads."""
-_NO_RENAMEAT2 = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
-_NO_LINKS = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.EMLINK, errno.ENOSYS, errno.EINVAL))
+_RENAMEAT2_UNSUPPORTED_ERRNOS = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
+_LINK_UNSUPPORTED_ERRNOS = frozenset(
+    (errno.EPERM, errno.EOPNOTSUPP, errno.EMLINK, errno.ENOSYS, errno.EINVAL)
+)
 
 
-def memory_file() -> int:
+def create_memory_file() -> int:
     """A descriptor of a new file that is in memory only (memfd_create(2))."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create("gossipcache")
@@ -75,14 +77,14 @@ class OsFile:
     def __init__(self, descriptor: int, path: PurePath) -> None:
         self._descriptor = descriptor
         self._path = path
-        self._writing = threading.Lock()
+        self._write_lock = threading.Lock()
         """The kernel lets one writer into a file at a time. Others would spin until then."""
 
     def read_at(self, offset: int, count: int) -> bytes:
         """Up to `count` bytes from `offset`; fewer only at the end of the file."""
-        data = os.pread(self._open(), count, offset)
+        data = os.pread(self._require_fd(), count, offset)
         while len(data) < count:
-            more = os.pread(self._open(), count - len(data), offset + len(data))
+            more = os.pread(self._require_fd(), count - len(data), offset + len(data))
             if not more:
                 break
             data += more
@@ -92,7 +94,7 @@ class OsFile:
         """Fills `buffer` from `offset`; returns the number of bytes, short only at the end."""
         done = 0
         while done < len(buffer):
-            count = os.preadv(self._open(), [buffer[done:]], offset + done)
+            count = os.preadv(self._require_fd(), [buffer[done:]], offset + done)
             if count == 0:
                 break
             done += count
@@ -101,9 +103,9 @@ class OsFile:
     def write_at(self, offset: int, data: Buffer) -> None:
         """Writes all of `data` at `offset`. Raises `NoSpace`."""
         view = memoryview(data).cast("B")
-        with _about(self._path), self._writing:
+        with _PathErrorContext(self._path), self._write_lock:
             while view:
-                count = os.pwrite(self._open(), view[:WRITE_BYTES], offset)
+                count = os.pwrite(self._require_fd(), view[:MAX_WRITE_BYTES], offset)
                 offset += count
                 view = view[count:]
 
@@ -115,7 +117,7 @@ class OsFile:
         if descriptor is None:
             self.write_at(at, source.read_at(start, count))
             return
-        with _about(self._path), self._writing:
+        with _PathErrorContext(self._path), self._write_lock:
             while start < end:
                 try:
                     data = os.lseek(descriptor, start, os.SEEK_DATA)
@@ -125,22 +127,24 @@ class OsFile:
                     data = end  # Only a hole follows.
                 at, start = at + min(data, end) - start, min(data, end)
                 hole = os.lseek(descriptor, start, os.SEEK_HOLE) if start < end else end
-                os.lseek(self._open(), at, os.SEEK_SET)
+                os.lseek(self._require_fd(), at, os.SEEK_SET)
                 while start < min(hole, end):
-                    done = os.sendfile(self._open(), descriptor, start, min(hole, end) - start)
+                    done = os.sendfile(
+                        self._require_fd(), descriptor, start, min(hole, end) - start
+                    )
                     if not done:
                         raise IntegrityError("a file is shorter than it was")
                     start, at = start + done, at + done
 
     def allocate(self, size: int) -> None:
         """Reserves room for `size` bytes and makes the file that long. Raises `NoSpace`."""
-        before = self.size()
+        old_size = self.size()
         try:
-            with _about(self._path):
-                if size > before:
-                    os.posix_fallocate(self._open(), 0, size)
+            with _PathErrorContext(self._path):
+                if size > old_size:
+                    os.posix_fallocate(self._require_fd(), 0, size)
         except NoSpace:
-            os.ftruncate(self._open(), before)
+            os.ftruncate(self._require_fd(), old_size)
             raise
         except OSError as error:
             if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
@@ -149,15 +153,15 @@ class OsFile:
 
     def truncate(self, size: int) -> None:
         """Makes the file exactly `size` bytes long."""
-        with _about(self._path):
-            os.ftruncate(self._open(), size)
+        with _PathErrorContext(self._path):
+            os.ftruncate(self._require_fd(), size)
 
     def punch_hole(self, offset: int, count: int) -> bool:
         """A hole by fallocate(2); False where the file system makes none."""
         start, length = ctypes.c_int64(offset), ctypes.c_int64(count)
         try:
-            with _about(self._path):
-                _call_libc("fallocate", self._open(), _PUNCH_HOLE, start, length)
+            with _PathErrorContext(self._path):
+                _call_libc("fallocate", self._require_fd(), _PUNCH_HOLE_FLAGS, start, length)
         except OSError as error:
             if error.errno not in (errno.EOPNOTSUPP, errno.ENOSYS):
                 raise
@@ -166,20 +170,20 @@ class OsFile:
 
     def size(self) -> int:
         """The file's length in bytes."""
-        return os.fstat(self._open()).st_size
+        return os.fstat(self._require_fd()).st_size
 
     def stat(self) -> FileStat:
         """The stamp of the open file, whatever its names are by now."""
-        return _stamp_of(os.fstat(self._open()))
+        return _to_file_stat(os.fstat(self._require_fd()))
 
     def sync(self) -> None:
         """Returns when all writes are durable."""
-        with _about(self._path):
-            os.fdatasync(self._open())
+        with _PathErrorContext(self._path):
+            os.fdatasync(self._require_fd())
 
     def fileno(self) -> int:
         """The descriptor, for sendfile."""
-        return self._open()
+        return self._require_fd()
 
     def close(self) -> None:
         """Releases the file; a second call does nothing."""
@@ -187,7 +191,7 @@ class OsFile:
         if descriptor >= 0:
             os.close(descriptor)
 
-    def _open(self) -> int:
+    def _require_fd(self) -> int:
         # The number of a closed descriptor may already belong to another file.
         if self._descriptor < 0:
             raise OSError(errno.EBADF, "the file is closed", str(self._path))
@@ -199,22 +203,22 @@ class OsDisk:
 
     def open(self, path: PurePath, mode: OpenMode) -> OsFile:
         """Opens a regular file; raises `OSError` for a link or anything else."""
-        return _opened_file(path, mode)
+        return _open_regular_file(path, mode)
 
-    def open_dir(self, path: PurePath) -> OsFolder:
+    def open_dir(self, path: PurePath) -> OsDirHandle:
         """Opens the folder that `path` leads to; links are followed."""
-        with _about(path):
-            return OsFolder(_opened_folder(path, _FOLDER_FLAGS), path)
+        with _PathErrorContext(path):
+            return OsDirHandle(_open_dir_fd(path, _DIR_FLAGS), path)
 
     def stat(self, path: PurePath) -> FileStat | None:
         """The stamp of `path` itself, never of what a link points to."""
-        return _stamp(path)
+        return _lstat(path)
 
     def make_dirs(self, path: PurePath) -> None:
         """Makes `path` and its missing parents, mode 0700."""
         try:
-            with _about(path):
-                os.mkdir(path, FOLDER_MODE)
+            with _PathErrorContext(path):
+                os.mkdir(path, DIR_MODE)
         except FileExistsError:
             if not os.path.isdir(path):
                 raise
@@ -224,7 +228,7 @@ class OsDisk:
             self.make_dirs(path.parent)
             self.make_dirs(path)
         else:
-            os.chmod(path, FOLDER_MODE)
+            os.chmod(path, DIR_MODE)
 
     def list_dir(self, path: PurePath) -> list[str]:
         """The names in `path`, sorted."""
@@ -232,13 +236,13 @@ class OsDisk:
 
     def rename(self, old: PurePath, new: PurePath) -> None:
         """Atomically puts `old` in the place of `new`."""
-        with _about(new):
+        with _PathErrorContext(new):
             os.replace(old, new)
 
     def link(self, existing: DiskFile, new: PurePath) -> None:
         """Another name for an open file. Raises `OSError` (EXDEV) across file systems."""
-        with closing(self.open_dir(new.parent)) as folder:
-            folder.link(existing, new.name)
+        with closing(self.open_dir(new.parent)) as parent:
+            parent.link(existing, new.name)
 
     def read_symlink(self, path: PurePath) -> str:
         """The text of a symbolic link."""
@@ -246,8 +250,8 @@ class OsDisk:
 
     def clone(self, source: DiskFile, new: PurePath) -> bool:
         """A reflink by ioctl FICLONE; False, and nothing at `new`, where there is none."""
-        with closing(self.open_dir(new.parent)) as folder:
-            return folder.clone(source, new.name)
+        with closing(self.open_dir(new.parent)) as parent:
+            return parent.clone(source, new.name)
 
     def set_mode(self, path: PurePath, mode: int) -> None:
         """chmod(2)."""
@@ -270,9 +274,9 @@ class OsDisk:
 
     def sync_dir(self, path: PurePath) -> None:
         """Returns when the names in `path` are durable."""
-        descriptor = os.open(path, _FOLDER_FLAGS)
+        descriptor = os.open(path, _DIR_FLAGS)
         try:
-            with _about(path):
+            with _PathErrorContext(path):
                 os.fsync(descriptor)
         finally:
             os.close(descriptor)
@@ -282,18 +286,18 @@ class OsDisk:
         file system, which also waits for the data of other programs. (Linux reports errors of
         syncfs since 5.8.)"""
         paths = list(paths)
-        if len(paths) > _SYNCED_AT_ONCE:
-            one_of_each = {os.stat(path).st_dev: path for path in paths}
-            for path in one_of_each.values():
-                _sync_file_system_of(path)
+        if len(paths) > _MAX_CONCURRENT_FSYNCS:
+            path_by_device = {os.stat(path).st_dev: path for path in paths}
+            for path in path_by_device.values():
+                _sync_file_system(path)
         elif paths:
             with ThreadPoolExecutor(len(paths)) as threads:
-                list(threads.map(_sync, paths))
+                list(threads.map(_fsync_path, paths))
 
     def free_bytes(self, path: PurePath) -> int:
         """Room left for this user on the file system of `path`, in bytes."""
-        room = os.statvfs(path)
-        return room.f_bavail * room.f_frsize
+        stats = os.statvfs(path)
+        return stats.f_bavail * stats.f_frsize
 
     def total_bytes(self, path: PurePath) -> int:
         """Return the size of the file system of `path`."""
@@ -301,7 +305,7 @@ class OsDisk:
         return stats.f_blocks * stats.f_frsize
 
 
-class OsFolder:
+class OsDirHandle:
     """`DirHandle`: a descriptor, and calls relative to it (openat(2))."""
 
     def __init__(self, descriptor: int, path: PurePath) -> None:
@@ -311,74 +315,74 @@ class OsFolder:
 
     def open(self, name: str, mode: OpenMode) -> OsFile:
         """Opens a regular file; raises `OSError` for a link or anything else."""
-        return _opened_file(self._path / name, mode, self._open())
+        return _open_regular_file(self._path / name, mode, self._require_fd())
 
-    def open_dir(self, name: str) -> OsFolder:
+    def open_dir(self, name: str) -> OsDirHandle:
         """Opens a folder in this one; raises `OSError` for a link or anything else."""
-        with _about(self._path, name):
-            descriptor = _opened_folder(name, _FOLDER_FLAGS | os.O_NOFOLLOW, self._open())
-        return OsFolder(descriptor, self._path / name)
+        with _PathErrorContext(self._path, name):
+            descriptor = _open_dir_fd(name, _DIR_FLAGS | os.O_NOFOLLOW, self._require_fd())
+        return OsDirHandle(descriptor, self._path / name)
 
-    def make_dir(self, name: str) -> OsFolder:
+    def make_dir(self, name: str) -> OsDirHandle:
         """Makes and opens a folder, mode 0700.
 
         Another user who may write to this folder could put another folder in its place before it
         is open. Raises `PermissionError` in this case.
         """
         path = self._path / name
-        with _about(path):
-            os.mkdir(name, FOLDER_MODE, dir_fd=self._open())
-            made = self.open_dir(name)
+        with _PathErrorContext(path):
+            os.mkdir(name, DIR_MODE, dir_fd=self._require_fd())
+            created = self.open_dir(name)
             try:
-                _set_mode(made._open(), FOLDER_MODE | _set_group_id(made._open()))
-                if not made.is_owned_by_user() or _names(made._open()):
+                _set_mode(created._require_fd(), DIR_MODE | _get_setgid_bit(created._require_fd()))
+                if not created.is_owned_by_user() or _list_dir_fd(created._require_fd()):
                     raise PermissionError(errno.EPERM, "another user changed this folder")
             except BaseException:
-                made.close()
+                created.close()
                 raise
-        return made
+        return created
 
     def stat(self, name: str = ".") -> FileStat | None:
         """The stamp of what stands at `name`, never of what a link points to."""
-        return _stamp(name, self._open())
+        return _lstat(name, self._require_fd())
 
     def list_names(self) -> list[str]:
         """The names in the folder, sorted."""
-        return sorted(_names(self._open()))
+        return sorted(_list_dir_fd(self._require_fd()))
 
     def is_owned_by_user(self) -> bool:
         """Whether the folder belongs to this user."""
-        owner = os.fstat(self._open()).st_uid
+        owner = os.fstat(self._require_fd()).st_uid
         return owner == os.geteuid() or owner == self._owner_of_new_files()
 
     def _owner_of_new_files(self) -> int:
         # A network or FAT file system can show another owner than the user who makes a file.
         with suppress(OSError), closing(self.open(".owner", "create")) as probe:
-            os.unlink(".owner", dir_fd=self._open())
+            os.unlink(".owner", dir_fd=self._require_fd())
             return os.fstat(probe.fileno()).st_uid
         return -1
 
     def rename(self, name: str, target_dir: DirHandle, new: str, mode: RenameMode) -> None:
         """Moves a file, link or folder by renameat2(2)."""
-        assert isinstance(target_dir, OsFolder)
-        with _about(target_dir._path, new):
-            source, target = self._open(), target_dir._open()
+        assert isinstance(target_dir, OsDirHandle)
+        with _PathErrorContext(target_dir._path, new):
+            source, target = self._require_fd(), target_dir._require_fd()
             if mode == "replace":
                 os.replace(name, new, src_dir_fd=source, dst_dir_fd=target)
                 return
             try:
                 _renameat2(source, name, target, new, _RENAME_FLAGS[mode])
             except OSError as error:
-                if mode == "exchange" or error.errno not in _NO_RENAMEAT2:
+                if mode == "exchange" or error.errno not in _RENAMEAT2_UNSUPPORTED_ERRNOS:
                     raise
-                _rename_to_new(source, name, target, new)
+                _rename_without_replacing(source, name, target, new)
 
     def link(self, existing: DiskFile, name: str) -> None:
         """Another name for an open file. Raises `OSError` (EXDEV) across file systems."""
-        with _about(self._path, name):
+        with _PathErrorContext(self._path, name):
             # open(2), O_TMPFILE: the way to name an open file without special rights.
             path = f"/proc/self/fd/{existing.fileno()}"
-            os.link(path, name, dst_dir_fd=self._open(), follow_symlinks=True)
+            os.link(path, name, dst_dir_fd=self._require_fd(), follow_symlinks=True)
 
     def clone(self, source: DiskFile, name: str) -> bool:
         """A reflink by ioctl FICLONE; False, and nothing at `name`, where there is none."""
@@ -387,24 +391,24 @@ class OsFolder:
             return False
         with closing(self.open(name, "create")) as copy:
             try:
-                with _about(self._path, name):
+                with _PathErrorContext(self._path, name):
                     fcntl.ioctl(copy.fileno(), _FICLONE, origin)
             except BaseException as error:
-                os.unlink(name, dir_fd=self._open())
-                if isinstance(error, OSError) and error.errno in _NO_CLONE:
+                os.unlink(name, dir_fd=self._require_fd())
+                if isinstance(error, OSError) and error.errno in _CLONE_UNSUPPORTED_ERRNOS:
                     return False
                 raise
         return True
 
     def symlink(self, target: str, name: str) -> None:
         """Makes a symbolic link whose text is `target`."""
-        with _about(self._path, name):
-            os.symlink(target, name, dir_fd=self._open())
+        with _PathErrorContext(self._path, name):
+            os.symlink(target, name, dir_fd=self._require_fd())
 
     def creation_mode(self, mode: int, umask: int) -> int:
         """The mode of a new file or folder in this one (acl(5), object creation)."""
         try:
-            acl = os.getxattr(self._open(), "system.posix_acl_default")
+            acl = os.getxattr(self._require_fd(), "system.posix_acl_default")
         except OSError:  # No default ACL, or none on this file system.
             return mode & ~umask
         entries: Iterable[tuple[int, int, int]] = struct.iter_unpack("<HHI", acl[4:])
@@ -414,24 +418,26 @@ class OsFolder:
 
     def set_mode(self, name: str, mode: int) -> None:
         """fchmod(2); a folder keeps its set-group-id bit."""
-        with _about(self._path, name):
+        with _PathErrorContext(self._path, name):
             flags = os.O_RDONLY | _OPEN_FLAGS
-            descriptor = os.open(name, flags, dir_fd=self._open())
+            descriptor = os.open(name, flags, dir_fd=self._require_fd())
             try:
-                _set_mode(descriptor, mode | _set_group_id(descriptor))
+                _set_mode(descriptor, mode | _get_setgid_bit(descriptor))
             finally:
                 os.close(descriptor)
 
     def set_mtime(self, name: str, mtime_ns: int) -> None:
         """utimensat(2); the file counts as read at the same time."""
-        with _about(self._path, name):
-            os.utime(name, ns=(mtime_ns, mtime_ns), dir_fd=self._open(), follow_symlinks=False)
+        with _PathErrorContext(self._path, name):
+            os.utime(
+                name, ns=(mtime_ns, mtime_ns), dir_fd=self._require_fd(), follow_symlinks=False
+            )
 
     def remove(self, name: str) -> None:
         """Removes a file, a link or an empty folder."""
-        with _about(self._path, name):
-            if not _unlinked(name, self._open()):
-                os.rmdir(name, dir_fd=self._open())
+        with _PathErrorContext(self._path, name):
+            if not _unlink_unless_dir(name, self._require_fd()):
+                os.rmdir(name, dir_fd=self._require_fd())
 
     def clear(self) -> None:
         """Removes all that is in the folder.
@@ -439,33 +445,33 @@ class OsFolder:
         A folder in it first gives its own folders to this one. So neither the stack nor the
         number of open files grows with the depth of a tree.
         """
-        left, moved, mark = _names(self._open()), 0, os.urandom(4).hex()
-        with _about(self._path):
-            while left:
-                name = left.pop()
-                if _unlinked(name, self._open()):
+        pending, moved, suffix = _list_dir_fd(self._require_fd()), 0, os.urandom(4).hex()
+        with _PathErrorContext(self._path):
+            while pending:
+                name = pending.pop()
+                if _unlink_unless_dir(name, self._require_fd()):
                     continue
-                _make_usable(name, self._open())
+                _grant_owner_access(name, self._require_fd())
                 with closing(self.open_dir(name)) as inner:
-                    for below in _names(inner._open()):
-                        if not _unlinked(below, inner._open()):
-                            _make_usable(below, inner._open())
+                    for child in _list_dir_fd(inner._require_fd()):
+                        if not _unlink_unless_dir(child, inner._require_fd()):
+                            _grant_owner_access(child, inner._require_fd())
                             moved += 1
                             # The first part tells, after a crash, who made the folder.
-                            left.append(f"{name.partition('~')[0][:100]}~{mark}-{moved}")
-                            inner.rename(below, self, left[-1], "new")
-                os.rmdir(name, dir_fd=self._open())
+                            pending.append(f"{name.partition('~')[0][:100]}~{suffix}-{moved}")
+                            inner.rename(child, self, pending[-1], "new")
+                os.rmdir(name, dir_fd=self._require_fd())
 
     def sync(self) -> None:
         """Returns when the names in the folder are durable."""
-        descriptor = self._open()
-        with _about(self._path):
+        descriptor = self._require_fd()
+        with _PathErrorContext(self._path):
             try:
                 os.fsync(descriptor)
             except OSError as error:
                 if error.errno != errno.EBADF:
                     raise
-                os.sync()  # The folder cannot be listed; see `_opened_folder`.
+                os.sync()  # The folder cannot be listed; see `_open_dir_fd`.
 
     def close(self) -> None:
         """Releases the folder; a second call does nothing."""
@@ -473,54 +479,54 @@ class OsFolder:
         if descriptor >= 0:
             os.close(descriptor)
 
-    def _open(self) -> int:
+    def _require_fd(self) -> int:
         if self._descriptor < 0:
             raise OSError(errno.EBADF, "the folder is closed", str(self._path))
         return self._descriptor
 
 
-def _opened_folder(path: PurePath | str, flags: int, folder: int | None = None) -> int:
+def _open_dir_fd(path: PurePath | str, flags: int, dir_fd: int | None = None) -> int:
     try:
-        return os.open(path, flags, dir_fd=folder)
+        return os.open(path, flags, dir_fd=dir_fd)
     except PermissionError:
         # Some folders can be written to, but not listed.
-        return os.open(path, flags | os.O_PATH, dir_fd=folder)
+        return os.open(path, flags | os.O_PATH, dir_fd=dir_fd)
 
 
-def _names(folder: int) -> list[str]:
+def _list_dir_fd(dir_fd: int) -> list[str]:
     """The names in an open folder. Opens the folder anew, since Btrfs lists only what was there
     when the descriptor was opened."""
-    descriptor = os.open(".", _FOLDER_FLAGS, dir_fd=folder)
+    descriptor = os.open(".", _DIR_FLAGS, dir_fd=dir_fd)
     try:
         return os.listdir(descriptor)
     finally:
         os.close(descriptor)
 
 
-def _make_usable(name: str, folder: int) -> None:
+def _grant_owner_access(name: str, dir_fd: int) -> None:
     """Gives this user all rights to a folder of their own."""
-    if os.stat(name, dir_fd=folder, follow_symlinks=False).st_mode & 0o700 != 0o700:
-        flags = _FOLDER_FLAGS | os.O_PATH | os.O_NOFOLLOW
-        descriptor = os.open(name, flags, dir_fd=folder)
+    if os.stat(name, dir_fd=dir_fd, follow_symlinks=False).st_mode & 0o700 != 0o700:
+        flags = _DIR_FLAGS | os.O_PATH | os.O_NOFOLLOW
+        descriptor = os.open(name, flags, dir_fd=dir_fd)
         try:
-            os.chmod(f"/proc/self/fd/{descriptor}", FOLDER_MODE)
+            os.chmod(f"/proc/self/fd/{descriptor}", DIR_MODE)
         finally:
             os.close(descriptor)
 
 
-def _opened_file(path: PurePath, mode: OpenMode, folder: int | None = None) -> OsFile:
+def _open_regular_file(path: PurePath, mode: OpenMode, dir_fd: int | None = None) -> OsFile:
     """Opens a regular file, by its last name if it is in the open `folder`."""
     access = {"read": os.O_RDONLY, "write": os.O_RDWR, "create": os.O_RDWR}[mode]
     if mode == "create":
         access |= os.O_CREAT | os.O_EXCL
-    with _about(path):
-        name = path if folder is None else path.name
-        descriptor = os.open(name, access | _OPEN_FLAGS, FILE_MODE, dir_fd=folder)
+    with _PathErrorContext(path):
+        name = path if dir_fd is None else path.name
+        descriptor = os.open(name, access | _OPEN_FLAGS, FILE_MODE, dir_fd=dir_fd)
     try:
-        found = os.fstat(descriptor).st_mode
-        if not stat.S_ISREG(found):
+        file_mode = os.fstat(descriptor).st_mode
+        if not stat.S_ISREG(file_mode):
             raise OSError(errno.EINVAL, "not a regular file", str(path))
-        if mode == "create" and stat.S_IMODE(found) != FILE_MODE:
+        if mode == "create" and stat.S_IMODE(file_mode) != FILE_MODE:
             _set_mode(descriptor, FILE_MODE)
     except BaseException:
         os.close(descriptor)
@@ -528,26 +534,26 @@ def _opened_file(path: PurePath, mode: OpenMode, folder: int | None = None) -> O
     return OsFile(descriptor, path)
 
 
-def _stamp(name: PurePath | str, folder: int | None = None) -> FileStat | None:
+def _lstat(name: PurePath | str, dir_fd: int | None = None) -> FileStat | None:
     try:
-        found = os.stat(name, dir_fd=folder, follow_symlinks=False)
+        result = os.stat(name, dir_fd=dir_fd, follow_symlinks=False)
     except (FileNotFoundError, NotADirectoryError):
         return None
-    return _stamp_of(found)
+    return _to_file_stat(result)
 
 
-def _stamp_of(found: os.stat_result) -> FileStat:
+def _to_file_stat(result: os.stat_result) -> FileStat:
     return FileStat(
-        kind=_kind(found.st_mode),
-        inode=found.st_ino,
-        size=found.st_size,
-        mtime_ns=found.st_mtime_ns,
-        ctime_ns=found.st_ctime_ns,
-        mode=stat.S_IMODE(found.st_mode),
-        allocated_bytes=found.st_blocks * 512,
-        device=found.st_dev,
-        owner=found.st_uid,
-        links=found.st_nlink,
+        kind=_file_kind(result.st_mode),
+        inode=result.st_ino,
+        size=result.st_size,
+        mtime_ns=result.st_mtime_ns,
+        ctime_ns=result.st_ctime_ns,
+        mode=stat.S_IMODE(result.st_mode),
+        allocated_bytes=result.st_blocks * 512,
+        device=result.st_dev,
+        owner=result.st_uid,
+        links=result.st_nlink,
     )
 
 
@@ -557,24 +563,24 @@ def _set_mode(descriptor: int, mode: int) -> None:
     try:
         os.fchmod(descriptor, mode)
     except OSError as error:
-        if error.errno not in _NO_MODES:
+        if error.errno not in _CHMOD_UNSUPPORTED_ERRNOS:
             raise
 
 
-def _set_group_id(descriptor: int) -> int:
+def _get_setgid_bit(descriptor: int) -> int:
     """The set-group-id bit of a folder: new files in it belong to the group of the folder."""
     mode = os.fstat(descriptor).st_mode
     return mode & stat.S_ISGID if stat.S_ISDIR(mode) else 0
 
 
-def _unlinked(name: str, folder: int) -> bool:
+def _unlink_unless_dir(name: str, dir_fd: int) -> bool:
     """Removes a file or link; False for a folder."""
     try:
-        os.unlink(name, dir_fd=folder)
+        os.unlink(name, dir_fd=dir_fd)
     except FileNotFoundError:
         return True
     except (IsADirectoryError, PermissionError):
-        if not stat.S_ISDIR(os.stat(name, dir_fd=folder, follow_symlinks=False).st_mode):
+        if not stat.S_ISDIR(os.stat(name, dir_fd=dir_fd, follow_symlinks=False).st_mode):
             raise
         return False
     return True
@@ -584,42 +590,42 @@ def _renameat2(source: int, name: str, target: int, new: str, flags: int) -> Non
     _call_libc("renameat2", source, os.fsencode(name), target, os.fsencode(new), flags)
 
 
-def _rename_to_new(source: int, name: str, target: int, new: str) -> None:
+def _rename_without_replacing(source: int, name: str, target: int, new: str) -> None:
     """For a file system without RENAME_NOREPLACE: a hard link never replaces anything either."""
     try:
         os.link(name, new, src_dir_fd=source, dst_dir_fd=target, follow_symlinks=False)
     except OSError as error:
-        if error.errno not in _NO_LINKS:
+        if error.errno not in _LINK_UNSUPPORTED_ERRNOS:
             raise
         # A folder, or a file system without hard links: here another program can be faster.
-        if _stamp(new, target) is not None:
+        if _lstat(new, target) is not None:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST)) from error
         os.rename(name, new, src_dir_fd=source, dst_dir_fd=target)
     else:
         os.unlink(name, dir_fd=source)
 
 
-def _sync(path: PurePath) -> None:
+def _fsync_path(path: PurePath) -> None:
     """Syncs a file or a folder. If this user cannot read the file, syncs the whole file system."""
     try:
         descriptor = os.open(path, _SYNC_FLAGS)
     except PermissionError:
-        _sync_file_system_of(path)
+        _sync_file_system(path)
         return
     try:
-        with _about(path):
+        with _PathErrorContext(path):
             os.fsync(descriptor)
     finally:
         os.close(descriptor)
 
 
-def _sync_file_system_of(path: PurePath) -> None:
+def _sync_file_system(path: PurePath) -> None:
     try:
         descriptor = os.open(path, _SYNC_FLAGS)
     except PermissionError:
         descriptor = os.open(path.parent, _SYNC_FLAGS)
     try:
-        with _about(path):
+        with _PathErrorContext(path):
             _call_libc("syncfs", descriptor)
     except OSError as error:
         if error.errno != errno.ENOSYS:
@@ -629,7 +635,7 @@ def _sync_file_system_of(path: PurePath) -> None:
         os.close(descriptor)
 
 
-def _kind(mode: int) -> Literal["file", "directory", "link", "other"]:
+def _file_kind(mode: int) -> Literal["file", "directory", "link", "other"]:
     if stat.S_ISREG(mode):
         return "file"
     if stat.S_ISDIR(mode):
@@ -637,7 +643,7 @@ def _kind(mode: int) -> Literal["file", "directory", "link", "other"]:
     return "link" if stat.S_ISLNK(mode) else "other"
 
 
-class _about:  # noqa: N801 (used as a function; a generator costs three times as much)
+class _PathErrorContext:
     """Names the path, or a `name` in it, in errors of the system. Raises `NoSpace` if the disk is
     full."""
 
@@ -654,7 +660,7 @@ class _about:  # noqa: N801 (used as a function; a generator costs three times a
         if not isinstance(error, OSError):
             return
         path = self._path / self._name
-        if error.errno in _FULL:
+        if error.errno in _DISK_FULL_ERRNOS:
             raise NoSpace(f"no room to write {path} ({error.strerror})") from error
         error.filename = str(path)
 

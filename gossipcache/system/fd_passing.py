@@ -6,28 +6,28 @@ import socket
 from array import array
 from collections.abc import Callable, Iterable
 
-ROOM_BYTES = socket.CMSG_SPACE(array("i").itemsize)
+FD_ANCILLARY_BYTES = socket.CMSG_SPACE(array("i").itemsize)
 """What recvmsg(2) needs to receive one descriptor."""
 
-Ancillary = tuple[int, int, bytes]
+AncillaryMessage = tuple[int, int, bytes]
 
 
-def user_of(socket_option: Callable[[int, int, int], bytes]) -> int:
+def get_peer_uid(getsockopt: Callable[[int, int, int], bytes]) -> int:
     """The user on the other side of a Unix socket, by its `getsockopt`: unix(7), SO_PEERCRED."""
     # `struct ucred` has the ids of a process, its user and its group.
     size = 3 * array("I").itemsize
-    return array("I", socket_option(socket.SOL_SOCKET, socket.SO_PEERCRED, size))[1]
+    return array("I", getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size))[1]
 
 
-def with_file(file: int) -> list[Ancillary]:
+def pack_fd(fd: int) -> list[AncillaryMessage]:
     """The ancillary data by which sendmsg(2) passes the open `file` to the other process."""
-    return [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", [file]).tobytes())]
+    return [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", [fd]).tobytes())]
 
 
-def files_in(received: Iterable[Ancillary]) -> list[int]:
+def unpack_fds(ancillary: Iterable[AncillaryMessage]) -> list[int]:
     """The descriptors that came with a message, for the caller to close."""
-    files = array("i")
-    for level, kind, content in received:
+    fds = array("i")
+    for level, kind, content in ancillary:
         if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
-            files.frombytes(content)
-    return list(files)
+            fds.frombytes(content)
+    return list(fds)

@@ -12,7 +12,7 @@ from threading import RLock
 from typing import Protocol
 from weakref import WeakSet
 
-no_fork = RLock()
+fork_lock = RLock()
 """Other threads cannot fork while this lock is held. Hold the lock from the opening of a
 descriptor to `close_in_children`, where no child may ever get a copy."""
 
@@ -24,24 +24,24 @@ class Detachable(Protocol):
         """Gives up the descriptor and returns it; -1 if the object is closed."""
 
 
-_kept_from_children: WeakSet[Detachable] = WeakSet()
+_close_after_fork: WeakSet[Detachable] = WeakSet()
 
 
 def close_in_children(owner: Detachable) -> None:
     """From now on each forked child closes its copy of the descriptor. `owner` is then closed in
     the child, and stays as it is in this process."""
-    _kept_from_children.add(owner)
+    _close_after_fork.add(owner)
 
 
 def _close_all() -> None:
-    for owner in list(_kept_from_children):
+    for owner in list(_close_after_fork):
         descriptor = owner.detach()
         with suppress(OSError):  # -1, or closed behind the back of its owner
             os.close(descriptor)
-    _kept_from_children.clear()
-    no_fork.release()
+    _close_after_fork.clear()
+    fork_lock.release()
 
 
 os.register_at_fork(
-    before=no_fork.acquire, after_in_parent=no_fork.release, after_in_child=_close_all
+    before=fork_lock.acquire, after_in_parent=fork_lock.release, after_in_child=_close_all
 )

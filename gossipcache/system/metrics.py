@@ -10,16 +10,30 @@ from bisect import bisect_left
 from dataclasses import dataclass, field
 from typing import Literal
 
-PREFIX = "gossipcache_"
-BOUNDS_S = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0)
+METRIC_PREFIX = "gossipcache_"
+HISTOGRAM_BOUNDS_S = (
+    0.001,
+    0.003,
+    0.01,
+    0.03,
+    0.1,
+    0.3,
+    1.0,
+    3.0,
+    10.0,
+    30.0,
+    100.0,
+    300.0,
+    1000.0,
+)
 """The upper bounds of the buckets of each histogram, in seconds."""
 
-Key = tuple[str, ...]
+SeriesKey = tuple[str, ...]
 """The name of a metric, and the values of its labels."""
 
 
 @dataclass(frozen=True, slots=True)
-class Metric:
+class MetricDefinition:
     """One metric. Its unit stands at the end of the name."""
 
     kind: Literal["counter", "gauge", "histogram"]
@@ -31,240 +45,296 @@ class Metric:
     @property
     def full_name(self) -> str:
         """As Prometheus calls it."""
-        return f"{PREFIX}{self.name}{'_total' if self.kind == 'counter' else ''}"
+        return f"{METRIC_PREFIX}{self.name}{'_total' if self.kind == 'counter' else ''}"
 
 
 METRICS = (
     # The node
-    Metric("gauge", "build_info", "Always 1. The version of the program.", ("version",)),
-    Metric(
+    MetricDefinition("gauge", "build_info", "Always 1. The version of the program.", ("version",)),
+    MetricDefinition(
         "gauge",
         "node_info",
         "Always 1. Who the node is; roles are separated by commas.",
         ("node", "name", "zone", "roles"),
     ),
-    Metric(
+    MetricDefinition(
         "histogram",
         "verb_seconds",
         "Time of an import, export, stat, delete, push or other request. The result is ok, or the"
         " code of the error.",
         ("verb", "result"),
     ),
-    Metric(
+    MetricDefinition(
         "counter",
         "requests_without_room",
         "Imports, exports and other requests that failed because a disk or quota is full.",
     ),
-    Metric(
+    MetricDefinition(
         "counter",
         "requests_without_content",
         "Exports and other requests that failed because no node with the content answers, or all"
         " copies are damaged.",
     ),
-    Metric(
+    MetricDefinition(
         "histogram",
         "first_byte_seconds",
         "Time until a reader got the first bytes of a task, as through a gateway.",
     ),
-    Metric(
+    MetricDefinition(
         "histogram",
         "event_loop_lag_seconds",
         "How late the node woke up. All its work waits meanwhile.",
     ),
-    Metric(
+    MetricDefinition(
         "counter",
         "background_refusals",
         "Times that background work stopped because the disk, the system or another node refused"
         " something. The work is tried again.",
     ),
-    Metric(
+    MetricDefinition(
         "counter",
         "background_bugs",
         "Times that background work stopped for any other reason, which is a bug.",
     ),
     # The store
-    Metric("gauge", "store_used_bytes", "Room that the store takes."),
-    Metric("gauge", "store_quota_bytes", "Room that the store may take."),
-    Metric("gauge", "disk_free_bytes", "Free room on the disk of the store."),
-    Metric(
+    MetricDefinition("gauge", "store_used_bytes", "Room that the store takes."),
+    MetricDefinition("gauge", "store_quota_bytes", "Room that the store may take."),
+    MetricDefinition("gauge", "disk_free_bytes", "Free room on the disk of the store."),
+    MetricDefinition(
         "gauge", "tasks", "Tasks in the store. Of partial ones, pieces are missing.", ("state",)
     ),
-    Metric(
+    MetricDefinition(
         "gauge",
         "tasks_short_of_copies",
         "Tasks with fewer complete copies than import --copies asked for. Each is counted by one"
         " of its holders.",
     ),
-    Metric("counter", "pieces_rotten", "Stored pieces that were bad when they were read back."),
+    MetricDefinition(
+        "counter", "pieces_rotten", "Stored pieces that were bad when they were read back."
+    ),
     # The members
-    Metric("gauge", "members", "Members as this node sees them, with the node itself.", ("state",)),
-    Metric("counter", "datagrams_sent", "Datagrams sent to other schedulers."),
-    Metric("counter", "datagram_sent_bytes", "Bytes in the datagrams sent."),
-    Metric("counter", "datagrams_received", "Datagrams received."),
-    Metric(
+    MetricDefinition(
+        "gauge", "members", "Members as this node sees them, with the node itself.", ("state",)
+    ),
+    MetricDefinition("counter", "datagrams_sent", "Datagrams sent to other schedulers."),
+    MetricDefinition("counter", "datagram_sent_bytes", "Bytes in the datagrams sent."),
+    MetricDefinition("counter", "datagrams_received", "Datagrams received."),
+    MetricDefinition(
         "counter",
         "datagrams_unsealed",
         "Datagrams dropped because they were changed, repeated, or sealed for another node.",
     ),
-    Metric(
+    MetricDefinition(
         "counter",
         "datagrams_malformed",
         "Datagrams dropped because they were too large, or no message.",
     ),
-    Metric("counter", "datagram_errors", "Datagrams that the system refused to send or receive."),
-    Metric("counter", "gossip_foreign", "Messages from nodes of another cluster."),
-    Metric("counter", "gossip_forged", "Member records and accusations with a bad signature."),
-    Metric(
+    MetricDefinition(
+        "counter", "datagram_errors", "Datagrams that the system refused to send or receive."
+    ),
+    MetricDefinition("counter", "gossip_foreign", "Messages from nodes of another cluster."),
+    MetricDefinition(
+        "counter", "gossip_forged", "Member records and accusations with a bad signature."
+    ),
+    MetricDefinition(
         "counter",
         "gossip_unchecked",
         "Member records and accusations dropped unread, since too many signatures of their sender"
         " were bad.",
     ),
-    Metric("counter", "gossip_refutations", "Times that this node refuted its own death."),
-    Metric(
+    MetricDefinition(
+        "counter", "gossip_refutations", "Times that this node refuted its own death."
+    ),
+    MetricDefinition(
         "counter",
         "gossip_incarnations_exhausted",
         "Times that this node could not refute its death, since no higher incarnation is left.",
     ),
-    Metric(
+    MetricDefinition(
         "counter",
         "members_unadmitted",
         "Member records refused because the schedulers have not admitted the node, or have revoked"
         " it.",
     ),
-    Metric("counter", "members_expelled", "Members put out because the schedulers revoked them."),
-    Metric("counter", "members_refused", "Members refused because the member list is full."),
-    Metric("counter", "newcomers_admitted", "Nodes that this scheduler admitted by a code."),
-    Metric("counter", "newcomers_refused", "Nodes that this scheduler did not admit."),
-    Metric("counter", "decisions_enacted", "New settings and revocations of the cluster."),
-    Metric("counter", "decisions_forged", "Settings and revocations with a bad signature."),
-    Metric(
+    MetricDefinition(
+        "counter", "members_expelled", "Members put out because the schedulers revoked them."
+    ),
+    MetricDefinition(
+        "counter", "members_refused", "Members refused because the member list is full."
+    ),
+    MetricDefinition(
+        "counter", "newcomers_admitted", "Nodes that this scheduler admitted by a code."
+    ),
+    MetricDefinition("counter", "newcomers_refused", "Nodes that this scheduler did not admit."),
+    MetricDefinition(
+        "counter", "decisions_enacted", "New settings and revocations of the cluster."
+    ),
+    MetricDefinition(
+        "counter", "decisions_forged", "Settings and revocations with a bad signature."
+    ),
+    MetricDefinition(
         "counter",
         "decisions_missed",
         "Deletions that name a policy which no asked member has.",
     ),
-    Metric("counter", "syncs_done", "Comparisons of the member list with another node."),
-    Metric("counter", "syncs_failed", "Comparisons of the member list that failed."),
+    MetricDefinition("counter", "syncs_done", "Comparisons of the member list with another node."),
+    MetricDefinition("counter", "syncs_failed", "Comparisons of the member list that failed."),
     # Connections
-    Metric("counter", "link_opened", "Connections on which both nodes proved who they are."),
-    Metric(
+    MetricDefinition(
+        "counter", "link_opened", "Connections on which both nodes proved who they are."
+    ),
+    MetricDefinition(
         "counter",
         "link_dialled_on_request",
         "Connections that this node dialled because a scheduler asked it to. The other node could"
         " not dial this one.",
     ),
-    Metric("counter", "link_ended", "Connections that ended by an error.", ("error",)),
-    Metric("counter", "link_revoked", "Connections closed because the other node lost its roles."),
-    Metric(
+    MetricDefinition("counter", "link_ended", "Connections that ended by an error.", ("error",)),
+    MetricDefinition(
+        "counter", "link_revoked", "Connections closed because the other node lost its roles."
+    ),
+    MetricDefinition(
         "counter",
         "link_address_lost",
         "Connections closed because a machine has another address now.",
     ),
-    Metric("counter", "link_half_open", "Connections given up because nothing came any more."),
-    Metric("counter", "link_handshake_failed", "Handshakes that failed.", ("error",)),
-    Metric(
+    MetricDefinition(
+        "counter", "link_half_open", "Connections given up because nothing came any more."
+    ),
+    MetricDefinition("counter", "link_handshake_failed", "Handshakes that failed.", ("error",)),
+    MetricDefinition(
         "counter",
         "link_rejected",
         "Connections cut because the other side broke the rules, took too long to prove who it is"
         " (timeout), or came with too many others (crowd).",
         ("reason",),
     ),
-    Metric("counter", "link_displaced", "Connections closed to make room for other nodes."),
-    Metric(
+    MetricDefinition(
+        "counter", "link_displaced", "Connections closed to make room for other nodes."
+    ),
+    MetricDefinition(
         "counter",
         "link_throttled",
         "Times that a connection was read more slowly, since too much came.",
     ),
-    Metric("counter", "link_websocket_errors", "Connections that broke the websocket protocol."),
-    Metric(
+    MetricDefinition(
+        "counter", "link_websocket_errors", "Connections that broke the websocket protocol."
+    ),
+    MetricDefinition(
         "counter",
         "link_dropped",
         "Messages dropped. Reasons: unpaid (too many bad signatures), notices (too many wait),"
         " outbox (the other node does not read), busy, message, late_answer.",
         ("reason",),
     ),
-    Metric("counter", "link_handler_errors", "Requests and notices whose handler failed."),
+    MetricDefinition(
+        "counter", "link_handler_errors", "Requests and notices whose handler failed."
+    ),
     # Records
-    Metric("gauge", "records", "Records of tasks that this scheduler keeps."),
-    Metric(
+    MetricDefinition("gauge", "records", "Records of tasks that this scheduler keeps."),
+    MetricDefinition(
         "counter",
         "scheduler_requests_failed",
         "Requests about records that another scheduler did not answer.",
     ),
-    Metric("counter", "record_journals_damaged", "Starts with a damaged journal of records."),
-    Metric("counter", "record_journal_failures", "Writes of records that the disk refused."),
-    Metric(
+    MetricDefinition(
+        "counter", "record_journals_damaged", "Starts with a damaged journal of records."
+    ),
+    MetricDefinition(
+        "counter", "record_journal_failures", "Writes of records that the disk refused."
+    ),
+    MetricDefinition(
         "counter",
         "deletions_restored",
         "Deletions that all schedulers of the task had lost, and that this node gave back.",
     ),
-    Metric(
+    MetricDefinition(
         "counter",
         "deletions_not_carried_out",
         "Deletions that this node heard of and could not carry out.",
     ),
-    Metric(
+    MetricDefinition(
         "counter", "announcements_forged", "Announcements with an invalid or misused signature."
     ),
-    Metric(
+    MetricDefinition(
         "counter",
         "announcement_repairs_failed",
         "Lost records that this holder could not give back to the schedulers.",
     ),
-    Metric(
+    MetricDefinition(
         "counter",
         "assignments_undelivered",
         "Times that a downloading node could not be told whom to fetch from.",
     ),
     # Copies
-    Metric("counter", "copies_not_kept", "Copies that this node should keep and could not fetch."),
-    Metric(
+    MetricDefinition(
+        "counter", "copies_not_kept", "Copies that this node should keep and could not fetch."
+    ),
+    MetricDefinition(
         "counter",
         "copies_not_shown",
         "Times that another node could not show a copy which it had announced.",
     ),
-    Metric("counter", "copy_reviews_failed", "Failed reviews of the number of copies of a task."),
+    MetricDefinition(
+        "counter", "copy_reviews_failed", "Failed reviews of the number of copies of a task."
+    ),
     # Transfers
-    Metric("gauge", "downloads", "Tasks that the node is fetching."),
-    Metric("gauge", "uploads", "Pieces that the node is sending."),
-    Metric("gauge", "uploads_waiting", "Pieces that other nodes wait for in the queue."),
-    Metric("counter", "pieces_received", "Pieces received and verified."),
-    Metric("counter", "piece_received_bytes", "Bytes of pieces received and verified."),
-    Metric("counter", "pieces_bad", "Pieces received that were not what they must be."),
-    Metric("counter", "contents_received", "Small tasks received whole in a reply, and verified."),
-    Metric("counter", "content_received_bytes", "Bytes of small tasks received in replies."),
-    Metric("counter", "contents_bad", "Small tasks received that were not what they must be."),
-    Metric(
+    MetricDefinition("gauge", "downloads", "Tasks that the node is fetching."),
+    MetricDefinition("gauge", "uploads", "Pieces that the node is sending."),
+    MetricDefinition("gauge", "uploads_waiting", "Pieces that other nodes wait for in the queue."),
+    MetricDefinition("counter", "pieces_received", "Pieces received and verified."),
+    MetricDefinition("counter", "piece_received_bytes", "Bytes of pieces received and verified."),
+    MetricDefinition("counter", "pieces_bad", "Pieces received that were not what they must be."),
+    MetricDefinition(
+        "counter", "contents_received", "Small tasks received whole in a reply, and verified."
+    ),
+    MetricDefinition(
+        "counter", "content_received_bytes", "Bytes of small tasks received in replies."
+    ),
+    MetricDefinition(
+        "counter", "contents_bad", "Small tasks received that were not what they must be."
+    ),
+    MetricDefinition(
         "counter",
         "downloads_unsettled",
         "Complete downloads that could not be made durable.",
     ),
-    Metric("counter", "parents_dropped", "Nodes that a download gave up because of a fault."),
-    Metric("counter", "piece_channels", "Connections that other nodes opened to fetch pieces."),
-    Metric(
+    MetricDefinition(
+        "counter", "parents_dropped", "Nodes that a download gave up because of a fault."
+    ),
+    MetricDefinition(
+        "counter", "piece_channels", "Connections that other nodes opened to fetch pieces."
+    ),
+    MetricDefinition(
         "counter",
         "piece_channels_refused",
         "Connections for pieces whose node was told to come back later.",
     ),
-    Metric(
+    MetricDefinition(
         "counter",
         "piece_channels_displaced",
         "Connections for pieces closed to make room, since their node had many.",
     ),
-    Metric("counter", "pieces_sent", "Pieces sent."),
-    Metric("counter", "piece_sent_bytes", "Bytes of pieces sent."),
-    Metric("counter", "contents_sent", "Small tasks sent whole in a reply."),
-    Metric("counter", "content_sent_bytes", "Bytes of small tasks sent in replies."),
-    Metric("counter", "piece_protocol_errors", "Connections for pieces that broke the protocol."),
-    Metric("counter", "piece_read_errors", "Pieces not sent because they could not be read."),
-    Metric("counter", "piece_tasks_refused", "Requests for tasks that this node does not serve."),
+    MetricDefinition("counter", "pieces_sent", "Pieces sent."),
+    MetricDefinition("counter", "piece_sent_bytes", "Bytes of pieces sent."),
+    MetricDefinition("counter", "contents_sent", "Small tasks sent whole in a reply."),
+    MetricDefinition("counter", "content_sent_bytes", "Bytes of small tasks sent in replies."),
+    MetricDefinition(
+        "counter", "piece_protocol_errors", "Connections for pieces that broke the protocol."
+    ),
+    MetricDefinition(
+        "counter", "piece_read_errors", "Pieces not sent because they could not be read."
+    ),
+    MetricDefinition(
+        "counter", "piece_tasks_refused", "Requests for tasks that this node does not serve."
+    ),
     # Gateways
-    Metric(
+    MetricDefinition(
         "counter",
         "gateway_contents_released",
         "Contents deleted to make room, since no name of a gateway needed them.",
     ),
-    Metric("counter", "gateway_releases_failed", "Such deletions that failed."),
+    MetricDefinition("counter", "gateway_releases_failed", "Such deletions that failed."),
 )
 
 
@@ -272,7 +342,7 @@ METRICS = (
 class Histogram:
     """The observed values of one metric. The last bucket is for values above all bounds."""
 
-    counts: list[int] = field(default_factory=lambda: [0] * (len(BOUNDS_S) + 1))
+    counts: list[int] = field(default_factory=lambda: [0] * (len(HISTOGRAM_BOUNDS_S) + 1))
     sum_s: float = 0.0
 
 
@@ -280,9 +350,9 @@ class Metrics:
     """The values of one node. Labels are given in the order of `METRICS`."""
 
     def __init__(self) -> None:
-        self.counters: dict[Key, int] = {}
-        self.gauges: dict[Key, float] = {}
-        self.histograms: dict[Key, Histogram] = {}
+        self.counters: dict[SeriesKey, int] = {}
+        self.gauges: dict[SeriesKey, float] = {}
+        self.histograms: dict[SeriesKey, Histogram] = {}
 
     def count(self, name: str, amount: int = 1, /, **labels: str) -> None:
         """Adds `amount` to the counter `name`."""
@@ -296,7 +366,7 @@ class Metrics:
     def observe(self, name: str, seconds: float, /, **labels: str) -> None:
         """Adds a value to the histogram `name`."""
         histogram = self.histograms.setdefault((name, *labels.values()), Histogram())
-        histogram.counts[bisect_left(BOUNDS_S, seconds)] += 1
+        histogram.counts[bisect_left(HISTOGRAM_BOUNDS_S, seconds)] += 1
         histogram.sum_s += seconds
 
     def value(self, name: str, /, **labels: str) -> int:

@@ -25,7 +25,7 @@ R = TypeVar("R")
 MIN_WORKERS = 4
 
 
-class ThreadWorkers:
+class ThreadWorkerPool:
     """`WorkerPool` over threads, at most `limit` at once; further work queues."""
 
     def __init__(self, limit: int | None = None) -> None:
@@ -70,11 +70,11 @@ class ThreadWorkers:
     @contextmanager
     def serial_worker(self) -> Iterator[SerialWorker]:
         """A thread beside the one that asks."""
-        with closing(ThreadLane()) as lane:
-            yield lane
+        with closing(ThreadSerialWorker()) as worker:
+            yield worker
 
 
-class ThreadLane:
+class ThreadSerialWorker:
     """`gossipcache.system.env.SerialWorker` on a thread of its own, which begins with the first step."""
 
     def __init__(self) -> None:
@@ -97,20 +97,22 @@ class ThreadLane:
         self._thread.shutdown()
 
 
-def real_env() -> Env:
+def create_real_env() -> Env:
     """The seams of a node that runs as a process of its own."""
     return Env(
         network=TrioNetwork(),
         disk=OsDisk(),
-        workers=ThreadWorkers(),
+        workers=ThreadWorkerPool(),
         wall_time=time.time,
         entropy=os.urandom,
         rng=random.Random(os.urandom(32)),
-        max_connections=min(MAX_CONNECTIONS, _open_files() // 2),  # the store needs files too
+        max_connections=min(
+            MAX_CONNECTIONS, _get_open_file_limit() // 2
+        ),  # the store needs files too
     )
 
 
-def _open_files() -> int:
+def _get_open_file_limit() -> int:
     """How many files this process may open."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if limit == resource.RLIM_INFINITY else limit

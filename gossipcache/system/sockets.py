@@ -18,7 +18,7 @@ from typing import TypeVar
 
 import trio
 
-from gossipcache.model.ids import Address, is_numeric
+from gossipcache.model.ids import Address, is_ip_address
 from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.env import EMPTY_BUFFER, ByteStream, DatagramRefused, DatagramSocket
 from gossipcache.system.filesystem import DiskFile
@@ -29,30 +29,30 @@ _TCP_NOTSENT_LOWAT = 25
 """An option of tcp(7) that conda's Python does not name."""
 SEND_CHUNK_BYTES = 4 << 20
 """What is looked for in memory, and sent, at once."""
-READ_BYTES = 1 << 20
+READ_CHUNK_BYTES = 1 << 20
 """What is read of a file at once where sendfile cannot be used, or its pages come from the disk."""
-RECEIVE_BYTES = 4 << 20
+RECEIVE_LOW_WATERMARK_BYTES = 4 << 20
 """So many bytes of a large buffer are waited for, if they come soon: a step of the event loop for
 each packet costs more than the copy of its bytes."""
-COPIED_IN_A_THREAD_BYTES = 1 << 20
+THREADED_RECEIVE_MIN_BYTES = 1 << 20
 """What goes to a buffer of this size is copied while the event loop goes on; a copy of less costs
 no more than the change of threads."""
-PATIENCE_S = 0.1
+LOW_WATERMARK_TIMEOUT_S = 0.1
 """How long they are waited for before what is there is taken."""
-UNSENT_BYTES = 4 << 20
+MAX_UNSENT_BYTES = 4 << 20
 """What the kernel takes of a file before it is sent: by reference, not as copies."""
-NEXT_HOST_S = 1.0
+CONNECT_FALLBACK_DELAY_S = 1.0
 """If an address of a name has not answered by then, the next one is dialled."""
 
-_SOME_BYTES = 64 << 10
+_DEFAULT_RECEIVE_BYTES = 64 << 10
 _SIOCGIFADDR = 0x8915
-_BACKLOG = 1024
-_PORT_ATTEMPTS = 64
+_LISTEN_BACKLOG = 1024
+_MAX_BIND_ATTEMPTS = 64
 _ACCEPT_RETRY_S = 0.1
-_NO_SENDFILE = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
-_OUT_OF_DESCRIPTORS = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM))
+_SENDFILE_UNSUPPORTED_ERRNOS = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
+_RESOURCE_EXHAUSTED_ERRNOS = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM))
 # Errors of a client that has gone again, which accept(2) passes on.
-_CLIENT_GONE = frozenset(
+_TRANSIENT_ACCEPT_ERRNOS = frozenset(
     (
         errno.ECONNABORTED,
         errno.EPROTO,
@@ -69,14 +69,14 @@ _CLIENT_GONE = frozenset(
 
 _MAX_DATAGRAM_BYTES = 65_535
 _DATAGRAM_BUFFER_BYTES = 4 << 20
-_DATAGRAMS_AT_ONCE = 16
+_DATAGRAM_BATCH_SIZE = 16
 """One for each pass of a busy loop would leave its answers so late that others take this node for
 dead."""
-_MAX_REFUSALS = 1024
+_MAX_QUEUED_REFUSALS = 1024
 # What linux/in.h and linux/in6.h name, and Python's socket module does not everywhere.
 _IP_RECVERR = 11
 _IPV6_RECVERR = 25
-_ERROR_MESSAGES = frozenset(
+_RECVERR_CMSG_TYPES = frozenset(
     ((socket.IPPROTO_IP, _IP_RECVERR), (socket.IPPROTO_IPV6, _IPV6_RECVERR))
 )
 _ICMP_ORIGINS = frozenset((2, 3))  # linux/errqueue.h: SO_EE_ORIGIN_ICMP, SO_EE_ORIGIN_ICMP6
@@ -92,46 +92,46 @@ class TcpStream(ByteStream):
         close_in_children(connected)
         # Sets TCP_NODELAY, and keeps the kernel's unsent backlog small.
         self._stream = trio.SocketStream(connected)
-        self.local = address_of(connected.getsockname())
-        self.remote = address_of(connected.getpeername())
-        self._receiving = Exclusive("receiving from this stream")
-        self._sending = Exclusive("sending to this stream")
-        self._number: int = connected.fileno()
-        self._threads = 0
+        self.local = sockaddr_to_address(connected.getsockname())
+        self.remote = sockaddr_to_address(connected.getpeername())
+        self._receive_guard = ConflictDetector("receiving from this stream")
+        self._send_guard = ConflictDetector("sending to this stream")
+        self._fd: int = connected.fileno()
+        self._active_threads = 0
         """How many threads use the descriptor now."""
-        self._unused = trio.Event()
+        self._threads_idle = trio.Event()
         """Set while there are none."""
-        self._unused.set()
-        self._least_bytes = 1
+        self._threads_idle.set()
+        self._receive_low_watermark = 1
         self._unsent_bytes = 0
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Sends all of `data`."""
-        with self._sending:
+        with self._send_guard:
             await self._stream.send_all(data)
 
     async def wait_send_all_might_not_block(self) -> None:
         """Returns when the kernel takes more."""
-        with self._sending:
+        with self._send_guard:
             await self._stream.wait_send_all_might_not_block()
 
     async def send_eof(self) -> None:
         """Ends this direction of the stream."""
-        with self._sending:
+        with self._send_guard:
             await self._stream.send_eof()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         """At least one byte, at most `max_bytes`; b"" at the end."""
-        limit = _SOME_BYTES if max_bytes is None else operator.index(max_bytes)
+        limit = _DEFAULT_RECEIVE_BYTES if max_bytes is None else operator.index(max_bytes)
         if limit < 1:
             raise ValueError("max_bytes must be at least 1")
-        with self._receiving, _TrioErrors():
-            self.wake_at(1)
+        with self._receive_guard, _StreamErrorTranslator():
+            self.set_receive_low_watermark(1)
             while True:
                 # The wait is also the checkpoint, and saves a call that would find nothing.
-                await trio.lowlevel.wait_readable(self._descriptor())
+                await trio.lowlevel.wait_readable(self._require_fd())
                 try:
-                    return os.read(self._descriptor(), limit)
+                    return os.read(self._require_fd(), limit)
                 except BlockingIOError:
                     continue
 
@@ -139,159 +139,166 @@ class TcpStream(ByteStream):
         """Receives at least one byte straight into `buffer`; 0 at the end of the stream."""
         if not buffer:
             raise ValueError("the buffer is empty")
-        with self._receiving, _TrioErrors():
-            self.wake_at(min(len(buffer), RECEIVE_BYTES))
-            with trio.move_on_after(PATIENCE_S):
-                await trio.lowlevel.wait_readable(self._descriptor())
-            into = [buffer, spare] if len(buffer) <= RECEIVE_BYTES else [buffer[:RECEIVE_BYTES]]
+        with self._receive_guard, _StreamErrorTranslator():
+            self.set_receive_low_watermark(min(len(buffer), RECEIVE_LOW_WATERMARK_BYTES))
+            with trio.move_on_after(LOW_WATERMARK_TIMEOUT_S):
+                await trio.lowlevel.wait_readable(self._require_fd())
+            buffers = (
+                [buffer, spare]
+                if len(buffer) <= RECEIVE_LOW_WATERMARK_BYTES
+                else [buffer[:RECEIVE_LOW_WATERMARK_BYTES]]
+            )
             while True:
                 try:
-                    if len(buffer) < COPIED_IN_A_THREAD_BYTES:
-                        return os.readv(self._descriptor(), into)
-                    return await self.in_thread(lambda number: os.readv(number, into))
+                    if len(buffer) < THREADED_RECEIVE_MIN_BYTES:
+                        return os.readv(self._require_fd(), buffers)
+                    return await self.run_with_fd(lambda number: os.readv(number, buffers))
                 except BlockingIOError:
-                    self.wake_at(1)
-                    await trio.lowlevel.wait_readable(self._descriptor())
+                    self.set_receive_low_watermark(1)
+                    await trio.lowlevel.wait_readable(self._require_fd())
 
     async def wait_readable(self) -> None:
-        """Returns when as much has come in as `wake_at` says, or the stream has ended."""
-        with _TrioErrors():
-            await trio.lowlevel.wait_readable(self._descriptor())
+        """Returns when as much has come in as `set_receive_low_watermark` says, or the stream has ended."""
+        with _StreamErrorTranslator():
+            await trio.lowlevel.wait_readable(self._require_fd())
 
-    async def in_thread(self, work: Callable[[int], R]) -> R:
+    async def run_with_fd(self, work: Callable[[int], R]) -> R:
         """Runs `work` in a thread, with the descriptor of the socket, which does not block.
 
         The socket stays open as long. A cancellation waits for the end of `work`."""
-        number = self._descriptor()
-        if not self._threads:
-            self._unused = trio.Event()
-        self._threads += 1
+        fd = self._require_fd()
+        if not self._active_threads:
+            self._threads_idle = trio.Event()
+        self._active_threads += 1
         try:
-            return await run_in_thread(lambda: work(number))
+            return await run_in_thread(lambda: work(fd))
         finally:
-            self._threads -= 1
-            if not self._threads:
-                self._unused.set()
+            self._active_threads -= 1
+            if not self._active_threads:
+                self._threads_idle.set()
 
-    def wake_at(self, least_bytes: int) -> None:
+    def set_receive_low_watermark(self, size_bytes: int) -> None:
         """From how many bytes on the kernel calls the stream readable (socket(7), SO_RCVLOWAT);
         its end and its failure always do."""
-        if least_bytes != self._least_bytes:
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, least_bytes)
-            self._least_bytes = least_bytes
+        if size_bytes != self._receive_low_watermark:
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
+            self._receive_low_watermark = size_bytes
 
-    def _descriptor(self) -> int:
-        if self._number < 0:
+    def _require_fd(self) -> int:
+        if self._fd < 0:
             raise trio.ClosedResourceError("this stream is closed")
-        return self._number
+        return self._fd
 
     async def send_file(self, file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
         """Sends `head`, and `count` bytes of `file` by sendfile(2), or through a thread.
 
         Raises `OSError` if the file ends early; the stream is then unusable.
         """
-        with self._sending:
+        with self._send_guard:
             await trio.lowlevel.checkpoint_if_cancelled()
             descriptor = file.fileno()
             end = offset + count
-            self.leave_unsent(UNSENT_BYTES)
+            self.set_unsent_limit(MAX_UNSENT_BYTES)
             if head and (left := head[self._write(head) :]):
                 await self._stream.send_all(left)
             if descriptor is not None:
-                offset = await self._send_descriptor(descriptor, offset, end)
+                offset = await self._sendfile(descriptor, offset, end)
             while offset < end:
                 chunk = await trio.to_thread.run_sync(
-                    file.read_at, offset, min(READ_BYTES, end - offset)
+                    file.read_at, offset, min(READ_CHUNK_BYTES, end - offset)
                 )
                 if not chunk:
-                    raise _ended_early(offset, end)
+                    raise _short_file_error(offset, end)
                 await self._stream.send_all(chunk)
                 offset += len(chunk)
 
     def send_nowait(self, data: bytes | bytearray) -> int:
         """How many bytes of `data` the kernel took at once."""
-        with self._sending:
+        with self._send_guard:
             return self._write(data)
 
     def _write(self, data: bytes | bytearray) -> int:
-        with _TrioErrors():
+        with _StreamErrorTranslator():
             try:
-                return os.write(self._descriptor(), data)
+                return os.write(self._require_fd(), data)
             except BlockingIOError:
                 return 0
 
-    def leave_unsent(self, size_bytes: int) -> None:
+    def set_unsent_limit(self, size_bytes: int) -> None:
         """How much the kernel takes before it is sent (tcp(7), TCP_NOTSENT_LOWAT)."""
         if size_bytes != self._unsent_bytes:
             self._unsent_bytes = size_bytes
             self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
 
-    async def _send_descriptor(self, descriptor: int, offset: int, end: int) -> int:
+    async def _sendfile(self, descriptor: int, offset: int, end: int) -> int:
         """Sends up to `end`; the offset reached, below `end` only where sendfile is unknown."""
-        looked_to = offset
+        checked_until = offset
         while offset < end:
-            if offset >= looked_to:
-                looked_to = min(end, offset + SEND_CHUNK_BYTES)
-                if not _is_in_memory(descriptor, offset, looked_to):
+            if offset >= checked_until:
+                checked_until = min(end, offset + SEND_CHUNK_BYTES)
+                if not _is_in_page_cache(descriptor, offset, checked_until):
                     # sendfile would wait for the disk, and with it the whole event loop.
                     await trio.to_thread.run_sync(_read_ahead, descriptor, offset, end)
             count = min(SEND_CHUNK_BYTES, end - offset)
             try:
-                sent = os.sendfile(self._descriptor(), descriptor, offset, count)
+                sent = os.sendfile(self._require_fd(), descriptor, offset, count)
             except BlockingIOError:
-                await trio.lowlevel.wait_writable(self._descriptor())
+                await trio.lowlevel.wait_writable(self._require_fd())
                 continue
             except OSError as error:
-                if error.errno in _NO_SENDFILE:
+                if error.errno in _SENDFILE_UNSUPPORTED_ERRNOS:
                     return offset
                 if error.errno == errno.EIO:  # the disk's failure, not the connection's
                     raise
                 raise trio.BrokenResourceError(f"the connection failed ({error})") from error
             if sent == 0:
-                raise _ended_early(offset, end)
+                raise _short_file_error(offset, end)
             offset += sent
         return offset
 
     async def aclose(self) -> None:
         """Closes the socket; a second call does nothing."""
-        self._number = -1
+        self._fd = -1
         with trio.CancelScope(shield=True):
-            await self._unused.wait()  # another file may have the number next
+            await self._threads_idle.wait()  # another file may have the number next
         await self._stream.aclose()
 
 
 class TrioPort:
     """A listening TCP socket and a UDP socket on one port number."""
 
-    def __init__(self, listener: trio.socket.SocketType, datagrams: UdpDatagrams) -> None:
+    def __init__(self, listener: trio.socket.SocketType, datagrams: UdpSocket) -> None:
         self._listener = listener
         close_in_children(listener)
         self._datagrams = datagrams
         self.datagrams: DatagramSocket = datagrams
-        self._bound, self._family = address_of(listener.getsockname()), int(listener.family)
-        self._address = reachable(self._bound, self._family)
+        self._bound, self._family = (
+            sockaddr_to_address(listener.getsockname()),
+            int(listener.family),
+        )
+        self._address = advertised_address(self._bound, self._family)
 
     @property
     def address(self) -> Address:
         """As others can dial it. Another one only if this machine has lost the last one: a VPN that
         begins does not count."""
-        if self._address != self._bound and not _is_own(self._address.host, self._family):
-            found = reachable(self._bound, self._family)
-            if not found.is_loopback:
-                self._address = found
+        if self._address != self._bound and not _is_local_address(self._address.host, self._family):
+            address = advertised_address(self._bound, self._family)
+            if not address.is_loopback:
+                self._address = address
         return self._address
 
     async def accept(self) -> TcpStream:
         """The next inbound stream. Raises `ClosedResourceError` after `aclose`."""
         while True:
             try:
-                with ClosedSocket():
+                with ClosedSocketTranslator():
                     accepted, _ = await self._listener.accept()
-                return _connected(accepted)
+                return _wrap_connected_socket(accepted)
             except OSError as error:
-                if error.errno in _OUT_OF_DESCRIPTORS:
+                if error.errno in _RESOURCE_EXHAUSTED_ERRNOS:
                     await trio.sleep(_ACCEPT_RETRY_S)
-                elif error.errno not in _CLIENT_GONE:
+                elif error.errno not in _TRANSIENT_ACCEPT_ERRNOS:
                     raise
 
     async def aclose(self) -> None:
@@ -310,12 +317,12 @@ class TrioNetwork:
 
         Raises `OSError` (EADDRINUSE if either is taken).
         """
-        family, host = (await resolve(address))[0]
-        for attempt in range(1, _PORT_ATTEMPTS + 1):
+        family, host = (await resolve_host(address))[0]
+        for attempt in range(1, _MAX_BIND_ATTEMPTS + 1):
             try:
-                return _bind_pair(family, host, address.port)
+                return _bind_tcp_and_udp(family, host, address.port)
             except OSError:
-                if address.port or attempt == _PORT_ATTEMPTS:
+                if address.port or attempt == _MAX_BIND_ATTEMPTS:
                     raise
         raise AssertionError("the last attempt returns or raises")
 
@@ -325,13 +332,15 @@ class TrioNetwork:
         Raises the last attempt's `OSError`, such as `ConnectionRefusedError`.
         """
         failure: OSError | None = None
-        found = await resolve(address)
-        for number, (family, host) in enumerate(found, 1):
+        candidates = await resolve_host(address)
+        for number, (family, host) in enumerate(candidates, 1):
             candidate = trio.socket.socket(family, socket.SOCK_STREAM)
             try:
-                with trio.move_on_after(NEXT_HOST_S if number < len(found) else math.inf):
+                with trio.move_on_after(
+                    CONNECT_FALLBACK_DELAY_S if number < len(candidates) else math.inf
+                ):
                     await candidate.connect((host, address.port))
-                    return _connected(candidate)
+                    return _wrap_connected_socket(candidate)
             except OSError as error:
                 candidate.close()  # a cancelled one is closed by trio
                 failure = error
@@ -342,10 +351,10 @@ class TrioNetwork:
 
     async def resolve(self, address: Address) -> list[Address]:
         """All addresses that the host of `address` has now. Raises `OSError`."""
-        return [Address(host, address.port) for _, host in await resolve(address)]
+        return [Address(host, address.port) for _, host in await resolve_host(address)]
 
 
-def _connected(established: trio.socket.SocketType) -> TcpStream:
+def _wrap_connected_socket(established: trio.socket.SocketType) -> TcpStream:
     try:
         return TcpStream(established)
     except OSError:  # already disconnected: it has no peer name
@@ -353,28 +362,28 @@ def _connected(established: trio.socket.SocketType) -> TcpStream:
         raise
 
 
-def _bind_pair(family: int, host: str, port: int) -> TrioPort:
+def _bind_tcp_and_udp(family: int, host: str, port: int) -> TrioPort:
     stream = socket.socket(family, socket.SOCK_STREAM)
     datagram = socket.socket(family, socket.SOCK_DGRAM)
     close_in_children(datagram)
     try:
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        for each in (stream, datagram):
+        for sock in (stream, datagram):
             if family == socket.AF_INET6:
-                each.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            each.setblocking(False)
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            sock.setblocking(False)
         stream.bind((host, port))
         datagram.bind((host, stream.getsockname()[1]))
-        prepare(datagram)
-        stream.listen(_BACKLOG)
+        configure_udp_socket(datagram)
+        stream.listen(_LISTEN_BACKLOG)
     except BaseException:
         stream.close()
         datagram.close()
         raise
-    return TrioPort(trio.socket.from_stdlib_socket(stream), UdpDatagrams(datagram))
+    return TrioPort(trio.socket.from_stdlib_socket(stream), UdpSocket(datagram))
 
 
-def _is_in_memory(descriptor: int, start: int, end: int) -> bool:
+def _is_in_page_cache(descriptor: int, start: int, end: int) -> bool:
     """Whether both ends of a range can be read without the disk (preadv2(2), RWF_NOWAIT)."""
     if not hasattr(os, "RWF_NOWAIT"):  # as in conda's Python
         return False
@@ -391,31 +400,31 @@ def _is_in_memory(descriptor: int, start: int, end: int) -> bool:
 def _read_ahead(descriptor: int, start: int, end: int) -> None:
     """Returns when a range stands in the page cache; nothing of it is copied."""
     os.posix_fadvise(descriptor, start, end - start, os.POSIX_FADV_WILLNEED)
-    for offset in (*range(start, end, READ_BYTES), end - 1):
+    for offset in (*range(start, end, READ_CHUNK_BYTES), end - 1):
         os.pread(descriptor, 1, offset)
 
 
-def _ended_early(offset: int, end: int) -> OSError:
+def _short_file_error(offset: int, end: int) -> OSError:
     return OSError(errno.EIO, f"the file ends {end - offset} bytes early")
 
 
-class Exclusive:
+class ConflictDetector:
     """Raises `BusyResourceError` for a second user at the same time."""
 
-    def __init__(self, doing: str) -> None:
-        self._doing = doing
+    def __init__(self, activity: str) -> None:
+        self._activity = activity
         self._held = False
 
     def __enter__(self) -> None:
         if self._held:
-            raise trio.BusyResourceError(f"another task is already {self._doing}")
+            raise trio.BusyResourceError(f"another task is already {self._activity}")
         self._held = True
 
     def __exit__(self, *exc_info: object) -> None:
         self._held = False
 
 
-class ClosedSocket:
+class ClosedSocketTranslator:
     """Tells that a socket was closed as trio does; a generator costs three times as much."""
 
     __slots__ = ()
@@ -428,7 +437,7 @@ class ClosedSocket:
             raise trio.ClosedResourceError("this socket is closed") from None
 
 
-class _TrioErrors(ClosedSocket):
+class _StreamErrorTranslator(ClosedSocketTranslator):
     """Raises the errors of a socket as trio's streams do."""
 
     __slots__ = ()
@@ -439,26 +448,26 @@ class _TrioErrors(ClosedSocket):
             raise trio.BrokenResourceError(f"the connection failed ({error})") from error
 
 
-async def resolve(address: Address) -> list[tuple[int, str]]:
+async def resolve_host(address: Address) -> list[tuple[int, str]]:
     """(family, numeric host) of each address of a host, in the resolver's order."""
     try:
         if "\0" in address.host:  # the resolver would stop there
             raise ValueError
-        found = await trio.socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+        results = await trio.socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
     except ValueError as error:
         raise OSError(errno.EINVAL, f"{address.host!r} is no name of a host") from error
-    return [(int(family), str(where[0])) for family, _, _, _, where in found]
+    return [(int(family), str(sockaddr[0])) for family, _, _, _, sockaddr in results]
 
 
-def reachable(address: Address, family: int) -> Address:
+def advertised_address(address: Address, family: int) -> Address:
     """`address` as others can dial it: in place of any address, one of this machine's own."""
     if not ipaddress.ip_address(address.host).is_unspecified:
         return address
-    host = outward_host(family) or ("::1" if family == socket.AF_INET6 else "127.0.0.1")
+    host = find_external_ip(family) or ("::1" if family == socket.AF_INET6 else "127.0.0.1")
     return Address(host, address.port)
 
 
-def _is_own(host: str, family: int) -> bool:
+def _is_local_address(host: str, family: int) -> bool:
     """Whether this machine has the address `host`, and others can use it."""
     if ipaddress.ip_address(host).is_loopback:
         return False
@@ -470,22 +479,22 @@ def _is_own(host: str, family: int) -> bool:
     return True
 
 
-def outward_host(family: int) -> str | None:
+def find_external_ip(family: int) -> str | None:
     """The source address on the default route, else that of the first interface that has one. None
     without an address that other machines can use."""
-    beyond = "2001:db8::1" if family == socket.AF_INET6 else "192.0.2.1"  # RFC 5737, RFC 3849
+    remote_host = "2001:db8::1" if family == socket.AF_INET6 else "192.0.2.1"  # RFC 5737, RFC 3849
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         try:
-            probe.connect((beyond, 9))  # sends nothing
+            probe.connect((remote_host, 9))  # sends nothing
             return str(probe.getsockname()[0])
         except OSError:
             pass
     if family == socket.AF_INET6:
-        return next(_global_hosts(), None)
-    return next((str(host) for _, host in interface_hosts() if not host.is_loopback), None)
+        return next(_iter_global_ipv6_addresses(), None)
+    return next((str(host) for _, host in iter_interface_addresses() if not host.is_loopback), None)
 
 
-def _global_hosts() -> Iterator[str]:
+def _iter_global_ipv6_addresses() -> Iterator[str]:
     """The IPv6 addresses of this machine that are valid beyond one link (proc(5), if_inet6)."""
     with suppress(OSError), open("/proc/net/if_inet6", encoding="ascii") as table:
         for line in table:
@@ -494,16 +503,16 @@ def _global_hosts() -> Iterator[str]:
                 yield str(ipaddress.IPv6Address(int(digits, 16)))
 
 
-def interface_hosts() -> Iterator[tuple[str, ipaddress.IPv4Address]]:
+def iter_interface_addresses() -> Iterator[tuple[str, ipaddress.IPv4Address]]:
     """The network interfaces of this machine, each with its first IPv4 address."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             with suppress(OSError):
-                found = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()))
-                yield name, ipaddress.IPv4Address(found[20:24])
+                ifreq = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()))
+                yield name, ipaddress.IPv4Address(ifreq[20:24])
 
 
-class UdpDatagrams(DatagramSocket):
+class UdpSocket(DatagramSocket):
     """A UDP socket that says which destination refused a datagram.
 
     By IP_RECVERR (ip(7)) the kernel queues the ICMP errors of an unconnected socket with the
@@ -512,12 +521,12 @@ class UdpDatagrams(DatagramSocket):
 
     def __init__(self, bound: socket.socket) -> None:
         self._socket = bound
-        self._refusals: deque[Address] = deque(maxlen=_MAX_REFUSALS)
-        self._read: deque[tuple[bytes, Address]] = deque()
+        self._refusals: deque[Address] = deque(maxlen=_MAX_QUEUED_REFUSALS)
+        self._received: deque[tuple[bytes, Address]] = deque()
 
     def send_to(self, data: bytes, address: Address) -> None:
         """Sends one datagram, or drops it if the kernel has no room for it. Raises `OSError`."""
-        target = _target(address, self._socket.family)
+        target = _to_sockaddr(address, self._socket.family)
         try:
             self._socket.sendto(data, target)
         except BlockingIOError:
@@ -530,36 +539,36 @@ class UdpDatagrams(DatagramSocket):
     async def receive(self) -> tuple[bytes, Address]:
         """The next datagram and its source; at once, if it was read with another one. Raises
         `DatagramRefused`, or `OSError`."""
-        while not (self._refusals or self._read):
+        while not (self._refusals or self._received):
             if self._socket.fileno() < 0:
                 raise trio.ClosedResourceError("this socket is closed")
             await trio.lowlevel.wait_readable(self._socket)
-            self._read_some()
+            self._read_batch()
         if self._refusals:
             raise DatagramRefused(self._refusals.popleft())
-        return self._read.popleft()
+        return self._received.popleft()
 
-    def _read_some(self) -> None:
-        for _ in range(_DATAGRAMS_AT_ONCE):
+    def _read_batch(self) -> None:
+        for _ in range(_DATAGRAM_BATCH_SIZE):
             try:
                 data, source = self._socket.recvfrom(_MAX_DATAGRAM_BYTES)
             except BlockingIOError:
-                self._read_refusals()
+                self._drain_error_queue()
                 return
             except OSError:
                 # The kernel tells it once; what it is about waits in the queue of errors.
-                if not self._read_refusals():
+                if not self._drain_error_queue():
                     raise
                 return
-            self._read.append((data, address_of(source)))
+            self._received.append((data, sockaddr_to_address(source)))
 
     def close(self) -> None:
         """Releases the socket."""
-        self._read.clear()
+        self._received.clear()
         trio.lowlevel.notify_closing(self._socket)
         self._socket.close()
 
-    def _read_refusals(self) -> bool:
+    def _drain_error_queue(self) -> bool:
         """Empties the kernel's queue of errors; False if nothing was there."""
         found = False
         while True:
@@ -570,11 +579,11 @@ class UdpDatagrams(DatagramSocket):
             except OSError:
                 return found
             found = True
-            if destination and _icmp_error(control) == errno.ECONNREFUSED:
-                self._refusals.append(address_of(destination))
+            if destination and _extract_icmp_errno(control) == errno.ECONNREFUSED:
+                self._refusals.append(sockaddr_to_address(destination))
 
 
-def prepare(datagram: socket.socket) -> None:
+def configure_udp_socket(datagram: socket.socket) -> None:
     """Gives a socket its buffers, and makes it report refusals."""
     for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
         datagram.setsockopt(socket.SOL_SOCKET, option, _DATAGRAM_BUFFER_BYTES)
@@ -584,25 +593,25 @@ def prepare(datagram: socket.socket) -> None:
         datagram.setsockopt(socket.IPPROTO_IP, _IP_RECVERR, 1)
 
 
-def address_of(name: tuple[str, int] | tuple[str, int, int, int]) -> Address:
+def sockaddr_to_address(sockaddr: tuple[str, int] | tuple[str, int, int, int]) -> Address:
     """The address in a socket's name."""
-    return Address(name[0], name[1])
+    return Address(sockaddr[0], sockaddr[1])
 
 
 @lru_cache(maxsize=4096)
-def _target(address: Address, family: int) -> tuple[str, int]:
+def _to_sockaddr(address: Address, family: int) -> tuple[str, int]:
     # A name is not looked up here: all other datagrams would wait for the answer.
-    if not is_numeric(address.host):
+    if not is_ip_address(address.host):
         raise OSError(errno.EINVAL, f"{address.host!r} is not a numeric address")
     if (":" in address.host) != (family == socket.AF_INET6):
         raise OSError(errno.EAFNOSUPPORT, f"{address} is of another address family")
     return (address.host, address.port)
 
 
-def _icmp_error(control: list[tuple[int, int, bytes]]) -> int:
+def _extract_icmp_errno(control: list[tuple[int, int, bytes]]) -> int:
     """The errno in a `struct sock_extended_err` that came by ICMP, 0 if there is none."""
     for level, kind, data in control:
-        if (level, kind) in _ERROR_MESSAGES:
+        if (level, kind) in _RECVERR_CMSG_TYPES:
             code, origin = struct.unpack_from("=IB", data)
             return int(code) if origin in _ICMP_ORIGINS else 0
     return 0

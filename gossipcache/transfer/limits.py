@@ -12,7 +12,7 @@ import trio
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.requests import LimitsChange, TaskLimitsChange
-from gossipcache.system.rate_limit import Direction, Pace
+from gossipcache.system.rate_limit import BandwidthLimits, RateLimiter
 from gossipcache.transfer.upload.slots import UploadSlots
 
 QUEUED_INTERVAL_S = 2.0
@@ -27,8 +27,8 @@ class TransferLimits:
     """The limits of one node, shared by its `PieceServer` and its `Downloader`."""
 
     def __init__(self, config: TransferConfig) -> None:
-        self.upload = Direction(config.upload_rate, config.task_upload_rate)
-        self.download = Direction(config.download_rate, config.task_download_rate)
+        self.upload = BandwidthLimits(config.upload_rate, config.task_upload_rate)
+        self.download = BandwidthLimits(config.download_rate, config.task_download_rate)
         self.slots: UploadSlots[trio.Event] = UploadSlots(config.max_uploads)
         self._changed = trio.Event()
 
@@ -42,8 +42,8 @@ class TransferLimits:
         for rate, setter in (
             (wanted.upload_rate, self.upload.set_rate),
             (wanted.download_rate, self.download.set_rate),
-            (wanted.task_upload_rate, self.upload.set_default),
-            (wanted.task_download_rate, self.download.set_default),
+            (wanted.task_upload_rate, self.upload.set_default_task_rate),
+            (wanted.task_download_rate, self.download.set_default_task_rate),
         ):
             if rate is not None:
                 setter(rate or None, now)
@@ -59,7 +59,7 @@ class TransferLimits:
             (self.download, wanted.download_rate),
         ):
             if wanted.reset:
-                direction.forget_task_rate(task_id, now)
+                direction.clear_task_rate(task_id, now)
             if rate is not None:
                 direction.set_task_rate(task_id, rate or None, now)
         self._has_changed()
@@ -69,10 +69,10 @@ class TransferLimits:
         self._changed.set()
         self._changed = trio.Event()
 
-    async def pay(self, pace: Pace, size_bytes: int) -> None:
+    async def pay(self, pace: RateLimiter, size_bytes: int) -> None:
         """Waits until the rate limit allows `size_bytes`."""
-        pace.take(size_bytes, trio.current_time())
-        while (paid_at := pace.paid_at()) > trio.current_time():
+        pace.consume(size_bytes, trio.current_time())
+        while (paid_at := pace.ready_at()) > trio.current_time():
             with trio.move_on_at(paid_at):
                 await self.wait_change()
 

@@ -13,7 +13,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import NoSpace, UsageError
-from gossipcache.model.results import ExportResult, ImportResult, Outcome, ReportProgress
+from gossipcache.model.results import BatchItemResult, ExportResult, ImportResult, ProgressCallback
 from gossipcache.node.commands.export import Provided
 from gossipcache.node.commands.import_ import Source
 from gossipcache.node.commands.import_batch import SINGLES_AT_ONCE
@@ -28,7 +28,7 @@ from gossipcache.transfer.files.ingest_tree import find_tree, tree_parts
 from gossipcache.transfer.files.materialize import output_beside, place
 from gossipcache.transfer.files.mtimes import pack_times
 
-Tell = Callable[[int, Outcome], None]
+Tell = Callable[[int, BatchItemResult], None]
 
 
 class CalledNode(Node):
@@ -39,7 +39,7 @@ class CalledNode(Node):
         request: ImportRequest,
         source: Source | None = None,
         *,
-        progress: ReportProgress | None = None,
+        progress: ProgressCallback | None = None,
     ) -> ImportResult:
         """Without `source`: imports the file or folder at the request's path."""
         if source is not None:
@@ -93,7 +93,7 @@ class CalledNode(Node):
         await for_each_concurrent(others, import_alone, limit=SINGLES_AT_ONCE)
 
     async def export(
-        self, request: ExportRequest, *, progress: ReportProgress | None = None
+        self, request: ExportRequest, *, progress: ProgressCallback | None = None
     ) -> ExportResult:
         """Writes a task to the request's path."""
         started, run = trio.current_time(), self.services.env.workers.run
@@ -131,7 +131,7 @@ class CalledNode(Node):
                 )
 
         method = await self.services.run_abandonable(work)
-        return told.exported(str(request.path), trio.current_time() - started, method)
+        return told.to_export_result(str(request.path), trio.current_time() - started, method)
 
     async def export_files(self, requests: Sequence[ExportRequest], tell: Tell) -> None:
         """Writes many tasks to the requests' paths, the small ones together."""
@@ -155,7 +155,7 @@ class CalledNode(Node):
         )
         for number, (_, told) in small.items():
             path, seconds = str(requests[number].path), trio.current_time() - started
-            tell(number, failed.get(number) or told.exported(path, seconds))
+            tell(number, failed.get(number) or told.to_export_result(path, seconds))
 
         async def export_alone(number: int) -> None:
             tell(number, await result_or_error(lambda: self.export(requests[number])))

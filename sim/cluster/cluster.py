@@ -13,12 +13,12 @@ import trio
 
 from gossipcache.errors import GossipcacheError, NotReady
 from gossipcache.model.config import ALL_ROLES
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import (
+    BatchItemResult,
     DeleteResult,
     ExportResult,
     ImportResult,
-    Outcome,
     Progress,
     StatResult,
 )
@@ -204,7 +204,9 @@ class World(Machines):
             machine.disk.remove(path)
         return result
 
-    async def import_many(self, name: str, cids: Sequence[str], size: int) -> dict[str, Outcome]:
+    async def import_many(
+        self, name: str, cids: Sequence[str], size: int
+    ) -> dict[str, BatchItemResult]:
         """Imports `size` random bytes each as `cids`, by one request, and remembers them; what
         came of each before the request ended, or the node."""
         requests: list[ImportRequest] = []
@@ -214,9 +216,9 @@ class World(Machines):
             path = self.machines[name].put_file(f"import-{self._imports}", content)
             self.witness.expect((cid, ""), content)
             requests.append(ImportRequest(path=path, cid=cid))
-        ended: dict[str, Outcome] = {}
+        ended: dict[str, BatchItemResult] = {}
 
-        def tell(number: int, outcome: Outcome) -> None:
+        def tell(number: int, outcome: BatchItemResult) -> None:
             ended[cids[number]] = outcome
             if not isinstance(outcome, GossipcacheError):
                 self.witness.acknowledge((cids[number], ""))
@@ -225,12 +227,12 @@ class World(Machines):
         await self._verb(name, "import", what, lambda node: node.import_files(requests, tell))
         return ended
 
-    async def export_many(self, name: str, cids: Sequence[str]) -> dict[str, Outcome]:
+    async def export_many(self, name: str, cids: Sequence[str]) -> dict[str, BatchItemResult]:
         """Exports tasks by one request: each output is what was imported, or not there."""
         machine = self.machines[name]
         with machine.disk.unhindered():
             machine.disk.make_dirs(DATA)
-        ended: dict[str, Outcome] = {}
+        ended: dict[str, BatchItemResult] = {}
         requests: list[ExportRequest] = []
         with ExitStack() as stack:
             outputs: list[Output] = []
@@ -240,7 +242,7 @@ class World(Machines):
                 requests.append(ExportRequest(task=TaskQuery(cid), path=path))
                 outputs.append(stack.enter_context(self.witness.output(name, path, (cid, ""))))
 
-            def tell(number: int, outcome: Outcome) -> None:
+            def tell(number: int, outcome: BatchItemResult) -> None:
                 ended[cids[number]] = outcome
                 is_whole = self.witness.is_whole(outputs[number], machine.disk)
                 if is_whole == isinstance(outcome, GossipcacheError):
@@ -352,7 +354,7 @@ async def _read_tree(cid: str, node: CalledNode) -> tuple[bytes, bytes]:
     async with node.open_reader(TaskQuery(cid), local=True) as reader:
         tar = b"".join([chunk async for chunk in reader.iter_chunks()])
     store = node.services.store
-    file = store.open_data(store.require(task_id_of(cid, "")).signed)
+    file = store.open_data(store.require(derive_task_id(cid, "")).signed)
     stored = file.read_at(0, file.size())
     file.close()
     return tar, stored

@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 import outcome
 import trio
 
-from gossipcache.auth.credentials import FILE_NAME, Credentials, decode_credentials
-from gossipcache.auth.trust import Cluster, Trust
+from gossipcache.auth.credentials import CREDENTIALS_FILE_NAME, Credentials, decode_credentials
+from gossipcache.auth.trust import ClusterIdentity, TrustStore
 from gossipcache.model.config import NodeConfig
 from gossipcache.net.interface import ChannelHandler
 from gossipcache.node.wiring import NodeServices, SecurityFactory
@@ -283,16 +283,16 @@ class Machine:
     @property
     def security(self) -> PlainSecurity:
         """Seals datagrams in its name."""
-        return PlainSecurity(None, self.identity, self.credentials, Trust(self.cluster))
+        return PlainSecurity(None, self.identity, self.credentials, TrustStore(self.cluster))
 
     @property
-    def cluster(self) -> Cluster:
+    def cluster(self) -> ClusterIdentity:
         """The cluster that it belongs to."""
-        return Cluster(self.credentials.cluster_id, self.credentials.root_key)
+        return ClusterIdentity(self.credentials.cluster_id, self.credentials.root_key)
 
     def _present_credentials(self) -> Credentials:
         """As its node left them on the disk."""
-        path = self.config.home / FILE_NAME
+        path = self.config.home / CREDENTIALS_FILE_NAME
         content = self.get_file(path)
         return decode_credentials(content, str(path)) if content else self.credentials
 

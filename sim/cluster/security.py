@@ -15,20 +15,20 @@ from unittest import mock
 import trio
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.trust import Cluster, Trust
+from gossipcache.auth.trust import ClusterIdentity, TrustStore
 from gossipcache.errors import ClusterMismatch, IntegrityError, NotPermitted
 from gossipcache.model.config import ALL_ROLES, Role, WritePolicy
-from gossipcache.model.ids import node_id_of
+from gossipcache.model.ids import derive_node_id
 from gossipcache.net.interface import SecureSession
 from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol import signing as identity
 from gossipcache.protocol.codec import MapRecord, decode, encode
 from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.policy import (
-    INVITE_BYTES,
+    INVITE_ID_BYTES,
     Admission,
     SigningKeys,
-    first_policy,
+    initial_policy,
     sign_admission,
     sign_policy,
     sign_signing_keys,
@@ -44,8 +44,8 @@ OVERHEAD_BYTES = 72
 @contextmanager
 def signatures_checked_once() -> Iterator[None]:
     """What one node has found to be a valid signature, no other one computes again."""
-    check = lru_cache(maxsize=_REMEMBERED_SIGNATURES)(identity._check)
-    with mock.patch.object(identity, "_check", check):
+    check = lru_cache(maxsize=_REMEMBERED_SIGNATURES)(identity._verify_signature)
+    with mock.patch.object(identity, "_verify_signature", check):
         yield
 
 
@@ -54,18 +54,18 @@ class Authority:
 
     def __init__(self, rng: Random, write: WritePolicy = "anyone") -> None:
         self.root_key, self._signing_key = (Identity(rng.randbytes(SEED_BYTES)) for _ in range(2))
-        self.cluster = Cluster(rng.randbytes(8), self.root_key.public_key)
+        self.cluster = ClusterIdentity(rng.randbytes(8), self.root_key.public_key)
         cluster_id, keys = self.cluster.cluster_id, (self._signing_key.public_key,)
         self._keys = sign_signing_keys(
             SigningKeys(cluster_id=cluster_id, number=1, keys=keys), self.root_key
         )
-        self._policy = sign_policy(first_policy(cluster_id, write), self._signing_key)
+        self._policy = sign_policy(initial_policy(cluster_id, write), self._signing_key)
 
     def credentials(
         self,
         node: Identity,
         roles: Iterable[Role] | None = ALL_ROLES,
-        invite: bytes = bytes(INVITE_BYTES),
+        invite: bytes = bytes(INVITE_ID_BYTES),
     ) -> Credentials:
         """What a node needs to take part with `roles`. None: it was never admitted."""
         sorted_roles, admission = tuple(sorted(roles or ALL_ROLES)), b""
@@ -91,7 +91,11 @@ class PlainSecurity:
     stream_class: type[WebSocketStream] = WebSocketStream
 
     def __init__(
-        self, _env: Env | None, identity: Identity, credentials: Credentials | None, trust: Trust
+        self,
+        _env: Env | None,
+        identity: Identity,
+        credentials: Credentials | None,
+        trust: TrustStore,
     ) -> None:
         assert credentials is not None
         self._key, self._admission, self._trust = identity.public_key, credentials.admission, trust
@@ -113,7 +117,7 @@ class PlainSecurity:
 
     def _secured(self, raw: ByteStream, card: _Card) -> SecureSession:
         try:
-            admitted = self._trust.admitted(node_id_of(card.key), card.admission)
+            admitted = self._trust.verify_claims(derive_node_id(card.key), card.admission)
         except NotPermitted as error:
             raise ClusterMismatch(f"{raw.remote} shows no certificate of this cluster") from error
         return SecureSession(raw, card.purpose, card.key, admitted)

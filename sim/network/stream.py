@@ -12,7 +12,7 @@ import trio
 from gossipcache.model.ids import Address
 from gossipcache.system.env import EMPTY_BUFFER, ByteStream
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.system.sockets import Exclusive
+from gossipcache.system.sockets import ConflictDetector
 from sim.network.pipe import SEGMENT_BYTES, Pipe
 
 if TYPE_CHECKING:
@@ -34,8 +34,8 @@ class SimStream(ByteStream):
         self._inbound = inbound
         self._closed = False
         self._ended = False
-        self._sending = Exclusive("sending to this stream")
-        self._receiving = Exclusive("receiving from this stream")
+        self._sending = ConflictDetector("sending to this stream")
+        self._receiving = ConflictDetector("receiving from this stream")
         outbound.on_reset_needed = self._reset_arrives
         host.streams[self] = None
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound
-from gossipcache.model.ids import TaskId, task_id_of
+from gossipcache.model.ids import TaskId, derive_task_id
 from sim.cluster.cluster import World
 from sim.cluster.machine import NodeKilled
 from sim.faults import AnyFault, Kill, OldSnapshot, Partition, Pause, Restart
@@ -50,7 +50,7 @@ class _Storm:
 
     @property
     def task_id(self) -> TaskId:
-        return task_id_of(self.cid, "")
+        return derive_task_id(self.cid, "")
 
     def has_old_disk(self) -> bool:
         """Whether a node runs on an old image of its disk, which knows nothing of the deletion. If

@@ -10,7 +10,7 @@ from itertools import count
 import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound, TimedOut
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from sim.cluster.cluster import World
 from sim.faults import AnyFault, Kill, Pause
 from sim.harness.scenario import Stage, scenario
@@ -176,7 +176,7 @@ async def _three_copies_again(
 
     def copies(cid: str) -> int:
         records = [
-            world.node(name).services.records.local(task_id_of(cid, "")) for name in world.up()
+            world.node(name).services.records.local(derive_task_id(cid, "")) for name in world.up()
         ]
         return sum(record is not None and record.manifest is not None for record in records)
 

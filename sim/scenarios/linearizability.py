@@ -10,7 +10,7 @@ import trio
 
 from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import GossipcacheError
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import Manifest, SignedManifest, sign_manifest
 from sim.cluster.client import CalledNode
 from sim.cluster.cluster import World
@@ -40,7 +40,7 @@ async def record_histories(stage: Stage) -> None:
         nursery.cancel_scope.cancel()
     world.metrics["answers"] = len(history)
     for cid in CIDS:
-        key = task_id_of(cid, "")
+        key = derive_task_id(cid, "")
         if failure := check([one for one in history if one.key == key]):
             world.report(f"{cid!r}: {failure}")
 
@@ -86,7 +86,7 @@ async def _use(
             seen = _seen(record, f"blake3:{content:0>64}" if writes else None)
             if seen is not None:
                 version, digest, before = seen
-                key = task_id_of(cid, "")
+                key = derive_task_id(cid, "")
                 history.append(Seen(begin, end, writes, name, key, version, digest, before))
 
 
@@ -103,7 +103,7 @@ def _seen(record: TaskRecord | None, mine: str | None) -> tuple[int, bytes, byte
 
 
 async def _read(node: CalledNode, cid: str) -> TaskRecord | None:
-    return await node.services.records.read(task_id_of(cid, ""), timeout_s=TIMEOUT_S)
+    return await node.services.records.read(derive_task_id(cid, ""), timeout_s=TIMEOUT_S)
 
 
 async def _write(node: CalledNode, cid: str, content: str) -> None:
@@ -112,7 +112,7 @@ async def _write(node: CalledNode, cid: str, content: str) -> None:
     def sign(version: int) -> SignedManifest:
         manifest = Manifest(
             cluster_id=services.cluster.cluster_id,
-            task_id=task_id_of(cid, ""),
+            task_id=derive_task_id(cid, ""),
             cid=cid,
             tag="",
             generation=version,

@@ -9,7 +9,7 @@ import trio
 from gossipcache.dht.ring import Ring
 from gossipcache.errors import Conflict, NotReady, TaskNotFound, TimedOut
 from gossipcache.model.config import RecordConfig
-from gossipcache.model.ids import NodeId, task_id_of
+from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.requests import ImportRequest
 from sim.cluster.cluster import PIECE_BYTES, World
 from sim.cluster.invariants import final_checks
@@ -47,7 +47,7 @@ async def replicas_die(stage: Stage) -> None:
     await world.import_content(holder, CID, SIZE)
     for replica in (owner, *replicas):
         await stage.faults.inject(Kill(node=replica))
-    task_id = task_id_of(CID, "")
+    task_id = derive_task_id(CID, "")
     await world.wait_until(
         "the record is back",
         lambda: any(world.node(name).services.records.local(task_id) for name in world.up()),
@@ -187,7 +187,7 @@ async def _is_served(world: World, asker: str, cid: str) -> None:
     started = world.clock.now
     try:
         found = await world.on(
-            asker, lambda node: node.services.records.read(task_id_of(cid, ""), timeout_s=5.0)
+            asker, lambda node: node.services.records.read(derive_task_id(cid, ""), timeout_s=5.0)
         )
     except TimedOut:
         found = None
@@ -262,7 +262,7 @@ async def rival_imports(stage: Stage) -> None:
     await trio.sleep(20.0)  # until what was left open is settled
     for cid in cids:
         for name in (cut_off, near):
-            stored = world.node(name).services.store.find(task_id_of(cid, ""))
+            stored = world.node(name).services.store.find(derive_task_id(cid, ""))
             if stored is not None and stored.published:
                 world.witness.expect((cid, ""), _said_by(name, cid))
 
@@ -291,12 +291,12 @@ async def _rivals_import(world: World, cid: str, cut_off: str, near: str, moment
 
 
 def _replicas(ring: Ring, cid: str) -> tuple[NodeId, ...]:
-    return ring.replicas(task_id_of(cid, ""), 3)
+    return ring.replicas(derive_task_id(cid, ""), 3)
 
 
 def _standing(world: World, name: str, cid: str) -> bytes | None:
     """What a node keeps of a task: a name for its value."""
-    held = world.node(name).services.records.local(task_id_of(cid, ""))
+    held = world.node(name).services.records.local(derive_task_id(cid, ""))
     if held is None:
         return None
     stated = held.tombstone.signed if held.tombstone is not None else None

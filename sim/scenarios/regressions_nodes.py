@@ -106,7 +106,7 @@ async def zombie_seeds(stage: Stage) -> None:
 
     In Temporal (9987) seeds that had long gone, or been given to others, kept clusters from
     forming, or joined them to strangers. Here all seeds are asked, again and again, and only one
-    with a certificate of the cluster counts (`Trust.judge`).
+    with a certificate of the cluster counts (`TrustStore.authorize`).
     """
     world = stage.world
     await world.start_cluster(stage.nodes)
@@ -125,7 +125,7 @@ async def two_clusters_merged(stage: Stage) -> None:
     """One cluster's node takes an address of another's, and has its seeds: they stay two.
 
     In Mimir (6187) a reused address was enough for two rings to become one. Here nobody is
-    heard without a certificate of the cluster (`Trust.judge`).
+    heard without a certificate of the cluster (`TrustStore.authorize`).
     """
     world = stage.world
     await world.start_cluster(stage.nodes)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossipcache.auth import trust as trust_module
-from gossipcache.auth.trust import LOOPBACK, Cluster, Trust, replace_signing_key
+from gossipcache.auth.trust import LOOPBACK_CLUSTER, ClusterIdentity, TrustStore, rotate_signing_key
 from gossipcache.errors import IntegrityError, NotPermitted
 from gossipcache.model.config import Role
 from gossipcache.model.ids import NodeId
@@ -13,9 +13,9 @@ from gossipcache.protocol.policy import (
     Admission,
     Policy,
     SigningKeys,
-    amended,
-    first_policy,
-    merged,
+    amend_policy,
+    initial_policy,
+    merge_revocations,
     sign_admission,
     sign_policy,
     sign_signing_keys,
@@ -24,9 +24,9 @@ from gossipcache.protocol.signing import Identity, Signed
 
 ROOT, OLD, NODE = (Identity(bytes([number]) * 32) for number in (1, 2, 3))
 NEW = bytes([4]) * 32
-CLUSTER = Cluster(b"cluster!", ROOT.public_key)
+CLUSTER = ClusterIdentity(b"cluster!", ROOT.public_key)
 KEYS = SigningKeys(cluster_id=CLUSTER.cluster_id, number=1, keys=(OLD.public_key,))
-FIRST = first_policy(CLUSTER.cluster_id)
+FIRST = initial_policy(CLUSTER.cluster_id)
 INVITE = b"12345"
 BOTH = frozenset(("peer", "scheduler"))
 
@@ -43,34 +43,34 @@ def signed(policy: Policy, key: Identity = OLD) -> Signed:
 
 
 @pytest.fixture
-def trust() -> Trust:
-    trust = Trust(CLUSTER)
-    assert trust.enact(sign_signing_keys(KEYS, ROOT), signed(FIRST))
+def trust() -> TrustStore:
+    trust = TrustStore(CLUSTER)
+    assert trust.apply_update(sign_signing_keys(KEYS, ROOT), signed(FIRST))
     return trust
 
 
-def test_a_node_gets_the_roles_that_it_was_admitted_with(trust: Trust) -> None:
-    assert trust.grant(NODE.node_id, BOTH, admission()) == {"peer"}
-    assert Trust(LOOPBACK).grant(NODE.node_id, BOTH, b"") == BOTH
+def test_a_node_gets_the_roles_that_it_was_admitted_with(trust: TrustStore) -> None:
+    assert trust.authorize_member(NODE.node_id, BOTH, admission()) == {"peer"}
+    assert TrustStore(LOOPBACK_CLUSTER).authorize_member(NODE.node_id, BOTH, b"") == BOTH
 
 
 @pytest.mark.parametrize(
     "shown", [b"", b"\xff", admission(ROOT), admission(NODE), admission(node=OLD)]
 )
-def test_an_admission_of_another_key_or_node_is_refused(trust: Trust, shown: bytes) -> None:
+def test_an_admission_of_another_key_or_node_is_refused(trust: TrustStore, shown: bytes) -> None:
     with pytest.raises(NotPermitted, match="without a valid admission"):
-        trust.grant(NODE.node_id, BOTH, shown)
+        trust.authorize_member(NODE.node_id, BOTH, shown)
 
 
 def test_admissions_of_many_keys_do_not_fill_the_memory(
-    trust: Trust, monkeypatch: pytest.MonkeyPatch
+    trust: TrustStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trust_module, "MAX_ADMISSIONS", 3)
+    monkeypatch.setattr(trust_module, "MAX_CACHED_ADMISSIONS", 3)
     keys = [Identity(bytes([number]) * 32) for number in range(10, 20)]
     for key in keys:
-        trust.grant(key.node_id, BOTH, admission(node=key))
-    assert [trust.newest(key.node_id) is not None for key in keys].count(True) == 3
-    assert trust.grant(keys[0].node_id, BOTH, admission(node=keys[0])) == {"peer"}
+        trust.authorize_member(key.node_id, BOTH, admission(node=key))
+    assert [trust.cached_claims(key.node_id) is not None for key in keys].count(True) == 3
+    assert trust.authorize_member(keys[0].node_id, BOTH, admission(node=keys[0])) == {"peer"}
 
 
 @pytest.mark.parametrize(
@@ -83,83 +83,85 @@ def test_admissions_of_many_keys_do_not_fill_the_memory(
     ],
 )
 def test_a_revocation_names_a_node_or_an_invite(
-    trust: Trust, change: dict[str, list[bytes]], is_out: bool
+    trust: TrustStore, change: dict[str, list[bytes]], is_out: bool
 ) -> None:
-    trust.enact(None, signed(amended(FIRST, **change)))  # type: ignore[arg-type]
+    trust.apply_update(None, signed(amend_policy(FIRST, **change)))  # type: ignore[arg-type]
     if is_out:
         with pytest.raises(NotPermitted, match="revoked"):
-            trust.grant(NODE.node_id, BOTH, admission())
+            trust.authorize_member(NODE.node_id, BOTH, admission())
     else:
-        assert trust.grant(NODE.node_id, BOTH, admission()) == {"peer"}
+        assert trust.authorize_member(NODE.node_id, BOTH, admission()) == {"peer"}
 
 
-def test_only_newer_policies_of_the_signing_key_count(trust: Trust) -> None:
-    second = amended(FIRST, write="anyone")
+def test_only_newer_policies_of_the_signing_key_count(trust: TrustStore) -> None:
+    second = amend_policy(FIRST, write="anyone")
     assert not trust.may_write(NODE.node_id, OLD.node_id)
-    assert trust.enact(None, signed(second))
+    assert trust.apply_update(None, signed(second))
     assert trust.may_write(NODE.node_id, OLD.node_id)
-    assert not trust.enact(None, signed(FIRST))
-    assert not trust.enact(None, signed(second))
+    assert not trust.apply_update(None, signed(FIRST))
+    assert not trust.apply_update(None, signed(second))
     with pytest.raises(IntegrityError):
-        trust.enact(None, signed(amended(second, write="publisher"), NODE))
+        trust.apply_update(None, signed(amend_policy(second, write="publisher"), NODE))
     assert trust.policy == second
 
 
-def test_a_publisher_always_writes(trust: Trust) -> None:
+def test_a_publisher_always_writes(trust: TrustStore) -> None:
     assert trust.may_write(NodeId(NODE.node_id), NodeId(NODE.node_id))
 
 
-def test_schedulers_free_the_names_that_a_revoked_node_has_taken(trust: Trust) -> None:
+def test_schedulers_free_the_names_that_a_revoked_node_has_taken(trust: TrustStore) -> None:
     peer, scheduler, liar = (Identity(bytes([number]) * 32) for number in (7, 8, 9))
-    trust.grant(peer.node_id, BOTH, admission(node=peer))
-    trust.grant(scheduler.node_id, BOTH, admission(node=scheduler, roles=("peer", "scheduler")))
+    trust.authorize_member(peer.node_id, BOTH, admission(node=peer))
+    trust.authorize_member(
+        scheduler.node_id, BOTH, admission(node=scheduler, roles=("peer", "scheduler"))
+    )
     assert not trust.may_write(scheduler.node_id, liar.node_id)
-    revoked = amended(FIRST, revoked_nodes=[liar.node_id])
-    trust.enact(None, signed(revoked))
+    revoked = amend_policy(FIRST, revoked_nodes=[liar.node_id])
+    trust.apply_update(None, signed(revoked))
     assert trust.may_write(scheduler.node_id, liar.node_id)
     assert not trust.may_write(peer.node_id, liar.node_id)
-    trust.enact(None, signed(amended(revoked, revoked_nodes=[scheduler.node_id])))
+    trust.apply_update(None, signed(amend_policy(revoked, revoked_nodes=[scheduler.node_id])))
     assert not trust.may_write(scheduler.node_id, liar.node_id)
 
 
 def test_revocations_of_two_policies_are_joined() -> None:
-    one = amended(FIRST, revoked_nodes=[b"1" * 16])
-    other = amended(FIRST, revoked_invites=[INVITE])
-    both = merged(one, other)
+    one = amend_policy(FIRST, revoked_nodes=[b"1" * 16])
+    other = amend_policy(FIRST, revoked_invites=[INVITE])
+    both = merge_revocations(one, other)
     assert (both.revoked_nodes, both.revoked_invites) == ((b"1" * 16,), (INVITE,))
     assert both.number > one.number
-    assert merged(both, one) is both
+    assert merge_revocations(both, one) is both
 
 
-def test_the_root_key_replaces_the_signing_key_in_two_steps(trust: Trust) -> None:
-    new, key = replace_signing_key(ROOT.seed, NEW, KEYS), Identity(NEW)
+def test_the_root_key_replaces_the_signing_key_in_two_steps(trust: TrustStore) -> None:
+    new, key = rotate_signing_key(ROOT.seed, NEW, KEYS), Identity(NEW)
     old_admission, new_admission = admission(), admission(key)
-    assert trust.enact(new.both, None)
+    assert trust.apply_update(new.transitional_keys, None)
     for shown in (old_admission, new_admission):
-        assert trust.grant(NODE.node_id, BOTH, shown) == {"peer"}
-    assert trust.has_renewed(NODE.node_id)
+        assert trust.authorize_member(NODE.node_id, BOTH, shown) == {"peer"}
+    assert trust.has_current_admission(NODE.node_id)
     # What the old key signs now counts less than what the new one signs, whatever its number.
-    assert trust.enact(None, signed(amended(FIRST, write="anyone"), key))
-    late = signed(amended(amended(amended(FIRST)), write="publisher"))
-    assert not trust.enact(None, late)
-    assert trust.enact(new.alone, None)
-    assert trust.grant(NODE.node_id, BOTH, new_admission) == {"peer"}
+    assert trust.apply_update(None, signed(amend_policy(FIRST, write="anyone"), key))
+    late = signed(amend_policy(amend_policy(amend_policy(FIRST)), write="publisher"))
+    assert not trust.apply_update(None, late)
+    assert trust.apply_update(new.final_keys, None)
+    assert trust.authorize_member(NODE.node_id, BOTH, new_admission) == {"peer"}
     with pytest.raises(NotPermitted):
-        trust.grant(NODE.node_id, BOTH, old_admission)
+        trust.authorize_member(NODE.node_id, BOTH, old_admission)
     with pytest.raises(IntegrityError):
-        trust.enact(None, late)
-    assert not trust.enact(new.both, None), "the old key does not come back"
+        trust.apply_update(None, late)
+    assert not trust.apply_update(new.transitional_keys, None), "the old key does not come back"
 
 
-def test_new_keys_with_a_void_policy_are_not_accepted_halfway(trust: Trust) -> None:
+def test_new_keys_with_a_void_policy_are_not_accepted_halfway(trust: TrustStore) -> None:
     """Or a thief could send the keys first, and nobody would notice their change."""
-    new = replace_signing_key(ROOT.seed, NEW, KEYS)
+    new = rotate_signing_key(ROOT.seed, NEW, KEYS)
     with pytest.raises(IntegrityError):
-        trust.enact(new.alone, signed(amended(FIRST)))
-    assert trust.enact(new.alone, signed(amended(FIRST), Identity(NEW)))
+        trust.apply_update(new.final_keys, signed(amend_policy(FIRST)))
+    assert trust.apply_update(new.final_keys, signed(amend_policy(FIRST), Identity(NEW)))
 
 
-def test_only_the_root_key_names_signing_keys(trust: Trust) -> None:
+def test_only_the_root_key_names_signing_keys(trust: TrustStore) -> None:
     for thief in (OLD, NODE):
         with pytest.raises(IntegrityError):
-            trust.enact(replace_signing_key(thief.seed, NEW, KEYS).both, None)
+            trust.apply_update(rotate_signing_key(thief.seed, NEW, KEYS).transitional_keys, None)

@@ -13,13 +13,13 @@ import pytest
 from msgspec.structs import replace
 
 from gossipcache import __version__
-from gossipcache.auth.invites import write_code
+from gossipcache.auth.invites import format_invite_token
 from gossipcache.cli.doctor import Finding, report_lines
 from gossipcache.cli.options import read_token_argument
 from gossipcache.cli.reference import render_reference
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import Address
-from gossipcache.model.results import Problem, UncheckedTask
+from gossipcache.model.results import JoinFailure, UncheckedTask
 from gossipcache.requests import LimitsChange, TaskLimitsChange, TaskQuery
 from tests.cli.conftest import Run
 from tests.fakes.node import NODE_ID
@@ -170,7 +170,7 @@ def test_a_home_that_names_a_cluster_gets_no_lone_node(run: Run, home: Home) -> 
 
 
 def test_a_mistyped_code_is_named_before_anything_is_asked(run: Run, home: Home) -> None:
-    code = write_code(bytes(32), bytes(26), [Address("127.0.0.1", 1)])
+    code = format_invite_token(bytes(32), bytes(26), [Address("127.0.0.1", 1)])
     done = run("join", code[:20] + ("b" if code[20] != "b" else "c") + code[21:])
     assert done.code == 2
     assert "typing error" in done.err
@@ -178,7 +178,7 @@ def test_a_mistyped_code_is_named_before_anything_is_asked(run: Run, home: Home)
 
 
 def test_a_code_whose_scheduler_is_gone_exits_4(run: Run, home: Home) -> None:
-    done = run("join", write_code(bytes(32), bytes(26), [Address("127.0.0.1", 1)]))
+    done = run("join", format_invite_token(bytes(32), bytes(26), [Address("127.0.0.1", 1)]))
     assert done.code == 4
     assert "127.0.0.1:1" in done.err
     assert home.read_credentials() is None
@@ -261,7 +261,7 @@ def test_doctor_goes_on_after_a_question_without_an_answer(run: Run, fake: Serve
 
 
 def test_members_and_doctor_tell_what_keeps_a_node_from_its_cluster(run: Run, fake: Served) -> None:
-    fake.node.known_problems = (Problem("key_in_use", "two nodes have one key", "remove one"),)
+    fake.node.known_problems = (JoinFailure("key_in_use", "two nodes have one key", "remove one"),)
     members = run("members")
     assert members.code == 0
     assert members.err == "warning: two nodes have one key. TRY: remove one.\n"

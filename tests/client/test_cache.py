@@ -32,7 +32,7 @@ from gossipcache.client.arguments import AnyContent
 from gossipcache.client.batches import import_files
 from gossipcache.errors import Conflict, IntegrityError, NodeUnreachable, TaskNotFound, UsageError
 from gossipcache.home.directory import Home
-from gossipcache.model.results import ExportResult, Holder, ImportResult, Progress, StatResult
+from gossipcache.model.results import ExportResult, HolderStatus, ImportResult, Progress, StatResult
 from gossipcache.node.commands.export import Provided
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
 from tests.fakes.node import NODE_ID, FakeReader
@@ -59,7 +59,7 @@ def test_the_verbs_give_typed_results(cache: Cache, tmp_path: Path) -> None:
 
     found = cache.stat("x", "t")
     assert isinstance(found, StatResult)
-    assert found.holders == (Holder(NODE_ID, "fake", "127.0.0.1:1", 1, True, True),)
+    assert found.holders == (HolderStatus(NODE_ID, "fake", "127.0.0.1:1", 1, True, True),)
 
     exported = cache.export("x", tmp_path / "out", "t")
     assert isinstance(exported, ExportResult)

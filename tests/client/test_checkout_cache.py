@@ -23,7 +23,7 @@ from gossipcache.daemon import embedded
 from gossipcache.errors import Conflict, TaskNotFound, TimedOut, UsageError
 from gossipcache.home.directory import FileLock, Home
 from gossipcache.home.host import get_host_name
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import StoreLookup
 from gossipcache.requests import TaskQuery
 from gossipcache.testing import cluster
@@ -261,7 +261,7 @@ def test_prune_removes_output_one_hour_after_content_left_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     outputs, now = CheckoutCache(tmp_path), time.time()
-    stored = StoreLookup({task_id_of("x", "").hex(): "blake3:01"}, 100)
+    stored = StoreLookup({derive_task_id("x", "").hex(): "blake3:01"}, 100)
     evicted, too_large = StoreLookup({}, 100), StoreLookup({}, 1)
     path = keep(tmp_path, "x")
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.auth.invites import TOKEN_BYTES, Code
+from gossipcache.auth.invites import TOKEN_BYTES, InviteToken
 from gossipcache.client import enroll
 from gossipcache.client.enroll import ALPN, request_admission
 from gossipcache.errors import ClusterMismatch, NodeUnreachable
@@ -76,7 +76,7 @@ def test_a_stranger_at_one_address_does_not_hide_the_others(
     home.prepare()
     with stranger(tmp_path, answer, pause_s=pause_s) as address:
         with pytest.raises(NodeUnreachable) as caught:
-            request_admission(home, Code(b"r" * 16, bytes(TOKEN_BYTES), (address, NOBODY)))
+            request_admission(home, InviteToken(b"r" * 16, bytes(TOKEN_BYTES), (address, NOBODY)))
         assert reason in caught.value.message
         assert f"{NOBODY}: Connection refused" in caught.value.message
 
@@ -88,4 +88,4 @@ def test_who_has_only_an_address_of_another_cluster_hears_so(tmp_path: Path) -> 
         stranger(tmp_path, OTHER) as address,
         pytest.raises(ClusterMismatch, match="than the code"),
     ):
-        request_admission(home, Code(b"r" * 16, bytes(TOKEN_BYTES), (address,)))
+        request_admission(home, InviteToken(b"r" * 16, bytes(TOKEN_BYTES), (address,)))

@@ -18,7 +18,7 @@ from gossipcache.model.ids import Address
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.env import BoundPort, ByteStream, DatagramRefused, Network
 from gossipcache.system.filesystem import Disk
-from gossipcache.system.sockets import PATIENCE_S, TrioNetwork
+from gossipcache.system.sockets import LOW_WATERMARK_TIMEOUT_S, TrioNetwork
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import Streams
@@ -235,7 +235,7 @@ async def test_a_single_byte_for_any_buffer_comes_soon_after_a_pause_too(two: Tw
     one, other = await two.connected()
 
     async def send_late() -> None:
-        await trio.sleep(2 * PATIENCE_S)
+        await trio.sleep(2 * LOW_WATERMARK_TIMEOUT_S)
         await one.send_all(b"x")
 
     for size in (100, 1 << 20):

@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from gossipcache.auth.invites import HandoverCode, read_handover_code
+from gossipcache.auth.invites import TransferCode, parse_transfer_code
 from gossipcache.direct import receiver as receiving
 from gossipcache.direct import rendezvous
 from gossipcache.direct import sender as sending
@@ -47,7 +47,7 @@ from gossipcache.protocol.messages.direct import (
     ResumeOffset,
     TransferOffer,
 )
-from gossipcache.system.disk import OsDisk, OsFile, OsFolder
+from gossipcache.system.disk import OsDirHandle, OsDisk, OsFile
 from gossipcache.transfer.files.atomic_write import OutputOptions
 
 LIMIT_S = 20.0
@@ -81,7 +81,7 @@ class Side:
         self, session: Session[Any], ttl_s: float = LIMIT_S, at_once: float = math.inf
     ) -> None:
         self.said: list[str] = []
-        self._codes: queue.Queue[HandoverCode] = queue.Queue()
+        self._codes: queue.Queue[TransferCode] = queue.Queue()
         self._result: Any = None
         self._thread = threading.Thread(target=self._run, args=(session, ttl_s, at_once))
         self._thread.start()
@@ -114,7 +114,7 @@ def send(path: Path, progress: Progress = ignore, **options: Any) -> Side:
 
 
 def get(
-    code: HandoverCode,
+    code: TransferCode,
     output: Path | str | None,
     progress: Progress = ignore,
     *,
@@ -125,7 +125,7 @@ def get(
     options = OutputOptions(umask=0o022, overwrite=overwrite)
     where = None if output is None else str(output)
     session = partial(take, output=where, options=options, progress=progress, merge=merge)
-    return call(read_handover_code(str(code)), session, ignore, "", home=home)
+    return call(parse_transfer_code(str(code)), session, ignore, "", home=home)
 
 
 def stop_at(parts: int) -> Progress:
@@ -317,7 +317,7 @@ def test_a_full_disk_ends_it_and_leaves_nothing(
 def test_who_has_another_code_gets_nothing(tmp_path: Path) -> None:
     made_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file")
-    wrong = HandoverCode(bytes(16), sender.code.addresses)
+    wrong = TransferCode(bytes(16), sender.code.addresses)
     with pytest.raises(NotPermitted, match="waits with another one"):
         get(wrong, tmp_path / "copy")
     assert sender.is_waiting
@@ -357,15 +357,15 @@ def test_a_crowd_of_silent_callers_keeps_out_nobody_with_the_code(tmp_path: Path
 
 def test_nothing_stays_on_a_network_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """On NFS, a folder cannot be removed as long as a file that was removed from it is open."""
-    remove = OsFolder.remove
+    remove = OsDirHandle.remove
 
-    def remove_on_nfs(folder: OsFolder, name: str) -> None:
+    def remove_on_nfs(folder: OsDirHandle, name: str) -> None:
         opened = (os.path.realpath(file) for file in Path("/proc/self/fd").iterdir())
         if any(file.startswith(f"{tmp_path / name}/") for file in opened):
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY))
         remove(folder, name)
 
-    monkeypatch.setattr(OsFolder, "remove", remove_on_nfs)
+    monkeypatch.setattr(OsDirHandle, "remove", remove_on_nfs)
     data = made_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file")
     get(sender.code, tmp_path / "copy")
@@ -452,11 +452,11 @@ def test_all_addresses_are_tried(tmp_path: Path) -> None:
     sender = send(tmp_path / "file")
     (good,) = sender.code.addresses
     others = (Address("127.0.0.1", 1), Address("host.invalid", 1), Address("::1", 1))
-    get(HandoverCode(sender.code.secret, (*others, good)), tmp_path / "copy")
+    get(TransferCode(sender.code.secret, (*others, good)), tmp_path / "copy")
 
 
 def test_an_address_that_does_not_answer_is_named(tmp_path: Path) -> None:
-    code = HandoverCode(bytes(16), (Address("host.invalid", 1),))
+    code = TransferCode(bytes(16), (Address("host.invalid", 1),))
     with pytest.raises(NodeUnreachable, match=r"host\.invalid:1"):
         get(code, tmp_path / "copy")
 

@@ -23,7 +23,7 @@ from gossipcache.cli.node import end_node
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import wait_until_listening
 from gossipcache.home.directory import Home, parse_ready_line
-from gossipcache.system.daemonize import STACK_BYTES, SYSTEM_CALLS
+from gossipcache.system.daemonize import SYSCALL_NUMBERS, THREAD_STACK_BYTES
 from tests.e2e.cluster import LIMIT_S, open_links
 
 CAP_SYS_RESOURCE = 24
@@ -215,7 +215,7 @@ except ChildProcessError:
 
 
 def test_a_background_node_inherits_nothing_from_its_caller(home: Home) -> None:
-    calls = SYSTEM_CALLS.get(platform.machine(), (0, 0))
+    calls = SYSCALL_NUMBERS.get(platform.machine(), (0, 0))
     done = subprocess.run(
         [sys.executable, "-c", ODD_CALLER, str(home.path), *map(str, calls)],
         env=os.environ | {"TOKEN": "secret"}, capture_output=True, text=True, check=True,
@@ -233,7 +233,7 @@ def test_a_background_node_inherits_nothing_from_its_caller(home: Home) -> None:
     hard = {line[:26].strip(): line[26:].split()[1] for line in limits}
     for name in ("Max file size", "Max cpu time"):
         assert soft[name] == hard[name]
-    assert soft["Max stack size"] == str(STACK_BYTES)
+    assert soft["Max stack size"] == str(THREAD_STACK_BYTES)
     assert soft["Max core file size"] == "0"
     assert status["Umask"] == "0077"
     assert (process / "oom_score_adj").read_text() == "0\n"

@@ -5,9 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.trust import Authority, authority_of, first_credentials, new_cluster
+from gossipcache.auth.trust import (
+    CertificateAuthority,
+    create_cluster,
+    issue_own_credentials,
+    load_authority,
+)
 from gossipcache.protocol.codec import decode
-from gossipcache.protocol.policy import Policy, amended, sign_policy
+from gossipcache.protocol.policy import Policy, amend_policy, sign_policy
 from gossipcache.protocol.signing import Identity, Signed
 
 
@@ -17,15 +22,15 @@ class FakeCluster:
     def __init__(self, name: str = "cluster") -> None:
         root, signing = (f"{name} {key}".encode().ljust(32, b".") for key in ("root", "signing"))
         self.root_seed = root
-        self._first = new_cluster(root, signing, Identity(b"founder".ljust(32, b".")))
+        self._first = create_cluster(root, signing, Identity(b"founder".ljust(32, b".")))
 
     @property
     def cluster_id(self) -> bytes:
         return self._first.cluster_id
 
     @property
-    def authority(self) -> Authority:
-        authority = authority_of(self._first)
+    def authority(self) -> CertificateAuthority:
+        authority = load_authority(self._first)
         assert authority is not None
         return authority
 
@@ -33,10 +38,10 @@ class FakeCluster:
         """Those of a scheduler that knows a policy with these `settings`."""
         signing_key = self.authority.signing_key
         policy = decode(decode(self._first.policy, Signed).payload, Policy)
-        return first_credentials(
+        return issue_own_credentials(
             self.authority,
             node,
             signing_keys=decode(self._first.signing_keys, Signed),
-            policy=sign_policy(amended(policy, **settings), signing_key),
+            policy=sign_policy(amend_policy(policy, **settings), signing_key),
             signing_seed=signing_key.seed,
         )

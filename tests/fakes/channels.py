@@ -15,7 +15,7 @@ from gossipcache.net.interface import Peer, PieceCallback, Throttle
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.transfer import PieceMessage
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.system.rate_limit import SLICE_BYTES
+from gossipcache.system.rate_limit import THROTTLED_SLICE_BYTES
 
 _MESSAGES: Any = PieceMessage
 Item = bytes | tuple[int, bytes]
@@ -135,9 +135,9 @@ class FakeChannel:
         data = file.read_at(offset, count)
         assert len(data) == count
         async with self._sending:
-            for start in range(0, count, SLICE_BYTES) if throttle is not None else ():
+            for start in range(0, count, THROTTLED_SLICE_BYTES) if throttle is not None else ():
                 assert throttle is not None
-                await throttle(min(SLICE_BYTES, count - start))
+                await throttle(min(THROTTLED_SLICE_BYTES, count - start))
             await trio.sleep(self._wire.piece_s)
             await self._send((request_id, self._wire.tamper(data)))
         self.pieces_sent.append(request_id)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from gossipcache.auth.trust import LOOPBACK
-from gossipcache.model.ids import task_id_of
+from gossipcache.auth.trust import LOOPBACK_CLUSTER
+from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import (
     Manifest,
     SignedManifest,
@@ -21,7 +21,7 @@ from gossipcache.transfer.merkle import DigestTree, piece_digest
 PUBLISHER = Identity(b"p" * 32)
 PIECE = 1000
 """Size of a piece in bytes."""
-TASK = task_id_of("a cid", "")
+TASK = derive_task_id("a cid", "")
 
 
 def content_of(size: int, seed: int = 0) -> bytes:
@@ -49,7 +49,7 @@ def manifest_named(
     """The manifest of a file whose content does not matter. `fields` are those of `Manifest` that
     are to be different."""
     usual: dict[str, Any] = {
-        "cluster_id": LOOPBACK.cluster_id,
+        "cluster_id": LOOPBACK_CLUSTER.cluster_id,
         "generation": 1,
         "kind": "file",
         "size": pieces * PIECE,
@@ -59,7 +59,7 @@ def manifest_named(
         "digest": f"blake3:{'0' * 64}",
         "created_at": 0,
     }
-    manifest = Manifest(task_id=task_id_of(cid, tag), cid=cid, tag=tag, **(usual | fields))
+    manifest = Manifest(task_id=derive_task_id(cid, tag), cid=cid, tag=tag, **(usual | fields))
     return sign_manifest(manifest, publisher)
 
 

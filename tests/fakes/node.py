@@ -19,50 +19,50 @@ from gossipcache.errors import (
     TimedOut,
 )
 from gossipcache.model.config import WritePolicy
-from gossipcache.model.ids import Address, task_id_of
+from gossipcache.model.ids import Address, derive_task_id
 from gossipcache.model.results import (
-    AskedNode,
-    ClockView,
+    BatchItemResult,
+    ClockOffset,
+    ClusterInfo,
     ClusterTask,
     ClusterTasks,
-    ClusterView,
+    CorruptTask,
     DeletedCopy,
     DeleteResult,
-    Diagnosis,
     DrainResult,
     FailedExport,
     FetchResult,
     GcResult,
     HistoryResult,
-    Holder,
+    HolderStatus,
     ImportResult,
-    InviteView,
-    LimitsView,
+    InviteInfo,
+    JoinFailure,
+    KeyRotationProgress,
+    LimitsInfo,
     LocalCopy,
     LocalTask,
-    MemberView,
+    MemberInfo,
     NamedNode,
-    NextVersion,
     NodeStatus,
-    OnlyHere,
-    Outcome,
-    Problem,
+    ProbedNode,
     Progress,
-    ReachView,
-    RecoveryView,
-    ReportProgress,
+    ProgressCallback,
+    Reachability,
     RingResult,
     RingShare,
-    RottenTask,
-    SoleCopy,
     StatResult,
     StoreLookup,
+    TaskDiagnosis,
     TaskLimits,
+    TaskVersion,
     UncheckedTask,
+    UnreplicatedTask,
+    UnreplicatedTasks,
     VerifyResult,
-    Version,
+    WatchResult,
 )
-from gossipcache.model.results import Source as NamedSource
+from gossipcache.model.results import DownloadSource as NamedSource
 from gossipcache.node.commands.export import Provided
 from gossipcache.node.commands.import_ import Source
 from gossipcache.node.commands.read import TaskReader
@@ -145,9 +145,9 @@ class FakeNode(Node):
         """Whether the store has no room for fetched content."""
         self.publisher = NODE_ID
         self.importing = trio.Event()
-        self.cluster_view = ClusterView("63" * 8, 1, "publisher", "on", "open", True, (), (), ())
+        self.cluster_view = ClusterInfo("63" * 8, 1, "publisher", "on", "open", True, (), (), ())
         slow = TaskLimits("00" * 32, "big", "", 2**20, None)
-        self.limits_view = LimitsView(10 * 2**20, None, None, None, 64, 2, 1, (slow,))
+        self.limits_view = LimitsInfo(10 * 2**20, None, None, None, 64, 2, 1, (slow,))
         self.decided: list[object] = []
         self.hanging = trio.Event()
         self.cancelled = trio.Event()
@@ -162,8 +162,8 @@ class FakeNode(Node):
         self.sole: list[str] = []
         """The cids of tasks that no other node has or can take."""
         self.holder_answers = True
-        self.reached: tuple[ReachView, ...] = ()
-        self.known_problems: tuple[Problem, ...] = ()
+        self.reached: tuple[Reachability, ...] = ()
+        self.known_problems: tuple[JoinFailure, ...] = ()
         self.skews_s: tuple[float, ...] | None = ()
         self.bad: dict[str, tuple[int, ...]] = {}
         self.unchecked: tuple[UncheckedTask, ...] = ()
@@ -174,7 +174,7 @@ class FakeNode(Node):
         request: ImportRequest,
         source: Source | None = None,
         *,
-        progress: ReportProgress | None = None,
+        progress: ProgressCallback | None = None,
     ) -> ImportResult:
         self.requests.append(request)
         self.importing.set()
@@ -199,7 +199,7 @@ class FakeNode(Node):
             progress(Progress("hash", len(data), len(data)))
             await trio.lowlevel.checkpoint()
         return ImportResult(
-            cid, request.tag, task_id_of(cid, request.tag).hex(), len(data), "blake3:" + "0" * 64,
+            cid, request.tag, derive_task_id(cid, request.tag).hex(), len(data), "blake3:" + "0" * 64,
             4096, 1, NODE_ID, 3, known, 0.5,
         )  # fmt: skip
 
@@ -212,7 +212,7 @@ class FakeNode(Node):
     async def import_files(
         self,
         requests: Sequence[ImportRequest],
-        on_outcome: Callable[[int, Outcome], None],
+        on_outcome: Callable[[int, BatchItemResult], None],
         contents: Sequence[bytes] | None = None,
     ) -> None:
         assert contents is not None
@@ -246,35 +246,35 @@ class FakeNode(Node):
         self.requests.append((task, local, timeout_s))
         data = self._data(task)
         return StatResult(
-            task.cid, task.tag, task_id_of(task.cid, task.tag).hex(), len(data),
+            task.cid, task.tag, derive_task_id(task.cid, task.tag).hex(), len(data),
             "blake3:" + "0" * 64, 1, 4096, 1, self.kind, NODE_ID, NODE_ID, (),
-            (Holder(NODE_ID, "fake", "127.0.0.1:1", 1, True, self.holder_answers),),
+            (HolderStatus(NODE_ID, "fake", "127.0.0.1:1", 1, True, self.holder_answers),),
             LocalCopy(True, True, False), None, ("only one holder",),
         )  # fmt: skip
 
     async def history(self, task: TaskQuery, *, timeout_s: float = 0.0) -> HistoryResult:
         self._data(task)
-        last = Version(1, 0, self.publisher, "c", "blake3:00")
+        last = TaskVersion(1, 0, self.publisher, "c", "blake3:00")
         return HistoryResult(task.cid, task.tag, (last,))
 
-    async def diagnose(self, task: TaskQuery) -> Diagnosis:
-        asked = AskedNode(NODE_ID, "fake", "127.0.0.1:1", "")
-        gone = AskedNode("cd" * 16, "gone", "127.0.0.1:2", "it is offline")
+    async def diagnose(self, task: TaskQuery) -> TaskDiagnosis:
+        asked = ProbedNode(NODE_ID, "fake", "127.0.0.1:1", "")
+        gone = ProbedNode("cd" * 16, "gone", "127.0.0.1:2", "it is offline")
         failed = FailedExport(0, "unreachable", "gone has the only copy", "start it")
-        return Diagnosis((asked,), (asked, gone), failed)
+        return TaskDiagnosis((asked,), (asked, gone), failed)
 
     async def wait_for_version(
         self, task: TaskQuery, after: int = 0, *, timeout_s: float = 0.0
-    ) -> NextVersion:
+    ) -> WatchResult:
         found = (await self.history(task)).versions[-1]
-        return NextVersion(task.cid, task.tag, found if found.version > after else None)
+        return WatchResult(task.cid, task.tag, found if found.version > after else None)
 
     async def open_export(
         self,
         request: FetchRequest,
         fallback_file: DiskFile | None = None,
         *,
-        progress: ReportProgress | None = None,
+        progress: ProgressCallback | None = None,
     ) -> Provided:
         self.requests.append(request)
         data = self._data(request.task)
@@ -333,19 +333,21 @@ class FakeNode(Node):
     def list_tasks(self) -> tuple[LocalTask, ...]:
         return tuple(
             LocalTask(
-                cid, tag, task_id_of(cid, tag).hex(), len(data), 1, 1, True,
+                cid, tag, derive_task_id(cid, tag).hex(), len(data), 1, 1, True,
                 (cid, tag) in self.pinned, 0, None,
             )
             for (cid, tag), data in self.tasks.items()
         )  # fmt: skip
 
-    async def drain(self, progress: ReportProgress | None = None) -> DrainResult:
+    async def drain(self, progress: ProgressCallback | None = None) -> DrainResult:
         if self.sole:
             raise NoSpace("other nodes cannot take 'x'")
         return DrainResult(len(self.tasks), 1, 2048)
 
-    async def find_unreplicated(self) -> OnlyHere:
-        return OnlyHere(tuple(SoleCopy(cid, "v1", 1) for cid in self.sole), len(self.tasks))
+    async def find_unreplicated(self) -> UnreplicatedTasks:
+        return UnreplicatedTasks(
+            tuple(UnreplicatedTask(cid, "v1", 1) for cid in self.sole), len(self.tasks)
+        )
 
     async def list_cluster(
         self, prefix: str = "", after: tuple[str, str] | None = None
@@ -374,40 +376,40 @@ class FakeNode(Node):
         return GcResult(("00",), 10, 1, dry_run)
 
     async def verify(self, task: TaskQuery | None) -> VerifyResult:
-        rotten = (RottenTask(cid, "v1", "00", bad, False) for cid, bad in self.bad.items())
+        rotten = (CorruptTask(cid, "v1", "00", bad, False) for cid, bad in self.bad.items())
         return VerifyResult(len(self.tasks), self.bad, {}, tuple(rotten), self.unchecked)
 
-    def members(self) -> tuple[MemberView, ...]:
-        return (MemberView(NODE_ID, "fake", "127.0.0.1:1", "alive", ("peer",), 7),)
+    def members(self) -> tuple[MemberInfo, ...]:
+        return (MemberInfo(NODE_ID, "fake", "127.0.0.1:1", "alive", ("peer",), 7),)
 
-    def problems(self) -> tuple[Problem, ...]:
+    def problems(self) -> tuple[JoinFailure, ...]:
         return self.known_problems
 
-    async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberView, ...]:
+    async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberInfo, ...]:
         if expect != 1:
             raise TimedOut(f"1 member alive, not {expect}")
         return self.members()
 
-    async def check_reachability(self) -> tuple[ReachView, ...]:
+    async def check_reachability(self) -> tuple[Reachability, ...]:
         return self.reached
 
-    async def measure_clock_offsets(self) -> tuple[ClockView, ...]:
+    async def measure_clock_offsets(self) -> tuple[ClockOffset, ...]:
         if self.skews_s is None:
             raise TimedOut("no clock answers")
-        return tuple(ClockView(NODE_ID, "far", skew_s, 0.01) for skew_s in self.skews_s)
+        return tuple(ClockOffset(NODE_ID, "far", skew_s, 0.01) for skew_s in self.skews_s)
 
-    def limits(self) -> LimitsView:
+    def limits(self) -> LimitsInfo:
         return self.limits_view
 
-    def change_limits(self, wanted: LimitsChange) -> LimitsView:
+    def change_limits(self, wanted: LimitsChange) -> LimitsInfo:
         self.requests.append(wanted)
         return self.limits_view
 
-    def change_task_limits(self, task: TaskQuery, wanted: TaskLimitsChange) -> LimitsView:
+    def change_task_limits(self, task: TaskQuery, wanted: TaskLimitsChange) -> LimitsInfo:
         self.requests.append((task, wanted))
         return self.limits_view
 
-    def cluster_policy(self) -> ClusterView:
+    def cluster_policy(self) -> ClusterInfo:
         return self.cluster_view
 
     async def change_cluster_policy(
@@ -415,23 +417,23 @@ class FakeNode(Node):
         write: WritePolicy | None = None,
         encryption: Literal["on", "off"] | None = None,
         admission: Literal["open", "closed"] | None = None,
-    ) -> ClusterView:
+    ) -> ClusterInfo:
         self.decided.append((write, encryption, admission))
         return self.cluster_view
 
     async def invite(
         self, role: str | None, ttl_s: float | None, addresses: Sequence[Address] = ()
-    ) -> InviteView:
+    ) -> InviteInfo:
         self.decided.append((role, ttl_s, *addresses))
-        return InviteView("gc1-code", "00" * 5, role or "auto", None)
+        return InviteInfo("gc1-code", "00" * 5, role or "auto", None)
 
-    async def revoke(self, name: str, *, with_nodes: bool = False) -> ClusterView:
+    async def revoke(self, name: str, *, with_nodes: bool = False) -> ClusterInfo:
         self.decided.append((name, with_nodes))
         return self.cluster_view
 
-    async def recover(self, root_seed: bytes, without: Sequence[str]) -> RecoveryView:
+    async def recover(self, root_seed: bytes, without: Sequence[str]) -> KeyRotationProgress:
         self.decided.append((root_seed, tuple(without)))
-        return RecoveryView(2, 2)
+        return KeyRotationProgress(2, 2)
 
     def ring(self, task: TaskQuery | None) -> RingResult:
         owner = None if task is None else NODE_ID

@@ -14,12 +14,12 @@ from types import SimpleNamespace
 import pytest
 
 from gossipcache.auth.credentials import decode_credentials
-from gossipcache.auth.trust import replace_signing_key
+from gossipcache.auth.trust import rotate_signing_key
 from gossipcache.errors import HomeInUse, IntegrityError, NotPermitted, UsageError
 from gossipcache.errors import UnsupportedVersion as Newer
 from gossipcache.home.directory import Home, RunningNode, resolve_home, write_private
 from gossipcache.protocol.codec import decode, encode
-from gossipcache.protocol.policy import MAX_REVOKED, SigningKeys
+from gossipcache.protocol.policy import MAX_REVOCATIONS, SigningKeys
 from gossipcache.protocol.signing import Identity, Signed
 from tests.fakes.authority import FakeCluster
 from tests.fakes.forked import forked_child
@@ -335,12 +335,12 @@ def test_credentials_of_a_newer_program_are_refused() -> None:
 
 
 def test_credentials_with_the_most_revocations_are_read_back(home: Home) -> None:
-    nodes = [b"%016d" % number for number in range(MAX_REVOKED)]
-    invites = [b"%05d" % number for number in range(MAX_REVOKED)]
+    nodes = [b"%016d" % number for number in range(MAX_REVOCATIONS)]
+    invites = [b"%05d" % number for number in range(MAX_REVOCATIONS)]
     node, cluster = Identity(b"n" * 32), FakeCluster()
     credentials = cluster.credentials(node, revoked_nodes=nodes, revoked_invites=invites)
     keys = decode(decode(credentials.signing_keys, Signed).payload, SigningKeys)
-    new = replace_signing_key(b"cluster root".ljust(32, b"."), b"k" * 32, keys)
-    full = credentials._replace(signing_keys=encode(new.both), code=bytes(8))
+    new = rotate_signing_key(b"cluster root".ljust(32, b"."), b"k" * 32, keys)
+    full = credentials._replace(signing_keys=encode(new.transitional_keys), code=bytes(8))
     home.write_credentials(full)
     assert home.read_credentials() == full

@@ -11,7 +11,7 @@ from typing import Any
 import trio
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.trust import LOOPBACK, Cluster, Trust
+from gossipcache.auth.trust import LOOPBACK_CLUSTER, ClusterIdentity, TrustStore
 from gossipcache.errors import DuplicateNodeKey, IntegrityError, NotPermitted
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.connection import EnrollmentHandler
@@ -24,7 +24,7 @@ from gossipcache.protocol.messages.rpc import RUN_ID_BYTES, ConnectionPurpose, H
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.env import BoundPort, ByteStream, Env, Network
 from gossipcache.system.metrics import Metrics
-from gossipcache.system.real_env import real_env
+from gossipcache.system.real_env import create_real_env
 from gossipcache.system.sockets import TrioNetwork
 from tests.fakes.authority import FakeCluster
 
@@ -102,11 +102,11 @@ def tls_of(
     identity: Identity, credentials: Credentials | None = None, env: Env | None = None
 ) -> TlsSecurity:
     """What a node with this key brings to its connections."""
-    cluster = LOOPBACK
+    cluster = LOOPBACK_CLUSTER
     if credentials is not None:
-        cluster = Cluster(credentials.cluster_id, credentials.root_key)
-    trust = trust_in(credentials, Trust(cluster))
-    tls = TlsSecurity(env or real_env(), identity, credentials, trust)
+        cluster = ClusterIdentity(credentials.cluster_id, credentials.root_key)
+    trust = trust_in(credentials, TrustStore(cluster))
+    tls = TlsSecurity(env or create_real_env(), identity, credentials, trust)
     tls._contexts = (
         tls._create_contexts()
     )  # a worker would take real time, which tests may not have
@@ -125,7 +125,7 @@ def make_node(
     `settings` are those of the cluster, as far as the node knows."""
     identity = Identity(bytes([number]) * 32)
     credentials = None if cluster is None else cluster.credentials(identity, **settings)
-    env = env or real_env()
+    env = env or create_real_env()
     tls = tls_of(identity, credentials, env)
     metrics = Metrics()
     pool = ConnectionManager(env, identity, tls.trust, tls, metrics, enrollment_handler=admit)
@@ -165,7 +165,7 @@ async def dial(node: LinkNode) -> ByteStream:
 
 def env_over(network: Network) -> Env:
     """The machine's seams, but for the network."""
-    return dataclasses.replace(real_env(), network=network)
+    return dataclasses.replace(create_real_env(), network=network)
 
 
 async def member_stream(

@@ -26,7 +26,7 @@ from gossipcache.protocol.signing import Identity
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.env import BoundPort, ByteStream
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.system.rate_limit import SLICE_BYTES
+from gossipcache.system.rate_limit import THROTTLED_SLICE_BYTES
 from gossipcache.system.sockets import TcpStream, TrioNetwork
 from tests.fakes.authority import FakeCluster
 from tests.net.harness import (
@@ -423,7 +423,7 @@ async def test_a_piece_under_a_rate_limit_is_paid_for_before_it_is_sent(
         bytes_before = channel.received_bytes
         assert await fetch(channel, 1, 0) == CONTENT[7:][:PIECE]
     assert sum(paid) == PIECE
-    assert max(paid) == SLICE_BYTES
+    assert max(paid) == THROTTLED_SLICE_BYTES
 
 
 async def test_half_a_record_of_a_slow_parent_counts_as_received(

@@ -26,7 +26,7 @@ from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.env import ByteStream
-from gossipcache.system.real_env import real_env
+from gossipcache.system.real_env import create_real_env
 from gossipcache.system.sockets import TcpStream, TrioNetwork
 from tests.net.harness import (
     LOCALHOST,
@@ -295,7 +295,7 @@ async def test_a_member_that_opens_no_websocket_is_given_up_at_once(answer: byte
 
 
 async def test_members_with_many_connections_keep_no_other_out() -> None:
-    node, friend = make_node(1, env=replace(real_env(), max_connections=4)), make_node(2)
+    node, friend = make_node(1, env=replace(create_real_env(), max_connections=4)), make_node(2)
     async with serving(node, friend), AsyncExitStack() as stack:
         await assert_serving(node, friend)
         for _ in range(4):
@@ -307,7 +307,7 @@ async def test_members_with_many_connections_keep_no_other_out() -> None:
 
 async def test_each_connection_over_the_limit_displaces_another_one() -> None:
     """Also while the last one that was displaced has not ended yet."""
-    node = make_node(1, env=replace(real_env(), max_connections=3))
+    node = make_node(1, env=replace(create_real_env(), max_connections=3))
     friend, other = make_node(2), make_node(3)
     ended = trio.Event()
 

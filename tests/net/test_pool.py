@@ -31,7 +31,7 @@ from gossipcache.protocol.codec import decode
 from gossipcache.protocol.messages.transfer import OpenTaskResponse
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.system.env import ByteStream
-from gossipcache.system.rate_limit import VOID_COST, SourceBudgets
+from gossipcache.system.rate_limit import INVALID_SIGNATURE_COST, PerSourceRateLimiter
 from gossipcache.system.sockets import TrioNetwork
 from tests.fakes.authority import FakeCluster
 from tests.net.harness import (
@@ -151,7 +151,7 @@ async def test_a_node_whose_signatures_do_not_hold_is_not_heard_for_a_while() ->
     one, two = make_node(1), make_node(2)
     async with serving(one, two):
         await one.ask(two, "before")
-        two.pool._budget.blame(one.node_id, 1_000_000, trio.current_time())
+        two.pool._budget.penalize(one.node_id, 1_000_000, trio.current_time())
         await one.pool.notify(two.node_id, Ask(text="news"))
         with pytest.raises(Busy, match="signatures"):
             await one.ask(two, "question")
@@ -161,7 +161,7 @@ async def test_a_node_whose_signatures_do_not_hold_is_not_heard_for_a_while() ->
 @pytest.mark.parametrize("kind", ["a request", "a notice"])
 async def test_statements_that_do_not_hold_are_paid_for(kind: str) -> None:
     one, two = make_node(1), make_node(2)
-    two.pool._budget = SourceBudgets(burst=VOID_COST, per_s=0.001)
+    two.pool._budget = PerSourceRateLimiter(burst=INVALID_SIGNATURE_COST, per_s=0.001)
     async with serving(one, two):
         for _ in range(2):
             if kind == "a notice":
@@ -272,7 +272,7 @@ async def test_a_revocation_ends_the_connections_of_that_node_and_no_others() ->
             assert await revoked.ask(one, "no decision was made") == "NO DECISION WAS MADE"
 
             decision = cluster.credentials(one.identity, revoked_nodes=[revoked.node_id])
-            one.pool._trust.enact(None, decode(decision.policy, Signed))
+            one.pool._trust.apply_update(None, decode(decision.policy, Signed))
             one.pool.close_unauthorized()
             with trio.fail_after(5), pytest.raises(trio.EndOfChannel):
                 await channel.receive()
@@ -293,7 +293,7 @@ async def test_a_node_that_is_revoked_while_it_connects_is_not_let_in(
 
     async def revoke_first(stream: WebSocketStream, *arguments: Any) -> Any:
         decision = cluster.credentials(one.identity, revoked_nodes=[revoked.node_id])
-        one.pool._trust.enact(None, decode(decision.policy, Signed))
+        one.pool._trust.apply_update(None, decode(decision.policy, Signed))
         one.pool.close_unauthorized()
         return await open_stream(stream, *arguments)
 

@@ -11,10 +11,10 @@ from typing import TypeVar
 import pytest
 import trio
 
-from gossipcache.auth.trust import Cluster, Trust
+from gossipcache.auth.trust import ClusterIdentity, TrustStore
 from gossipcache.net.tls import TlsSecurity
 from gossipcache.protocol.signing import Identity
-from gossipcache.system.real_env import real_env
+from gossipcache.system.real_env import create_real_env
 from tests.fakes.authority import FakeCluster
 from tests.fakes.env import InlineWorkers
 from tests.net.harness import tls_of
@@ -54,8 +54,8 @@ async def test_a_certificate_that_comes_while_the_last_one_is_prepared_is_used()
 
     identity, other = Identity(b"1" * 32), Identity(b"2" * 32)
     old, new = (FakeCluster(name).credentials(identity) for name in ("old", "new"))
-    env = dataclasses.replace(real_env(), workers=SlowWorkers())
-    tls = TlsSecurity(env, identity, old, Trust(Cluster(new.cluster_id, new.root_key)))
+    env = dataclasses.replace(create_real_env(), workers=SlowWorkers())
+    tls = TlsSecurity(env, identity, old, TrustStore(ClusterIdentity(new.cluster_id, new.root_key)))
     near, far = stream_pair()
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:

@@ -12,7 +12,7 @@ import trio
 
 from gossipcache.errors import TaskNotFound
 from gossipcache.model.config import ALL_ROLES, Role, StoreConfig
-from gossipcache.model.results import ImportResult, Outcome
+from gossipcache.model.results import BatchItemResult, ImportResult
 from sim.cluster.client import CalledNode
 from sim.cluster.security import Authority
 from sim.faults import Isolation
@@ -89,7 +89,7 @@ def test_ttl_lasts_as_requested_when_importer_clock_is_wrong(
         world.machines[name].wall.ahead_s = skew_s
         request = importing(world.machines[name].put_file("in", b"data"), "file", ttl_s=20.0)
         if in_batch:
-            outcomes: dict[int, Outcome] = {}
+            outcomes: dict[int, BatchItemResult] = {}
             await world.on(name, lambda node: node.import_files([request], outcomes.__setitem__))
             assert isinstance(outcomes[0], ImportResult)
         else:

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from gossipcache.errors import DuplicateNodeKey
-from gossipcache.model.ids import Address, task_id_of
+from gossipcache.model.ids import Address, derive_task_id
 from sim.storage.disk import SimDisk
 from tests.node.harness import World, in_cluster
 
@@ -32,7 +32,7 @@ def test_a_copy_of_a_scheduler_keeps_no_records_until_the_other_one_has_ended(co
         nodes = [world.node(name) for name in ("n0", "n1", "n2")]
         assert all(node.services.records.ring == before for node in nodes)
         for number in range(5):
-            task_id = task_id_of(f"task-{number}", "")
+            task_id = derive_task_id(f"task-{number}", "")
             assert all(node.services.records.local(task_id) for node in nodes)
         problems = world.node(copy).services.membership.problems()
         assert {one.code for one in problems} == {DuplicateNodeKey.code}
@@ -41,6 +41,6 @@ def test_a_copy_of_a_scheduler_keeps_no_records_until_the_other_one_has_ended(co
         await trio.sleep(20)
         records = world.node(copy).services.records
         assert records.ring == world.node("n1").services.records.ring
-        assert all(records.local(task_id_of(f"task-{number}", "")) for number in range(5))
+        assert all(records.local(derive_task_id(f"task-{number}", "")) for number in range(5))
 
     in_cluster(test)

@@ -9,8 +9,8 @@ import trio
 
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted
 from gossipcache.model.config import StoreConfig, TransferConfig
-from gossipcache.model.ids import task_id_of
-from gossipcache.model.results import ExportResult, Outcome
+from gossipcache.model.ids import derive_task_id
+from gossipcache.model.results import BatchItemResult, ExportResult
 from gossipcache.node.commands.export import NOT_KEPT
 from gossipcache.requests import ExportRequest
 from sim.cluster.cluster import HOME
@@ -117,7 +117,7 @@ def test_many_imports_and_exports_on_a_full_disk_each_have_an_answer() -> None:
             world.machines["n1"].put_file(f"new {number}", bytes(30_000)) for number in range(5)
         ]
         fill(world, "n1")
-        outcomes: dict[int, Outcome] = {}
+        outcomes: dict[int, BatchItemResult] = {}
         requests = [importing(path, f"new {number}") for number, path in enumerate(paths)]
         await world.on("n1", lambda node: node.import_files(requests, outcomes.__setitem__))
         assert [type(outcomes[number]) for number in range(5)] == [NoSpace] * 5
@@ -272,7 +272,7 @@ def test_a_scheduler_whose_journal_goes_bad_copies_the_records_of_the_others() -
         await world.import_content("n0", "new", SIZE)
         await trio.sleep(20.0)
         records = world.node("n1").services.records
-        assert all(records.local(task_id_of(cid, "")) for cid in ("old", "new"))
+        assert all(records.local(derive_task_id(cid, "")) for cid in ("old", "new"))
 
     in_cluster(test)
 

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import trio
 
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.node.content.fetch import announce
 from gossipcache.transfer.download.writer import PieceWriter
 from tests.node.commands.test_push import push
@@ -50,7 +50,7 @@ def test_copy_is_not_counted_when_sync_is_pending(may_sync: trio.Event) -> None:
 
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
-        announce(world.node("n1").services, task_id_of("report", ""))
+        announce(world.node("n1").services, derive_task_id("report", ""))
         assert await count_copies() == 1
         may_sync.set()
         assert await count_copies() == 2

@@ -12,7 +12,7 @@ import trio
 
 from gossipcache.errors import GossipcacheError, NoSpace, TaskNotFound
 from gossipcache.model.config import StoreConfig
-from gossipcache.model.results import ImportResult, NamedNode, Outcome
+from gossipcache.model.results import BatchItemResult, ImportResult, NamedNode
 from gossipcache.protocol.messages.transfer import InlineContentRequest, InlineContentResponse
 from sim.cluster.client import CalledNode
 from tests.node.harness import (
@@ -48,7 +48,7 @@ async def export(world: World, name: str, **options: object) -> bytes | None:
 
 async def export_batch(world: World, name: str, **options: object) -> bytes | None:
     world.machines[name].put_file("out", b"")
-    ended: list[Outcome] = []
+    ended: list[BatchItemResult] = []
     request = exporting("k", "out", overwrite=True, **options)
 
     async def run(node: CalledNode) -> None:
@@ -152,7 +152,7 @@ def test_the_holder_of_an_expired_task_takes_content_anew(content: bytes, in_bat
         await trio.sleep(TTL_S + 1)
         if in_batch:
             path = world.machines["n0"].put_file("in", content)
-            ended: list[Outcome] = []
+            ended: list[BatchItemResult] = []
 
             async def run(node: CalledNode) -> None:
                 requests = [importing(path, "k")]

@@ -7,7 +7,7 @@ import trio
 
 from gossipcache.model.config import TransferConfig
 from gossipcache.requests import LimitsChange, TaskLimitsChange
-from gossipcache.system.rate_limit import BURST_S
+from gossipcache.system.rate_limit import MAX_BURST_S
 from tests.node.harness import PIECE_BYTES, World, in_cluster, query
 
 KIB, MIB = 1024, 2**20
@@ -29,7 +29,7 @@ async def export_s(world: World, machine: str, cid: str) -> float:
 def test_a_rate_of_the_node_holds_within_a_few_percent(limit: str) -> None:
     async def test(world: World) -> None:
         await world.import_content("n0", "report", SIZE)
-        assert await export_s(world, "n1", "report") == pytest.approx(8 - BURST_S, rel=0.04)
+        assert await export_s(world, "n1", "report") == pytest.approx(8 - MAX_BURST_S, rel=0.04)
 
     in_cluster(test, transfer=limited(**{limit: MIB}))
 
@@ -42,7 +42,7 @@ def test_two_children_share_what_their_parent_may_send() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.export, "n1", "report")
             nursery.start_soon(world.export, "n2", "other")
-        assert trio.current_time() - before == pytest.approx(16 - BURST_S, rel=0.04)
+        assert trio.current_time() - before == pytest.approx(16 - MAX_BURST_S, rel=0.04)
 
     in_cluster(test, transfer=limited(upload_rate=MIB))
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from gossipcache import open_node
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import IntegrityError, TaskNotFound
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import sign_manifest
 from gossipcache.requests import FetchRequest
 from gossipcache.transfer.merkle import DigestTree
@@ -38,7 +38,7 @@ def compute_digest(data: bytes) -> str:
 def commit_new_version(node: CalledNode, cid: str) -> None:
     """Replace the content in the store without a checkpoint, as another worker thread does."""
     services = node.services
-    old = services.store.require(task_id_of(cid, "")).signed.manifest
+    old = services.store.require(derive_task_id(cid, "")).signed.manifest
     tree = DigestTree(blake3(NEW[:PIECE_BYTES]).digest() * 2)
     new = replace(old, root=tree.root, digest=compute_digest(NEW), generation=old.generation + 1)
     staging = services.store.stage()
@@ -112,7 +112,7 @@ def test_read_returns_reported_version_when_replaced_at_any_step(how: str, is_pa
                 await node.import_files(requests, lambda _number, _outcome: None)
             else:
                 await node.import_file(importing(source, cid))
-            assert node.services.store.require(task_id_of(cid, "")).packed == is_packed
+            assert node.services.store.require(derive_task_id(cid, "")).packed == is_packed
             with replace_before_call(node, cid, step) as calls:
                 found = await READS[how](world, cid)
             versions = [(data, compute_digest(data)) for data in (OLD, NEW)]

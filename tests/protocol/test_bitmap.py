@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossipcache.protocol.bitmap import PieceSet, bitmap_of_runs, runs_of
+from gossipcache.protocol.bitmap import PieceSet, bitmap_to_runs, runs_to_bitmap
 from gossipcache.protocol.messages.schedule import PieceRun
 
 totals_and_pieces = st.integers(0, 70).flatmap(
@@ -32,5 +32,5 @@ def test_an_empty_file_has_all_its_pieces() -> None:
 
 def test_runs_and_bitmaps_say_the_same() -> None:
     runs = [PieceRun(0, 2), PieceRun(4, 1), PieceRun(7, 3)]
-    assert runs_of(0b11_1001_0011) == runs
-    assert bitmap_of_runs(runs, 10) == 0b11_1001_0011
+    assert bitmap_to_runs(0b11_1001_0011) == runs
+    assert runs_to_bitmap(runs, 10) == 0b11_1001_0011

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from gossipcache.auth.trust import LOOPBACK
+from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.errors import ProtocolError
-from gossipcache.protocol.manifest import MAX_LISTING_BYTES, MAX_PIECES, open_manifest
+from gossipcache.protocol.manifest import MAX_LISTING_BYTES, MAX_PIECES, verify_manifest
 from tests.fakes.manifests import manifest_named
 
 TREE = {"kind": "tree", "digest": f"tree:{'0' * 64}", "piece_size": 2**20}
@@ -32,6 +32,6 @@ def test_it_has_no_more_than_a_node_can_keep_in_mind(
     """A task of billions of pieces once stopped each node that looked at it for a minute. One of
     millions kept a node busy for half an hour."""
     largest, larger = manifest_named(**fields), manifest_named(**fields | one_more)
-    assert open_manifest(largest.signed, LOOPBACK.cluster_id).manifest == largest.manifest
+    assert verify_manifest(largest.signed, LOOPBACK_CLUSTER.cluster_id).manifest == largest.manifest
     with pytest.raises(ProtocolError):
-        open_manifest(larger.signed, LOOPBACK.cluster_id)
+        verify_manifest(larger.signed, LOOPBACK_CLUSTER.cluster_id)

@@ -8,11 +8,11 @@ from typing import Any, cast
 
 import trio
 
-from gossipcache.auth.trust import LOOPBACK
+from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.protocol.bitmap import bitmap_of, runs_of
-from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, open_tombstone
+from gossipcache.protocol.bitmap import bitmap_to_runs, indexes_to_bitmap
+from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, verify_tombstone
 from gossipcache.protocol.messages.records import RecordRevision
 from gossipcache.protocol.messages.schedule import (
     AnnounceBatch,
@@ -47,7 +47,7 @@ def held_of(manifest: SignedManifest, pieces: int | None = None) -> AnnouncedTas
     """That a node has `pieces` of it, or all."""
     total = manifest.manifest.piece_count
     return AnnouncedTask(
-        manifest.task_id, manifest.name, total if pieces is None else pieces, total
+        manifest.task_id, manifest.hash, total if pieces is None else pieces, total
     )
 
 
@@ -90,10 +90,10 @@ class Replica:
         total = manifest.manifest.piece_count
         fields: dict[str, Any] = {
             "task_id": manifest.task_id,
-            "manifest_name": manifest.name,
+            "manifest_name": manifest.hash,
             "session": 1,
             "piece_count": total,
-            "have": tuple(runs_of(bitmap_of(have, total))),
+            "have": tuple(bitmap_to_runs(indexes_to_bitmap(have, total))),
             "parents": (),
         }
         return self.core.on_register(
@@ -143,7 +143,7 @@ class Cast:
         links = self.board.join(node)
 
         async def on_deleted(tombstone: Signed, dead: Signed) -> None:
-            found = open_tombstone(tombstone, dead, LOOPBACK.cluster_id)
+            found = verify_tombstone(tombstone, dead, LOOPBACK_CLUSTER.cluster_id)
             self.dropped.append((me, found.task_id))
             service.withdraw(found.task_id)
 
@@ -151,7 +151,7 @@ class Cast:
             self.restored.append((me, task_id))
 
         service = SchedulerClient(
-            fake_env(seed=number), CONFIG, node, LOOPBACK.cluster_id, links, metrics,
+            fake_env(seed=number), CONFIG, node, LOOPBACK_CLUSTER.cluster_id, links, metrics,
             ring=lambda: self.ring, is_alive=self.is_alive,
             on_deleted=on_deleted, restore=restore,
         )  # fmt: skip
@@ -159,7 +159,7 @@ class Cast:
         await nursery.start(service.run)
         if replica:
             scheduler = SchedulerServer(
-                fake_env(seed=number), CONFIG, me, LOOPBACK.cluster_id, links, metrics,
+                fake_env(seed=number), CONFIG, me, LOOPBACK_CLUSTER.cluster_id, links, metrics,
                 record_of=lambda task_id: cast(RecordView | None, records.get(task_id)),
                 ring=lambda: self.ring, is_alive=self.is_alive,
             )  # fmt: skip

@@ -54,7 +54,7 @@ async def set_stage(nursery: trio.Nursery) -> Stage:
     seed = await cast.add(nursery, 2)
     child = await cast.add(nursery, 3)
     cast.publish(TASK)
-    seed.announce(TASK.task_id, TASK.name, 8, 8)
+    seed.announce(TASK.task_id, TASK.hash, 8, 8)
     await seed.flush(TASK.task_id, 5.0)
     return Stage(cast, seed, child)
 
@@ -86,7 +86,7 @@ async def test_an_unreachable_replica_delays_neither_flush_nor_lookup_for_long(
     stage.cast.kill(101)
     stage.cast.board.silence(TWO)
     other = manifest_named("b")
-    stage.seed.announce(other.task_id, other.name, 8, 8)
+    stage.seed.announce(other.task_id, other.hash, 8, 8)
     await stage.seed.flush(other.task_id, 6.0)
     started_at = trio.current_time()
     assert (await stage.child.find_holders(other.task_id, 5.0)).online == (
@@ -132,7 +132,7 @@ async def test_a_flush_waits_for_the_first_replica_that_answers(
         stage.cast.kill(number)
     other = manifest_named("b")
     stage.cast.publish(other)
-    stage.seed.announce(other.task_id, other.name, 8, 8)
+    stage.seed.announce(other.task_id, other.hash, 8, 8)
     nursery.start_soon(stage.seed.flush, other.task_id, 10.0)
     await trio.sleep(2.0)
     stage.cast.board.revive(ONE, TWO, THREE)
@@ -160,7 +160,7 @@ async def test_a_replica_that_hangs_does_not_hold_up_an_announcement(
     stage.cast.board.silence(TWO)
     other = manifest_named("b")
     stage.cast.publish(other)
-    stage.seed.announce(other.task_id, other.name, 8, 8)
+    stage.seed.announce(other.task_id, other.hash, 8, 8)
     with trio.fail_after(0.5):
         await stage.seed.flush(other.task_id, 5.0)
     assert stage.seed.is_confirmed(other.task_id)
@@ -195,7 +195,7 @@ async def test_a_holder_stays_known_to_the_only_scheduler(
     cast = Cast()
     await cast.add(nursery, 101, replica=True)
     seed = await cast.add(nursery, 2)
-    seed.announce(TASK.task_id, TASK.name, 8, 8)
+    seed.announce(TASK.task_id, TASK.hash, 8, 8)
     await trio.sleep(300)
     assert (await seed.find_holders(TASK.task_id, 5.0)).online
 
@@ -204,7 +204,7 @@ async def test_a_scheduler_names_other_holders(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    stage.child.announce(TASK.task_id, TASK.name, 8, 8)
+    stage.child.announce(TASK.task_id, TASK.hash, 8, 8)
     await stage.child.flush(TASK.task_id, 5.0)
     scheduler = stage.cast.schedulers[ONE]
     assert scheduler.sample_holders(TASK.task_id, CHILD) == (SEED,)
@@ -269,7 +269,7 @@ async def test_a_replica_without_the_record_has_it_restored(
 ) -> None:
     stage = await set_stage(nursery)
     lost = manifest_named("lost")
-    stage.seed.announce(lost.task_id, lost.name, 8, 8)
+    stage.seed.announce(lost.task_id, lost.hash, 8, 8)
     await stage.seed.flush(lost.task_id, 5.0)
     await trio.sleep(0.1)
     assert (SEED, lost.task_id) in stage.cast.restored
@@ -302,7 +302,7 @@ async def test_a_better_parent_is_pushed(nursery: trio.Nursery, autojump_clock: 
     second = await stage.cast.add(nursery, 4)
     async with stage.child.open_session(TASK, ()) as swarm:
         await swarm.next_parents()
-        second.announce(TASK.task_id, TASK.name, 8, 8)
+        second.announce(TASK.task_id, TASK.hash, 8, 8)
         with trio.fail_after(1.0):
             assert set(await swarm.next_parents()) == {SEED, identity(4).node_id}
 
@@ -457,7 +457,7 @@ async def test_a_deletion_of_an_older_generation_does_not_end_it(
     stage = await set_stage(nursery)
     newer = manifest_named("a", generation=2)
     stage.cast.publish(newer)
-    stage.seed.announce(newer.task_id, newer.name, 8, 8)
+    stage.seed.announce(newer.task_id, newer.hash, 8, 8)
     await stage.seed.flush(newer.task_id, 5.0)
     stage.cast.records[ONE][TASK.task_id] = Record(tombstone=tombstone_of(TASK))
     async with stage.child.open_session(newer, ()) as swarm:
@@ -491,7 +491,7 @@ async def test_a_failed_parent_is_replaced_at_once(
 ) -> None:
     stage = await set_stage(nursery)
     second = await stage.cast.add(nursery, 4)
-    second.announce(TASK.task_id, TASK.name, 8, 8)
+    second.announce(TASK.task_id, TASK.hash, 8, 8)
     await second.flush(TASK.task_id, 5.0)
     async with stage.child.open_session(TASK, ()) as swarm:
         assert set(await swarm.next_parents()) == {SEED, identity(4).node_id}
@@ -517,7 +517,7 @@ async def test_the_last_complete_copy_may_not_be_dropped(
 ) -> None:
     stage = await set_stage(nursery)
     assert not await stage.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
-    stage.child.announce(TASK.task_id, TASK.name, 7, 8)
+    stage.child.announce(TASK.task_id, TASK.hash, 7, 8)
     await stage.child.flush(TASK.task_id, 5.0)
     assert not await stage.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
 
@@ -526,7 +526,7 @@ async def test_of_two_copies_only_one_may_be_dropped(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    stage.child.announce(TASK.task_id, TASK.name, 8, 8)
+    stage.child.announce(TASK.task_id, TASK.hash, 8, 8)
     await stage.child.flush(TASK.task_id, 5.0)
     assert await stage.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
     assert not await stage.child.request_eviction(TASK.task_id, [SEED], 5.0)
@@ -541,7 +541,7 @@ async def test_of_three_copies_one_goes_where_two_are_to_stay(
     stage = await set_stage(nursery)
     third = await stage.cast.add(nursery, 4)
     for holder in (stage.child, third):
-        holder.announce(TASK.task_id, TASK.name, 8, 8)
+        holder.announce(TASK.task_id, TASK.hash, 8, 8)
         await holder.flush(TASK.task_id, 5.0)
     last = identity(4).node_id
     assert await stage.seed.request_eviction(TASK.task_id, [CHILD, last], 5.0)
@@ -553,7 +553,7 @@ async def test_leave_to_drop_takes_most_of_the_replicas(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    stage.child.announce(TASK.task_id, TASK.name, 8, 8)
+    stage.child.announce(TASK.task_id, TASK.hash, 8, 8)
     await stage.child.flush(TASK.task_id, 5.0)
     stage.cast.kill(101)
     stage.cast.kill(102)
@@ -567,7 +567,7 @@ async def test_of_two_schedulers_both_must_give_leave_to_drop(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     stage = await set_stage(nursery)
-    stage.child.announce(TASK.task_id, TASK.name, 8, 8)
+    stage.child.announce(TASK.task_id, TASK.hash, 8, 8)
     stage.cast.set_ring(ONE, TWO)
     await stage.child.flush(TASK.task_id, 5.0)
     stage.cast.kill(102)

@@ -8,7 +8,7 @@ import pytest
 
 from gossipcache.errors import Busy, NotReady, ProtocolError
 from gossipcache.model.ids import NodeId
-from gossipcache.protocol.bitmap import bitmap_of, runs_of
+from gossipcache.protocol.bitmap import bitmap_to_runs, indexes_to_bitmap
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import (
@@ -98,7 +98,7 @@ def report(
     fields: dict[str, Any] = {
         "task_id": task.task_id,
         "session": session,
-        "have": tuple(runs_of(bitmap_of(have, task.manifest.piece_count))),
+        "have": tuple(bitmap_to_runs(indexes_to_bitmap(have, task.manifest.piece_count))),
         "reports": (),
         "failed": (),
     }
@@ -148,9 +148,9 @@ class TestAnnouncements:
     def test_pieces_that_the_manifest_has_not_are_neither_announced_nor_fetched(
         self, replica: Replica
     ) -> None:
-        reply = replica.announce(identity(3), AnnouncedTask(TASK.task_id, TASK.name, 5, 5))
+        reply = replica.announce(identity(3), AnnouncedTask(TASK.task_id, TASK.hash, 5, 5))
         assert reply.mismatched == (TASK.task_id,)
-        more_than_all = AnnouncedTask(TASK.task_id, TASK.name, 9, 8)
+        more_than_all = AnnouncedTask(TASK.task_id, TASK.hash, 9, 8)
         assert replica.announce(identity(3), more_than_all).refused == (TASK.task_id,)
         with pytest.raises(ProtocolError):
             replica.register(identity(3), TASK, piece_count=5)
@@ -160,7 +160,7 @@ class TestAnnouncements:
         self,
     ) -> None:
         replica = Replica()
-        replica.announce(identity(3), AnnouncedTask(TASK.task_id, TASK.name, 5, 5))
+        replica.announce(identity(3), AnnouncedTask(TASK.task_id, TASK.hash, 5, 5))
         replica.announce(SEED, held_of(TASK))
         replica.register(identity(4), TASK, *range(5), piece_count=5)
         replica.knows(TASK)

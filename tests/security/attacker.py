@@ -13,7 +13,7 @@ from functools import partial
 import trio
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.trust import LOOPBACK
+from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.dht.membership.member import Profile, boot_incarnation
 from gossipcache.model.ids import Address, NodeId, parse_address
 from gossipcache.net.datagram_crypto import DatagramCipher
@@ -22,7 +22,7 @@ from gossipcache.protocol.codec import encode
 from gossipcache.protocol.messages.membership import Gossip, SyncOpenRequest, SyncOpenResponse
 from gossipcache.protocol.signing import Identity, PublicKey, Signed
 from gossipcache.system.metrics import Metrics
-from gossipcache.system.real_env import real_env
+from gossipcache.system.real_env import create_real_env
 from tests.e2e.cluster import LIMIT_S, Node, wait_until
 from tests.net.harness import LinkNode, tls_of
 
@@ -102,7 +102,7 @@ def member_record(
     identity: Identity,
     address: Address,
     name: str = "liar",
-    cluster_id: bytes = LOOPBACK.cluster_id,
+    cluster_id: bytes = LOOPBACK_CLUSTER.cluster_id,
 ) -> Signed:
     """A record as any member can sign one for itself."""
     profile = Profile(cluster_id, name, address, frozenset(("peer",)))
@@ -119,7 +119,9 @@ def key_of(node: Node) -> PublicKey:
     return Identity(node.home.ensure_node_seed()).public_key
 
 
-def gossip(identity: Identity, *records: Signed, cluster_id: bytes = LOOPBACK.cluster_id) -> bytes:
+def gossip(
+    identity: Identity, *records: Signed, cluster_id: bytes = LOOPBACK_CLUSTER.cluster_id
+) -> bytes:
     """A message that carries records."""
     return encode(Gossip(cluster_id=cluster_id, sender=identity.node_id, records=records))
 
@@ -131,7 +133,7 @@ async def linked(
     """Links of a node that consists of a key only, and the id of `node` to talk to."""
     target, victim = parse_address(node.address), NodeId(bytes.fromhex(node.id))
     tls, metrics = tls_of(identity, credentials), Metrics()
-    pool = ConnectionManager(real_env(), identity, tls.trust, tls, metrics)
+    pool = ConnectionManager(create_real_env(), identity, tls.trust, tls, metrics)
     pool.members = LinkNode(identity, pool, metrics, {victim: target})
     async with trio.open_nursery() as nursery:
         await nursery.start(pool.serve, None)
@@ -145,7 +147,9 @@ async def join(
 ) -> None:
     """Makes the key a member in the victim's view."""
     opening = SyncOpenRequest(
-        cluster_id=LOOPBACK.cluster_id, digest=bytes(16), record=member_record(identity, address)
+        cluster_id=LOOPBACK_CLUSTER.cluster_id,
+        digest=bytes(16),
+        record=member_record(identity, address),
     )
     await pool.request(victim, opening, SyncOpenResponse, LIMIT_S)
 

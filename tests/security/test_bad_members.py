@@ -12,7 +12,7 @@ from msgspec import structs
 from gossipcache.dht.membership.member import Member, Profile, accuse
 from gossipcache.errors import GossipcacheError, NotPermitted
 from gossipcache.model.config import Role
-from gossipcache.model.ids import Address, task_id_of
+from gossipcache.model.ids import Address, derive_task_id
 from gossipcache.protocol.manifest import (
     SignedManifest,
     SignedTombstone,
@@ -208,7 +208,7 @@ def test_keys_that_it_mints_do_not_accuse() -> None:
 
 async def genuine_record(cluster: Governed) -> SignedManifest:
     record = await cluster.world.on(
-        "n1", lambda node: node.services.records.read(task_id_of(CID, ""), timeout_s=10.0)
+        "n1", lambda node: node.services.records.read(derive_task_id(CID, ""), timeout_s=10.0)
     )
     assert record is not None
     assert record.manifest is not None
@@ -227,7 +227,7 @@ def test_it_replaces_no_task_of_another() -> None:
             mine = sign_manifest(other, liar.identity).signed
             for honest in cluster.honest:
                 assert await refusal(cluster, liar, honest, manifest=mine) == "conflict"
-        assert (await genuine_record(cluster)).name == genuine.name
+        assert (await genuine_record(cluster)).hash == genuine.hash
         await cluster.world.export("n2", CID)
 
     governed(test)
@@ -235,7 +235,7 @@ def test_it_replaces_no_task_of_another() -> None:
 
 async def refusal(cluster: Governed, liar: Machine, scheduler: str, **change: Any) -> str:
     """Why a scheduler refuses the liar's change of the record."""
-    wanted = RecordChange(task_id=task_id_of(CID, ""), write_id=b"the liar", **change)
+    wanted = RecordChange(task_id=derive_task_id(CID, ""), write_id=b"the liar", **change)
     request = WriteRecordsRequest(changes=(wanted,))
     answer = await cluster.ask(liar.name, scheduler, request, WriteRecordsResponse)
     if isinstance(answer, GossipcacheError):

@@ -8,7 +8,7 @@ import trio
 
 from gossipcache.dht.membership.effects import SendDatagram
 from gossipcache.errors import Busy
-from gossipcache.model.ids import Address, task_id_of
+from gossipcache.model.ids import Address, derive_task_id
 from gossipcache.protocol.messages.membership import (
     Gossip,
     SyncPush,
@@ -21,13 +21,17 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsResponse,
 )
 from gossipcache.protocol.signing import Signed
-from gossipcache.system.rate_limit import BURST_CHECKS, CHECKS_PER_S, VOID_COST
+from gossipcache.system.rate_limit import (
+    INVALID_SIGNATURE_COST,
+    SIGNATURE_CHECK_BURST,
+    SIGNATURE_CHECKS_PER_S,
+)
 from sim.cluster.client import CalledNode
 from sim.cluster.cluster import PORT
 from sim.cluster.machine import Machine
 from tests.security.governed import CID, SIZE, Governed, governed
 
-VOIDS = BURST_CHECKS // VOID_COST
+VOIDS = SIGNATURE_CHECK_BURST // INVALID_SIGNATURE_COST
 """How many void signatures empty a purse."""
 
 
@@ -61,7 +65,7 @@ def test_void_records_are_soon_not_looked_at() -> None:
             await cluster.ask(liar.name, "n0", TcpPingRequest(), TcpPingResponse), Busy
         )
         checked = cluster.metric("gossip_forged") - before
-        assert VOIDS <= checked < VOIDS + 2 * CHECKS_PER_S / VOID_COST
+        assert VOIDS <= checked < VOIDS + 2 * SIGNATURE_CHECKS_PER_S / INVALID_SIGNATURE_COST
         # Others are heard, and so is the liar once it has kept quiet for long enough.
         assert isinstance(
             await cluster.ask("n1", "n0", TcpPingRequest(), TcpPingResponse), TcpPingResponse
@@ -102,7 +106,9 @@ def test_void_entries_of_records_are_paid_for_as_well() -> None:
         liar = await with_liar(cluster)
         await cluster.world.import_content("n0", CID, SIZE)
         changes = tuple(
-            RecordChange(task_id=task_id_of(str(number), ""), write_id=b"the liar", manifest=one)
+            RecordChange(
+                task_id=derive_task_id(str(number), ""), write_id=b"the liar", manifest=one
+            )
             for number, one in enumerate(void(liar, 60))
         )
         write = WriteRecordsRequest(changes=changes)

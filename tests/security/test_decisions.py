@@ -9,10 +9,10 @@ import pytest
 import trio
 from msgspec import structs
 
-from gossipcache.auth.trust import replace_signing_key
+from gossipcache.auth.trust import rotate_signing_key
 from gossipcache.errors import NotPermitted, NotReady, TaskNotFound
 from gossipcache.model.config import ALL_ROLES
-from gossipcache.model.ids import NodeId, task_id_of
+from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.protocol.manifest import sign_tombstone
 from gossipcache.protocol.messages.enrollment import (
     PolicyUpdate,
@@ -24,7 +24,7 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
     WriteRecordsResponse,
 )
-from gossipcache.protocol.policy import amended, first_policy, sign_policy
+from gossipcache.protocol.policy import amend_policy, initial_policy, sign_policy
 from sim.cluster.machine import Machine
 from tests.node.harness import forget
 from tests.security.governed import CID, SIZE, Governed, governed
@@ -158,7 +158,7 @@ def test_only_schedulers_decide_and_old_decisions_do_not_come_back() -> None:
         liar = await with_fourth(cluster)
         old = await cluster.decide("n0", write="publisher")
         await cluster.decide("n0", admission="closed")
-        made_up = structs.replace(first_policy(liar.cluster.cluster_id, "anyone"), number=9)
+        made_up = structs.replace(initial_policy(liar.cluster.cluster_id, "anyone"), number=9)
         own = PolicyUpdate(
             signing_keys=old.signing_keys, policy=sign_policy(made_up, liar.identity)
         )
@@ -202,7 +202,7 @@ async def with_peer(cluster: Governed) -> Machine:
 
 async def deletion(cluster: Governed, liar: Machine, number: int) -> WriteRecordsRequest:
     record = await cluster.world.on(
-        "n1", lambda node: node.services.records.read(task_id_of(CID, ""), timeout_s=10.0)
+        "n1", lambda node: node.services.records.read(derive_task_id(CID, ""), timeout_s=10.0)
     )
     assert record is not None
     assert record.manifest is not None
@@ -218,9 +218,9 @@ def test_a_replica_that_is_behind_fetches_the_policy_before_it_judges() -> None:
         trust = cluster.world.node("n0").services.policy.trust
         assert trust.policy is not None
         signing_key = cluster.world.node("n0").services.policy.authority.signing_key
-        policy = sign_policy(amended(trust.policy, write="publisher"), signing_key)
+        policy = sign_policy(amend_policy(trust.policy, write="publisher"), signing_key)
         for ahead in ("n0", "n1"):  # which have not told it yet
-            cluster.world.node(ahead).services.policy.trust.enact(None, policy)
+            cluster.world.node(ahead).services.policy.trust.apply_update(None, policy)
         assert cluster.numbers() == {1, 2}
         write = await deletion(cluster, liar, 2)
         answer = await cluster.ask(liar.name, "n2", write, WriteRecordsResponse)
@@ -271,7 +271,7 @@ async def _recover(cluster: Governed, on: str, without: Sequence[NodeId] = ()) -
     decisions = cluster.world.node(on).services.policy
     assert decisions.trust.keys is not None
     root = cluster.world.authority.root_key
-    new = replace_signing_key(root.seed, b"n" * 32, decisions.trust.keys)
+    new = rotate_signing_key(root.seed, b"n" * 32, decisions.trust.keys)
     return await cluster.world.on(on, lambda _node: decisions.recover(new, without))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.node.content.eviction import may_drop
 from gossipcache.protocol.messages.schedule import ReportPiecesRequest
 from gossipcache.schedule import holder_index
@@ -72,7 +72,7 @@ def test_it_has_no_copy_dropped_by_announcing_others() -> None:
     async def test(world: World) -> None:
         await world.import_content("n0", "model", 10_000)
         only = world.node("n0").services
-        stored = only.store.require(task_id_of("model", ""))
+        stored = only.store.require(derive_task_id("model", ""))
         for key in ("n1", "n2"):
             announcer = world.node(key).services.announcer
             announcer.announce(stored.task_id, stored.manifest_name, 1, 1)

@@ -7,9 +7,9 @@ import socket
 import pytest
 import trio
 
-from gossipcache.auth.trust import LOOPBACK
+from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.errors import IntegrityError, NotReady
-from gossipcache.model.ids import Address, NodeId, task_id_of
+from gossipcache.model.ids import Address, NodeId, derive_task_id
 from gossipcache.protocol.messages.membership import SyncPush
 from gossipcache.protocol.messages.schedule import (
     AnnounceBatch,
@@ -25,7 +25,7 @@ from tests.e2e.cluster import LIMIT_S
 from tests.security.attacker import join, linked, member_record
 from tests.security.conftest import Target
 
-TASK = task_id_of("precious", "")
+TASK = derive_task_id("precious", "")
 HOSTS = ["", "\0", "127.0.0.1\0", "..", "x" * 45, "é" * 20, "nonexistent.invalid", "fe80::1%lo"]
 
 
@@ -35,7 +35,7 @@ def key(number: int) -> Identity:
 
 def announce(holder: Identity, replica: NodeId, *held: AnnouncedTask) -> AnnounceRequest:
     batch = AnnounceBatch(held=held, withdrawn=(TASK,))
-    return sign_announcement(batch, holder, cluster_id=LOOPBACK.cluster_id, replica=replica)
+    return sign_announcement(batch, holder, cluster_id=LOOPBACK_CLUSTER.cluster_id, replica=replica)
 
 
 @pytest.mark.parametrize("host", HOSTS)

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from gossipcache.errors import Conflict
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.manifest import RENEWAL_DOMAIN, Manifest, Renewal
 from gossipcache.protocol.messages.records import (
@@ -17,7 +17,7 @@ from gossipcache.protocol.messages.records import (
 from tests.node.harness import World, in_cluster
 from tests.security.governed import CID, SIZE, Governed, governed
 
-TASK_ID = task_id_of(CID, "")
+TASK_ID = derive_task_id(CID, "")
 
 
 async def read_manifest(world: World) -> Manifest:

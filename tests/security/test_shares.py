@@ -10,7 +10,7 @@ import trio
 
 from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.node.content.replication import bring
 from gossipcache.requests import PushRequest
 from sim.cluster.client import CalledNode
@@ -37,7 +37,7 @@ async def give(cluster: Governed, peer: str, target: str, count: int, size: int 
 
     async def push(cid: str, node: CalledNode) -> None:
         services = node.services
-        stored = services.store.require(task_id_of(cid, ""))
+        stored = services.store.require(derive_task_id(cid, ""))
         await bring(services, stored.signed, [cluster.node_id(target)])
         services.store.remove(stored.task_id, "deleted")
         services.announcer.withdraw(stored.task_id)
@@ -96,7 +96,7 @@ def test_a_copy_that_was_begun_before_takes_the_same_share() -> None:
         cid, world = f"0 of {peer}", cluster.world
         await world.import_content(peer, cid, SIZE)
         source, target = (world.node(name).services.store for name in (peer, small))
-        signed = source.require(task_id_of(cid, "")).signed
+        signed = source.require(derive_task_id(cid, "")).signed
         target.begin(signed, source.tree(signed))
         await give(cluster, peer, small, 1)
         assert target.require(signed.task_id).complete
@@ -110,9 +110,9 @@ def test_a_copy_that_a_user_of_the_node_imports_too_takes_no_share_any_more() ->
         small, (peer,) = await with_peers(cluster, 1)
         await give(cluster, peer, small, 1)
         cid, store = f"0 of {peer}", cluster.world.node(small).services.store
-        assert store.require(task_id_of(cid, "")).invite is not None
+        assert store.require(derive_task_id(cid, "")).invite is not None
         await cluster.world.import_content(small, cid, SIZE)
-        assert store.require(task_id_of(cid, "")).invite is None
+        assert store.require(derive_task_id(cid, "")).invite is None
 
     governed(test)
 

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.trust import FOUNDER, Authority, replace_signing_key
+from gossipcache.auth.trust import FOUNDER_INVITE, CertificateAuthority, rotate_signing_key
 from gossipcache.errors import NotPermitted
 from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
@@ -57,15 +57,15 @@ async def test_pool_closes_connection_when_its_role_came_from_retired_key() -> N
     honest, thief = make_node(1, cluster=CLUSTER), make_node(3, cluster=CLUSTER)
     trust = honest.pool._trust
     assert trust.keys is not None
-    new = replace_signing_key(CLUSTER.root_seed, b"n" * 32, trust.keys)
-    authority = Authority(
+    new = rotate_signing_key(CLUSTER.root_seed, b"n" * 32, trust.keys)
+    authority = CertificateAuthority(
         trust.cluster, CLUSTER.authority.root, Identity(new.seed), new.certificate
     )
-    _, admission = authority.admit(THIEF.public_key, ["peer"], FOUNDER)
+    _, admission = authority.admit(THIEF.public_key, ["peer"], FOUNDER_INVITE)
 
     async with serving(honest, thief):
         await thief.ask(honest)
-        trust.enact(new.alone, None)
-        trust.admitted(THIEF.node_id, admission)
+        trust.apply_update(new.final_keys, None)
+        trust.verify_claims(THIEF.node_id, admission)
         honest.pool.close_unauthorized()
         assert honest.metrics.value("link_revoked") == 1

@@ -8,7 +8,7 @@ from contextlib import ExitStack, suppress
 import cbor2
 import pytest
 
-from gossipcache.auth.trust import LOOPBACK
+from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.home.directory import short_socket_path
 from gossipcache.protocol.signing import Identity
 from tests.e2e.cluster import LIMIT_S, wait_until
@@ -83,7 +83,7 @@ STRANGER = Identity(b"x" * 32)
 
 
 def datagram(**fields: object) -> bytes:
-    known = {"t": "g", "c": LOOPBACK.cluster_id, "s": STRANGER.node_id}
+    known = {"t": "g", "c": LOOPBACK_CLUSTER.cluster_id, "s": STRANGER.node_id}
     return cbor2.dumps(known | fields, canonical=True)
 
 

@@ -18,7 +18,7 @@ from gossipcache.direct.sender import Parcel, Reader
 from gossipcache.errors import NotPermitted, SourceChanged
 from gossipcache.home.directory import Home
 from gossipcache.system.disk import OsDisk
-from gossipcache.system.fd_passing import with_file
+from gossipcache.system.fd_passing import pack_fd
 from gossipcache.transfer.files.ingest_tree import find_tree, read_tree
 from tests.fakes.served import Served, served
 
@@ -34,7 +34,7 @@ def test_thousands_of_open_files_take_no_descriptors_of_the_node(fake: Served) -
     with socket.socket(socket.AF_UNIX) as caller, open(os.devnull) as file:
         caller.connect(str(fake.home.control_path))
         for letter in b"GET /health HTTP/1.1\r\nHost: " + bytes(b"a" * 1000):
-            caller.sendmsg([bytes([letter])], with_file(file.fileno()))
+            caller.sendmsg([bytes([letter])], pack_fd(file.fileno()))
         caller.sendall(b"\r\n\r\n")
         assert caller.recv(100).startswith(b"HTTP/1.1 200")
         assert len(os.listdir("/proc/self/fd")) < before + 10
@@ -102,7 +102,7 @@ def test_nobody_hands_files_to_a_node_of_another_user_by_mistake(
     fake: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As root would with `sudo -E`, which keeps HOME."""
-    monkeypatch.setattr("gossipcache.system.fd_passing.user_of", lambda _option: 1000)
+    monkeypatch.setattr("gossipcache.system.fd_passing.get_peer_uid", lambda _option: 1000)
     unnamed = ControlClient(Home(fake.home.path, is_default=True))
     with pytest.raises(NotPermitted, match="is that of user 1000"):
         unnamed.call("GET", "/health")

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from gossipcache.errors import IntegrityError, NoSpace, UnsupportedVersion, UsageError
 from gossipcache.system import journal as journal_module
-from gossipcache.system.journal import MAX_KEY_BYTES, Change, Journal
+from gossipcache.system.journal import MAX_KEY_BYTES, Journal, JournalChange
 from sim.storage.disk import SimDisk, SimFile
 from sim.storage.inodes import Defect
 
@@ -155,7 +155,7 @@ def test_damage_is_told_also_if_somebody_else_synced_the_file() -> None:
     disk = SimDisk()
     log = opened(disk)
     log.put(b"a", b"first value", sync=False)
-    log.note_synced(log.written)
+    log.record_external_sync(log.write_position)
     log.put(b"b", b"second value", sync=False)
     disk.put(PATH, content_of(disk).replace(b"first value", b"worst value"))
 
@@ -319,7 +319,7 @@ def test_a_log_that_the_disk_does_not_give_back_counts_as_damaged() -> None:
     log.close()
     disk.fail("read", count=1)
     assert Journal.open(disk, PATH).get(b"a") == b"1", "one error may pass"
-    disk.fail("read", count=journal_module.READ_ATTEMPTS)
+    disk.fail("read", count=journal_module.MAX_READ_ATTEMPTS)
     with pytest.raises(IntegrityError, match="damaged"):
         Journal.open(disk, PATH)
     assert len(Journal.open(disk, PATH)) == 0
@@ -367,10 +367,10 @@ def test_many_entries_reopen_whole() -> None:
 def test_what_was_written_is_told_in_order_as_the_log_is_opened() -> None:
     disk = SimDisk()
     journal = Journal.open(disk, PATH)
-    changes: list[Change] = [(b"a", b"1"), (b"b", b"2"), (b"a", b"3"), (b"b", None)]
+    changes: list[JournalChange] = [(b"a", b"1"), (b"b", b"2"), (b"a", b"3"), (b"b", None)]
     journal.write(changes)
     journal.close()
-    told: list[Change] = []
+    told: list[JournalChange] = []
     again = Journal.open(disk, PATH, lambda key, value: told.append((key, value)))
     assert told == changes
     assert list(again.items()) == [(b"a", b"3")]

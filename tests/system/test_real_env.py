@@ -11,18 +11,18 @@ import pytest
 import trio
 import trio.testing
 
-from gossipcache.system.real_env import ThreadWorkers, real_env
+from gossipcache.system.real_env import ThreadWorkerPool, create_real_env
 
 
 async def test_work_runs_in_another_thread_and_its_failure_comes_back() -> None:
-    workers = ThreadWorkers()
+    workers = ThreadWorkerPool()
     assert await workers.run(threading.get_ident) != threading.get_ident()
     with pytest.raises(ZeroDivisionError):
         await workers.run(lambda: 1 // 0)
 
 
 async def test_at_most_so_many_run_at_once() -> None:
-    workers = ThreadWorkers(limit=2)
+    workers = ThreadWorkerPool(limit=2)
     both = threading.Barrier(2)
     running, most = 0, 0
 
@@ -49,7 +49,7 @@ async def test_a_cancellation_waits_for_work_that_has_begun() -> None:
         done.append("done")
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(ThreadWorkers().run, work)
+        nursery.start_soon(ThreadWorkerPool().run, work)
         await trio.to_thread.run_sync(begun.wait)
         nursery.cancel_scope.cancel()
         released.set()
@@ -69,13 +69,13 @@ async def test_each_step_of_a_queue_is_told_as_it_ends() -> None:
             released.set()
 
     queue.append(lambda: int(released.wait(10)))
-    await ThreadWorkers().drain_queue(queue, done)
+    await ThreadWorkerPool().drain_queue(queue, done)
     assert told[0] == told[1] != loop
     assert told[2:] == [True, -1]
 
 
 async def test_a_queue_makes_room_for_other_work() -> None:
-    workers, released = ThreadWorkers(limit=1), threading.Event()
+    workers, released = ThreadWorkerPool(limit=1), threading.Event()
     told: list[str] = []
 
     def step() -> str:
@@ -99,7 +99,7 @@ async def test_a_step_that_fails_leaves_those_behind_it_in_the_queue() -> None:
     told: list[float] = []
     queue: deque[Callable[[], float]] = deque((lambda: 1, lambda: 1 / 0, lambda: 2))
     with pytest.raises(ZeroDivisionError):
-        await ThreadWorkers().drain_queue(queue, told.append)
+        await ThreadWorkerPool().drain_queue(queue, told.append)
     assert (told, len(queue)) == ([1], 1)
 
 
@@ -110,7 +110,7 @@ def test_a_lane_does_its_steps_in_order_beside_who_gives_them() -> None:
         released.wait(10)
         done.append("first")
 
-    with ThreadWorkers().serial_worker() as lane:
+    with ThreadWorkerPool().serial_worker() as lane:
         lane.submit(first)
         assert not done
         released.set()
@@ -119,7 +119,7 @@ def test_a_lane_does_its_steps_in_order_beside_who_gives_them() -> None:
 
 
 def test_the_failure_of_a_step_comes_back_with_the_next() -> None:
-    with ThreadWorkers().serial_worker() as lane:
+    with ThreadWorkerPool().serial_worker() as lane:
         lane.submit(lambda: 1 // 0)
         with pytest.raises(ZeroDivisionError):
             lane.wait()
@@ -131,11 +131,11 @@ def test_connections_leave_files_for_the_store(
     monkeypatch: pytest.MonkeyPatch, files: int, most: int
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _which: (files, files))
-    assert real_env().max_connections == most
+    assert create_real_env().max_connections == most
 
 
 def test_a_real_env_has_everything() -> None:
-    env = real_env()
+    env = create_real_env()
     assert len(env.entropy(16)) == 16
     assert env.wall_time() > 1_700_000_000
     assert 0 <= env.rng.random() < 1

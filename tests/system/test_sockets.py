@@ -21,9 +21,9 @@ from gossipcache.system import sockets
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import Disk
 from gossipcache.system.sockets import (
-    COPIED_IN_A_THREAD_BYTES,
-    READ_BYTES,
+    READ_CHUNK_BYTES,
     SEND_CHUNK_BYTES,
+    THREADED_RECEIVE_MIN_BYTES,
     TrioNetwork,
     TrioPort,
 )
@@ -51,7 +51,7 @@ async def test_a_socket_keeps_its_number_while_a_thread_reads_from_it(
 
     async def receive() -> None:
         received.append(
-            await receiver.receive_into(memoryview(bytearray(COPIED_IN_A_THREAD_BYTES)))
+            await receiver.receive_into(memoryview(bytearray(THREADED_RECEIVE_MIN_BYTES)))
         )
 
     async with trio.open_nursery() as nursery:
@@ -77,8 +77,8 @@ async def test_a_socket_closes_after_the_last_thread_that_uses_it() -> None:
         found.append(os.path.exists(f"/proc/self/fd/{descriptor}"))
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(stream.in_thread, look_later)
-        await stream.in_thread(lambda _descriptor: None)
+        nursery.start_soon(stream.run_with_fd, look_later)
+        await stream.run_with_fd(lambda _descriptor: None)
         nursery.start_soon(stream.aclose)
         await trio.testing.wait_all_tasks_blocked()
         released.set()
@@ -103,7 +103,7 @@ async def test_a_file_without_a_descriptor_that_is_too_short_is_an_error(tmp_pat
 async def test_a_receiver_wakes_once_for_a_piece_that_comes_in_many_parts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sockets, "PATIENCE_S", 60)
+    monkeypatch.setattr(sockets, "LOW_WATERMARK_TIMEOUT_S", 60)
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
     sender = await TrioNetwork().dial(port.address)
     receiver = await port.accept()
@@ -133,7 +133,7 @@ async def test_a_file_of_which_the_kernel_sends_nothing_is_sent_whole(
     disk: Disk = OsDisk() if has_descriptor else SimDisk()
     path = tmp_path / "file"
     disk.make_dirs(tmp_path)
-    data = bytes(range(256)) * (2 * READ_BYTES // 256) + b"end"
+    data = bytes(range(256)) * (2 * READ_CHUNK_BYTES // 256) + b"end"
     with closing(disk.open(path, "create")) as file:
         file.write_at(0, data)
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
@@ -175,7 +175,7 @@ async def test_the_event_loop_does_not_wait_for_a_file_that_comes_from_the_disk(
     read: list[int] = []
 
     def look(_descriptor: int, _buffers: object, offset: int, _flags: int) -> int:
-        if not any(there <= offset < there + READ_BYTES for there in read):
+        if not any(there <= offset < there + READ_CHUNK_BYTES for there in read):
             raise BlockingIOError
         return 1
 
@@ -194,7 +194,7 @@ async def test_the_event_loop_does_not_wait_for_a_file_that_comes_from_the_disk(
         while len(received) < len(data) - 500:
             received += await receiver.receive_some()
     assert received == data[500:]
-    assert set(read) == {*range(500, len(data), READ_BYTES), len(data) - 1}
+    assert set(read) == {*range(500, len(data), READ_CHUNK_BYTES), len(data) - 1}
     for end in (sender, receiver, port):
         await end.aclose()
     file.close()
@@ -207,8 +207,8 @@ async def test_if_one_address_of_a_name_does_not_answer_the_next_is_dialled(
         return [(socket.AF_INET, "127.0.0.2"), (socket.AF_INET, "127.0.0.1")]
 
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
-    monkeypatch.setattr(sockets, "resolve", two_hosts)
-    monkeypatch.setattr(sockets, "NEXT_HOST_S", 0.01)
+    monkeypatch.setattr(sockets, "resolve_host", two_hosts)
+    monkeypatch.setattr(sockets, "CONNECT_FALLBACK_DELAY_S", 0.01)
     silent = "127.0.0.2", port.address.port
     # The kernel answers nobody when the queue is full.
     with socket.create_server(silent, backlog=0), socket.create_connection(silent):
@@ -301,15 +301,17 @@ async def _bind_when_free(address: Address) -> TrioPort:
 def test_a_node_on_any_address_names_one_that_others_can_dial(
     monkeypatch: pytest.MonkeyPatch, any_host: str, outward: str | None, named: str
 ) -> None:
-    monkeypatch.setattr(sockets, "outward_host", lambda _family: outward)
+    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: outward)
     family = socket.AF_INET6 if ":" in any_host else socket.AF_INET
-    assert sockets.reachable(Address(any_host, 7), family) == Address(named, 7)
+    assert sockets.advertised_address(Address(any_host, 7), family) == Address(named, 7)
 
 
 def test_the_address_on_the_way_to_other_networks_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket.socket, "connect", lambda _socket, _address: None)
     monkeypatch.setattr(socket.socket, "getsockname", lambda _socket: ("192.0.2.7", 1))
-    assert sockets.reachable(Address("0.0.0.0", 7), socket.AF_INET) == Address("192.0.2.7", 7)
+    assert sockets.advertised_address(Address("0.0.0.0", 7), socket.AF_INET) == Address(
+        "192.0.2.7", 7
+    )
 
 
 @pytest.mark.parametrize(("family", "sign"), [(socket.AF_INET, "."), (socket.AF_INET6, ":")])
@@ -318,7 +320,7 @@ def test_the_way_is_looked_for_in_the_family_of_the_address(
 ) -> None:
     beyond: list[str] = []
     monkeypatch.setattr(socket.socket, "connect", lambda _, address: beyond.append(address[0]))
-    sockets.reachable(Address("::" if sign == ":" else "0.0.0.0", 7), family)
+    sockets.advertised_address(Address("::" if sign == ":" else "0.0.0.0", 7), family)
     assert sign in beyond[0]
 
 
@@ -330,14 +332,16 @@ def test_without_a_default_route_the_address_of_an_interface_is_named(
 
     found = [("lo", IPv4Address("127.0.0.1")), ("eth0", IPv4Address("192.0.2.7"))]
     monkeypatch.setattr(socket.socket, "connect", refuse)
-    monkeypatch.setattr(sockets, "interface_hosts", lambda: found)
-    assert sockets.reachable(Address("0.0.0.0", 7), socket.AF_INET) == Address("192.0.2.7", 7)
+    monkeypatch.setattr(sockets, "iter_interface_addresses", lambda: found)
+    assert sockets.advertised_address(Address("0.0.0.0", 7), socket.AF_INET) == Address(
+        "192.0.2.7", 7
+    )
 
 
 async def test_a_node_names_another_address_only_after_its_machine_lost_the_last_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sockets, "outward_host", lambda _family: outward)
+    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: outward)
     outward: str | None = "192.0.2.7"
     port = await TrioNetwork().bind(Address("0.0.0.0", 0))
     outward = "192.0.2.8"
@@ -353,7 +357,7 @@ async def test_a_node_names_another_address_only_after_its_machine_lost_the_last
 async def test_a_node_that_began_without_a_network_names_its_address_once_there_is_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sockets, "outward_host", lambda _family: outward)
+    monkeypatch.setattr(sockets, "find_external_ip", lambda _family: outward)
     outward: str | None = None
     port = await TrioNetwork().bind(Address("0.0.0.0", 0))
     assert port.address.host == "127.0.0.1"
@@ -363,7 +367,7 @@ async def test_a_node_that_began_without_a_network_names_its_address_once_there_
 
 
 @pytest.mark.parametrize(
-    ("number", "taken", "tries"), [(0, 3, 4), (0, 1000, sockets._PORT_ATTEMPTS), (7000, 3, 1)]
+    ("number", "taken", "tries"), [(0, 3, 4), (0, 1000, sockets._MAX_BIND_ATTEMPTS), (7000, 3, 1)]
 )
 async def test_only_a_port_that_the_caller_did_not_choose_is_replaced_if_it_is_taken(
     monkeypatch: pytest.MonkeyPatch, number: int, taken: int, tries: int
@@ -375,7 +379,7 @@ async def test_only_a_port_that_the_caller_did_not_choose_is_replaced_if_it_is_t
         if len(tried) <= taken:
             raise OSError(errno.EADDRINUSE, "it is taken")
 
-    monkeypatch.setattr(sockets, "_bind_pair", bind)
+    monkeypatch.setattr(sockets, "_bind_tcp_and_udp", bind)
     with pytest.raises(OSError, match="taken") if tries <= taken else nullcontext():
         await TrioNetwork().bind(Address("127.0.0.1", number))
     assert tried == [number] * tries

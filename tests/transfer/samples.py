@@ -152,7 +152,7 @@ class Shop:
         if not pieces:
             return
         self.write(content, signed, pieces)
-        self.store.mark(signed.task_id, pieces, manifest_name=signed.name)
+        self.store.mark(signed.task_id, pieces, manifest_name=signed.hash)
 
     def write(self, content: bytes, signed: SignedManifest, pieces: list[int]) -> None:
         """Writes `pieces` of a task that is not complete."""

@@ -46,7 +46,7 @@ class AntiEntropy:
         is_closed: bool,
         now: float,
     ) -> None:
-        """`last_members` are called until they answer. With `is_closed`, any node that answers
+        """`last_members` are called until they answer. With `requires_admission`, any node that answers
         at such an address belongs to this cluster. Without it, only the remembered node itself
         does."""
         self._config = config

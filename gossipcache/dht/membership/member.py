@@ -20,7 +20,7 @@ from gossipcache.protocol.messages.membership import (
     MemberState,
     Verdict,
 )
-from gossipcache.protocol.policy import unchecked_admission
+from gossipcache.protocol.policy import decode_unverified_admission
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.protocol.signing import verify as verify_signature
 
@@ -265,7 +265,7 @@ def claimed_address(record: Signed) -> Address:
 
 
 def _member_of(signed: Signed, payload: MemberRecord) -> Member:
-    admission = unchecked_admission(payload.admission)
+    admission = decode_unverified_admission(payload.admission)
     return Member(
         node_id=signed.signer,
         public_key=signed.key,

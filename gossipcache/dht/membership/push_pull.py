@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable
 
 import trio
 
-from gossipcache.auth.trust import Trust
+from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership import push_pull_codec
 from gossipcache.dht.membership.effects import Effect
 from gossipcache.dht.membership.member import LastMember, claimed_address
@@ -23,8 +23,8 @@ from gossipcache.errors import (
     TimedOut,
     UnsupportedVersion,
 )
-from gossipcache.model.ids import DNS, Address, NodeId
-from gossipcache.model.results import Problem
+from gossipcache.model.ids import DNS_PREFIX, Address, NodeId
+from gossipcache.model.results import JoinFailure
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.messages.membership import (
     Accusation,
@@ -71,7 +71,7 @@ class Syncing:
 
     def __init__(
         self,
-        trust: Trust,
+        trust: TrustStore,
         links: RpcTransport,
         metrics: Metrics,
         on_decision: Callable[[NodeId, int], Awaitable[None]] | None,
@@ -119,7 +119,7 @@ class Syncing:
         self._awaited = {seed: seed for seed in seeds if seed != core.me.address}
         for last in last_members:
             if last.was_alive:
-                target = last.address if self._trust.cluster.is_closed else last.node_id
+                target = last.address if self._trust.cluster.requires_admission else last.node_id
                 self._awaited.setdefault(target, last.address)
         self._patient_until = trio.current_time() + PATIENCE_S
         if not self._awaited:
@@ -143,7 +143,9 @@ class Syncing:
         this again and again, so nodes that get the name later are found too."""
         core = self._running
         try:
-            found = await self._network.resolve(Address(seed.host.removeprefix(DNS), seed.port))
+            found = await self._network.resolve(
+                Address(seed.host.removeprefix(DNS_PREFIX), seed.port)
+            )
         except OSError as error:
             message = f"{seed} has no address ({error.strerror or error})"
             self._has_failed(seed, NodeUnreachable(message))
@@ -220,12 +222,12 @@ class Syncing:
 
     def _opening(self, core: SwimCore, copy: Signed | None = None) -> SyncOpenRequest:
         return push_pull_codec.open_sync(
-            core.view, self._trust.cluster.cluster_id, self._trust.number, copy
+            core.view, self._trust.cluster.cluster_id, self._trust.version, copy
         )
 
     # Joining
 
-    def problems(self) -> tuple[Problem, ...]:
+    def problems(self) -> tuple[JoinFailure, ...]:
         """Why this node is alone unexpectedly, and which nodes use the same key."""
         now = trio.current_time()
         copies = [
@@ -234,7 +236,7 @@ class Syncing:
         found: list[GossipcacheError] = [*copies]
         if not copies and self._is_alone:
             found.append(self._why_alone())
-        return tuple(Problem(each.code, each.message, each.hint) for each in found)
+        return tuple(JoinFailure(each.code, each.message, each.hint) for each in found)
 
     @property
     def is_copy(self) -> bool:
@@ -352,7 +354,7 @@ class Syncing:
             if claimed_address(opened.record) != held.address:
                 return
         except GossipcacheError:
-            self._checks.take(1.0, trio.current_time())
+            self._checks.consume(1.0, trio.current_time())
             return
         if other.node_id == peer.node_id:
             found = _copied_key(held.address, claimed)
@@ -384,7 +386,7 @@ class Syncing:
             self._see_copy(peer, message.copy)
         await self._check_key(peer, message.record)
         view = self.absorb(peer.node_id, [message.record], ()).view
-        return push_pull_codec.answer_open(view, message, self._trust.number)
+        return push_pull_codec.answer_open(view, message, self._trust.version)
 
     async def _answer_range(self, _peer: Peer, message: SyncRangeRequest) -> SyncRangeResponse:
         return push_pull_codec.diff(self._running.view, message)

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from gossipcache.auth.trust import Trust
+from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.effects import (
     Effect,
     MemberChanged,
@@ -46,8 +46,8 @@ from gossipcache.errors import (
     ProtocolError,
 )
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import Address, NodeId, node_id_of
-from gossipcache.model.results import Problem
+from gossipcache.model.ids import Address, NodeId, derive_node_id
+from gossipcache.model.results import JoinFailure
 from gossipcache.net.interface import Peer, RpcTransport, TransportSecurity
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.membership import (
@@ -64,14 +64,14 @@ from gossipcache.protocol.signing import Identity, PublicKey
 from gossipcache.system.concurrency import log_errors, run_and_log_errors, supervise
 from gossipcache.system.env import DatagramRefused, DatagramSocket, Env
 from gossipcache.system.metrics import Metrics
-from gossipcache.system.rate_limit import SourceBudgets
+from gossipcache.system.rate_limit import PerSourceRateLimiter
 
 LEAVE_TIMEOUT_S = 1.5
 LEAVE_LINGER_S = 0.25
 """How long a leaving node still answers after its goodbye. To members that have not received the
 goodbye yet, a closed port looks like a crash."""
 LEASE_TIMEOUT_S = 2.0
-CUT_OFF = Problem(
+CUT_OFF = JoinFailure(
     NodeUnreachable.code,
     "no scheduler of the cluster answers this node, so its list of members may be old",
     "check the network of this machine, and whether the schedulers run",
@@ -94,13 +94,13 @@ class MembershipService:
         env: Env,
         config: NodeConfig,
         identity: Identity,
-        trust: Trust,
+        trust: TrustStore,
         security: TransportSecurity,
         links: RpcTransport,
         metrics: Metrics,
         admission: bytes = b"",
         on_decision: Callable[[NodeId, int], Awaitable[None]] | None = None,
-        budget: SourceBudgets | None = None,
+        budget: PerSourceRateLimiter | None = None,
     ) -> None:
         """`trust` says which roles members may have. `admission` proves this node's own.
         `on_decision` is called with a node and the number of the last decision that it knows.
@@ -166,7 +166,9 @@ class MembershipService:
             profile,
             verifier=Verifier(
                 self._trust.cluster.cluster_id,
-                grant=self._trust.grant if self._trust.cluster.is_closed else None,
+                grant=self._trust.authorize_member
+                if self._trust.cluster.requires_admission
+                else None,
             ),
             metrics=self._metrics,
             rng=self._env.rng,
@@ -174,7 +176,7 @@ class MembershipService:
             incarnation=boot_incarnation(self._env.wall_time()),
             seeds=seeds,
             last_members=last_members,
-            is_closed=self._trust.cluster.is_closed,
+            is_closed=self._trust.cluster.requires_admission,
             budget=self._budget,
         )
         self._transport.datagrams = datagrams
@@ -278,7 +280,7 @@ class MembershipService:
         """The three schedulers to which a node keeps connections: of a peer those with which it has
         a lease, of a scheduler the next ones on the ring. None if all nodes are on one machine,
         where no firewall stands between them."""
-        if not self._trust.cluster.is_closed:
+        if not self._trust.cluster.requires_admission:
             return []
         member = self.member(node_id)
         if self._core is None or member is None or member.is_scheduler:
@@ -299,7 +301,7 @@ class MembershipService:
             return None if self._core is None else self._core.address_of_unmet(node_id)
         return None if member.address.port == 0 else member.address
 
-    def problems(self) -> tuple[Problem, ...]:
+    def problems(self) -> tuple[JoinFailure, ...]:
         """Why this node is alone unexpectedly, whether it has lost its schedulers, and which nodes
         use the same key."""
         if self._core is None:
@@ -309,7 +311,7 @@ class MembershipService:
         if refusal is not None and not found and (is_cut_off or self._core.table.is_alone):
             reason = refusal.message.removeprefix(REFUSAL_PREFIX)
             message = f"the cluster does not admit this node any more ({reason})"
-            return (Problem(refusal.code, message, refusal.hint),)
+            return (JoinFailure(refusal.code, message, refusal.hint),)
         return (*found, CUT_OFF) if is_cut_off else found
 
     @property
@@ -533,7 +535,7 @@ class Transport:
                 raise ProtocolError("a datagram that is too large")
             key, text = self._security.decrypt_datagram(data)
             message = decode(text, self._kinds)
-            if isinstance(message, Gossip) and message.sender != node_id_of(key):
+            if isinstance(message, Gossip) and message.sender != derive_node_id(key):
                 raise IntegrityError("a datagram in the name of another node")
         except IntegrityError:
             self._metrics.count("datagrams_unsealed")

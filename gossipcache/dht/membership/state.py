@@ -34,7 +34,7 @@ from gossipcache.dht.membership.table import MemberTable
 from gossipcache.dht.membership.timers import Timers
 from gossipcache.errors import NotPermitted
 from gossipcache.model.config import SwimConfig
-from gossipcache.model.ids import Address, NodeId, node_id_of
+from gossipcache.model.ids import Address, NodeId, derive_node_id
 from gossipcache.protocol.messages.membership import Accusation, MemberPhase, Verdict
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.system.metrics import Metrics
@@ -105,7 +105,7 @@ class View:
     def learn(self, record: Signed, now: float, *, spread: bool = True) -> None:
         """Accepts a member record if it is newer. `spread` passes it on. Raises `IntegrityError` or
         `ProtocolError` if it is invalid."""
-        node = node_id_of(record.key)
+        node = derive_node_id(record.key)
         held = self.table.get(node)
         if held is not None and held.record == record:
             return

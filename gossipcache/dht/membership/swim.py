@@ -45,7 +45,11 @@ from gossipcache.protocol.messages.membership import (
 )
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.system.metrics import Metrics
-from gossipcache.system.rate_limit import STRANGERS, VOID_COST, SourceBudgets
+from gossipcache.system.rate_limit import (
+    INVALID_SIGNATURE_COST,
+    NON_MEMBER_SOURCE,
+    PerSourceRateLimiter,
+)
 
 T = TypeVar("T", bound=Signed | Accusation)
 
@@ -77,12 +81,12 @@ class SwimCore:
         seeds: tuple[Address, ...] = (),
         last_members: tuple[LastMember, ...] = (),
         is_closed: bool = True,
-        budget: SourceBudgets | None = None,
+        budget: PerSourceRateLimiter | None = None,
     ) -> None:
         """`incarnation` is `boot_incarnation(wall time)`. `seeds` and `last_members` are nodes to
         join (see `AntiEntropy`). `budget` limits the signatures that are checked for one node."""
         self._verifier = verifier
-        self._budget = budget or SourceBudgets()
+        self._budget = budget or PerSourceRateLimiter()
         self._config = config
         self._cluster_id = profile.cluster_id
         self._is_closed = is_closed
@@ -389,7 +393,9 @@ class SwimCore:
         """Handles what `payer` has sent. The signature checks count against `payer`: a node for
         connections, an address for datagrams."""
         items: list[Signed | Accusation] = [*records, *accusations]
-        spent = self._budget.has_debtors and self._budget.is_spent(self._payer_key(payer), now)
+        spent = self._budget.has_charged_sources and self._budget.is_exhausted(
+            self._payer_key(payer), now
+        )
         for item in items:
             if spent:
                 self._metrics.count("gossip_unchecked")
@@ -403,20 +409,20 @@ class SwimCore:
                 cost = self._verifier.checked - checked
             except (IntegrityError, ProtocolError):
                 self._metrics.count("gossip_forged")
-                cost = VOID_COST
+                cost = INVALID_SIGNATURE_COST
             if cost and payer is not None:
                 self._budget.charge(self._payer_key(payer), cost, now)
-                spent = self._budget.is_spent(self._payer_key(payer), now)
+                spent = self._budget.is_exhausted(self._payer_key(payer), now)
 
     def read(self, record: Signed, payer: NodeId, now: float) -> Member | None:
         """The member in a record that `payer` has sent. Does not change the member list. None if
         the record is invalid, or `payer` has sent too many."""
-        if self._budget.is_spent(payer, now):
+        if self._budget.is_exhausted(payer, now):
             return None
         try:
             member = self._verifier.member(record)
         except (IntegrityError, NotPermitted, ProtocolError):
-            self._budget.charge(payer, VOID_COST, now)
+            self._budget.charge(payer, INVALID_SIGNATURE_COST, now)
             return None
         self._budget.charge(payer, 1, now)
         return member
@@ -425,7 +431,7 @@ class SwimCore:
         """The budget for signature checks. A node has one for connections and one for datagrams,
         since a source address can be forged. All nodes that are no members share one."""
         if isinstance(payer, Address) and self.table.at(payer) is None:
-            return STRANGERS
+            return NON_MEMBER_SOURCE
         return payer
 
     def _answer(

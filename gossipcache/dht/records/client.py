@@ -20,12 +20,7 @@ from msgspec.structs import replace
 from gossipcache.dht.records.acceptor import quorum
 from gossipcache.dht.records.mutations import TaskRecord, record_of
 from gossipcache.dht.records.proposer import no_answer
-from gossipcache.dht.records.server import (
-    AWAIT_S,
-    RecordServer,
-    Surroundings,
-    estimate_remote_time,
-)
+from gossipcache.dht.records.server import AWAIT_S, RecordServer, Surroundings, estimate_remote_time
 from gossipcache.dht.ring import REPLICAS
 from gossipcache.errors import (
     Busy,
@@ -40,7 +35,7 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.model.config import RecordConfig
-from gossipcache.model.ids import NodeId, TaskId, task_id_of
+from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.net.interface import RpcTransport
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.messages.paxos import NO_RING, VersionedRing
@@ -301,7 +296,7 @@ class RecordService:
 
     async def sync_clock(self, timeout_s: float) -> None:
         """Update `clock` by reading an arbitrary record. Raises `TimedOut`."""
-        await self.read(task_id_of(self._me.hex(), ""), timeout_s=timeout_s)
+        await self.read(derive_task_id(self._me.hex(), ""), timeout_s=timeout_s)
 
     def _note_read(self, task_id: TaskId, record: TaskRecord | None) -> None:
         self._last_read.pop(task_id, None)
@@ -371,7 +366,7 @@ class RecordService:
         }
         if len(answers) > 1 and not silent:
             doubtful = {
-                task_id_of(name.cid, name.tag): name
+                derive_task_id(name.cid, name.tag): name
                 for name, task in found.items()
                 if sum(one.version == task.version for one in listed[name]) < 2
             }
@@ -457,7 +452,7 @@ class RecordService:
         record = record_of(result.value)
         if record is None or record.manifest is None:
             raise Conflict("the task was deleted at the same moment", "try again")
-        return Published(record.manifest, self.copies, adopted=record.manifest.name != mine.name)
+        return Published(record.manifest, self.copies, adopted=record.manifest.hash != mine.hash)
 
     def next_version(self, last: int | None = None) -> int:
         """The version for a new manifest, if the record had the version `last`."""
@@ -520,7 +515,7 @@ class RecordService:
             manifest=manifest.signed,
             renewal=manifest.renewal,
             is_restore=True,
-            disproves=None if disproves is None else disproves.name,
+            disproves=None if disproves is None else disproves.hash,
         )
         try:
             result = await self._write(change, trio.current_time() + timeout_s)
@@ -528,7 +523,7 @@ class RecordService:
             return False
         record = record_of(result.value)
         stands = None if record is None else record.manifest
-        return not result.value or (stands is not None and stands.name == manifest.name)
+        return not result.value or (stands is not None and stands.hash == manifest.hash)
 
     async def _write(self, change: RecordChange, deadline: float) -> WriteResult:
         """The result of one change. Raises its error."""

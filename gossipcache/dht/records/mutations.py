@@ -24,9 +24,9 @@ from gossipcache.protocol.manifest import (
     SignedManifest,
     SignedTombstone,
     Tombstone,
-    open_renewal,
-    open_tombstone,
-    with_renewal,
+    apply_renewal,
+    verify_renewal,
+    verify_tombstone,
 )
 from gossipcache.protocol.messages.paxos import Register
 from gossipcache.protocol.messages.records import (
@@ -52,7 +52,7 @@ def manifest_of(value: RecordValue) -> SignedManifest | None:
         return None
     manifest = decode(value.manifest.payload, Manifest, MAX_MANIFEST_BYTES)
     signed = SignedManifest(value.manifest, manifest)
-    return signed if value.renewal is None else with_renewal(signed, value.renewal)
+    return signed if value.renewal is None else apply_renewal(signed, value.renewal)
 
 
 def live_manifest(value: RecordValue | None, now_s: float) -> SignedManifest | None:
@@ -178,7 +178,7 @@ class Write:
         renewal = None
         if change.renewal is not None:
             # Without its renewal, a restored task would fall back to its first, shorter life.
-            renewed = open_renewal(self.manifest, change.renewal)
+            renewed = verify_renewal(self.manifest, change.renewal)
             if self._may_request_copies(change.renewal.signer, self.manifest, renewed):
                 renewal = change.renewal
         return RecordValue(
@@ -200,7 +200,7 @@ class Write:
             if generation <= known.manifest.generation:
                 return False
             is_own = mine.publisher == known.publisher
-            is_false = self.is_trusted and self.change.disproves == known.name
+            is_false = self.is_trusted and self.change.disproves == known.hash
             if not (value.tombstone is not None or is_own or is_false):
                 return False
         if generation <= self.forgotten:
@@ -230,9 +230,9 @@ class Write:
         if value is None or standing is None or self.change.renewal is None:
             raise Conflict("the task was deleted or has expired")
         renewal = decode(self.change.renewal.payload, Renewal, MAX_RENEWAL_BYTES)
-        if renewal.manifest_name != standing.name:
+        if renewal.manifest_name != standing.hash:
             raise Conflict("the task was replaced by now")
-        renewed = open_renewal(standing, self.change.renewal)
+        renewed = verify_renewal(standing, self.change.renewal)
         if not self._may_request_copies(self.sender, standing, renewed):
             raise NotPermitted(
                 f"only its publisher may ask for more than {MAX_COPIES_BY_OTHERS} copies of it"
@@ -253,9 +253,9 @@ class Write:
         if self.change.condition not in ("", str(value.version)):
             raise Conflict("the record has changed by now")
         named = decode(self.change.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES).manifest_name
-        if (known := manifest_of(value)) is not None and named != known.name:
+        if (known := manifest_of(value)) is not None and named != known.hash:
             raise Conflict("the task was replaced by now")
-        tombstone = open_tombstone(self.change.tombstone, value.manifest, self.cluster_id)
+        tombstone = verify_tombstone(self.change.tombstone, value.manifest, self.cluster_id)
         if not self.may_write(tombstone.signer, tombstone.manifest.publisher):
             raise NotPermitted("only its publisher may delete this task")
         return RecordValue(version=version, manifest=value.manifest, tombstone=tombstone.signed)

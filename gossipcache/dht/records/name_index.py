@@ -102,7 +102,7 @@ class Names:
             return None
         if self._replica.me not in replicas_of(self._replica.ring.members, key):
             return None  # Such a record can be outdated.
-        holders = copies(key, task.name)
+        holders = copies(key, task.hash)
         return ListedTask(
             TaskName(manifest.cid, manifest.tag),
             record.version,

@@ -44,7 +44,7 @@ from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace, NotPer
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.codec import Message, encode, take_page
-from gossipcache.protocol.manifest import SignedManifest, open_manifest
+from gossipcache.protocol.manifest import SignedManifest, verify_manifest
 from gossipcache.protocol.messages.diagnostics import (
     MAX_CHANGED_TASKS,
     ChangedTask,
@@ -128,7 +128,7 @@ class Surroundings:
     may_write: Callable[[NodeId, NodeId], bool]
     """Whether the first node may replace or delete what the second one has published."""
     share_of: Callable[[NodeId], bytes | None]
-    """The invite of a peer; see `Trust.share_of`."""
+    """The invite of a peer; see `TrustStore.quota_group`."""
     reach_policy: Callable[[int], Awaitable[None]]
     """Fetches the policy with that number, which can say who may delete. 0: none is needed."""
     on_void: Callable[[NodeId, int], None]
@@ -496,7 +496,7 @@ class RecordServer:
         for key, change in changes.items():
             if change.manifest is not None:
                 try:
-                    manifests[key] = open_manifest(change.manifest, self._cluster_id)
+                    manifests[key] = verify_manifest(change.manifest, self._cluster_id)
                 except GossipcacheError as error:
                     errors[key] = error
                 else:

@@ -67,7 +67,7 @@ from gossipcache.httpd.server import (
     parse_uint,
     status_for_error,
 )
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.requests import MAX_BATCH_ENTRIES, MAX_BATCHED_FILE_BYTES
 from gossipcache.system.filesystem import Buffer
 
@@ -533,7 +533,7 @@ class Hub(Dialect):
         commit_id, data = await self._aside(partial(write_commit, commit), is_long=is_long)
         if len(data) > MAX_COMMIT_BYTES:
             raise _too_many()
-        needer = task_id_of(f"sha256:{hashlib.sha256(data).hexdigest()}", "")
+        needer = derive_task_id(f"sha256:{hashlib.sha256(data).hexdigest()}", "")
         await self.room.note_need(
             [file.digest for file in commit.files.values() if not file.source], needer
         )

@@ -40,7 +40,7 @@ from gossipcache.gateway.huggingface.upstream import Origin
 from gossipcache.gateway.objects.blobs import SANDBOX
 from gossipcache.gateway.objects.refs import Standing, Value, unless_gone
 from gossipcache.httpd.server import Exchange, Headers, send_content
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.node.commands.read import TaskReader
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import run_and_log_errors, run_with_background
@@ -327,7 +327,7 @@ class Mirror:
         async def download() -> Value:
             if self._origin is None:
                 raise NodeUnreachable(f"no node has {path!r} yet", "set gateway.hub_origin")
-            digest, referrers = file.digest or None, (task_id_of(name, ""),)
+            digest, referrers = file.digest or None, (derive_task_id(name, ""),)
             async with aclosing(self._origin.parts(repository.at_origin(), path, file)) as parts:
                 content = await self._contents.put(parts, digest, referrers, no_wait=True)
             found = {SHA256: content.digest.partition(":")[2]}

@@ -25,7 +25,7 @@ from gossipcache.errors import (
     TimedOut,
 )
 from gossipcache.gateway.objects.refs import Names, Value
-from gossipcache.model.results import MemberView
+from gossipcache.model.results import MemberInfo
 from gossipcache.node.node import Node
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import log_errors
@@ -161,7 +161,7 @@ class Claims:
         return any(other.reachable and _signs_of(other) == claim.metadata for other in others)
 
 
-def _signs_of(member: MemberView) -> dict[str, str]:
+def _signs_of(member: MemberInfo) -> dict[str, str]:
     """What a claim says about the member that made it."""
     return {NODE: member.id, START: str(member.incarnation >> COUNTER_BITS)}
 

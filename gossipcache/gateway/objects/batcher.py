@@ -13,8 +13,8 @@ import trio
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.gateway.objects.gc import Room
-from gossipcache.model.ids import checked_name
-from gossipcache.model.results import ImportResult, Outcome
+from gossipcache.model.ids import encode_task_name
+from gossipcache.model.results import BatchItemResult, ImportResult
 from gossipcache.node.node import Node
 from gossipcache.requests import MAX_BATCH_ENTRIES, FetchRequest, ImportRequest, TaskQuery
 from gossipcache.system.concurrency import run_and_log_errors
@@ -54,10 +54,12 @@ class Small:
     async def read(self, task: TaskQuery) -> tuple[bytes, str] | None:
         """The content of a task, and its digest. None: it has to be read alone. Raises
         `UsageError`."""
-        checked_name(task.cid, task.tag)  # Otherwise the whole round would fail.
+        encode_task_name(task.cid, task.tag)  # Otherwise the whole round would fail.
         return await self._reads.ask(task)
 
-    async def _write(self, batch: Sequence[_Asked[tuple[ImportRequest, bytes], Outcome]]) -> None:
+    async def _write(
+        self, batch: Sequence[_Asked[tuple[ImportRequest, bytes], BatchItemResult]]
+    ) -> None:
         requests, contents = zip(*(one.request for one in batch), strict=True)
         await self._room.make(sum(map(len, contents)))
         await self._node.import_files(

@@ -20,11 +20,11 @@ import trio
 
 from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import Busy, Conflict, GossipcacheError, TaskNotFound
-from gossipcache.model.ids import TaskId, task_id_of
+from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.node.commands.delete import delete
 from gossipcache.node.content.eviction import make_room
 from gossipcache.node.node import Node
-from gossipcache.protocol.manifest import MAX_NEEDERS, renew
+from gossipcache.protocol.manifest import MAX_REFERRERS, renew_manifest
 from gossipcache.requests import DeleteRequest, FetchRequest, TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 
@@ -47,7 +47,7 @@ LOOKED_AT = 64
 """So many records are read at once."""
 BUILD_FOLDERS = frozenset({"ac", "cas", "ccache"})
 """Below `/cache/`, Bazel and ccache keep results of builds in folders with these names."""
-BUILD_CONTENT = task_id_of("cache/cas", "")
+BUILD_CONTENT = derive_task_id("cache/cas", "")
 """Needs the content that Bazel puts by its digest. No name is written for it."""
 
 
@@ -73,12 +73,12 @@ class Room:
             raise failures[0]
 
     async def _note_one(self, digest: str, needer: TaskId) -> None:
-        services, task_id = self._node.services, task_id_of(digest, "")
+        services, task_id = self._node.services, derive_task_id(digest, "")
         stored = services.store.find(task_id)
         if stored is not None and _knows(stored.signed.manifest.needed_by, needer):
             return
         async with services.publish_lock(task_id):  # Many names can get the same content at once.
-            for _ in range(MAX_NEEDERS):  # So many other nodes can be faster.
+            for _ in range(MAX_REFERRERS):  # So many other nodes can be faster.
                 found = await services.records.read_many([task_id])
                 if not found:
                     raise Busy("too few schedulers answer", "try again")
@@ -86,7 +86,7 @@ class Room:
                 if record is None or record.manifest is None:
                     raise TaskNotFound(f"{digest} is not here any more", "send it again")
                 known = record.manifest
-                renewed = renew(
+                renewed = renew_manifest(
                     known, known.manifest.expires_at, 1, services.identity, needed_by=(needer,)
                 )
                 if renewed is known:
@@ -100,7 +100,7 @@ class Room:
         """Keeps content that is here already for as long as new content. For a client that has
         sent the content again, or need not send it, and will soon write a name for it.
         `needed_by`: this name, if it is known."""
-        services, task_id = self._node.services, task_id_of(digest, "")
+        services, task_id = self._node.services, derive_task_id(digest, "")
         async with services.publish_lock(task_id):
             record = (await services.records.read_many([task_id])).get(task_id)
             if record is None or record.manifest is None:
@@ -112,20 +112,20 @@ class Room:
                 return
             # `is_needed` waits only for names that are older than the record. The name can be
             # younger, and have other content. So the record gets a new version in any case.
-            again = renew(
+            again = renew_manifest(
                 known,
                 known.manifest.expires_at,
                 1,
                 services.identity,
                 needed_by,
-                is_always_new=True,
+                force=True,
             )
             with suppress(Conflict):  # Others have changed the record, which is as good.
                 await services.records.renew(again, WRITE_S)
 
     async def evict_for_read(self, digest: str, size: int) -> None:
         """Free space to download content that is not stored yet, keeping all build results."""
-        if self._node.services.store.find(task_id_of(digest, "")) is None:
+        if self._node.services.store.find(derive_task_id(digest, "")) is None:
             await self.make(size, is_read=True)
 
     async def make(self, size: int, *, is_read: bool = False) -> None:
@@ -221,7 +221,7 @@ class Room:
     async def release(self, digest: str) -> bool:
         """Deletes content because a user asks for it, unless it is needed. Returns whether it was
         deleted. Raises `TaskNotFound`."""
-        task_id = task_id_of(digest, "")
+        task_id = derive_task_id(digest, "")
         record = (await self._node.services.records.read_many([task_id])).get(task_id)
         if record is None or record.manifest is None:
             raise TaskNotFound(f"there is no {digest}")

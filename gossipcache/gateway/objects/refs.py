@@ -29,7 +29,7 @@ from gossipcache.errors import (
 from gossipcache.gateway.objects.batcher import Small
 from gossipcache.gateway.objects.gc import Room
 from gossipcache.httpd.server import decode_json
-from gossipcache.model.ids import NodeId, checked_name, task_id_of
+from gossipcache.model.ids import NodeId, derive_task_id, encode_task_name
 from gossipcache.model.results import ClusterTask
 from gossipcache.node.commands.read import LOOKUP_TIMEOUT_S
 from gossipcache.node.content.fetch import find_local, read_record
@@ -124,7 +124,7 @@ class Names:
                     read = partial(reader.read, 0, MAX_VALUE_BYTES)
                     data = await unless_gone(self._node, query, read)
             except (Conflict, IntegrityError, TaskNotFound) as error:
-                record = self._node.services.records.last_read(task_id_of(cid, tag))
+                record = self._node.services.records.last_read(derive_task_id(cid, tag))
                 if record is not None and record.manifest is not None and record.version > version:
                     version = record.version  # Other content may have taken its place meanwhile.
                 elif isinstance(error, TaskNotFound):
@@ -153,7 +153,7 @@ class Names:
         While the ring changes, a name can be missing for a few seconds; `wait_for_ring` waits
         for it to stabilize. Raise `TimedOut` if no quorum responds and this node has no copy.
         """
-        checked_name(cid, tag)
+        encode_task_name(cid, tag)
         services, query = self._node.services, TaskQuery(cid, tag)
         stored = find_local(services, query)
         timeout_s = LOOKUP_TIMEOUT_S if stored is None else PATIENCE_S
@@ -161,7 +161,7 @@ class Names:
             if wait_for_ring:
                 record = await read_record(services, query, timeout_s)
             else:
-                record = await services.records.read(task_id_of(cid, tag), timeout_s=timeout_s)
+                record = await services.records.read(derive_task_id(cid, tag), timeout_s=timeout_s)
         except TimedOut:
             if stored is None:
                 raise
@@ -189,7 +189,7 @@ class Names:
         in place of that version (`Standing.version`), or if it is "none", only if nothing stands
         there. Raises `PreconditionFailed` otherwise, and `TaskNotFound` if the content has gone."""
         digests = [content.digest for content in value.contents if content.size]
-        await self._room.note_need(digests, task_id_of(cid, tag))
+        await self._room.note_need(digests, derive_task_id(cid, tag))
         request = ImportRequest(
             None, cid, tag, copies=self._copies, replace=True, if_digest=instead_of
         )

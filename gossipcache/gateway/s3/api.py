@@ -56,7 +56,7 @@ from gossipcache.httpd.server import (
     parse_uint,
     status_for_error,
 )
-from gossipcache.model.ids import TaskId, task_id_of
+from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.model.units import format_utc
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES
 from gossipcache.system.concurrency import for_each_concurrent
@@ -309,7 +309,7 @@ class S3(Dialect):
                 await exchange.respond(200, _document("CopyObjectResult", *fields), [XML])
             case "PutObject":
                 instead_of = await self.condition(headers, cid)
-                content = await self._receive(exchange, (task_id_of(cid, ""),))
+                content = await self._receive(exchange, (derive_task_id(cid, ""),))
                 kind, metadata = _described(headers)
                 value = await self.store(
                     cid, content, kind=kind, metadata=metadata, instead_of=instead_of

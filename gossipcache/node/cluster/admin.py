@@ -7,38 +7,38 @@ from collections.abc import Sequence
 
 from gossipcache.auth.invites import (
     MAX_ADDRESSES,
-    PEER,
-    SCHEDULER,
-    SCHEDULER_IF_FEW,
-    make_token,
-    write_code,
+    ROLE_AUTO_SCHEDULER,
+    ROLE_PEER,
+    ROLE_SCHEDULER,
+    format_invite_token,
+    sign_invite_claims,
 )
-from gossipcache.auth.trust import replace_signing_key, root_hash
+from gossipcache.auth.trust import hash_root_certificate, rotate_signing_key
 from gossipcache.errors import NotPermitted, TaskNotFound, UsageError
 from gossipcache.model.config import Role
 from gossipcache.model.ids import Address, NodeId, parse_node_id
-from gossipcache.model.results import ClusterView, InviteView, RecoveryView
+from gossipcache.model.results import ClusterInfo, InviteInfo, KeyRotationProgress
 from gossipcache.node.audit import log_event
 from gossipcache.node.context import NodeContext
-from gossipcache.protocol.policy import INVITE_BYTES
+from gossipcache.protocol.policy import INVITE_ID_BYTES
 from gossipcache.protocol.signing import SEED_BYTES
 
 _ROLES: dict[Role | None, int] = {
-    "peer": PEER, "scheduler": PEER | SCHEDULER, None: PEER | SCHEDULER_IF_FEW,
+    "peer": ROLE_PEER, "scheduler": ROLE_PEER | ROLE_SCHEDULER, None: ROLE_PEER | ROLE_AUTO_SCHEDULER,
 }  # fmt: skip
 
 
-def cluster_view(services: NodeContext) -> ClusterView:
+def cluster_view(services: NodeContext) -> ClusterInfo:
     """The settings and revocations, as far as this node knows them."""
     trust, credentials = services.policy.trust, services.policy.credentials
     policy = trust.policy
     is_scheduler = credentials is not None and "scheduler" in credentials.roles
     cluster_id = trust.cluster.cluster_id.hex()
     if policy is None:
-        return ClusterView(cluster_id, 0, "anyone", "off", "open", False, (), (), ())
+        return ClusterInfo(cluster_id, 0, "anyone", "off", "open", False, (), (), ())
     lists = (policy.revoked_nodes, policy.closed_invites, policy.revoked_invites)
     revoked, closed, with_nodes = (tuple(item.hex() for item in items) for items in lists)
-    return ClusterView(
+    return ClusterInfo(
         cluster_id, policy.number, policy.write, policy.encryption, policy.admission,
         is_scheduler, revoked, closed, with_nodes,
     )  # fmt: skip
@@ -46,7 +46,7 @@ def cluster_view(services: NodeContext) -> ClusterView:
 
 async def invite(
     services: NodeContext, role: Role | None, ttl_s: float | None, addresses: Sequence[Address] = ()
-) -> InviteView:
+) -> InviteInfo:
     """Makes a code. `role` None: the first five nodes become schedulers, later ones peers.
     `ttl_s` None: the code has no end. `addresses`: where newcomers ask, if not at the schedulers of
     today. Raises `NotPermitted`, `NotReady`, and `UsageError` for too many addresses."""
@@ -55,13 +55,15 @@ async def invite(
             f"a code has room for {MAX_ADDRESSES} addresses", "give a name that stands for all"
         )
     authority = services.policy.authority
-    invite_id = services.env.entropy(INVITE_BYTES)
+    invite_id = services.env.entropy(INVITE_ID_BYTES)
     ends_at = None if ttl_s is None else services.env.wall_time() + ttl_s
-    token = make_token(authority.signing_key, invite_id, _ROLES[role], ends_at)
-    code = write_code(root_hash(authority.root), token, addresses or entrances(services))
+    token = sign_invite_claims(authority.signing_key, invite_id, _ROLES[role], ends_at)
+    code = format_invite_token(
+        hash_root_certificate(authority.root), token, addresses or entrances(services)
+    )
     end = None if ends_at is None else int(ends_at)
     log_event(services, "invite", invite=invite_id, role=role or "auto")
-    return InviteView(code, invite_id.hex(), role or "auto", end)
+    return InviteInfo(code, invite_id.hex(), role or "auto", end)
 
 
 def entrances(services: NodeContext) -> list[Address]:
@@ -73,7 +75,9 @@ def entrances(services: NodeContext) -> list[Address]:
     return [address for address in found if address is not None][:MAX_ADDRESSES]
 
 
-async def recover(services: NodeContext, root_seed: bytes, without: Sequence[str]) -> RecoveryView:
+async def recover(
+    services: NodeContext, root_seed: bytes, without: Sequence[str]
+) -> KeyRotationProgress:
     """Replaces the signing key by the root key of the recovery file, and puts out the nodes
     `without` (ids or names). See `Decisions.recover`."""
     present = services.policy.trust.keys
@@ -81,10 +85,10 @@ async def recover(services: NodeContext, root_seed: bytes, without: Sequence[str
         raise NotPermitted("this node belongs to no cluster", "run `gossipcache cluster init`")
     revoked = [_node(services, name) for name in without]
     seed = services.env.entropy(SEED_BYTES)
-    new = await services.env.workers.run(lambda: replace_signing_key(root_seed, seed, present))
+    new = await services.env.workers.run(lambda: rotate_signing_key(root_seed, seed, present))
     renewed = await services.policy.recover(new, revoked)
     log_event(services, "replace the signing key", without=",".join(without))
-    return RecoveryView(*renewed)
+    return KeyRotationProgress(*renewed)
 
 
 def _node(services: NodeContext, name: str) -> NodeId:
@@ -105,7 +109,7 @@ def _node(services: NodeContext, name: str) -> NodeId:
 
 def _check_revocable(services: NodeContext, node: NodeId, name: str) -> None:
     """Raises `NotPermitted` for a scheduler."""
-    known = services.policy.trust.newest(node)
+    known = services.policy.trust.cached_claims(node)
     if known is not None and "scheduler" in known.roles:
         raise NotPermitted(
             f"{name} is a scheduler, so it has the key that signs certificates, and could"
@@ -119,7 +123,7 @@ async def revoke(services: NodeContext, name: str, *, with_nodes: bool) -> None:
     out the node with this id or name. Raises `TaskNotFound` if there is neither, and `NotPermitted`
     if a scheduler would be put out."""
     decisions, members = services.policy, services.membership.members()
-    if re.fullmatch(f"[0-9a-f]{{{2 * INVITE_BYTES}}}", name):
+    if re.fullmatch(f"[0-9a-f]{{{2 * INVITE_ID_BYTES}}}", name):
         kind = "revoked_invites" if with_nodes else "closed_invites"
         # The name of a node can look like an invite. Then both go.
         named = [member for member in members if member.name == name]

@@ -8,14 +8,14 @@ from typing import Any
 import trio
 
 from gossipcache.auth.invites import (
-    FEW_SCHEDULERS,
-    PEER,
-    SCHEDULER,
-    SCHEDULER_IF_FEW,
-    Token,
-    open_token,
+    MAX_AUTO_SCHEDULERS,
+    ROLE_AUTO_SCHEDULER,
+    ROLE_PEER,
+    ROLE_SCHEDULER,
+    InviteClaims,
+    verify_invite_claims,
 )
-from gossipcache.auth.trust import root_hash
+from gossipcache.auth.trust import hash_root_certificate
 from gossipcache.errors import Busy, GossipcacheError, IntegrityError, NotPermitted, NotReady
 from gossipcache.model.config import Role
 from gossipcache.model.ids import Address, NodeId
@@ -90,7 +90,7 @@ class Newcomers:
             raise NotPermitted("the node belongs to no cluster")
         if isinstance(question, RootCertificateRequest):
             return RootCertificateResponse(certificate=credentials.root)
-        return await self._admit(question.request, root_hash(credentials.root))
+        return await self._admit(question.request, hash_root_certificate(credentials.root))
 
     async def _admit(self, signed: Signed, own_root_hash: bytes) -> EnrollmentResponse:
         authority, trust = self._decisions.authority, self._decisions.trust
@@ -99,7 +99,7 @@ class Newcomers:
             raise IntegrityError("a request to another cluster")
         policy = trust.policy
         assert policy is not None
-        token = open_token(request.token, authority.signing_key, self._env.wall_time())
+        token = verify_invite_claims(request.token, authority.signing_key, self._env.wall_time())
         if policy.admission == "closed":
             raise NotPermitted("the cluster admits no new nodes (its setting `admission`)")
         if signed.signer in policy.revoked_nodes:
@@ -110,7 +110,7 @@ class Newcomers:
         if pace.is_overdrawn(trio.current_time()):
             # This costs nothing. Otherwise many that try again would keep each other out.
             raise Busy("too many nodes join by this code at once")
-        pace.take(1.0, trio.current_time())
+        pace.consume(1.0, trio.current_time())
         roles = self._roles(token, signed.signer)
         chain, admission = await self._env.workers.run(
             lambda: authority.admit(signed.key, roles, token.invite)
@@ -127,16 +127,16 @@ class Newcomers:
             members=tuple(str(address) for address in self._members())[:8],
         )
 
-    def _roles(self, token: Token, node: NodeId) -> tuple[Role, ...]:
-        is_scheduler = bool(token.roles & SCHEDULER)
-        if token.roles & SCHEDULER_IF_FEW:
+    def _roles(self, token: InviteClaims, node: NodeId) -> tuple[Role, ...]:
+        is_scheduler = bool(token.roles & ROLE_SCHEDULER)
+        if token.roles & ROLE_AUTO_SCHEDULER:
             now = trio.current_time()
             arriving = {one for one, at in self._made_schedulers.items() if now < at + ARRIVAL_S}
             known = {*self._schedulers(), *arriving}
-            is_scheduler = node in known or len(known) < FEW_SCHEDULERS
+            is_scheduler = node in known or len(known) < MAX_AUTO_SCHEDULERS
         if is_scheduler:
             self._made_schedulers[node] = trio.current_time()
-        roles: list[Role] = ["peer"] if token.roles & PEER else []
+        roles: list[Role] = ["peer"] if token.roles & ROLE_PEER else []
         return (*roles, "scheduler") if is_scheduler else ("peer",)
 
 

@@ -8,7 +8,7 @@ import trio
 
 from gossipcache.errors import Busy, GossipcacheError, TimedOut
 from gossipcache.model.ids import NodeId
-from gossipcache.model.results import ClockView, ReachView
+from gossipcache.model.results import ClockOffset, Reachability
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import is_firewall_error
 from gossipcache.node.context import NodeContext
@@ -36,10 +36,10 @@ async def handle_ask_clock(
     return ClockResponse(wall_time_ms=int(services.env.wall_time() * 1000))
 
 
-async def read_clocks(services: NodeContext) -> tuple[ClockView, ...]:
+async def read_clocks(services: NodeContext) -> tuple[ClockOffset, ...]:
     """The clock of each other member that is alive and answers, by id. The error is at most half of
     the round trip (Cristian, 1989)."""
-    read: dict[NodeId, ClockView] = {}
+    read: dict[NodeId, ClockOffset] = {}
     others = services.other_alive_members()
 
     async def read_one(node: NodeId) -> None:
@@ -52,7 +52,7 @@ async def read_clocks(services: NodeContext) -> tuple[ClockView, ...]:
     return tuple(read[node] for node in others if node in read)
 
 
-async def read_clock(services: NodeContext, node: NodeId, *, dials: bool = False) -> ClockView:
+async def read_clock(services: NodeContext, node: NodeId, *, dials: bool = False) -> ClockOffset:
     """The clock of one member. With `dials` the member must take a connection at its address, also
     if it has one to this node already. Raises `NodeUnreachable`, `TimedOut`."""
     links, address = services.transport, services.membership.resolve(node) if dials else None
@@ -64,7 +64,7 @@ async def read_clock(services: NodeContext, node: NodeId, *, dials: bool = False
             address, ClockRequest(), ClockResponse, ASK_TIMEOUT_S
         )
     after_s = services.env.wall_time()
-    return ClockView(
+    return ClockOffset(
         node=node.hex(),
         name=services.name_of(node),
         skew_s=reply.wall_time_ms / 1000 - (before_s + after_s) / 2,
@@ -83,7 +83,7 @@ async def handle_ask_call_back(
     pace, now = services.callback_limiter, trio.current_time()
     if pace.is_overdrawn(now):
         raise Busy("the node was asked to call back too often")
-    pace.take(1, now)
+    pace.consume(1, now)
     address = services.membership.resolve(peer.node_id)
     if address is None:
         return DialBackResponse(failure="its address is not known yet")
@@ -94,7 +94,7 @@ async def handle_ask_call_back(
         )
     except GossipcacheError as error:
         is_lost = isinstance(error, TimedOut) or is_firewall_error(error)
-        on_request = services.cluster.is_closed and is_lost
+        on_request = services.cluster.requires_admission and is_lost
         return DialBackResponse(failure=error.message[:MAX_FAILURE], on_request=on_request)
     if found.node_id != peer.node_id:
         return DialBackResponse(failure=f"another node answers at {address}")
@@ -109,10 +109,10 @@ def handle_call_back(services: NodeContext, message: DialBackDatagram) -> None:
 
 async def read_reach(
     services: NodeContext, timeout_s: float, *, one_is_enough: bool = False
-) -> tuple[ReachView, ...]:
+) -> tuple[Reachability, ...]:
     """Asks some other members to call this node back, and returns the results. With
     `one_is_enough`, ends when the first of them has connected."""
-    views: dict[NodeId, ReachView] = {}
+    views: dict[NodeId, Reachability] = {}
     others = services.other_alive_members()
     callers = services.env.rng.sample(others, min(MAX_CALLERS, len(others)))
 
@@ -133,7 +133,7 @@ async def read_reach(
             return
         finally:
             del services.pending_callbacks[nonce]
-        views[node] = ReachView(
+        views[node] = Reachability(
             node.hex(), services.name_of(node), reply.failure, came.is_set(), reply.on_request
         )
 

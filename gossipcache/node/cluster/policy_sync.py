@@ -14,7 +14,13 @@ from typing import Any, TypeVar, cast
 import trio
 
 from gossipcache.auth.credentials import Credentials, encode_credentials
-from gossipcache.auth.trust import FOUNDER, Authority, NewSigningKey, Trust, authority_of
+from gossipcache.auth.trust import (
+    FOUNDER_INVITE,
+    CertificateAuthority,
+    SigningKeyRotation,
+    TrustStore,
+    load_authority,
+)
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -24,7 +30,7 @@ from gossipcache.errors import (
     ProtocolError,
 )
 from gossipcache.model.config import Role
-from gossipcache.model.ids import NodeId, node_id_of
+from gossipcache.model.ids import NodeId, derive_node_id
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
@@ -36,7 +42,13 @@ from gossipcache.protocol.messages.enrollment import (
     SigningKeyRequest,
     SigningKeyResponse,
 )
-from gossipcache.protocol.policy import Policy, amended, merged, restarted, sign_policy
+from gossipcache.protocol.policy import (
+    Policy,
+    amend_policy,
+    cap_policy_number,
+    merge_revocations,
+    sign_policy,
+)
 from gossipcache.protocol.signing import Identity, PublicKey, Signed
 from gossipcache.system.concurrency import supervise
 from gossipcache.system.env import Env
@@ -55,13 +67,13 @@ R = TypeVar("R", bound=Message)
 
 
 class Decisions:
-    """Keeps the `Trust` of this node up to date, and helps other nodes to do so."""
+    """Keeps the `TrustStore` of this node up to date, and helps other nodes to do so."""
 
     def __init__(
         self,
         env: Env,
         identity: Identity,
-        trust: Trust,
+        trust: TrustStore,
         credentials: Credentials | None,
         links: RpcTransport,
         metrics: Metrics,
@@ -113,11 +125,11 @@ class Decisions:
     # Deciding
 
     @property
-    def authority(self) -> Authority:
+    def authority(self) -> CertificateAuthority:
         """What signs certificates and policies. Raises `NotPermitted` if this node is no scheduler,
         `NotReady` if it has not got the signing key yet."""
         credentials = self._of_scheduler()
-        authority = authority_of(credentials)
+        authority = load_authority(credentials)
         if authority is None or self._lacks_signing_key(credentials):
             raise NotReady("this scheduler has not got the signing key yet")
         return authority
@@ -138,18 +150,18 @@ class Decisions:
         and on its way to all members. Raises `NotPermitted`, `NotReady`, `UsageError`."""
         authority, policy = self.authority, self.trust.policy
         assert policy is not None
-        await self._sign(authority, amended(policy, **changes))
+        await self._sign(authority, amend_policy(policy, **changes))
         assert self.trust.policy is not None
         return self.trust.policy
 
-    async def _sign(self, authority: Authority, policy: Policy) -> None:
+    async def _sign(self, authority: CertificateAuthority, policy: Policy) -> None:
         await self.enact(None, sign_policy(policy, authority.signing_key))
 
     async def enact(self, signing_keys: Signed | None, policy: Signed | None) -> bool:
         """Accepts decisions that are newer. Durable on return. Raises the errors of
-        `Trust.enact`, and `OSError`."""
+        `TrustStore.apply_update`, and `OSError`."""
         before = self.trust.policy
-        if not self.trust.enact(signing_keys, policy):
+        if not self.trust.apply_update(signing_keys, policy):
             return False
         self._keep_revocations(before)
         self._metrics.count("decisions_enacted")
@@ -167,10 +179,12 @@ class Decisions:
         policy, credentials = self.trust.policy, self.credentials
         if before is None or policy is None or credentials is None:
             return
-        if (both := merged(policy, before)) is policy or self._lacks_signing_key(credentials):
+        if (both := merge_revocations(policy, before)) is policy or self._lacks_signing_key(
+            credentials
+        ):
             return
-        if (authority := authority_of(credentials)) is not None:
-            self.trust.enact(None, sign_policy(both, authority.signing_key))
+        if (authority := load_authority(credentials)) is not None:
+            self.trust.apply_update(None, sign_policy(both, authority.signing_key))
 
     # Passing on
 
@@ -182,9 +196,9 @@ class Decisions:
 
     async def meet(self, node: NodeId, number: int) -> None:
         """`node` knows the decisions up to `number`. The node that knows less gets the rest."""
-        if number > self.trust.number:
+        if number > self.trust.version:
             await self._ask(node)
-        elif number < self.trust.number:
+        elif number < self.trust.version:
             await self._links.notify(node, self._all())
 
     async def reach(self, number: int) -> None:
@@ -202,7 +216,7 @@ class Decisions:
             raise NotReady(f"no member asked knows policy {number}")
 
     async def _ask(self, node: NodeId) -> None:
-        if self.trust.cluster.is_closed:
+        if self.trust.cluster.requires_admission:
             held = await self._links.request(
                 node, PolicyRequest(), PolicyResponse, REQUEST_TIMEOUT_S
             )
@@ -263,7 +277,7 @@ class Decisions:
     def _is_current(self, admission: bytes) -> bool:
         """Whether the current signing key has signed this admission of this node."""
         try:
-            found = self.trust.admitted(self._node_id, admission)
+            found = self.trust.verify_claims(self._node_id, admission)
         except NotPermitted:
             return False
         return found.signing_key == self.trust.signing_keys[0]
@@ -304,10 +318,10 @@ class Decisions:
         self, peer: Peer, _message: SigningKeyRequest
     ) -> SigningKeyResponse:
         # Not `peer.roles`: during a recovery those may come from a certificate by the stolen key.
-        admitted = self.trust.newest(peer.node_id)
+        admitted = self.trust.cached_claims(peer.node_id)
         if admitted is not None and "scheduler" not in admitted.roles:
             raise NotPermitted("only schedulers get the signing key")
-        if not self.trust.has_renewed(peer.node_id):
+        if not self.trust.has_current_admission(peer.node_id):
             raise NotReady("this scheduler needs a new certificate first")
         authority = self.authority
         return SigningKeyResponse(
@@ -316,7 +330,9 @@ class Decisions:
 
     # Replacing the signing key
 
-    async def recover(self, new: NewSigningKey, without: Collection[NodeId]) -> tuple[int, int]:
+    async def recover(
+        self, new: SigningKeyRotation, without: Collection[NodeId]
+    ) -> tuple[int, int]:
         """Replaces the signing key, and puts out the nodes `without`. Live members get new
         certificates meanwhile, so that nothing stops. Returns how many did, and of how many.
 
@@ -340,21 +356,23 @@ class Decisions:
             self._is_replacing = False
 
     async def _replace_signing_key(
-        self, new: NewSigningKey, without: Collection[NodeId]
+        self, new: SigningKeyRotation, without: Collection[NodeId]
     ) -> tuple[int, int]:
         credentials, policy = self._of_scheduler(), self.trust.policy
         assert policy is not None
-        amended(policy, revoked_nodes=without)  # Raises its error before anything has changed.
-        members = {node: self.trust.newest(node) for node in self._others() if node not in without}
-        if new.both.key != self.trust.cluster.root_key:
+        amend_policy(policy, revoked_nodes=without)  # Raises its error before anything has changed.
+        members = {
+            node: self.trust.cached_claims(node) for node in self._others() if node not in without
+        }
+        if new.transitional_keys.key != self.trust.cluster.root_key:
             raise NotPermitted("the recovery file belongs to another cluster")
         # Other nodes hear of the new key from now on. If it were lost, none could sign any more.
         credentials = credentials._replace(
             signing_seed=new.seed, signing_certificate=new.certificate
         )
         async with self._writing:
-            await self._write(credentials._replace(signing_keys=encode(new.both)))
-            if not self.trust.enact(new.both, None):
+            await self._write(credentials._replace(signing_keys=encode(new.transitional_keys)))
+            if not self.trust.apply_update(new.transitional_keys, None):
                 raise Conflict("the signing key was replaced just now", "run the command again")
             self.credentials = credentials
         authority = self.authority
@@ -364,21 +382,24 @@ class Decisions:
                 await self._certify(authority, self._own_key, frozenset(credentials.roles))
             )
             self._check_sole(new)
-            policy = restarted(self.trust.policy or policy)
-            await self._sign(authority, amended(policy, revoked_nodes=without))
+            policy = cap_policy_number(self.trust.policy or policy)
+            await self._sign(authority, amend_policy(policy, revoked_nodes=without))
             with trio.move_on_after(RENEWAL_S):
-                while not all(map(self.trust.has_renewed, self._to_renew)):  # noqa: ASYNC110
+                while not all(map(self.trust.has_current_admission, self._to_renew)):  # noqa: ASYNC110
                     await trio.sleep(0.05)
-            renewed, total = sum(map(self.trust.has_renewed, self._to_renew)), len(self._to_renew)
+            renewed, total = (
+                sum(map(self.trust.has_current_admission, self._to_renew)),
+                len(self._to_renew),
+            )
         finally:
             self._to_renew = {}
         self._check_sole(new)
-        await self.enact(new.alone, None)
+        await self.enact(new.final_keys, None)
         return renewed + 1, total + 1
 
-    def _check_sole(self, new: NewSigningKey) -> None:
+    def _check_sole(self, new: SigningKeyRotation) -> None:
         """Raises `Conflict` if another scheduler replaces the key too, and all go by its key."""
-        if self.trust.signed_keys != new.both:
+        if self.trust.signed_keys != new.transitional_keys:
             raise Conflict(
                 "another scheduler replaces the signing key at the same time",
                 "wait a minute, and run the command again if a node is still to go",
@@ -391,11 +412,11 @@ class Decisions:
         return await self._certify(self.authority, peer.public_key, roles)
 
     async def _certify(
-        self, authority: Authority, key: PublicKey, roles: frozenset[str]
+        self, authority: CertificateAuthority, key: PublicKey, roles: frozenset[str]
     ) -> EnrollmentResponse:
         sorted_roles = cast("tuple[Role, ...]", tuple(sorted(roles)))
-        known = self.trust.newest(node_id_of(key))
-        invite = FOUNDER if known is None else known.invite
+        known = self.trust.cached_claims(derive_node_id(key))
+        invite = FOUNDER_INVITE if known is None else known.invite
         chain, admission = await self._env.workers.run(
             lambda: authority.admit(key, sorted_roles, invite)
         )
@@ -449,8 +470,10 @@ class Decisions:
         await self._env.workers.run(lambda: write_file_atomically(self._env.disk, self._path, data))
 
 
-def trust_in(credentials: Credentials | None, trust: Trust) -> Trust:
+def trust_in(credentials: Credentials | None, trust: TrustStore) -> TrustStore:
     """`trust` with the decisions that the `credentials` name."""
     if credentials is not None:
-        trust.enact(decode(credentials.signing_keys, Signed), decode(credentials.policy, Signed))
+        trust.apply_update(
+            decode(credentials.signing_keys, Signed), decode(credentials.policy, Signed)
+        )
     return trust

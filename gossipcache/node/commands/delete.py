@@ -37,8 +37,8 @@ from gossipcache.node.context import (
 from gossipcache.protocol.manifest import (
     SignedManifest,
     SignedTombstone,
-    open_tombstone,
     sign_tombstone,
+    verify_tombstone,
 )
 from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
 from gossipcache.protocol.signing import Signed
@@ -178,13 +178,13 @@ async def accept_tombstone(services: NodeContext, tombstone: Signed, manifest: S
     If this node holds nothing of the task, or a later generation, there is nothing to do: the
     replicas remember the deletion.
     """
-    verified = open_tombstone(tombstone, manifest, services.cluster.cluster_id)
+    verified = verify_tombstone(tombstone, manifest, services.cluster.cluster_id)
     await services.policy.reach(verified.tombstone.policy_number)
     store, task_id = services.store, verified.task_id
     stored = store.find(task_id) or store.earlier().get(task_id)
     if stored is None or stored.generation > verified.tombstone.generation:
         return
-    is_same_manifest = stored.manifest_name == verified.manifest.name
+    is_same_manifest = stored.manifest_name == verified.manifest.hash
     if not is_same_manifest or not _may_delete(services, verified.manifest, verified.signer):
         verified = await _read_recorded_tombstone(services, verified)
     await apply_tombstone(services, verified)
@@ -245,7 +245,7 @@ async def _restore_lost_tombstones(services: NodeContext) -> None:
         if current is None or current.manifest.generation > deleted_generations[task_id]:
             continue
         tombstone = services.store.tombstone(task_id, services.cluster.cluster_id)
-        if tombstone is None or tombstone.manifest.name != current.name:
+        if tombstone is None or tombstone.manifest.hash != current.hash:
             if not _may_delete(services, current, services.node_id):
                 continue
             tombstone = _create_tombstone(services, current)

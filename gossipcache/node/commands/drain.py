@@ -6,7 +6,7 @@ import trio
 
 from gossipcache.errors import Busy, GossipcacheError, NodeUnreachable, NoSpace, NotPermitted
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.model.results import DrainResult, OnlyHere, SoleCopy
+from gossipcache.model.results import DrainResult, UnreplicatedTask, UnreplicatedTasks
 from gossipcache.net.interface import Peer
 from gossipcache.node.content.eviction import drop_if_over, find_expired, has_other_copies
 from gossipcache.node.content.fetch import announce
@@ -201,10 +201,10 @@ def _stuck_error(stuck: dict[str, str]) -> NoSpace:
     )
 
 
-async def find_unreplicated(services: NodeContext) -> OnlyHere:
+async def find_unreplicated(services: NodeContext) -> UnreplicatedTasks:
     """The tasks of which no other live node has a complete copy. None if no other node is alive."""
     tasks = _complete_tasks(services) if able_nodes(services) else []
-    found: list[SoleCopy] = []
+    found: list[UnreplicatedTask] = []
     checked = 0
 
     async def check(stored: StoredTask) -> None:
@@ -216,9 +216,9 @@ async def find_unreplicated(services: NodeContext) -> OnlyHere:
         checked += 1
         if not others:
             manifest = stored.signed.manifest
-            found.append(SoleCopy(manifest.cid, manifest.tag, manifest.size))
+            found.append(UnreplicatedTask(manifest.cid, manifest.tag, manifest.size))
 
     with trio.move_on_after(UNREPLICATED_CHECK_TIMEOUT_S):
         await for_each_concurrent(tasks, check, limit=MAX_CONCURRENT_CHECKS)
     found.sort(key=lambda task: (task.cid, task.tag))
-    return OnlyHere(tuple(found), len(tasks) - checked)
+    return UnreplicatedTasks(tuple(found), len(tasks) - checked)

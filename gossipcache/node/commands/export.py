@@ -21,7 +21,7 @@ from gossipcache.errors import (
     TaskNotFound,
     TimedOut,
 )
-from gossipcache.model.ids import TaskId, task_id_of
+from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.model.results import FetchResult
 from gossipcache.model.units import format_size
 from gossipcache.node.content.availability import is_replaced
@@ -101,7 +101,7 @@ async def provide(
         result = _result(services, manifest, outcome, opened)
         return Provided(content, result)
     cause = f" (it waited for {meter.waits_for})" if meter.waits_for else ""
-    has_pieces = services.store.find(task_id_of(request.task.cid, request.task.tag)) is not None
+    has_pieces = services.store.find(derive_task_id(request.task.cid, request.task.tag)) is not None
     raise TimedOut(
         f"the export of {request.task.cid!r} took over {request.timeout_s:g} s{cause}",
         "run it again: it resumes with the pieces it has" if has_pieces else None,
@@ -282,7 +282,7 @@ async def provide_small(
     elsewhere: dict[TaskId, int] = {}
     valid = await _surely_valid(services, requests)
     for number, request in requests:
-        task_id = task_id_of(request.task.cid, request.task.tag)
+        task_id = derive_task_id(request.task.cid, request.task.tag)
         stored = find_local(services, request.task)
         if stored is not None and task_id in valid and _is_at_hand(request, stored):
             here[number] = stored
@@ -328,7 +328,7 @@ async def _surely_valid(
     if unsure:
         for task_id, record in (await services.records.read_many(list(unsure))).items():
             standing = None if record is None else record.manifest
-            if standing is not None and standing.name == unsure[task_id].manifest_name:
+            if standing is not None and standing.hash == unsure[task_id].manifest_name:
                 valid.add(task_id)
     return valid
 

@@ -20,7 +20,7 @@ from functools import partial
 import trio
 
 from gossipcache.errors import Busy, GossipcacheError, NotPermitted, normalize_error
-from gossipcache.model.ids import TaskId, task_id_of
+from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.model.results import FollowedTask
 from gossipcache.node.commands.stat import wait_for_version
 from gossipcache.node.content.eviction import drop_earlier
@@ -58,7 +58,7 @@ class _Subscription:
 
     @property
     def task_id(self) -> TaskId:
-        return task_id_of(self.cid, self.tag)
+        return derive_task_id(self.cid, self.tag)
 
 
 class TaskFollower:
@@ -109,7 +109,7 @@ class TaskFollower:
     async def unfollow(self, task: TaskQuery) -> None:
         """Ends `follow`. The content stays until its room is needed. Raises `TaskNotFound` if this
         node does not follow the task."""
-        task_id = task_id_of(task.cid, task.tag)
+        task_id = derive_task_id(task.cid, task.tag)
         async with self._lock:
             if task_id not in self._subscriptions:
                 hint = "`gossipcache follow --list` shows what it follows"
@@ -181,13 +181,13 @@ class TaskFollower:
         if current is None:
             return
         stored = services.store.find(entry.task_id)
-        if stored is None or not stored.complete or stored.manifest_name != current.name:
+        if stored is None or not stored.complete or stored.manifest_name != current.hash:
             if services.drain_lock.locked():
                 raise Busy("the node is being drained")
             if await services.downloads.other_ended(current):
                 return await self._fetch_latest(entry)
             await fetch(services, current)
             stored = services.store.find(entry.task_id)
-        if stored is not None and stored.manifest_name == current.name:
+        if stored is not None and stored.manifest_name == current.hash:
             await drop_earlier(services, entry.task_id)
             entry.state = "complete"

@@ -16,7 +16,7 @@ from pathlib import PurePath
 import msgspec
 import trio
 
-from gossipcache.auth.trust import LOOPBACK
+from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.dht.records.client import Published
 from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import (
@@ -29,7 +29,7 @@ from gossipcache.errors import (
     TimedOut,
 )
 from gossipcache.model.config import TransferConfig
-from gossipcache.model.ids import MAX_CID_BYTES, NodeId, TaskId, task_id_of
+from gossipcache.model.ids import MAX_CID_BYTES, NodeId, TaskId, derive_task_id
 from gossipcache.model.results import ImportResult
 from gossipcache.node.audit import log_task_event
 from gossipcache.node.content.eviction import apply_tombstone, drop_here, make_room, with_room
@@ -51,10 +51,10 @@ from gossipcache.node.context import (
 from gossipcache.protocol.manifest import (
     Manifest,
     SignedManifest,
-    check_shape,
     is_digest_cid,
-    renew,
+    renew_manifest,
     sign_manifest,
+    validate_manifest,
 )
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
 from gossipcache.system.concurrency import log_errors
@@ -100,7 +100,7 @@ class Content:
 
     @cached_property
     def task_id(self) -> TaskId:
-        return task_id_of(self.cid, self.request.tag)
+        return derive_task_id(self.cid, self.request.tag)
 
     @property
     def expires_at(self) -> int | None:
@@ -133,7 +133,7 @@ def signed_for(services: NodeContext, content: Content, version: int) -> SignedM
     """The manifest by which this node publishes the content with this version. Raises
     `ProtocolError` if its pieces are too many."""
     manifest = content.manifest(services.cluster.cluster_id, version)
-    check_shape(manifest)
+    validate_manifest(manifest)
     return sign_manifest(manifest, services.identity)
 
 
@@ -155,7 +155,7 @@ async def import_file(
     `UsageError`, `TimedOut`.
     """
     if request.cid is not None:
-        task_id_of(request.cid, request.tag)
+        derive_task_id(request.cid, request.tag)
     started = trio.current_time()
     result: ImportResult | None = None
     with trio.move_on_after(request.timeout_s or float("inf")):
@@ -235,7 +235,7 @@ async def _refuse_large(services: NodeContext, request: ImportRequest, source: D
     if size <= MAX_COPIED_BYTES:
         return
     with suppress(TimedOut):
-        task_id = task_id_of(request.cid, request.tag)
+        task_id = derive_task_id(request.cid, request.tag)
         standing = await services.records.manifest(task_id, timeout_s=PUBLISH_TIMEOUT_S)
         if standing is not None and standing.manifest.size != size:
             _check_condition(services, request, "", standing)
@@ -374,7 +374,9 @@ async def _renew(
     request, records = content.request, services.records
     needed_by = None if request.needed_by is None else ()
     while True:
-        renewed = renew(current, content.expires_at, request.copies, services.identity, needed_by)
+        renewed = renew_manifest(
+            current, content.expires_at, request.copies, services.identity, needed_by
+        )
         try:
             if renewed is not current:
                 await records.renew(renewed, PUBLISH_TIMEOUT_S)
@@ -382,7 +384,7 @@ async def _renew(
         except Conflict:
             # If another renewal came first, ours has to include it.
             latest = await records.manifest(current.task_id, timeout_s=PUBLISH_TIMEOUT_S)
-            if latest is None or latest.name != current.name or latest.manifest == current.manifest:
+            if latest is None or latest.hash != current.hash or latest.manifest == current.manifest:
                 raise
             current = latest
 
@@ -446,8 +448,8 @@ async def _replace_false(
         for node in services.record_replicas(content.task_id):
             failures = await bring(services, mine, [node])
             found = await services.records.manifest(content.task_id, timeout_s=PUBLISH_TIMEOUT_S)
-            if found is not None and found.name != standing.name:
-                return Published(found, services.records.copies, adopted=found.name != mine.name)
+            if found is not None and found.hash != standing.hash:
+                return Published(found, services.records.copies, adopted=found.hash != mine.hash)
             failure = "".join(f"; {error}" for error in failures.values())
     raise IntegrityError(
         f"{content.cid!r} has the digest of this content, but not its bytes"
@@ -579,7 +581,7 @@ async def _adopt(
             store.take_place(coming, signed, request.user)
             return
         stored = store.find(content.task_id)
-        is_same = stored is not None and stored.manifest_name == signed.name
+        is_same = stored is not None and stored.manifest_name == signed.hash
         is_staged = not staging.is_adopted
         if is_same and (not is_staged or _is_as_good(store, content)):
             store.settle(content.task_id)
@@ -639,7 +641,7 @@ async def _announce(services: NodeContext, signed: SignedManifest, *, pinned: bo
         await services.announcer.flush(task_id, REPLACED_AFTER_S)
     except TimedOut:
         standing = await services.records.manifest(task_id, timeout_s=ANNOUNCE_TIMEOUT_S)
-        if standing is not None and standing.name == signed.name:
+        if standing is not None and standing.hash == signed.hash:
             await services.announcer.flush(task_id, ANNOUNCE_TIMEOUT_S)
 
 
@@ -653,7 +655,7 @@ async def take_along(services: NodeContext) -> list[SignedManifest]:
     under the same name could seem later, and this node would drop what may be the only copy.
     """
     cluster_id, run = services.cluster.cluster_id, services.env.workers.run
-    if cluster_id == LOOPBACK.cluster_id:
+    if cluster_id == LOOPBACK_CLUSTER.cluster_id:
         return []
     foreign = await run(
         lambda: [
@@ -676,7 +678,7 @@ def _sign_for_cluster(services: NodeContext, foreign: list[StoredTask]) -> list[
         manifest = stored.signed.manifest
         with log_errors(services.metrics, "taking a task along into the cluster"):
             is_own = stored.signed.publisher == services.identity.node_id
-            if stored.complete and (is_own or manifest.cluster_id == LOOPBACK.cluster_id):
+            if stored.complete and (is_own or manifest.cluster_id == LOOPBACK_CLUSTER.cluster_id):
                 ours = msgspec.structs.replace(
                     manifest, cluster_id=cluster_id, generation=generation
                 )
@@ -716,7 +718,7 @@ def _renamed(manifest: Manifest) -> Manifest:
     cid = f"{manifest.cid}-{digits}"
     if len(cid.encode()) > MAX_CID_BYTES:
         cid = digits
-    return msgspec.structs.replace(manifest, cid=cid, task_id=task_id_of(cid, manifest.tag))
+    return msgspec.structs.replace(manifest, cid=cid, task_id=derive_task_id(cid, manifest.tag))
 
 
 def note_unpublished(services: NodeContext) -> None:

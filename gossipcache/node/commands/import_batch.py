@@ -18,7 +18,7 @@ import trio
 from gossipcache.dht.records.client import Published
 from gossipcache.errors import Conflict, GossipcacheError, NoSpace, NotReady, normalize_error
 from gossipcache.model.ids import TaskId
-from gossipcache.model.results import ImportResult, Outcome
+from gossipcache.model.results import BatchItemResult, ImportResult
 from gossipcache.node.audit import log_task_event
 from gossipcache.node.commands.import_ import (
     ANNOUNCE_TIMEOUT_S,
@@ -46,7 +46,7 @@ PUBLISHED_AT_ONCE = 32
 COPIED_AT_ONCE = 64
 """For so many tasks of a batch, copies are made at the same time."""
 SINGLES_AT_ONCE = 8
-Tell = Callable[[int, Outcome], None]
+Tell = Callable[[int, BatchItemResult], None]
 """Called with the number of a request and its result."""
 
 
@@ -58,7 +58,7 @@ async def import_files(
     error."""
     untold = dict.fromkeys(range(len(requests)))
 
-    def told(number: int, outcome: Outcome) -> None:
+    def told(number: int, outcome: BatchItemResult) -> None:
         untold.pop(number, None)
         tell(number, outcome)
 
@@ -234,7 +234,7 @@ class _Batch:
             if file.content.request.replace and isinstance(error, Conflict):
                 return None
             raise
-        return published if published.manifest.name == file.mine.name else None
+        return published if published.manifest.hash == file.mine.hash else None
 
     async def _copy(self, imported: tuple[_File, Published, ImportResult]) -> None:
         file, published, result = imported

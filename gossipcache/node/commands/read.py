@@ -18,8 +18,8 @@ from gossipcache.errors import (
     TimedOut,
     UsageError,
 )
-from gossipcache.model.ids import task_id_of
-from gossipcache.model.results import FolderFile, Source
+from gossipcache.model.ids import derive_task_id
+from gossipcache.model.results import DirectoryFile, DownloadSource
 from gossipcache.node.content.availability import is_replaced
 from gossipcache.node.content.fetch import find_current, find_one, joined, keep
 from gossipcache.node.context import (
@@ -111,13 +111,13 @@ class TaskReader:
         """Whether all of the content is in the store."""
         return self._download is None or self._download.has_all
 
-    async def list_files(self) -> tuple[FolderFile, ...]:
+    async def list_files(self) -> tuple[DirectoryFile, ...]:
         """The files of a folder, by path. Empty for a file."""
         if self._archive is None:
             return ()
         return await self._services.env.workers.run(partial(_list_files, self._archive))
 
-    async def sources(self) -> tuple[Source, ...]:
+    async def sources(self) -> tuple[DownloadSource, ...]:
         """The nodes that sent the content, after the whole content was read. Empty for content from
         the store, or if only one file of a tree was read."""
         if self._download is None or self._archive_member is not None:
@@ -206,7 +206,7 @@ class TaskReader:
     @property
     def _is_digest_verified(self) -> bool:
         """Whether all of the content is here and has the digest that its manifest names."""
-        stored = self._services.store.named(self._signed.task_id, self._signed.name)
+        stored = self._services.store.named(self._signed.task_id, self._signed.hash)
         return stored is not None and stored.complete and stored.digest_checked
 
     def _parts(self, start: int, end: int) -> Iterable[bytes | ContentRange]:
@@ -264,7 +264,7 @@ class TaskReader:
             await self._services.env.workers.run(self._open_content)
         if self._manifest.kind != "tree":
             return
-        cache, name = self._services.archive_cache, self._signed.name
+        cache, name = self._services.archive_cache, self._signed.hash
         self._archive = cache.pop(name, None)
         if self._archive is None:
             size = self._manifest.listing_size
@@ -292,13 +292,13 @@ class TaskReader:
             self._file.close()
 
 
-def _list_files(archive: Archive) -> tuple[FolderFile, ...]:
-    files: list[FolderFile] = []
+def _list_files(archive: Archive) -> tuple[DirectoryFile, ...]:
+    files: list[DirectoryFile] = []
     for entry in archive.entries:
         path = decode_path(entry.path)
         file = entry if isinstance(entry, FileEntry) else archive.find(path)
         if file is not None:
-            files.append(FolderFile(path, file.size))
+            files.append(DirectoryFile(path, file.size))
     return tuple(files)
 
 
@@ -367,7 +367,7 @@ async def _find_manifest(
 ) -> tuple[SignedManifest, bool]:
     """The manifest of the task, and whether all of it is in the store. Small content comes with the
     manifest and is stored at once."""
-    running = services.downloads.running(task_id_of(query.cid, query.tag))
+    running = services.downloads.running(derive_task_id(query.cid, query.tag))
     if local or (running is not None and not matches_query(query, running)):
         running = None
     if running is not None and is_digest_cid(query.cid):
@@ -375,7 +375,7 @@ async def _find_manifest(
     stored = await find_current(services, query, local=local)
     if stored is not None and stored.complete and not stored.suspect:
         return stored.signed, True
-    if stored is not None and running is not None and running.name == stored.manifest_name:
+    if stored is not None and running is not None and running.hash == stored.manifest_name:
         return running, False
     if local:
         raise not_found_error(query, "it is not complete on this node", OMIT_LOCAL_HINT)

@@ -17,23 +17,23 @@ from gossipcache.errors import (
     NodeUnreachable,
     TimedOut,
 )
-from gossipcache.model.ids import NodeId, TaskId, task_id_of
+from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import (
-    AskedNode,
-    Change,
+    ChangeEvent,
     ClusterChanges,
     ClusterTask,
     ClusterTasks,
     ClusterTransfers,
-    Diagnosis,
     HistoryResult,
-    Holder,
+    HolderStatus,
     LocalCopy,
     NamedNode,
-    NextVersion,
+    ProbedNode,
     StatResult,
-    Transfer,
-    Version,
+    TaskDiagnosis,
+    TaskVersion,
+    TransferInfo,
+    WatchResult,
 )
 from gossipcache.model.units import format_time
 from gossipcache.node.cluster.health_checks import read_clock
@@ -91,7 +91,7 @@ async def stat(
     which holders are offline. It does not count either if the record has just been written: the
     publisher announces its copy a moment later.
     """
-    task_id = task_id_of(query.cid, query.tag)
+    task_id = derive_task_id(query.cid, query.tag)
     if local:
         stored = await find_current(services, query, local=True)
         if stored is None or not stored.complete:
@@ -109,7 +109,7 @@ async def stat(
             raise unavailable(query.cid, query.tag, lost)
         await trio.sleep(RETRY_INTERVAL_S)
     stored = find_local(services, query)
-    if stored is not None and stored.manifest_name != signed.name:
+    if stored is not None and stored.manifest_name != signed.hash:
         stored = None
     return build_stat_result(services, signed, stored, holders.online, unreachable)
 
@@ -128,7 +128,7 @@ async def _find_manifest_and_holders(
     Raises the error of `unavailable` as soon as it is known that no holder answers. Then schedulers
     of the task can be gone too, and it takes seconds until the others agree without them.
     """
-    task_id = task_id_of(query.cid, query.tag)
+    task_id = derive_task_id(query.cid, query.tag)
     record_deadline = trio.current_time() + RECORD_WAIT_S
     manifest: SignedManifest | None = None
     holders: HolderLookup | None = None
@@ -181,7 +181,7 @@ def _is_cached_locally(
     stored = find_local(services, query)
     if signed is not None and signed.manifest.size == 0:
         return True
-    is_same = stored is not None and (signed is None or stored.manifest_name == signed.name)
+    is_same = stored is not None and (signed is None or stored.manifest_name == signed.hash)
     return is_same and stored is not None and stored.complete
 
 
@@ -273,9 +273,9 @@ def _describe_local_copy(stored: StoredTask | None) -> LocalCopy:
 
 def _describe_holder(
     services: NodeContext, holder: HolderInfo, unreachable: frozenset[NodeId]
-) -> Holder:
+) -> HolderStatus:
     member = services.membership.member(holder.node_id)
-    return Holder(
+    return HolderStatus(
         node=holder.node_id.hex(),
         name=services.name_of(holder.node_id),
         address=str(member.address) if member is not None and member.address else "",
@@ -296,13 +296,13 @@ async def history(services: NodeContext, query: TaskQuery, timeout_s: float) -> 
 
 async def wait_for_version(
     services: NodeContext, query: TaskQuery, after: int, timeout_s: float
-) -> NextVersion:
+) -> WatchResult:
     """`watch`: the newest version, as soon as there was other content than that of the version
     `after`, or the same content again after a deletion. Deletions themselves are left out.
 
     Of all that wait for a task on this node, one asks the schedulers. The others get its answer.
     """
-    task_id = task_id_of(query.cid, query.tag)
+    task_id = derive_task_id(query.cid, query.tag)
     with trio.move_on_after(timeout_s):
         record = services.records.last_read(task_id)
         if record is None or record.version != after:
@@ -322,8 +322,8 @@ async def wait_for_version(
                     del services.version_polls[task_id]
                     poll_done.set()
             record = services.records.last_read(task_id)
-        return NextVersion(query.cid, query.tag, _describe_version(services, record.history[-1]))
-    return NextVersion(query.cid, query.tag, None)
+        return WatchResult(query.cid, query.tag, _describe_version(services, record.history[-1]))
+    return WatchResult(query.cid, query.tag, None)
 
 
 async def _try_read_record(services: NodeContext, task_id: TaskId) -> TaskRecord | None:
@@ -340,8 +340,8 @@ def _has_new_content(record: TaskRecord, after: int) -> bool:
     return any(revision.digest != seen for revision in record.history if revision.version > after)
 
 
-def _describe_version(services: NodeContext, revision: RecordRevision) -> Version:
-    return Version(
+def _describe_version(services: NodeContext, revision: RecordRevision) -> TaskVersion:
+    return TaskVersion(
         version=revision.version,
         at=revision.at_s,
         publisher=revision.publisher.hex(),
@@ -366,7 +366,7 @@ def _describe_task(services: NodeContext, task: ListedTask) -> ClusterTask:
     return ClusterTask(
         cid=task.name.cid,
         tag=task.name.tag,
-        task_id=task_id_of(task.name.cid, task.name.tag).hex(),
+        task_id=derive_task_id(task.name.cid, task.name.tag).hex(),
         size=task.size,
         copies=task.copies,
         holders=tuple(_describe_node(services, node) for node in task.holders),
@@ -393,7 +393,7 @@ async def list_transfers(services: NodeContext) -> ClusterTransfers:
         for transfer in response.transfers
     }
     rows = [
-        Transfer(
+        TransferInfo(
             cid=transfer.name.cid,
             tag=transfer.name.tag,
             size=transfer.size,
@@ -421,13 +421,13 @@ async def list_changes(services: NodeContext) -> ClusterChanges:
     return ClusterChanges(tuple(found[:MAX_CHANGES]), silent)
 
 
-def _iter_changes(services: NodeContext, task: ChangedTask) -> Iterator[Change]:
+def _iter_changes(services: NodeContext, task: ChangedTask) -> Iterator[ChangeEvent]:
     digest = ""
     for revision in task.history:
         before, digest = digest, revision.digest
         if before == digest:
             continue  # Its life is longer, or more copies are wanted.
-        yield Change(
+        yield ChangeEvent(
             cid=task.name.cid,
             tag=task.name.tag,
             version=revision.version,
@@ -453,13 +453,13 @@ async def _query_schedulers(
 # Why a task can or cannot be had
 
 
-async def diagnose(services: NodeContext, query: TaskQuery) -> Diagnosis:
+async def diagnose(services: NodeContext, query: TaskQuery) -> TaskDiagnosis:
     """Asks the schedulers of a task, and all nodes that hold some of it."""
-    task_id = task_id_of(query.cid, query.tag)
+    task_id = derive_task_id(query.cid, query.tag)
     known = await ask_replicas(services, query.cid, query.tag)
     now = services.env.wall_time()
     offline = {
-        NodeId(copy.node_id): AskedNode(
+        NodeId(copy.node_id): ProbedNode(
             copy.node_id.hex(),
             copy.name,
             copy.address,
@@ -474,7 +474,7 @@ async def diagnose(services: NodeContext, query: TaskQuery) -> Diagnosis:
     except NodeUnreachable:
         live = []
     replicas = list(services.record_replicas(task_id))
-    results: dict[NodeId, AskedNode] = {}
+    results: dict[NodeId, ProbedNode] = {}
 
     async def probe(node: NodeId) -> None:
         member, failure = services.membership.member(node), ""
@@ -483,12 +483,12 @@ async def diagnose(services: NodeContext, query: TaskQuery) -> Diagnosis:
         except GossipcacheError as error:
             failure = error.message
         address = "" if member is None else str(member.address)
-        results[node] = AskedNode(node.hex(), services.name_of(node), address, failure)
+        results[node] = ProbedNode(node.hex(), services.name_of(node), address, failure)
 
     async with trio.open_nursery() as nursery:
         for node in dict.fromkeys((*replicas, *live)):
             nursery.start_soon(probe, node)
-    return Diagnosis(
+    return TaskDiagnosis(
         schedulers=tuple(results[node] for node in replicas),
         holders=(*(results[node] for node in live), *offline.values()),
         failed_export=services.failed_exports.get(task_id),

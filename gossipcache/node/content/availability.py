@@ -17,8 +17,8 @@ from gossipcache.errors import (
     TaskNotFound,
     TimedOut,
 )
-from gossipcache.model.ids import NodeId, TaskId, task_id_of
-from gossipcache.model.units import counted, format_time
+from gossipcache.model.ids import NodeId, TaskId, derive_task_id
+from gossipcache.model.units import format_count, format_time
 from gossipcache.net.interface import Peer
 from gossipcache.node.cluster.health_checks import read_clock
 from gossipcache.node.context import NodeContext, format_task_name, not_found_error
@@ -77,7 +77,7 @@ async def handle_ask_cause(
 
 async def ask_replicas(services: NodeContext, cid: str, tag: str) -> AvailabilityResponse:
     """What all replicas of the task know, merged."""
-    task_id = task_id_of(cid, tag)
+    task_id = derive_task_id(cid, tag)
     question = AvailabilityRequest(task_id=task_id, cid=cid)
     alive = filter(services.membership.is_alive, services.record_replicas(task_id))
     answers = (
@@ -122,7 +122,7 @@ async def why_absent(services: NodeContext, query: TaskQuery) -> GossipcacheErro
     if query.tag and "" in (await ask_replicas(services, name, "")).tags:
         return not_found_error(query, f"there is {name}, without a tag", f"write {name} and no tag")
     advice = _advice(query.cid)
-    if advice is None and not services.cluster.is_closed and _is_alone(services):
+    if advice is None and not services.cluster.requires_admission and _is_alone(services):
         return not_found_error(
             query,
             "this node is alone and does not have it",
@@ -188,7 +188,7 @@ async def is_replaced(services: NodeContext, signed: SignedManifest) -> bool:
         standing = await services.records.manifest(signed.task_id, timeout_s=timeout_s)
     except TimedOut:
         return False
-    return standing is not None and standing.name != signed.name
+    return standing is not None and standing.hash != signed.hash
 
 
 @dataclass(frozen=True, slots=True)
@@ -325,7 +325,9 @@ async def _withheld(
     where, total = _where(services, node), signed.manifest.piece_count
     if cause in (None, "missing") and pieces is not None and pieces < total:
         if node != signed.publisher:
-            return LostCopy(where, f"has {pieces} of {counted(total, 'piece')}", is_partial=True)
+            return LostCopy(
+                where, f"has {pieces} of {format_count(total, 'piece')}", is_partial=True
+            )
         cause = "damaged"  # The publisher's copy was whole once.
     if cause == "damaged":
         return LostCopy(where, _CAUSES[cause], is_damaged=True, lasts_s=inf)
@@ -380,7 +382,7 @@ def unavailable(cid: str, tag: str, lost: Sequence[LostCopy]) -> GossipcacheErro
 
 
 def _offline(services: NodeContext, node: NodeId) -> LostCopy:
-    if services.policy.trust.has_revoked(node):
+    if services.policy.trust.is_node_revoked(node):
         return LostCopy(_where(services, node), "was revoked", lasts_s=inf)
     since, now = services.membership.down_since(node), services.env.wall_time()
     why = "offline" if since is None else f"offline since {format_time(since, now)}"

@@ -33,7 +33,7 @@ from gossipcache.errors import (
     TimedOut,
     from_os_error,
 )
-from gossipcache.model.ids import NodeId, TaskId, task_id_of
+from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import GcResult
 from gossipcache.net.interface import Peer
 from gossipcache.node.context import NodeContext
@@ -196,7 +196,7 @@ async def find_expired(services: NodeContext) -> set[bytes]:
     expired: set[bytes] = set()
     for task_id, record in (await services.records.read_many(list(candidates))).items():
         stored = candidates[task_id]
-        if record and record.manifest and record.manifest.name == stored.manifest_name:
+        if record and record.manifest and record.manifest.hash == stored.manifest_name:
             await take_renewal(services, stored, record)
         elif stored.is_expired(clock.confirmed()):
             expired.add(stored.manifest_name)
@@ -303,8 +303,8 @@ async def take_renewal(services: NodeContext, stored: StoredTask, record: TaskRe
     standing = record.manifest
     if (
         standing is not None
-        and standing.name == stored.manifest_name
-        and standing.manifest.reach != stored.signed.manifest.reach
+        and standing.hash == stored.manifest_name
+        and standing.manifest.retention != stored.signed.manifest.retention
     ):
         with suppress(TaskNotFound):
             await services.env.workers.run(lambda: services.store.renew(standing))
@@ -357,7 +357,7 @@ async def set_aside(services: NodeContext, stored: StoredTask) -> None:
         stored.signed.manifest,
         cid=cid,
         tag="",
-        task_id=task_id_of(cid, ""),
+        task_id=derive_task_id(cid, ""),
         expires_at=until if stored.expires_at is None else min(until, int(stored.expires_at)),
         copies=1,
     )

@@ -20,7 +20,7 @@ import trio
 
 from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, TaskNotFound, TimedOut
-from gossipcache.model.ids import NodeId, TaskId, task_id_of
+from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.net.interface import Peer
 from gossipcache.node.content.availability import deleted, why_absent
 from gossipcache.node.content.eviction import drop_if_over, make_room, set_aside
@@ -74,7 +74,7 @@ async def find_current(
     stored = find_local(services, query)
     if stored is not None and await is_over(services, stored):
         stored = None
-    task_id = task_id_of(query.cid, query.tag)
+    task_id = derive_task_id(query.cid, query.tag)
     is_pinned = local or query.digest is not None
     if task_id in services.followed_tasks and is_pinned and (stored is None or not stored.complete):
         earlier = services.store.earlier().get(task_id)
@@ -91,7 +91,7 @@ async def find_current(
 def find_local(services: NodeContext, query: TaskQuery) -> StoredTask | None:
     """The stored task that fits the query. The task may have expired or been replaced since; see
     `find_current`."""
-    stored = services.store.find(task_id_of(query.cid, query.tag))
+    stored = services.store.find(derive_task_id(query.cid, query.tag))
     if stored is None or not stored.published or not matches_query(query, stored.signed):
         return None
     return stored
@@ -168,7 +168,7 @@ async def read_record(
     deadline = trio.current_time() + min(timeout_s, SETTLE_S)
     while True:
         is_settled = services.records.is_settled
-        task_id = task_id_of(query.cid, query.tag)
+        task_id = derive_task_id(query.cid, query.tag)
         record = await services.records.read(task_id, timeout_s=timeout_s)
         if record is not None or is_settled or trio.current_time() >= deadline:
             return record
@@ -193,7 +193,7 @@ async def find_one(
 ) -> tuple[SignedManifest, Small | None]:
     """The manifest of a task. Also its content, if this is small and came with the first questions.
     Raises the errors of `find_manifest`."""
-    question = Question(services, (task_id_of(query.cid, query.tag),))
+    question = Question(services, (derive_task_id(query.cid, query.tag),))
 
     async def find() -> SignedManifest:
         signed = await find_manifest(services, query, timeout_s)
@@ -226,7 +226,7 @@ def _adopted(services: NodeContext, found: Iterable[Small]) -> list[TaskId]:
             stored = store.find(one.signed.task_id)
             if stored is None:
                 packing.add(one.signed, one.tree, one.data, published=True)
-            elif stored.complete and stored.manifest_name != one.signed.name:
+            elif stored.complete and stored.manifest_name != one.signed.hash:
                 replacing.append(one)
         kept = store.adopt_all(packing)
     finally:
@@ -496,7 +496,7 @@ class Question:
 
     async def _pay(self, task_id: TaskId, size_bytes: int) -> None:
         limits = self._services.limits
-        pace = limits.download.pace(task_id)
+        pace = limits.download.create_limiter(task_id)
         if pace.is_limited:
             await limits.pay(pace, size_bytes)
 
@@ -505,7 +505,7 @@ class Question:
         source, content = self._offers.pop(signed.task_id, (None, None))
         if source is None or content is None or content.data is None:
             return None
-        if content.manifest_name != signed.name:
+        if content.manifest_name != signed.hash:
             return None
         metrics = self._services.metrics
         tree = proven_tree(signed, content.data)
@@ -531,7 +531,7 @@ async def handle_get_contents(
     if stored:
         async with limits.slot(peer.node_id):
             for one in stored:
-                pace = limits.upload.pace(one.task_id)
+                pace = limits.upload.create_limiter(one.task_id)
                 if pace.is_limited:
                     await limits.pay(pace, one.size)
             found = await services.env.workers.run(lambda: _read(services, stored))

@@ -18,10 +18,10 @@ from gossipcache.errors import (
     TaskNotFound,
     normalize_error,
 )
-from gossipcache.model.ids import TaskId, task_id_of
+from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.model.results import (
+    CorruptTask,
     LocalTask,
-    RottenTask,
     StoreLookup,
     UncheckedTask,
     VerifyResult,
@@ -109,7 +109,7 @@ async def pin(
 async def verify(services: NodeContext, query: TaskQuery | None) -> VerifyResult:
     """`verify`: hashes one task or all again, and fetches bad pieces from other holders. If this
     fails for one task, the others are still verified."""
-    rotten: list[RottenTask] = []
+    rotten: list[CorruptTask] = []
     unchecked: list[UncheckedTask] = []
     chosen = services.unexpired_tasks() if query is None else [_required(services, query)]
     bad_ones: list[tuple[StoredTask, tuple[int, ...]]] = []
@@ -125,7 +125,7 @@ async def verify(services: NodeContext, query: TaskQuery | None) -> VerifyResult
         error = await repair(services, stored)
         is_lost = isinstance(error, NodeUnreachable | IntegrityError)
         cause = "" if error is None else error.message
-        rotten.append(RottenTask(*_names(stored), bad, error is None, is_lost, cause))
+        rotten.append(CorruptTask(*_names(stored), bad, error is None, is_lost, cause))
 
     await for_each_concurrent(bad_ones, mend, limit=REPAIRS_AT_ONCE)
     in_order = attrgetter("cid", "tag")
@@ -145,7 +145,7 @@ def _names(stored: StoredTask) -> tuple[str, str, str]:
     return manifest.cid, manifest.tag, stored.task_id.hex()
 
 
-def _by_cid(tasks: Iterable[RottenTask]) -> dict[str, tuple[int, ...]]:
+def _by_cid(tasks: Iterable[CorruptTask]) -> dict[str, tuple[int, ...]]:
     pieces: dict[str, set[int]] = {}
     for task in tasks:
         pieces.setdefault(task.cid, set()).update(task.bad)
@@ -165,7 +165,7 @@ async def _verify_one(services: NodeContext, task_id: TaskId) -> tuple[int, ...]
 
 
 def _required(services: NodeContext, query: TaskQuery) -> StoredTask:
-    stored = services.store.find(task_id_of(query.cid, query.tag))
+    stored = services.store.find(derive_task_id(query.cid, query.tag))
     if stored is None:
         raise not_found_error(query, "this node has nothing of it", LIST_FILES_HINT)
     return stored

@@ -31,7 +31,7 @@ from gossipcache.node.content.availability import RECORD_TIMEOUT_S
 from gossipcache.node.content.eviction import make_room, take_renewal
 from gossipcache.node.content.fetch import Small, fetch, find_many, keep, may_be_small
 from gossipcache.node.context import NodeContext, ProgressTracker
-from gossipcache.protocol.manifest import Manifest, SignedManifest, is_digest_cid, open_manifest
+from gossipcache.protocol.manifest import Manifest, SignedManifest, is_digest_cid, verify_manifest
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, PieceReport
 from gossipcache.system.concurrency import for_each_concurrent, supervise
@@ -110,8 +110,8 @@ class Deliveries:
 
     async def _on_keep_copy(self, peer: Peer, message: ReplicateRequest) -> ReplicateResponse:
         services = self._services
-        asked = open_manifest(message.manifest, services.cluster.cluster_id)
-        delivery = self._all.get(asked.name) or await self._begin(asked, peer.node_id)
+        asked = verify_manifest(message.manifest, services.cluster.cluster_id)
+        delivery = self._all.get(asked.hash) or await self._begin(asked, peer.node_id)
         if delivery is None:
             return ReplicateResponse(done_bytes=asked.manifest.size, is_complete=True)
         delivery.is_wanted |= message.is_wanted
@@ -134,31 +134,31 @@ class Deliveries:
         source = None
         if record is None or standing is None:
             raise NotPermitted("the record replicas know no such task")
-        if standing.name != asked.name:
+        if standing.hash != asked.hash:
             self._check_doubt(asked, standing, stored)
             source, standing = asker, asked
-        elif stored is not None and stored.manifest_name == asked.name:
+        elif stored is not None and stored.manifest_name == asked.hash:
             await take_renewal(services, stored, record)
             if stored.complete and stored.settled:
                 return None
         if services.drain_lock.locked():
             raise NotPermitted("the node is being drained")
         self._check_room(standing)
-        if asked.name not in self._all:
+        if asked.hash not in self._all:
             if len(self._waiting.get(asker, ())) >= MAX_WAITING:
                 raise Busy("this node fetches many copies already")
             meter = ProgressTracker("copy", standing.manifest.size)
-            is_new = stored is None or not stored.complete or stored.manifest_name != asked.name
+            is_new = stored is None or not stored.complete or stored.manifest_name != asked.hash
             delivery = _Delivery(asker, standing, meter, is_new, source)
-            self._all[asked.name] = delivery
+            self._all[asked.hash] = delivery
             self._wait(delivery)
-        return self._all[asked.name]
+        return self._all[asked.hash]
 
     def _check_doubt(
         self, asked: SignedManifest, standing: SignedManifest, stored: StoredTask | None
     ) -> None:
         """Raises `NotPermitted` if this node need not find out whether `standing` is false."""
-        is_proven = stored is not None and stored.complete and stored.manifest_name == standing.name
+        is_proven = stored is not None and stored.complete and stored.manifest_name == standing.hash
         is_newer = asked.manifest.generation > standing.manifest.generation
         is_judge = "scheduler" in self._services.config.roles
         if is_proven or not (is_newer and is_judge and is_digest_cid(asked.manifest.cid)):
@@ -189,7 +189,9 @@ class Deliveries:
     def _invite_of(self, publisher: NodeId) -> bytes | None:
         """The invite whose share a copy takes. None: the copy takes no share."""
         services = self._services
-        return None if publisher == services.node_id else services.policy.trust.share_of(publisher)
+        return (
+            None if publisher == services.node_id else services.policy.trust.quota_group(publisher)
+        )
 
     def _wait(self, delivery: _Delivery) -> None:
         self._waiting.setdefault(delivery.asker, deque()).append(delivery)
@@ -239,7 +241,7 @@ class Deliveries:
         async def complete(delivery: _Delivery) -> None:
             came = kept.get(delivery.signed.task_id)
             try:
-                if came is None or came.signed.name != delivery.signed.name:
+                if came is None or came.signed.hash != delivery.signed.hash:
                     with trio.move_on_after(delivery.turn_s) as turn:
                         await self._fetch(delivery)
                     if turn.cancelled_caught:
@@ -292,7 +294,7 @@ class Deliveries:
 
     def _end(self, delivery: _Delivery) -> None:
         if not delivery.ended.is_set():
-            del self._all[delivery.signed.name]
+            del self._all[delivery.signed.hash]
             delivery.ended.set()
 
 

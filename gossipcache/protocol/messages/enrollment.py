@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from gossipcache.model.config import Role
 from gossipcache.protocol.codec import CompactRecord, Message
-from gossipcache.protocol.policy import SealedAdmission
+from gossipcache.protocol.policy import EncodedAdmission
 from gossipcache.protocol.signing import Signed
 
 JOIN_DOMAIN = b"gossipcache/join/1"
@@ -53,7 +53,7 @@ class EnrollmentResponse(Message, frozen=True, kw_only=True, tag="admission-give
     """The certificates of a newcomer, and what it has to know of the cluster."""
 
     chain: Pem
-    admission: SealedAdmission
+    admission: EncodedAdmission
     roles: Annotated[tuple[Role, ...], Meta(min_length=1, max_length=2)]
     signing_keys: Signed
     policy: Signed

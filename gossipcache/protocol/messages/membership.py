@@ -13,7 +13,7 @@ from msgspec import Meta, field
 
 from gossipcache.protocol.codec import CompactRecord, Message
 from gossipcache.protocol.manifest import ClusterIdBytes, Count, NodeIdBytes
-from gossipcache.protocol.policy import SealedAdmission
+from gossipcache.protocol.policy import EncodedAdmission
 from gossipcache.protocol.signing import Signature, Signed
 
 MEMBER_DOMAIN = b"gossipcache/member/1"
@@ -49,7 +49,7 @@ class MemberRecord(CompactRecord, frozen=True):
     protocol_min: Annotated[int, Meta(ge=1, le=2**16)]
     protocol_max: Annotated[int, Meta(ge=1, le=2**16)]
     zone: Annotated[str, Meta(max_length=32)]
-    admission: SealedAdmission
+    admission: EncodedAdmission
 
 
 class Accusation(CompactRecord, frozen=True):

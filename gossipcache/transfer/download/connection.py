@@ -9,7 +9,7 @@ import trio
 from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError, TimedOut
 from gossipcache.model.ids import NodeId
 from gossipcache.net.interface import PieceChannel, RpcTransport
-from gossipcache.protocol.bitmap import all_pieces, have_messages, pieces_of
+from gossipcache.protocol.bitmap import decode_have, full_bitmap, make_have_messages
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.transfer import (
@@ -114,7 +114,7 @@ class _Slot:
             await self._unsent.wait()
             self._unsent = trio.Event()
             have, self._have = self._have, 0
-            for message in have_messages(have, total):
+            for message in make_have_messages(have, total):
                 await self.channel.send(message)
             await self.channel.flush()
 
@@ -221,7 +221,7 @@ class ParentConnection:
             if opened.super_seeding:
                 self._emit(ParentSuperSeeds(self._node))
             elif opened.complete:
-                self._emit(ParentHas(self._node, all_pieces(self._piece_count)))
+                self._emit(ParentHas(self._node, full_bitmap(self._piece_count)))
             task_status.started()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._slots[slot].keep_flushing, self._piece_count)
@@ -237,7 +237,7 @@ class ParentConnection:
         pages are asked for at once, since each answer of a distant parent takes long. Returns the
         time of a round trip too (seconds)."""
         asked_at = trio.current_time()
-        name = self._signed.name
+        name = self._signed.hash
         await channel.send(
             OpenTaskRequest(task_id=self._signed.task_id, manifest_name=name, follow=follow)
         )
@@ -282,7 +282,7 @@ class ParentConnection:
             case PieceQueued(request_id=request_id, is_over=is_over):
                 self._emit(PieceQueuedBy(self._node, request_id, is_over))
             case Have() as have:
-                self._emit(ParentHas(self._node, pieces_of(have, self._piece_count)))
+                self._emit(ParentHas(self._node, decode_have(have, self._piece_count)))
             case TaskRefused() as refusal:
                 raise _RefusedError(refusal)
             case _:

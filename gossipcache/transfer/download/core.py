@@ -25,7 +25,7 @@ from operator import attrgetter, itemgetter
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.manifest import Manifest
-from gossipcache.system.rate_limit import Pace
+from gossipcache.system.rate_limit import RateLimiter
 from gossipcache.transfer.download.events import (
     BudgetChanged,
     CancelPiece,
@@ -261,7 +261,7 @@ class DownloadCore:
         manifest: Manifest,
         budget: int,
         rng: random.Random,
-        pace: Pace | None = None,
+        pace: RateLimiter | None = None,
         now: float = 0.0,
     ) -> None:
         """`budget`: see `BudgetChanged`. `pace`: how fast pieces may be asked for. `now`: when the
@@ -270,7 +270,7 @@ class DownloadCore:
         self._manifest = manifest
         self._budget = budget
         self._rng = rng
-        self._pace = pace or Pace()
+        self._pace = pace or RateLimiter()
         self._paid_at: float | None = None
         """No piece is asked for before this time, because of a rate limit."""
         self._picker = Picker(manifest.piece_count, rng)
@@ -544,7 +544,7 @@ class DownloadCore:
         parent.begin(request, now)
         if parent.is_queued or parent.is_late:
             self._share(request)
-        self._pace.take(size, now)
+        self._pace.consume(size, now)
         return FetchPiece(parent.node, slot, index, request.request_id)
 
     def _end(self, request: Request) -> None:
@@ -653,7 +653,7 @@ class DownloadCore:
         when."""
         if not self._has_room():
             return False
-        paid_at = self._pace.paid_at()
+        paid_at = self._pace.ready_at()
         if paid_at <= now:
             return True
         self._paid_at = paid_at

@@ -232,7 +232,7 @@ class Downloads:
 
     def _other(self, signed: SignedManifest) -> _Shared | None:
         shared = self._running.get(signed.task_id)
-        if shared is None or shared.signed.name == signed.name or shared.is_left:
+        if shared is None or shared.signed.hash == signed.hash or shared.is_left:
             return None
         return None if shared.scope.cancel_called or self._is_void(shared) else shared
 
@@ -322,7 +322,7 @@ class Downloads:
         while (shared := self._running.get(signed.task_id)) is not None:
             self.check(signed)
             is_over = shared.scope.cancel_called or self._is_void(shared)
-            if shared.signed.name == signed.name and not is_over:
+            if shared.signed.hash == signed.hash and not is_over:
                 shared.check_digest |= check_digest
                 return shared
             shared.scope.cancel()
@@ -370,13 +370,13 @@ class Downloads:
     async def _download(self, shared: _Shared) -> DownloadOutcome:
         signed, store = shared.signed, self._downloader.store
         stored = store.find(signed.task_id)
-        have = stored.have if stored and stored.manifest_name == signed.name else ()
+        have = stored.have if stored and stored.manifest_name == signed.hash else ()
         session = self._session(signed, have) if shared.swarm is None else nullcontext(shared.swarm)
         async with session as swarm:
             outcome = await self._downloader.download(signed, swarm, shared.wishes)
         if shared.is_unchecked:
             await self._downloader.env.workers.run(
-                lambda: store.finish(signed.task_id, manifest_name=signed.name, check_digest=True)
+                lambda: store.finish(signed.task_id, manifest_name=signed.hash, check_digest=True)
             )
         return outcome
 

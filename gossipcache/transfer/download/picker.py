@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Collection
 
 from gossipcache.model.ids import NodeId
-from gossipcache.protocol.bitmap import pieces_of_shares
+from gossipcache.protocol.bitmap import stripes_to_bitmap
 from gossipcache.protocol.swarm import CrossZonePlan
 
 MAX_NEWS = 32
@@ -60,7 +60,7 @@ class Picker:
     def divide(self, border: CrossZonePlan) -> None:
         """Notes the parents in other zones, and the pieces to fetch from them."""
         self._far.update(border.parents)
-        self._shared = pieces_of_shares(border.stripes, self._total)
+        self._shared = stripes_to_bitmap(border.stripes, self._total)
 
     def add(self, parent: NodeId, pieces: int) -> None:
         """`parent` also has these `pieces` (bitmap)."""

@@ -318,7 +318,7 @@ class _Run:
         self._swarm = swarm
         self._buffers = downloader.buffers
         self._budget = self._buffers.share(self._manifest.piece_size)
-        pace = downloader.limits.download.pace(signed.task_id)
+        pace = downloader.limits.download.create_limiter(signed.task_id)
         rng = downloader.env.rng
         self._core = DownloadCore(
             self._config, self._manifest, self._budget, rng, pace, trio.current_time()

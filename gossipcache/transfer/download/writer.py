@@ -176,7 +176,7 @@ class PieceWriter:
         pieces = list(self._unmarked)
         if not pieces or not self._can_mark:
             return
-        task_id, name = self._signed.task_id, self._signed.name
+        task_id, name = self._signed.task_id, self._signed.hash
         try:
             await self._workers.run(lambda: self._store.mark(task_id, pieces, manifest_name=name))
         except Exception:
@@ -197,7 +197,7 @@ class PieceWriter:
         if self._into is None:
             self._store.accept(
                 self._signed.task_id,
-                manifest_name=self._signed.name,
+                manifest_name=self._signed.hash,
                 check_digest=self._checks_digest,
                 digest_checked=self._whole is not None,
             )
@@ -212,10 +212,10 @@ class PieceWriter:
 
     def _settle(self) -> None:
         if self._into is None:
-            self._store.settle(self._signed.task_id, manifest_name=self._signed.name)
+            self._store.settle(self._signed.task_id, manifest_name=self._signed.hash)
 
     def _withdraw(self) -> None:
-        self._store.withdraw(self._signed.task_id, manifest_name=self._signed.name)
+        self._store.withdraw(self._signed.task_id, manifest_name=self._signed.hash)
 
     async def close(self, *, failed: bool) -> None:
         """Keeps the new pieces, if the task still exists. After a failure, also that of a sync, the

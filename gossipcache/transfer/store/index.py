@@ -25,7 +25,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gossipcache.errors import NoSpace, TaskNotFound
-from gossipcache.model.ids import TaskId, task_id_of
+from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.codec import decode
 from gossipcache.protocol.manifest import (
@@ -33,9 +33,9 @@ from gossipcache.protocol.manifest import (
     SignedManifest,
     SignedTombstone,
     Tombstone,
-    manifest_name,
-    open_tombstone,
-    with_renewal,
+    apply_renewal,
+    hash_manifest,
+    verify_tombstone,
 )
 from gossipcache.protocol.signing import Signed
 from gossipcache.system.filesystem import Disk, FileStat
@@ -140,7 +140,7 @@ class StoredTask(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=
     @property
     def manifest_name(self) -> bytes:
         """`signed.name`, without decoding the manifest."""
-        return manifest_name(Signed(self.payload, self.key, self.signature))
+        return hash_manifest(Signed(self.payload, self.key, self.signature))
 
     @property
     def have(self) -> PieceSet:
@@ -219,7 +219,7 @@ def renewed(task: StoredTask, signed: SignedManifest) -> StoredTask:
 @lru_cache(maxsize=1024)
 def _opened(signed: Signed, renewal: Signed | None) -> SignedManifest:
     manifest = SignedManifest(signed, decode(signed.payload, Manifest))
-    return manifest if renewal is None else with_renewal(manifest, renewal)
+    return manifest if renewal is None else apply_renewal(manifest, renewal)
 
 
 @lru_cache(maxsize=1024)
@@ -253,7 +253,7 @@ class Deletion(msgspec.Struct, frozen=True, array_like=True):
         """The proof, unless it was compacted."""
         if self.proof is None:
             return None
-        return open_tombstone(*self.proof, cluster_id)
+        return verify_tombstone(*self.proof, cluster_id)
 
 
 def _encoded(tasks: Iterable[StoredTask]) -> dict[bytes, bytes]:
@@ -269,7 +269,7 @@ _decode_user = msgspec.msgpack.Decoder(tuple[int, int]).decode
 
 def coming_id(task_id: TaskId) -> TaskId:
     """Under this id the new content of a task waits until the record names it."""
-    return task_id_of(f"{COMING}{task_id.hex()}", "")
+    return derive_task_id(f"{COMING}{task_id.hex()}", "")
 
 
 def coming_for(manifest: Manifest) -> TaskId | None:
@@ -406,15 +406,15 @@ class Catalogue:
     def sync_together(self, sync: Callable[[PurePath], None]) -> None:
         """Makes the journal durable by `sync(path)`, which syncs other files too."""
         with self._writing:
-            written = self._journal.written
+            written = self._journal.write_position
         try:
             sync(self.path)
         except BaseException:
             with self._writing:
-                self._journal.note_failed_sync()
+                self._journal.record_sync_failure()
             raise
         with self._writing:
-            self._journal.note_synced(written)
+            self._journal.record_external_sync(written)
 
     def close(self) -> None:
         """Makes all durable and releases the journal."""
@@ -519,8 +519,8 @@ class Catalogue:
         """
 
         def taken(task: StoredTask) -> StoredTask:
-            is_same = task.manifest_name == signed.name
-            is_lower = any(map(lt, signed.manifest.reach, task.signed.manifest.reach))
+            is_same = task.manifest_name == signed.hash
+            is_lower = any(map(lt, signed.manifest.retention, task.signed.manifest.retention))
             return renewed(task, signed) if is_same and not is_lower else task
 
         self.update(signed.task_id, taken)

@@ -25,7 +25,7 @@ from gossipcache.protocol.codec import decode
 from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.protocol.signing import Signed
 from gossipcache.system.filesystem import Disk, write_file_atomically
-from gossipcache.system.journal import READ_ATTEMPTS
+from gossipcache.system.journal import MAX_READ_ATTEMPTS
 from gossipcache.transfer.store.blobs import SealedManifest, padded
 from gossipcache.transfer.store.index import (
     EARLIER,
@@ -144,7 +144,7 @@ def _found_tasks(disk: Disk, store: Store, now: float) -> dict[TaskId, StoredTas
 def _sealed(store: Store, number: int) -> Collection[SealedManifest]:
     """The manifests beside a file. A file without them is removed, so a failing disk is asked
     several times."""
-    for _ in range(READ_ATTEMPTS - 1):
+    for _ in range(MAX_READ_ATTEMPTS - 1):
         with suppress(IntegrityError):
             return store.files.sealed(number)
     return store.files.sealed(number)

@@ -30,7 +30,7 @@ from msgspec.structs import replace
 from gossipcache.errors import Conflict, IntegrityError, NoSpace, TaskNotFound
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import TaskId
-from gossipcache.model.units import counted, parse_size_or_percentage
+from gossipcache.model.units import format_count, parse_size_or_percentage
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.system.filesystem import Disk, DiskFile, FileStat
@@ -365,8 +365,8 @@ class Store(Catalogue):
         is_older = (
             task.published and is_same_cluster and task.generation > signed.manifest.generation
         )
-        is_same = task.manifest_name == signed.name
-        if is_older or (is_same and task.signed.manifest.reach > signed.manifest.reach):
+        is_same = task.manifest_name == signed.hash
+        if is_older or (is_same and task.signed.manifest.retention > signed.manifest.retention):
             signed = task.signed
         self.files.reseal(task.place, signed, tree)
         accepted = _same_whole(task.signed, signed)
@@ -655,7 +655,7 @@ class Store(Catalogue):
         have = self.require(task_id).have
         if not have.complete:
             raise IntegrityError(
-                f"task {task_id.hex()} lacks {counted(have.total - have.count, 'piece')}"
+                f"task {task_id.hex()} lacks {format_count(have.total - have.count, 'piece')}"
             )
         self.accept(task_id, manifest_name=manifest_name, check_digest=check_digest)
         self.settle(task_id, manifest_name=manifest_name)

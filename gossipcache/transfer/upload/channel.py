@@ -13,7 +13,7 @@ from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError, T
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import PieceChannel
-from gossipcache.protocol.bitmap import have_messages, pieces_of
+from gossipcache.protocol.bitmap import decode_have, make_have_messages
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.protocol.messages.transfer import (
@@ -137,7 +137,7 @@ class Upload:
         self._workers = workers
         self._config = config
         self._limits = limits
-        self._pace = limits.upload.pace(task.task_id)
+        self._pace = limits.upload.create_limiter(task.task_id)
         self._metrics = metrics
         self._pages: deque[tuple[int, int]] = deque()
         self._wanted: dict[int, int] = {}
@@ -180,7 +180,7 @@ class Upload:
                 if self._wanted.pop(request_id, None) is not None:
                     self._settled()
             case Have() as have:
-                pieces = pieces_of(have, self._task.manifest.piece_count)
+                pieces = decode_have(have, self._task.manifest.piece_count)
                 if self._offers is not None:
                     self._offers.gets_elsewhere(self._child, pieces)
             case DigestPageRequest(level=level, first=first, count=count):
@@ -300,7 +300,7 @@ class Upload:
                 with trio.move_on_after(HAVE_POLL_S):
                     await self._task.arrivals.change(task_id)
                 continue
-            for message in have_messages(news, total):
+            for message in make_have_messages(news, total):
                 await self._channel.send(message)
             self._told |= news
             if not self._idle.is_set():  # else the loop's next turn would be waited for
@@ -312,6 +312,6 @@ class Upload:
         offers, total = self._offers, self._task.manifest.piece_count
         assert offers is not None
         while not offers.core.knows_all(self._child) and self._task.stored() is not None:
-            for message in have_messages(offers.core.more(self._child), total):
+            for message in make_have_messages(offers.core.more(self._child), total):
                 await self._channel.send(message)
             await offers.wait(self._child)

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from gossipcache.errors import GossipcacheError, TaskNotFound
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import ExportResult
 from gossipcache.requests import TaskQuery
 from gossipcache.transfer.store.index import LinkStamp
@@ -75,7 +75,7 @@ def _pieces_are_true(world: World, name: str) -> None:
 
 async def _can_still_be_had(world: World, task: Task) -> None:
     cid, tag = task
-    task_id = task_id_of(cid, tag)
+    task_id = derive_task_id(cid, tag)
     held = [(name, world.node(name).services.store.find(task_id)) for name in world.up()]
     # What an unsound disk is said to hold may be lost.
     sound = [stored for name, stored in held if world.machines[name].disk.is_sound]

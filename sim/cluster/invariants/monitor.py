@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import trio
 
 from gossipcache.dht.membership.member import Member
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from sim.cluster.client import CalledNode
 from sim.cluster.cluster import PORT, World
 from sim.cluster.invariants.oracle import Task
@@ -18,7 +18,7 @@ from sim.cluster.machine import Incarnation
 
 WATCH_INTERVAL_S = 0.1
 WATCH_MANY_INTERVAL_S = 1.0
-SAMPLE = tuple(task_id_of(f"sample {number}", "") for number in range(64))
+SAMPLE = tuple(derive_task_id(f"sample {number}", "") for number in range(64))
 """Tasks whose replicas are compared between nodes."""
 STREAMS_BASE, STREAMS_PER_MACHINE = 128, 16
 """Strangers, who are let in up to a number; and with each other machine the control connections

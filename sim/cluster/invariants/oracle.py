@@ -14,7 +14,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import PurePath
 
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.store.blobs import PackedContent
 from gossipcache.transfer.store.store import Store
@@ -77,7 +77,7 @@ class Witness:
         """`content` is about to be imported as a file: where it was deleted it may be shown."""
         self.model.deleted.get(task, set()).clear()
         self.model.contents[task] = content
-        self.model.stored[task_id_of(*task).hex()] = content
+        self.model.stored[derive_task_id(*task).hex()] = content
 
     def acknowledge(self, task: Task) -> None:
         """An import returned."""
@@ -90,7 +90,7 @@ class Witness:
             self._report(f"the tree {task[0]!r} does not read as what was imported")
         self.model.trees[task] = tree
         self.model.contents[task] = tar
-        self.model.stored[task_id_of(*task).hex()] = stored
+        self.model.stored[derive_task_id(*task).hex()] = stored
 
     def deleting(self, task: Task) -> None:
         """A delete begins: until it returns nothing is promised."""

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from gossipcache.dht.membership.member import Profile, accuse
 from gossipcache.errors import GossipcacheError
-from gossipcache.model.ids import NodeId, task_id_of
+from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest, sign_manifest, sign_tombstone
 from gossipcache.protocol.messages.enrollment import PolicyUpdate
@@ -19,7 +19,7 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsResponse,
 )
 from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
-from gossipcache.protocol.policy import first_policy, sign_policy
+from gossipcache.protocol.policy import initial_policy, sign_policy
 from gossipcache.protocol.signing import SEED_BYTES, Identity
 from sim.cluster.client import CalledNode
 from sim.cluster.machine import Machine
@@ -109,7 +109,7 @@ async def _decree(strike: Strike, fault: ForgedPolicy) -> Bites:
     if strike.life(fault.node) is None:
         return nothing
     liar = world.machines[fault.node]
-    made_up = replace(first_policy(liar.cluster.cluster_id, "anyone"), number=FAR_NUMBER)
+    made_up = replace(initial_policy(liar.cluster.cluster_id, "anyone"), number=FAR_NUMBER)
     keys = world.node(fault.node).services.policy.trust.signed_keys
     assert keys is not None
     news = PolicyUpdate(signing_keys=keys, policy=sign_policy(made_up, liar.identity))
@@ -141,7 +141,7 @@ def _others(strike: Strike, liar: Machine) -> list[NodeId]:
 async def _record(strike: Strike, name: str, cid: str) -> SignedManifest | None:
     if strike.life(name) is None:
         return None
-    task_id = task_id_of(cid, "")
+    task_id = derive_task_id(cid, "")
     record = await strike.world.on(
         name, lambda node: node.services.records.read(task_id, timeout_s=ANSWER_TIMEOUT_S)
     )

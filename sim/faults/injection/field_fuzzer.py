@@ -13,7 +13,7 @@ import cbor2
 import trio
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.auth.trust import Trust
+from gossipcache.auth.trust import TrustStore
 from gossipcache.errors import GossipcacheError
 from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol.manifest import MANIFEST_DOMAIN, RENEWAL_DOMAIN, TOMBSTONE_DOMAIN
@@ -106,7 +106,7 @@ class _ExtremeSecurity(PlainSecurity):
         env: Env,
         identity: Identity,
         credentials: Credentials | None,
-        trust: Trust,
+        trust: TrustStore,
         *,
         share: float,
         counts: list[int],

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import trio
 
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from sim.cluster.cluster import World
 from sim.faults import Fault
 from sim.harness.chaos.generators import draw
@@ -100,7 +100,7 @@ async def all_is_well(world: World) -> None:
 
 def _is_kept(world: World, cid: str) -> bool:
     """Whether all replicas of a task, on everybody's ring, hold its record."""
-    task_id = task_id_of(cid, "")
+    task_id = derive_task_id(cid, "")
     for name in world.up():
         node = world.node(name)
         for replica in node.services.record_replicas(task_id):

@@ -15,7 +15,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from gossipcache.auth.trust import LOOPBACK, Trust
+from gossipcache.auth.trust import LOOPBACK_CLUSTER, TrustStore
 from gossipcache.dht.membership import service
 from gossipcache.dht.membership.member import LastMember
 from gossipcache.dht.membership.push_pull import MAX_COPIES, MAX_SYNC_S, MAX_SYNCS, PATIENCE_S
@@ -43,7 +43,7 @@ from gossipcache.protocol.messages.membership import (
     SyncRangeResponse,
     TcpPingRequest,
 )
-from gossipcache.protocol.policy import amended, sign_policy
+from gossipcache.protocol.policy import amend_policy, sign_policy
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.system.env import DatagramRefused
 from gossipcache.system.metrics import Metrics
@@ -135,7 +135,9 @@ class Node:
             zone=zone,
         )
         credentials = None if cluster is None else cluster.credentials(self.identity, roles)
-        self.trust = trust_in(credentials, Trust(LOOPBACK if cluster is None else cluster.cluster))
+        self.trust = trust_in(
+            credentials, TrustStore(LOOPBACK_CLUSTER if cluster is None else cluster.cluster)
+        )
         self.boxes = boxes = cast(Any, DatagramCipher(self.identity, env.entropy))
         self.service = MembershipService(
             env, config, self.identity, self.trust, boxes, self.links, self.metrics,
@@ -342,9 +344,9 @@ async def test_a_peer_waits_until_a_scheduler_has_heard_its_goodbye(
 async def test_a_revoked_node_is_no_member_any_more(autojump_clock: trio.testing.MockClock) -> None:
     async with cluster_of(3) as (_, (node, *_others), _nursery):
         assert node.trust.policy is not None
-        policy = amended(node.trust.policy, revoked_nodes=[node_id(2)])
+        policy = amend_policy(node.trust.policy, revoked_nodes=[node_id(2)])
         signing_key = Identity(CLUSTER.credentials(node.identity).signing_seed)
-        node.trust.enact(None, sign_policy(policy, signing_key))
+        node.trust.apply_update(None, sign_policy(policy, signing_key))
         node.service.reconsider()
         assert {member.node_id for member in node.service.members()} == {node_id(0), node_id(1)}
         assert node_id(2) not in node.service.ring().members

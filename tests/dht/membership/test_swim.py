@@ -34,7 +34,7 @@ from gossipcache.protocol.messages.membership import (
 )
 from gossipcache.protocol.policy import Admission, sign_admission
 from gossipcache.protocol.signing import Signed
-from gossipcache.system.rate_limit import BURST_CHECKS, VOID_COST
+from gossipcache.system.rate_limit import INVALID_SIGNATURE_COST, SIGNATURE_CHECK_BURST
 from tests.dht.membership.harness import CLUSTER_ID, VirtualCluster, config, profile
 from tests.fakes.identities import identity, node_id
 
@@ -643,7 +643,7 @@ def test_a_node_that_sends_many_forgeries_silences_only_itself() -> None:
     held = core.table.get(node_id(3))
     assert held is not None
     forged = Accusation(held.node_id, held.incarnation, "dead", node_id(2), bytes(64))
-    lies = gossip(1, accusations=(forged,) * (BURST_CHECKS // VOID_COST + 1))
+    lies = gossip(1, accusations=(forged,) * (SIGNATURE_CHECK_BURST // INVALID_SIGNATURE_COST + 1))
     core.receive(lies, profile(1).address, cluster.now)
     assert cluster.metrics.value("gossip_unchecked") == 1
     newcomers = [profile(number).sign(identity(number), 5, "active") for number in (8, 9)]

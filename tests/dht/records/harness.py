@@ -9,12 +9,12 @@ from pathlib import PurePath
 
 import trio
 
-from gossipcache.auth.trust import LOOPBACK
+from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.dht.records.client import Published, RecordService
 from gossipcache.dht.records.server import Surroundings
 from gossipcache.dht.ring import Ring
 from gossipcache.model.config import RecordConfig
-from gossipcache.model.ids import NodeId, TaskId, task_id_of
+from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.net.pool import LoopbackTransport
 from gossipcache.protocol.manifest import SignedManifest, sign_tombstone
 from gossipcache.system.metrics import Metrics
@@ -66,7 +66,7 @@ class Node:
             on_over=lambda task_id: self.over.append(task_id),
         )
         self.service = RecordService(
-            env, RecordConfig(), self.node_id, LOOPBACK.cluster_id, LoopbackTransport(links, links.me),
+            env, RecordConfig(), self.node_id, LOOPBACK_CLUSTER.cluster_id, LoopbackTransport(links, links.me),
             self.metrics, around, PurePath("/records"), is_scheduler=self.is_scheduler,
         )  # fmt: skip
         self.scope = trio.CancelScope()
@@ -96,7 +96,7 @@ class Node:
 
     async def delete(self, cid: str, *, policy_number: int = 0) -> int:
         """Deletes a task as this node, which knows this policy."""
-        record = await self.service.read(task_id_of(cid, ""), timeout_s=10.0)
+        record = await self.service.read(derive_task_id(cid, ""), timeout_s=10.0)
         assert record is not None
         assert record.manifest is not None
         stone = sign_tombstone(
@@ -106,7 +106,7 @@ class Node:
 
     async def read(self, cid: str) -> str | None:
         """The digest of a task's content. None: there is none."""
-        record = await self.service.read(task_id_of(cid, ""), timeout_s=10.0)
+        record = await self.service.read(derive_task_id(cid, ""), timeout_s=10.0)
         return None if record is None or not record.manifest else record.manifest.manifest.digest
 
 

@@ -27,7 +27,7 @@ from gossipcache.dht.records.mutations import Write, due
 from gossipcache.dht.records.proposer import Answers, Proposer
 from gossipcache.dht.records.reconfiguration import Agreement
 from gossipcache.errors import TimedOut
-from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId, task_id_of
+from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId, derive_task_id
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import Register
 from gossipcache.protocol.messages.records import (
@@ -456,7 +456,7 @@ def simulate(
     ids = [node_id(name) for name in names]
     for name in names:
         world.nodes[node_id(name)] = Scheduler(world, name, ids)
-    keys = [task_id_of(f"{seed}-{number}", "") for number in range(40 if deletes else 3)]
+    keys = [derive_task_id(f"{seed}-{number}", "") for number in range(40 if deletes else 3)]
     clients = [
         Client(world, f"c{number}", keys, writes=number < 3, deletes=deletes) for number in range(5)
     ]

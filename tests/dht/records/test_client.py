@@ -18,7 +18,7 @@ from gossipcache.dht.records.mutations import CLOCK_SKEW_MS
 from gossipcache.dht.records.reconfiguration import ALONE_AFTER_S
 from gossipcache.dht.records.server import clock_ahead_s
 from gossipcache.errors import Conflict, NotPermitted, TimedOut
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.messages.paxos import (
     Ballot,
     PaxosAcceptRequest,
@@ -57,7 +57,7 @@ async def test_a_node_asks_one_scheduler_and_soon_the_next_if_that_one_is_silent
 ) -> None:
     async with cluster_of(3) as cluster:
         peer = cluster.add(is_scheduler=False)
-        first, *_ = replicas_of(cluster.nodes[0].service.ring.members, task_id_of("model", ""))
+        first, *_ = replicas_of(cluster.nodes[0].service.ring.members, derive_task_id("model", ""))
 
         async def time_of(work: Awaitable[object]) -> tuple[float, int]:
             before, started_at = len(cluster.board.sent), trio.current_time()
@@ -101,7 +101,7 @@ async def test_the_same_content_is_adopted_and_other_content_is_a_conflict(
         first = await one.publish("model")
         again = await two.publish("model")
         assert again.adopted
-        assert again.manifest.name == first.manifest.name
+        assert again.manifest.hash == first.manifest.hash
         with pytest.raises(Conflict, match="other content"):
             await two.publish("model", "other")
         replaced = await two.publish("model", "other", condition="any")
@@ -115,7 +115,7 @@ async def test_a_deletion_ends_a_task_until_the_next_import(
         one, two, three = cluster.nodes
         old = await one.publish("model")
         assert await two.delete("model") == 2
-        record = await three.service.read(task_id_of("model", ""), timeout_s=1.0)
+        record = await three.service.read(derive_task_id("model", ""), timeout_s=1.0)
         assert record is not None
         assert record.tombstone is not None
         assert record.generation == old.manifest.manifest.generation
@@ -175,7 +175,7 @@ async def test_each_scheduler_of_a_task_hears_that_its_content_is_over(
 ) -> None:
     async with cluster_of(3) as cluster:
         one, two, _ = cluster.nodes
-        task_id = task_id_of("model", "")
+        task_id = derive_task_id("model", "")
         await one.publish("model")
         await two.publish("model")
         await trio.sleep(1.0)
@@ -198,7 +198,7 @@ async def test_a_node_that_awaits_many_tasks_leaves_its_scheduler_free_for_other
             before, started_at = len(cluster.board.sent), trio.current_time()
             async with trio.open_nursery() as nursery:
                 for number in range(MAX_AWAITED + 50):
-                    task_id = task_id_of(f"task {number}", "")
+                    task_id = derive_task_id(f"task {number}", "")
                     nursery.start_soon(peer.service.await_version, task_id, 0)
             sent = [type(message) for _, _, message in cluster.board.sent[before:]]
             assert sent.count(WatchRecordRequest) == MAX_AWAITED
@@ -240,7 +240,7 @@ async def test_a_write_that_one_scheduler_had_to_refuse_reaches_it_soon(
     async with cluster_of(3) as cluster:
         one, two, three = cluster.nodes
         await trio.sleep(5.0)
-        task_id, ring = task_id_of("model", ""), one.service.ring
+        task_id, ring = derive_task_id("model", ""), one.service.ring
         # Another write begins at one replica and ends there.
         ballot = Ballot(ring.number, 1000, bytes(8), ring.lineage)
         promise = PaxosPrepareRequest(ring=ring, keys=(task_id,), ballot=ballot)
@@ -451,7 +451,7 @@ async def test_a_later_deletion_has_a_later_version_than_the_record_of_another_t
         content = (await node.publish("content")).manifest.manifest.generation
         await trio.sleep(0.01)
         await node.delete("name")
-        record = await node.service.read(task_id_of("name", ""), timeout_s=10.0)
+        record = await node.service.read(derive_task_id("name", ""), timeout_s=10.0)
         assert record is not None
         assert record.version > content
 
@@ -517,7 +517,7 @@ async def test_a_record_that_all_its_schedulers_lost_comes_back_from_a_holder(
         cid = next(
             cid
             for cid in map(str, range(1000))
-            if set(replicas_of(members, task_id_of(cid, ""))) == {node.node_id for node in lost}
+            if set(replicas_of(members, derive_task_id(cid, ""))) == {node.node_id for node in lost}
         )
         written = await one.publish(cid)
         for node in lost:
@@ -661,7 +661,7 @@ async def test_after_a_partition_the_later_version_wins_and_history_has_the_othe
         await cluster.settle()
         await trio.sleep(5.0)
         for node in cluster.nodes:
-            record = await node.service.read(task_id_of("model", ""), timeout_s=1.0)
+            record = await node.service.read(derive_task_id("model", ""), timeout_s=1.0)
             assert record is not None
             digests = [line.digest for line in record.history]
             assert digests[-2:] == [
@@ -702,7 +702,7 @@ async def test_promise_survives_power_loss_when_answered(autojump_clock: MockClo
     async with cluster_of(2) as cluster:
         proposer, acceptor = cluster.nodes
         await trio.sleep(5)
-        ring, key = acceptor.service.ring, task_id_of("model", "")
+        ring, key = acceptor.service.ring, derive_task_id("model", "")
         ballot = Ballot(ring.number, 7, bytes(8), ring.lineage)
         prepare = PaxosPrepareRequest(ring=ring, keys=(key,), ballot=ballot)
         await proposer.links.request(acceptor.node_id, prepare, PaxosResponse, 1.0)

@@ -9,7 +9,7 @@ from trio.testing import MockClock
 
 from gossipcache.dht.records import name_index as names_module
 from gossipcache.errors import NotPermitted, TimedOut
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.net.interface import Peer
 from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES, encode
 from gossipcache.protocol.messages.records import (
@@ -223,8 +223,8 @@ async def test_a_task_that_one_scheduler_has_missed_is_listed(autojump_clock: Mo
         await trio.sleep(1.1)
         cluster.board.revive(three.node_id)
         cluster.board.silence(two.node_id)
-        assert one.service.local(task_id_of("model", "")) is not None
-        assert three.service.local(task_id_of("model", "")) is None
+        assert one.service.local(derive_task_id("model", "")) is not None
+        assert three.service.local(derive_task_id("model", "")) is None
         assert await names(one) == ["model"]
 
 

@@ -20,8 +20,8 @@ from gossipcache.errors import (
     NotPermitted,
     TimedOut,
 )
-from gossipcache.model.ids import task_id_of
-from gossipcache.protocol.manifest import SignedManifest, renew, sign_tombstone
+from gossipcache.model.ids import derive_task_id
+from gossipcache.protocol.manifest import SignedManifest, renew_manifest, sign_tombstone
 from gossipcache.protocol.messages.records import (
     MAX_HISTORY_ENTRIES,
     MAX_TASKS_PER_MESSAGE,
@@ -39,7 +39,9 @@ async def test_a_change_without_content_changes_no_record(autojump_clock: MockCl
         cluster.anyone = False
         publisher, liar = cluster.nodes[0], cluster.add(is_scheduler=False)
         await publisher.publish("model")
-        wanted = RecordChange(task_id=task_id_of("model", ""), write_id=bytes(8), condition="any")
+        wanted = RecordChange(
+            task_id=derive_task_id("model", ""), write_id=bytes(8), condition="any"
+        )
         request = WriteRecordsRequest(changes=(wanted,))
         answer = await liar.links.request(publisher.node_id, request, WriteRecordsResponse, 5.0)
         assert answer.results[0].code == "not_permitted"
@@ -51,7 +53,7 @@ async def test_a_write_is_repeated_only_while_the_history_tells_whether_it_took_
 ) -> None:
     async with cluster_of(1) as cluster:
         (node,) = cluster.nodes
-        task_id = task_id_of("model", "")
+        task_id = derive_task_id("model", "")
         for number in range(MAX_HISTORY_ENTRIES + 1):
             await node.publish("model", f"content {number}", condition="any")
         record = await node.service.read(task_id, timeout_s=5.0)
@@ -77,7 +79,7 @@ async def test_many_writes_at_once_hold_up_no_other_writer(autojump_clock: MockC
         written: list[Node] = []
 
         async def write(node: Node, number: int) -> None:
-            change = RecordChange(task_id=task_id_of("model", ""), write_id=number.to_bytes(8))
+            change = RecordChange(task_id=derive_task_id("model", ""), write_id=number.to_bytes(8))
             request = WriteRecordsRequest(changes=(change,))
             await node.links.request(scheduler, request, WriteRecordsResponse, 5.0)
             written.append(node)
@@ -173,9 +175,9 @@ async def test_a_node_asks_for_three_copies_of_what_others_published(
         publisher, liar = cluster.nodes[0], cluster.add(is_scheduler=False)
         standing = (await publisher.publish("model")).manifest
         with pytest.raises(NotPermitted, match="more than 3 copies"):
-            await liar.service.renew(renew(standing, None, 4, liar.identity), 5.0)
-        await liar.service.renew(renew(standing, None, 3, liar.identity), 5.0)
-        await publisher.service.renew(renew(standing, None, 4, publisher.identity), 5.0)
+            await liar.service.renew(renew_manifest(standing, None, 4, liar.identity), 5.0)
+        await liar.service.renew(renew_manifest(standing, None, 3, liar.identity), 5.0)
+        await publisher.service.renew(renew_manifest(standing, None, 4, publisher.identity), 5.0)
 
 
 async def test_an_import_finds_only_what_its_condition_allows(autojump_clock: MockClock) -> None:
@@ -203,14 +205,14 @@ async def test_a_later_import_makes_a_task_live_longer_until_it_is_over(
             b"short", cid="model", generation=version, expires_at=now_s + 60, publisher=one.identity
         )
         standing = (await one.service.publish_many([short]))[short.task_id].manifest
-        longer = renew(standing, now_s + 120, 1, two.identity)
+        longer = renew_manifest(standing, now_s + 120, 1, two.identity)
         await two.service.renew(longer, 5.0)
         await trio.sleep(100.0)
         assert await one.read("model") is not None
         await trio.sleep(30.0)
         assert await one.read("model") is None
         with pytest.raises(Conflict, match="expired"):
-            await two.service.renew(renew(longer, now_s + 600, 1, two.identity), 5.0)
+            await two.service.renew(renew_manifest(longer, now_s + 600, 1, two.identity), 5.0)
 
 
 async def test_no_renewal_forgets_who_needs_a_task(autojump_clock: MockClock) -> None:
@@ -232,15 +234,17 @@ async def test_no_renewal_forgets_who_needs_a_task(autojump_clock: MockClock) ->
             return record.manifest
 
         standing = (await one.service.publish_many([layer]))[layer.task_id].manifest
-        assert renew(standing, None, 1, one.identity, (b"a" * 32,)) is standing
-        await one.service.renew(renew(standing, None, 1, one.identity, (b"b" * 32,)), 5.0)
+        assert renew_manifest(standing, None, 1, one.identity, (b"a" * 32,)) is standing
+        await one.service.renew(renew_manifest(standing, None, 1, one.identity, (b"b" * 32,)), 5.0)
         with pytest.raises(Conflict, match="more tasks"):
-            await two.service.renew(renew(standing, None, 1, two.identity, (b"c" * 32,)), 5.0)
+            await two.service.renew(
+                renew_manifest(standing, None, 1, two.identity, (b"c" * 32,)), 5.0
+            )
         found = await known()
-        await two.service.renew(renew(found, None, 1, two.identity, (b"c" * 32,)), 5.0)
+        await two.service.renew(renew_manifest(found, None, 1, two.identity, (b"c" * 32,)), 5.0)
         found = await known()
         assert found.manifest.needed_by == (b"a" * 32, b"b" * 32, b"c" * 32)
-        await one.service.renew(renew(found, None, 1, one.identity, None), 5.0)
+        await one.service.renew(renew_manifest(found, None, 1, one.identity, None), 5.0)
         assert (await known()).manifest.needed_by is None, "it is there for its own sake too"
 
 
@@ -251,7 +255,7 @@ async def test_a_task_that_was_renewed_in_time_is_not_deleted(autojump_clock: Mo
         seen = one.service.next_version()
         layer = manifest_for(b"layer", cid="layer", generation=seen, publisher=one.identity)
         standing = (await one.service.publish_many([layer]))[layer.task_id].manifest
-        again = renew(standing, None, 1, two.identity, is_always_new=True)
+        again = renew_manifest(standing, None, 1, two.identity, force=True)
         await two.service.renew(again, 5.0)
         tombstone = sign_tombstone(standing, one.identity, policy_number=0, deleted_at=0)
         with pytest.raises(Conflict, match="changed"):
@@ -328,7 +332,7 @@ async def test_who_renews_or_deletes_what_was_just_replaced_hears_of_a_conflict(
         with pytest.raises(Conflict, match="replaced"):
             await one.service.delete(stone, 5.0)
         with pytest.raises(Conflict, match="replaced"):
-            await one.service.renew(renew(old, None, 2, one.identity), 5.0)
+            await one.service.renew(renew_manifest(old, None, 2, one.identity), 5.0)
         assert await one.read("model") == new.manifest.digest
         assert not cluster.voids
         forged = sign_tombstone(new, one.identity, policy_number=0, deleted_at=0)

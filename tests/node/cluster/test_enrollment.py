@@ -10,8 +10,13 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from gossipcache.auth.invites import PEER, SCHEDULER, SCHEDULER_IF_FEW, make_token
-from gossipcache.auth.trust import Cluster, Trust, root_hash
+from gossipcache.auth.invites import (
+    ROLE_AUTO_SCHEDULER,
+    ROLE_PEER,
+    ROLE_SCHEDULER,
+    sign_invite_claims,
+)
+from gossipcache.auth.trust import ClusterIdentity, TrustStore, hash_root_certificate
 from gossipcache.model.ids import Address
 from gossipcache.node.cluster.enrollment import ARRIVAL_S, Newcomers
 from gossipcache.node.cluster.policy_sync import trust_in
@@ -27,13 +32,13 @@ from gossipcache.protocol.messages.enrollment import (
 from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.metrics import Metrics
-from gossipcache.system.real_env import real_env
+from gossipcache.system.real_env import create_real_env
 from tests.fakes.authority import FakeCluster
 from tests.net.memory import stream_pair
 
 CLUSTER = FakeCluster()
 KEY = CLUSTER.authority.signing_key
-ROOT_HASH = root_hash(CLUSTER.authority.root)
+ROOT_HASH = hash_root_certificate(CLUSTER.authority.root)
 NEWCOMER = Identity(b"newcomer".ljust(32, b"."))
 NOW = 1_800_000_000.0
 ANSWERS: Any = RootCertificateResponse | EnrollmentResponse | HandshakeRefusal
@@ -42,9 +47,11 @@ ANSWERS: Any = RootCertificateResponse | EnrollmentResponse | HandshakeRefusal
 def scheduler(schedulers: int = 1, **settings: Any) -> Newcomers:
     """One that counts so many schedulers, in a cluster with these settings."""
     credentials = CLUSTER.credentials(Identity(b"s" * 32), **settings)
-    trust = trust_in(credentials, Trust(Cluster(credentials.cluster_id, credentials.root_key)))
+    trust = trust_in(
+        credentials, TrustStore(ClusterIdentity(credentials.cluster_id, credentials.root_key))
+    )
     decisions = SimpleNamespace(credentials=credentials, trust=trust, authority=CLUSTER.authority)
-    env = dataclasses.replace(real_env(), wall_time=lambda: NOW)
+    env = dataclasses.replace(create_real_env(), wall_time=lambda: NOW)
     known = [Identity(bytes((number,)) * 32).node_id for number in range(schedulers)]
     return Newcomers(
         env, cast(Any, decisions), Metrics(), lambda: known, lambda: [Address("10.0.0.1", 1)]
@@ -64,7 +71,7 @@ async def ask(newcomers: Newcomers, question: Message) -> Any:
 
 
 def request(
-    roles: int = PEER,
+    roles: int = ROLE_PEER,
     *,
     invite: bytes = b"12345",
     ends_at: float | None = None,
@@ -72,7 +79,7 @@ def request(
     cluster: bytes = ROOT_HASH,
     newcomer: Identity = NEWCOMER,
 ) -> EnrollmentRequest:
-    token = make_token(key, invite, roles, ends_at)
+    token = sign_invite_claims(key, invite, roles, ends_at)
     return EnrollmentRequest(
         request=newcomer.sign(JOIN_DOMAIN, encode(EnrollmentClaim(token, cluster)))
     )
@@ -80,16 +87,16 @@ def request(
 
 async def test_anybody_may_see_the_root_certificate() -> None:
     answer = await ask(scheduler(), RootCertificateRequest())
-    assert root_hash(answer.certificate) == ROOT_HASH
+    assert hash_root_certificate(answer.certificate) == ROOT_HASH
 
 
 @pytest.mark.parametrize(
     ("roles", "schedulers", "given"),
     [
-        (PEER, 1, ("peer",)),
-        (PEER | SCHEDULER, 99, ("peer", "scheduler")),
-        (PEER | SCHEDULER_IF_FEW, 4, ("peer", "scheduler")),
-        (PEER | SCHEDULER_IF_FEW, 5, ("peer",)),
+        (ROLE_PEER, 1, ("peer",)),
+        (ROLE_PEER | ROLE_SCHEDULER, 99, ("peer", "scheduler")),
+        (ROLE_PEER | ROLE_AUTO_SCHEDULER, 4, ("peer", "scheduler")),
+        (ROLE_PEER | ROLE_AUTO_SCHEDULER, 5, ("peer",)),
     ],
 )
 async def test_the_first_five_nodes_become_schedulers(
@@ -101,7 +108,7 @@ async def test_the_first_five_nodes_become_schedulers(
 
 
 async def test_many_that_come_at_once_do_not_all_become_schedulers() -> None:
-    newcomers, roles = scheduler(1), PEER | SCHEDULER_IF_FEW
+    newcomers, roles = scheduler(1), ROLE_PEER | ROLE_AUTO_SCHEDULER
     keys = [Identity(b"key %d" % number + bytes(27)) for number in range(8)]
     answers = [await ask(newcomers, request(roles, newcomer=key)) for key in keys]
     assert [len(answer.roles) for answer in answers] == [2, 2, 2, 2, 1, 1, 1, 1]
@@ -111,7 +118,7 @@ async def test_many_that_come_at_once_do_not_all_become_schedulers() -> None:
 
 async def test_schedulers_that_are_gone_are_replaced(autojump_clock: MockClock) -> None:
     """As when a cluster in a cloud gets new machines one after the other."""
-    newcomers, roles = scheduler(1), PEER | SCHEDULER_IF_FEW
+    newcomers, roles = scheduler(1), ROLE_PEER | ROLE_AUTO_SCHEDULER
     for turn in range(3):
         keys = [Identity(b"key %d %d" % (turn, number) + bytes(25)) for number in range(5)]
         answers = [await ask(newcomers, request(roles, newcomer=key)) for key in keys]

@@ -14,7 +14,13 @@ import trio.testing
 from msgspec import structs
 
 from gossipcache.auth.credentials import Credentials, decode_credentials
-from gossipcache.auth.trust import FOUNDER, Cluster, NewSigningKey, Trust, replace_signing_key
+from gossipcache.auth.trust import (
+    FOUNDER_INVITE,
+    ClusterIdentity,
+    SigningKeyRotation,
+    TrustStore,
+    rotate_signing_key,
+)
 from gossipcache.errors import Conflict, NoSpace, NotPermitted, NotReady, UsageError
 from gossipcache.model.ids import NodeId
 from gossipcache.net.interface import Peer
@@ -50,12 +56,14 @@ async def schedulers(
     def show(node: NodeId, credentials: Credentials) -> None:
         """Node 0 sees the new certificate of `node` in the member list."""
         with suppress(NotPermitted):
-            nodes[0].trust.admitted(node, credentials.admission)
+            nodes[0].trust.verify_claims(node, credentials.admission)
 
     for number, credentials in enumerate(given):
-        trust = trust_in(credentials, Trust(Cluster(credentials.cluster_id, credentials.root_key)))
+        trust = trust_in(
+            credentials, TrustStore(ClusterIdentity(credentials.cluster_id, credentials.root_key))
+        )
         for other in EVERYBODY:
-            trust.admitted(node_id(other), given[other].admission)
+            trust.verify_claims(node_id(other), given[other].admission)
         others = [node_id(other) for other in EVERYBODY if other != number]
         links = board.join(identity(number), frozenset({"peer", "scheduler"}))
         made = Decisions(
@@ -72,14 +80,16 @@ async def schedulers(
         nursery.cancel_scope.cancel()
 
 
-def stored(node: Decisions) -> Trust:
+def stored(node: Decisions) -> TrustStore:
     """What the node knows after a restart."""
     disk = node._env.disk
     assert isinstance(disk, SimDisk)
     data = disk.get(PurePath("/cluster.json"))
     assert data is not None
     credentials = decode_credentials(data, "the file")
-    return trust_in(credentials, Trust(Cluster(credentials.cluster_id, credentials.root_key)))
+    return trust_in(
+        credentials, TrustStore(ClusterIdentity(credentials.cluster_id, credentials.root_key))
+    )
 
 
 async def test_a_decision_reaches_all_nodes(autojump_clock: trio.testing.MockClock) -> None:
@@ -135,40 +145,40 @@ async def test_after_a_new_signing_key_only_known_members_take_part(
         await trio.sleep(5.0)
         assert nodes[1].authority.signing_key.seed == new.seed
         assert nodes[1].trust.signing_keys == nodes[0].trust.signing_keys
-        stays, goes = (nodes[0].trust.newest(node_id(number)) for number in (1, 2))
+        stays, goes = (nodes[0].trust.cached_claims(node_id(number)) for number in (1, 2))
         assert stays is not None
         assert goes is not None
-        assert nodes[0].trust.judge(stays) == {"peer", "scheduler"}
+        assert nodes[0].trust.authorize(stays) == {"peer", "scheduler"}
         with pytest.raises(NotPermitted):
-            nodes[0].trust.judge(goes)
+            nodes[0].trust.authorize(goes)
         with pytest.raises(NotPermitted):
             await nodes[1]._links.request(
                 node_id(0), CertificateRenewalRequest(), EnrollmentResponse, 1.0
             )
-        other = replace_signing_key(b"other root".ljust(32, b"."), bytes(32), keys)
+        other = rotate_signing_key(b"other root".ljust(32, b"."), bytes(32), keys)
         with pytest.raises(NotPermitted, match="another cluster"):
             await nodes[0].recover(other, without=())
 
 
 async def test_signing_key_is_refused_when_only_connection_claims_scheduler_role() -> None:
     async with schedulers(Switchboard()) as nodes:
-        _, admission = CLUSTER.authority.admit(identity(1).public_key, ["peer"], FOUNDER)
-        nodes[0].trust.admitted(node_id(1), admission)
+        _, admission = CLUSTER.authority.admit(identity(1).public_key, ["peer"], FOUNDER_INVITE)
+        nodes[0].trust.verify_claims(node_id(1), admission)
         with pytest.raises(NotPermitted):
             await nodes[1]._links.request(node_id(0), SigningKeyRequest(), SigningKeyResponse, 1.0)
 
 
-def new_key(node: Decisions, name: bytes = b"new key") -> NewSigningKey:
+def new_key(node: Decisions, name: bytes = b"new key") -> SigningKeyRotation:
     """What `cluster recover` makes of the recovery file."""
     assert node.trust.keys is not None
-    return replace_signing_key(ROOT, name.ljust(32, b"."), node.trust.keys)
+    return rotate_signing_key(ROOT, name.ljust(32, b"."), node.trust.keys)
 
 
 async def test_a_recovery_that_is_refused_changes_nothing(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with schedulers(Switchboard(), running=(0, 1)) as (one, two, _three):
-        known = one.trust.number
+        known = one.trust.version
         with pytest.raises(NotPermitted, match="has to stay"):
             await one.recover(new_key(one), without=[node_id(0)])
         with pytest.raises(UsageError, match="revocations"):
@@ -182,7 +192,7 @@ async def test_a_recovery_that_is_refused_changes_nothing(
         two.credentials = two.credentials._replace(roles=("peer",))
         with pytest.raises(NotPermitted, match="no scheduler"):
             await two.recover(new_key(two), without=())
-        assert one.trust.number == two.trust.number == known
+        assert one.trust.version == two.trust.version == known
         assert one.authority.signing_key.seed == CLUSTER.authority.signing_key.seed
 
 
@@ -211,7 +221,7 @@ async def test_of_two_schedulers_that_replace_the_key_at_once_one_wins(
     async with schedulers(Switchboard(), running=(0, 1, 2)) as nodes:
         await trio.sleep(3.0)
         rivals = [new_key(nodes[0], name) for name in (b"one", b"two")]
-        winner, loser = sorted(rivals, key=lambda new: new.both.payload, reverse=True)
+        winner, loser = sorted(rivals, key=lambda new: new.transitional_keys.payload, reverse=True)
         conflicts: list[Conflict] = []
 
         async def lose() -> None:
@@ -262,7 +272,7 @@ async def test_a_thief_keeps_no_member_from_its_new_certificate(
         cast(Any, thief._links).handlers[CertificateRenewalRequest] = answer
         await trio.sleep(5.0)
         await nodes[0].recover(new_key(nodes[0]), without=())
-        assert nodes[0].trust.has_renewed(node_id(2))
+        assert nodes[0].trust.has_current_admission(node_id(2))
 
 
 async def test_a_full_disk_keeps_no_member_from_its_new_certificate(
@@ -275,7 +285,7 @@ async def test_a_full_disk_keeps_no_member_from_its_new_certificate(
         assert await nodes[0].recover(new_key(nodes[0]), without=[node_id(2)]) == (2, 2)
         disk.medium.capacity_bytes = room
         await trio.sleep(120.0)
-        assert stored(nodes[1]).number == nodes[0].trust.number
+        assert stored(nodes[1]).version == nodes[0].trust.version
         disk.medium.capacity_bytes = 0
         await nodes[0].decide(write="anyone")
         await trio.sleep(5.0)
@@ -293,13 +303,13 @@ async def test_of_two_nodes_that_meet_the_one_behind_gets_the_news(
 ) -> None:
     board = Switchboard()
     async with schedulers(board) as (one, two, three):
-        await one.meet(node_id(1), two.trust.number)
+        await one.meet(node_id(1), two.trust.version)
         assert board.sent == [], "both know the same"
         await one.decide(write="anyone")
-        await one.meet(node_id(1), two.trust.number)
-        assert two.trust.number == one.trust.number
-        await three.meet(node_id(0), one.trust.number)
-        assert three.trust.number == one.trust.number
+        await one.meet(node_id(1), two.trust.version)
+        assert two.trust.version == one.trust.version
+        await three.meet(node_id(0), one.trust.version)
+        assert three.trust.version == one.trust.version
 
 
 async def test_a_node_that_needs_a_later_policy_asks_for_it(

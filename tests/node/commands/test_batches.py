@@ -9,7 +9,7 @@ from unittest.mock import patch
 import trio
 
 from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, TimedOut, UsageError
-from gossipcache.model.results import ExportResult, ImportResult, Outcome
+from gossipcache.model.results import BatchItemResult, ExportResult, ImportResult
 from gossipcache.requests import ExportRequest, ImportRequest
 from sim.cluster.client import CalledNode
 from tests.node.harness import World, exporting, forget, importing, in_cluster, read
@@ -17,16 +17,20 @@ from tests.node.harness import World, exporting, forget, importing, in_cluster, 
 FILES = 300
 
 
-async def import_all(world: World, machine: str, requests: list[ImportRequest]) -> list[Outcome]:
+async def import_all(
+    world: World, machine: str, requests: list[ImportRequest]
+) -> list[BatchItemResult]:
     """What came of each, in order."""
-    found: dict[int, Outcome] = {}
+    found: dict[int, BatchItemResult] = {}
     await world.on(machine, lambda node: node.import_files(requests, found.__setitem__))
     return [found[number] for number in range(len(requests))]
 
 
-async def export_all(world: World, machine: str, requests: list[ExportRequest]) -> list[Outcome]:
+async def export_all(
+    world: World, machine: str, requests: list[ExportRequest]
+) -> list[BatchItemResult]:
     """What came of each, in order."""
-    found: dict[int, Outcome] = {}
+    found: dict[int, BatchItemResult] = {}
     await world.on(machine, lambda node: node.export_files(requests, found.__setitem__))
     return [found[number] for number in range(len(requests))]
 
@@ -172,7 +176,7 @@ def test_small_files_that_are_exported_count_as_used() -> None:
 
 def test_an_import_that_is_cancelled_is_settled_later() -> None:
     async def test(world: World) -> None:
-        found: dict[int, Outcome] = {}
+        found: dict[int, BatchItemResult] = {}
         for step in range(1, 16):
             requests = [importing(put(world, "n0", one), f"task {step}-{one}") for one in range(20)]
             with trio.move_on_after(step / 1000):

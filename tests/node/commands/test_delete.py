@@ -10,7 +10,7 @@ import trio
 
 from gossipcache.errors import NodeUnreachable, NotPermitted, TaskNotFound
 from gossipcache.model.config import WritePolicy
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import sign_manifest, sign_tombstone
 from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
 from sim.cluster.machine import DATA
@@ -311,7 +311,7 @@ def test_a_user_deletes_what_this_user_has_published_and_nothing_else() -> None:
         await world.on("n0", lambda node: node.import_file(request))
 
     async def test(world: World) -> None:
-        store, task_id = world.node("n0").services.store, task_id_of("k", "")
+        store, task_id = world.node("n0").services.store, derive_task_id("k", "")
         await put(world, b"of the user", user)
         store.remove(task_id, "deleted")  # as `gc` does
         await put(world, b"of the administrator", None)

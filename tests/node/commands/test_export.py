@@ -20,7 +20,7 @@ from gossipcache.errors import (
     TaskNotFound,
     TimedOut,
 )
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.node.commands import read as reading
 from gossipcache.node.commands.read import TaskReader
 from gossipcache.requests import ExportRequest, FetchRequest
@@ -110,7 +110,7 @@ def test_what_has_rotted_on_this_disk_is_fetched_again(timeout_s: float) -> None
         await world.import_content("n0", "report", 100 * PIECE_BYTES)
         with suppress(TimedOut):
             await world.export("n1", "report", timeout_s=timeout_s)
-        path = world.node("n1").services.store.data_path(task_id_of("report", ""))
+        path = world.node("n1").services.store.data_path(derive_task_id("report", ""))
         world.machines["n1"].disk.rot(path, 0)
         result = await world.export("n1", "report")
         assert sum(result.bytes_by_source.values()) >= PIECE_BYTES
@@ -122,7 +122,7 @@ def test_damage_on_this_disk_is_no_false_digest() -> None:
     async def test(world: World) -> None:
         imported = await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
-        path = world.node("n1").services.store.data_path(task_id_of("report", ""))
+        path = world.node("n1").services.store.data_path(derive_task_id("report", ""))
         world.machines["n1"].disk.rot(path, 0)
         request = ExportRequest(query("report", digest=imported.digest), DATA / "pinned")
         await world.on("n1", lambda node: node.export(request))

@@ -23,8 +23,8 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.model.config import TransferConfig
-from gossipcache.model.ids import task_id_of
-from gossipcache.model.results import ImportResult, Outcome
+from gossipcache.model.ids import derive_task_id
+from gossipcache.model.results import BatchItemResult, ImportResult
 from gossipcache.node.commands.import_ import MAX_COPIED_BYTES, piece_size
 from gossipcache.requests import ImportRequest
 from gossipcache.transfer.files.ingest import Ingested
@@ -277,12 +277,12 @@ def test_an_import_that_ended_around_the_write_of_its_record_is_settled_by_what_
         if ends_by == "kill":
             await world.start("n1")
         await world.wait_until("it is settled", lambda: not _unpublished(world, "n1"), 60.0)
-        stored = world.node("n1").services.store.find(task_id_of("k", ""))
-        record = await world.node("n1").services.records.read(task_id_of("k", ""), timeout_s=10)
+        stored = world.node("n1").services.store.find(derive_task_id("k", ""))
+        record = await world.node("n1").services.records.read(derive_task_id("k", ""), timeout_s=10)
         if stored is not None:
             assert record is not None
             assert record.manifest is not None
-            assert stored.manifest_name == record.manifest.name
+            assert stored.manifest_name == record.manifest.hash
         for name in world.machines:
             if stands is None:
                 with pytest.raises(TaskNotFound):
@@ -302,7 +302,7 @@ def test_an_interrupted_import_is_settled_though_its_piece_digests_are_damaged(
             _stop_at_the_write(world, "n1", after=True, reached=(reached := trio.Event()))
             nursery.start_soon(_put_until_killed, world, "n1", MINE)
             await reached.wait()
-            path = world.node("n1").services.store.data_path(task_id_of("k", ""))
+            path = world.node("n1").services.store.data_path(derive_task_id("k", ""))
             await world.kill("n1")
             nursery.cancel_scope.cancel()
         damaged = [
@@ -371,7 +371,7 @@ def test_the_import_of_the_right_file_mends_a_damaged_copy(
 
         async def run(node: CalledNode) -> None:
             if in_batch:
-                ended: list[Outcome] = []
+                ended: list[BatchItemResult] = []
                 await node.import_files([request], lambda _number, outcome: ended.append(outcome))
                 assert isinstance(ended[0], ImportResult)
             else:
@@ -408,7 +408,7 @@ def test_a_second_import_that_is_killed_loses_nothing(size: int) -> None:
 def _damage(world: World, name: str, damage: str) -> None:
     """Damages the content of `k` behind the node's back."""
     store, disk = world.node(name).services.store, world.machines[name].disk
-    stored = store.require(task_id_of("k", ""))
+    stored = store.require(derive_task_id("k", ""))
     path = store.data_path(stored.task_id)
     with disk.unhindered():
         if damage == "the file":
@@ -453,7 +453,7 @@ def test_a_second_import_links_or_copies_as_it_is_told() -> None:
         store = world.node("n0").services.store
         for link in (False, True, False):
             await _put(world, "n0", MINE, link=link)
-            stored = store.require(task_id_of("k", ""))
+            stored = store.require(derive_task_id("k", ""))
             assert (stored.linked is not None, stored.disk_bytes == 0) == (link, link)
 
     in_cluster(test)
@@ -632,7 +632,7 @@ def test_many_small_imports_wait_for_as_many_syncs_as_one(waits: list[str]) -> N
     async def test(world: World) -> None:
         paths = [world.machines["n0"].put_file(f"in {one}", bytes(one)) for one in range(20)]
         requests = [importing(path, path.name) for path in paths]
-        found: dict[int, Outcome] = {}
+        found: dict[int, BatchItemResult] = {}
         waits.clear()
         await world.on("n0", lambda node: node.import_files(requests, found.__setitem__))
         assert len(waits) <= 3

@@ -10,7 +10,7 @@ import trio
 from gossipcache.dht.records.server import RecordServer
 from gossipcache.errors import GossipcacheError, TimedOut
 from gossipcache.model.ids import NodeId
-from gossipcache.model.results import Change
+from gossipcache.model.results import ChangeEvent
 from gossipcache.net.interface import Peer
 from gossipcache.protocol.messages.records import ListTasksRequest
 from gossipcache.requests import PushRequest
@@ -20,7 +20,7 @@ from tests.node.commands.test_replace import content, move
 from tests.node.harness import PIECE_BYTES, World, exporting, forget, importing, in_cluster, query
 
 
-def told(changes: tuple[Change, ...]) -> list[tuple[str, str, str]]:
+def told(changes: tuple[ChangeEvent, ...]) -> list[tuple[str, str, str]]:
     return [(change.cid, change.action, change.node.name) for change in changes]
 
 

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from gossipcache.model.results import Version
+from gossipcache.model.results import TaskVersion
 from sim.cluster.cluster import World
 from sim.storage.inodes import DiskTiming
 from tests.node.commands.test_replace import content, move
@@ -17,7 +17,9 @@ SOON_S = 0.1
 SLOW = DiskTiming(operation_s=0.1)
 
 
-async def next_of(world: World, name: str, after: int, timeout_s: float = 30.0) -> Version | None:
+async def next_of(
+    world: World, name: str, after: int, timeout_s: float = 30.0
+) -> TaskVersion | None:
     """What the node tells to somebody who knows the version `after`."""
     found = await world.on(
         name, lambda node: node.wait_for_version(query("latest"), after, timeout_s=timeout_s)
@@ -25,7 +27,7 @@ async def next_of(world: World, name: str, after: int, timeout_s: float = 30.0) 
     return found.version
 
 
-async def follow(world: World, name: str, seen: list[tuple[float, Version]]) -> None:
+async def follow(world: World, name: str, seen: list[tuple[float, TaskVersion]]) -> None:
     """Notes each version with the time at which it is told."""
     after = 0
     while True:
@@ -36,7 +38,7 @@ async def follow(world: World, name: str, seen: list[tuple[float, Version]]) -> 
 
 def test_watchers_on_all_nodes_know_each_new_content_at_once() -> None:
     async def test(world: World) -> None:
-        seen: dict[str, list[tuple[float, Version]]] = {name: [] for name in world.up()}
+        seen: dict[str, list[tuple[float, TaskVersion]]] = {name: [] for name in world.up()}
         async with trio.open_nursery() as nursery:
             for name in seen:
                 nursery.start_soon(follow, world, name, seen[name])
@@ -56,7 +58,7 @@ def test_watchers_on_all_nodes_know_each_new_content_at_once() -> None:
 
 def test_of_many_watchers_on_a_node_one_reads_the_record() -> None:
     async def test(world: World) -> None:
-        seen: list[tuple[float, Version]] = []
+        seen: list[tuple[float, TaskVersion]] = []
         await move(world, "n0", content(0, 100))
         async with trio.open_nursery() as nursery:
             for _ in range(20):
@@ -142,7 +144,7 @@ def test_the_death_of_a_scheduler_hides_no_version(dies: int) -> None:
         await move(world, "n0", content(0, 100))
         owner, replicas, (watcher, writer) = await world.owner_of("n0", "latest")
         replicas = [owner, *replicas]
-        seen: list[tuple[float, Version]] = []
+        seen: list[tuple[float, TaskVersion]] = []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(follow, world, watcher, seen)
             await trio.sleep(1)

@@ -11,7 +11,7 @@ import trio
 from gossipcache.errors import GossipcacheError, TaskNotFound, TimedOut
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
-from gossipcache.model.results import ClockView
+from gossipcache.model.results import ClockOffset
 from gossipcache.node.cluster.health_checks import read_clock
 from gossipcache.node.commands import stat as inspecting
 from gossipcache.node.content import availability
@@ -307,7 +307,7 @@ def test_stat_marks_a_holder_that_has_just_died() -> None:
 def test_stat_asks_no_holder_that_has_just_answered(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[NodeId] = []
 
-    async def count(services: NodeContext, node: NodeId, *, dials: bool = False) -> ClockView:
+    async def count(services: NodeContext, node: NodeId, *, dials: bool = False) -> ClockOffset:
         asked.append(node)
         return await read_clock(services, node, dials=dials)
 

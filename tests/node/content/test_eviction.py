@@ -9,7 +9,7 @@ import trio
 
 from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
-from gossipcache.model.results import ImportResult, Outcome
+from gossipcache.model.results import BatchItemResult, ImportResult
 from gossipcache.node.commands.export import NOT_KEPT
 from sim.cluster.client import CalledNode
 from sim.storage.inodes import Defect
@@ -67,7 +67,7 @@ def test_a_file_that_the_disk_does_not_remove_keeps_no_other_one_from_going() ->
 def test_so_does_an_import_of_many() -> None:
     async def test(world: World) -> None:
         await fill(world)
-        machine, found = world.machines["n1"], dict[int, Outcome]()
+        machine, found = world.machines["n1"], dict[int, BatchItemResult]()
         paths = [machine.put_file(cid, cid.encode() * SIZE) for cid in "ef"]
         requests = [importing(path, path.name) for path in paths]
         await world.on("n1", lambda node: node.import_files(requests, found.__setitem__))

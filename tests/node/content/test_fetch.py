@@ -14,8 +14,8 @@ import trio
 
 from gossipcache.errors import GossipcacheError, TaskNotFound
 from gossipcache.model.config import TransferConfig
-from gossipcache.model.ids import task_id_of
-from gossipcache.model.results import ExportResult, Outcome
+from gossipcache.model.ids import derive_task_id
+from gossipcache.model.results import BatchItemResult, ExportResult
 from gossipcache.net.interface import Peer
 from gossipcache.node.content.fetch import fetch
 from gossipcache.protocol.messages.transfer import (
@@ -58,9 +58,9 @@ async def import_small(world: World, machine: str, count: int, size: int = 4096)
         )
         for one in range(count)
     ]
-    failed: list[Outcome] = []
+    failed: list[BatchItemResult] = []
 
-    def tell(_number: int, outcome: Outcome) -> None:
+    def tell(_number: int, outcome: BatchItemResult) -> None:
         if isinstance(outcome, GossipcacheError):
             failed.append(outcome)
 
@@ -68,11 +68,11 @@ async def import_small(world: World, machine: str, count: int, size: int = 4096)
     assert not failed
 
 
-async def export_all(world: World, machine: str, count: int) -> list[Outcome]:
+async def export_all(world: World, machine: str, count: int) -> list[BatchItemResult]:
     """What came of each, in order."""
     world.machines[machine].put_file("anything", b"")  # makes the folder
     requests: list[ExportRequest] = [exporting(f"task {one}", f"out {one}") for one in range(count)]
-    found: dict[int, Outcome] = {}
+    found: dict[int, BatchItemResult] = {}
     await world.on(machine, lambda node: node.export_files(requests, found.__setitem__))
     return [found[number] for number in range(count)]
 
@@ -279,7 +279,7 @@ def test_a_small_copy_that_has_rotted_is_given_to_nobody() -> None:
         await import_small(world, "n0", 1)
         await export_one(world, "n1", 0)
         store = world.node("n1").services.store
-        world.machines["n1"].disk.rot(store.data_path(task_id_of("task 0", "")), 0)
+        world.machines["n1"].disk.rot(store.data_path(derive_task_id("task 0", "")), 0)
         await world.on("n1", lambda node: node.export(exporting("task 0", "again")))
         assert read(world, "n1", "again") == content(0)
         assert all(store.verify(one.task_id) == () for one in store.tasks() if one.complete)
@@ -395,7 +395,7 @@ def test_a_damaged_copy_is_fetched_instead() -> None:
         await publish(world, "v1", PARTS)
         await fetched_bytes(world, "v1", PARTS)
         machine, store = world.machines["n1"], world.node("n1").services.store
-        with closing(machine.disk.open(store.data_path(task_id_of("v1", "")), "write")) as file:
+        with closing(machine.disk.open(store.data_path(derive_task_id("v1", "")), "write")) as file:
             file.write_at(50 * PIECE_BYTES, bytes(1))
         await publish(world, "v2", PARTS | CHANGED)
         fetched = await fetched_bytes(world, "v2", PARTS | CHANGED)

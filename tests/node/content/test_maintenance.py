@@ -10,7 +10,7 @@ import trio
 
 from gossipcache.errors import TaskNotFound, TimedOut
 from gossipcache.model.config import StoreConfig
-from gossipcache.model.ids import TaskId, task_id_of
+from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.node.content import eviction
 from gossipcache.node.content.maintenance import repair
 from gossipcache.node.context import NodeContext
@@ -185,7 +185,7 @@ def test_look_up_reports_deletion_when_issued_on_another_node() -> None:
         for cid in ("kept", "deleted"):
             await world.export("n1", cid)
         await world.delete("n0", "deleted")
-        task_ids = [task_id_of(cid, "").hex() for cid in ("kept", "deleted", "elsewhere")]
+        task_ids = [derive_task_id(cid, "").hex() for cid in ("kept", "deleted", "elsewhere")]
         found = await world.on("n1", lambda node: node.look_up(task_ids))
         assert (found.digests, found.deleted) == ({task_ids[0]: kept.digest}, (task_ids[1],))
 

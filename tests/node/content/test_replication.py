@@ -9,7 +9,7 @@ import trio
 
 from gossipcache.errors import NoSpace, TimedOut
 from gossipcache.model.config import StoreConfig, TransferConfig
-from gossipcache.model.results import ImportResult, Outcome, Progress
+from gossipcache.model.results import BatchItemResult, ImportResult, Progress
 from gossipcache.requests import TaskQuery
 from tests.node.harness import PIECE_BYTES, World, importing, in_cluster
 
@@ -161,7 +161,7 @@ def test_the_progress_counts_the_bytes_of_all_copies() -> None:
 
 def test_a_batch_waits_for_the_copies_of_each_file() -> None:
     async def test(world: World) -> None:
-        machine, ended = world.machines["n0"], dict[int, Outcome]()
+        machine, ended = world.machines["n0"], dict[int, BatchItemResult]()
         paths = [machine.put_file(f"file-{number}", bytes((number,)) * 9) for number in range(40)]
         requests = [importing(path, path.name, copies=2) for path in paths]
         await world.on("n0", lambda node: node.import_files(requests, ended.__setitem__))

@@ -57,7 +57,7 @@ def lie_of(liar: Machine, content: bytes = b"", **fields: object) -> SignedManif
 
 
 async def publish(cluster: Governed, liar: Machine, lie: SignedManifest, **fields: object) -> None:
-    change = RecordChange(task_id=lie.task_id, write_id=lie.name[:8], manifest=lie.signed, **fields)  # type: ignore[arg-type]
+    change = RecordChange(task_id=lie.task_id, write_id=lie.hash[:8], manifest=lie.signed, **fields)  # type: ignore[arg-type]
     await cluster.ask(liar.name, "n0", WriteRecordsRequest(changes=(change,)), WriteRecordsResponse)
 
 
@@ -160,7 +160,7 @@ def test_a_peer_replaces_no_true_manifest(content: bytes) -> None:
         )
         assert standing is not None
         assert standing.manifest is not None
-        await publish(cluster, liar, lie, is_restore=True, disproves=standing.manifest.name)
+        await publish(cluster, liar, lie, is_restore=True, disproves=standing.manifest.hash)
         await trio.sleep(30)
         assert await publisher(cluster) == PEER
         await cluster.world.export("n2", CID)

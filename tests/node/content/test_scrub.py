@@ -11,7 +11,7 @@ import trio
 
 from gossipcache.errors import IntegrityError, TimedOut
 from gossipcache.model.config import StoreConfig, TransferConfig
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from tests.node.harness import DATA, PIECE_BYTES, World, exporting, importing, in_cluster, read
 
 SIZE = 4 * PIECE_BYTES
@@ -132,12 +132,12 @@ def test_a_task_that_cannot_be_read_back_is_tried_again_with_pauses() -> None:
         with closing(world.machines["n0"].disk.open(log, "write")) as file:
             file.write_at(0, b"x")
         with pytest.raises(IntegrityError):
-            store.open_data(store.require(task_id_of("log", "")).signed)
+            store.open_data(store.require(derive_task_id("log", "")).signed)
         with patch.object(store, "verify", side_effect=OSError(errno.ENOMEM, "busy")) as verify:
             await trio.sleep(100.0)
         assert 3 < verify.call_count < 20
         await trio.sleep(30.0)
-        assert store.require(task_id_of("log", "")).complete
+        assert store.require(derive_task_id("log", "")).complete
 
     in_cluster(test, nodes=1, store=StoreConfig(gc_interval_s=10.0))
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from sim.cluster.client import CalledNode
 from sim.cluster.cluster import HOME
 from sim.cluster.machine import DATA
@@ -77,7 +77,7 @@ def test_serving_a_wrong_byte_is_a_violation() -> None:
         world = stage.world
         await world.start_cluster(stage.nodes)
         await world.import_content("n0", "a", 1000)
-        data = world.node("n0").services.store.data_path(task_id_of("a", ""))
+        data = world.node("n0").services.store.data_path(derive_task_id("a", ""))
         inode = paths.file_at(world.machines["n0"].disk.medium.root, data)
         inode.data[500] ^= 1  # a fault that no injector knows of
         with suppress(GossipcacheError):
@@ -92,7 +92,9 @@ def test_an_acknowledged_task_that_cannot_be_had_is_a_violation() -> None:
         await world.start_cluster(stage.nodes)
         # Too large to be had of a replica that holds it.
         await world.import_content("n0", "a", 70_000)
-        world.node("n0").services.announcer.withdraw(task_id_of("a", ""))  # it no longer says so
+        world.node("n0").services.announcer.withdraw(
+            derive_task_id("a", "")
+        )  # it no longer says so
         for name in ("n1", "n2"):
             await stage.faults.inject(Kill(node=name))
             world.wipe(name)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.swarm import CrossZonePlan
-from gossipcache.system.rate_limit import Pace, TokenBucket
+from gossipcache.system.rate_limit import RateLimiter, TokenBucket
 from gossipcache.transfer.download.core import (
     IDLE_LIMIT_S,
     OPEN_TIMEOUT_S,
@@ -210,7 +210,7 @@ def test_a_parent_owes_a_piece_more_than_its_link_holds(piece_s: float, owed: in
 
 
 def test_the_next_piece_is_asked_for_as_soon_as_the_rate_limit_allows() -> None:
-    pace = Pace(TokenBucket(PIECE / 100, burst=0.0))
+    pace = RateLimiter(TokenBucket(PIECE / 100, burst=0.0))
     manifest = Swarm(4, {}).manifest.manifest
     core = DownloadCore(TransferConfig(), manifest, BUDGET, random.Random(0), pace)
     core.handle(StoreReady(0), 0.0)

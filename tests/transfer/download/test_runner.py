@@ -16,7 +16,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from gossipcache.errors import IntegrityError, NodeUnreachable, TaskNotFound
 from gossipcache.net.interface import PieceChannel
-from gossipcache.protocol.bitmap import pieces_of
+from gossipcache.protocol.bitmap import decode_have
 from gossipcache.protocol.messages.transfer import (
     DigestPageRequest,
     DigestPageResponse,
@@ -106,7 +106,7 @@ async def test_each_parent_hears_which_pieces_it_need_not_offer(
     parents = [holder(board, name).node_id for name in "ab"]
     await child.downloader.download(SIGNED, FakeSwarm(*parents))
     for near, _ in board.channels:
-        news = [pieces_of(one, 21) for one in near.sent if isinstance(one, Have)]
+        news = [decode_have(one, 21) for one in near.sent if isinstance(one, Have)]
         assert news
         assert sum(news).bit_count() == sum(map(int.bit_count, news)), "each piece is told once"
     assert {near.peer.node_id for near, _ in board.channels} == set(parents)

@@ -16,7 +16,7 @@ from gossipcache.model.ids import NodeId
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.system.real_env import ThreadWorkers
+from gossipcache.system.real_env import ThreadWorkerPool
 from gossipcache.transfer.download import writer as writer_module
 from gossipcache.transfer.download.events import CheckPiece
 from gossipcache.transfer.download.writer import WRITERS, Checked, PieceWriter, WholeDigest
@@ -54,7 +54,7 @@ def add(writer: PieceWriter, index: int, *, is_awaited: bool = False) -> None:
     writer.add(check, memoryview(b"%04d rest" % index), 4, is_awaited=is_awaited)
 
 
-@pytest.mark.parametrize("workers", [InlineWorkers, ThreadWorkers])
+@pytest.mark.parametrize("workers", [InlineWorkers, ThreadWorkerPool])
 @pytest.mark.parametrize("at_once", [1, WRITERS, 5])
 async def test_each_piece_is_checked_once_whenever_it_comes(
     workers: Callable[[], WorkerPool], at_once: int
@@ -104,7 +104,7 @@ async def test_a_cancellation_waits_for_the_piece_under_way_and_drops_what_is_cl
         token.run_sync_soon(begun.set)
         return may_end.wait(60)
 
-    writer = Writer(ThreadWorkers(), lambda checked: told.append(checked.check.index), write)
+    writer = Writer(ThreadWorkerPool(), lambda checked: told.append(checked.check.index), write)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(writer.run)
         add(writer, 0)
@@ -131,7 +131,7 @@ async def test_what_cannot_be_written_ends_its_worker_and_the_others_go_on() -> 
         if len(told) == 3:
             all_told.set()
 
-    writer = Writer(ThreadWorkers(), done, write)
+    writer = Writer(ThreadWorkerPool(), done, write)
 
     async def run() -> None:
         try:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from gossipcache.errors import Conflict, IntegrityError, NoSpace, UsageError
-from gossipcache.system.disk import OsFolder
+from gossipcache.system.disk import OsDirHandle
 from gossipcache.system.filesystem import RenameMode
 from gossipcache.transfer.files import atomic_write as output_module
 from gossipcache.transfer.files.atomic_write import (
@@ -178,9 +178,11 @@ def test_a_race_for_the_target_has_one_winner(shop: Shop, monkeypatch: pytest.Mo
 def test_a_folder_that_comes_there_at_the_last_moment_stays(
     os_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    target, rename = Path(os_shop.write_source("out", b"old")), OsFolder.rename
+    target, rename = Path(os_shop.write_source("out", b"old")), OsDirHandle.rename
 
-    def racing(folder: OsFolder, name: str, other: OsFolder, new: str, mode: RenameMode) -> None:
+    def racing(
+        folder: OsDirHandle, name: str, other: OsDirHandle, new: str, mode: RenameMode
+    ) -> None:
         if mode == "exchange" and target.is_file():
             target.unlink()
             target.mkdir()
@@ -188,7 +190,7 @@ def test_a_folder_that_comes_there_at_the_last_moment_stays(
         rename(folder, name, other, new, mode)
 
     out = output(os_shop, overwrite=True)
-    monkeypatch.setattr(OsFolder, "rename", racing)
+    monkeypatch.setattr(OsDirHandle, "rename", racing)
     with pytest.raises(Conflict, match="exists"):
         out.commit()
     assert (target / "thesis").read_bytes() == b"years"
@@ -199,11 +201,13 @@ def test_a_folder_that_comes_there_at_the_last_moment_stays(
 def test_what_others_write_over_an_output_stays_when_the_output_is_taken_back(
     os_shop: Shop, monkeypatch: pytest.MonkeyPatch, is_new: bool
 ) -> None:
-    first, rename = Path(os_shop.root) / "first", OsFolder.rename
+    first, rename = Path(os_shop.root) / "first", OsDirHandle.rename
     for name in () if is_new else ("first", "second"):
         first.with_name(name).write_bytes(b"old")
 
-    def racing(folder: OsFolder, name: str, other: OsFolder, new: str, mode: RenameMode) -> None:
+    def racing(
+        folder: OsDirHandle, name: str, other: OsDirHandle, new: str, mode: RenameMode
+    ) -> None:
         if new == "second":
             first.with_name("theirs").write_bytes(b"theirs")
             first.with_name("theirs").replace(first)
@@ -215,7 +219,7 @@ def test_what_others_write_over_an_output_stays_when_the_output_is_taken_back(
         out.claim([(("first",), "file"), (("second",), "file")])
         for name in ("first", "second"):
             out.create((name,)).close()
-        monkeypatch.setattr(OsFolder, "rename", racing)
+        monkeypatch.setattr(OsDirHandle, "rename", racing)
         with pytest.raises(OSError, match="error"):
             out.put()
     assert first.read_bytes() == b"theirs"
@@ -299,7 +303,7 @@ def test_a_folder_that_may_be_written_but_not_listed_will_do(
         is_box = str(path).endswith("drop box")  # Root may list it all the same.
         return os.open(path, flags | (os.O_PATH if is_box else 0), dir_fd=folder)
 
-    monkeypatch.setattr("gossipcache.system.disk._opened_folder", opened)
+    monkeypatch.setattr("gossipcache.system.disk._open_dir_fd", opened)
     folder = Path(os_shop.root) / "drop box"
     folder.mkdir(mode=0o300)
     out = output(os_shop, "drop box/out", sync=sync)
@@ -419,16 +423,16 @@ def test_a_later_export_removes_nothing_of_another_user(os_shop: Shop) -> None:
 def test_a_large_folder_is_seldom_looked_through(
     os_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    listed: list[OsFolder] = []
+    listed: list[OsDirHandle] = []
 
-    def note(folder: OsFolder) -> list[str]:
+    def note(folder: OsDirHandle) -> list[str]:
         listed.append(folder)
         return []
 
     # As if the folder was large. An empty one takes 4 KiB on ext4, and next to nothing on Btrfs.
     size = Path(os_shop.root).stat().st_size
     monkeypatch.setattr(output_module, "_LISTED_BYTES", max(1, size // 40))
-    monkeypatch.setattr(OsFolder, "list_names", note)
+    monkeypatch.setattr(OsDirHandle, "list_names", note)
     for number in range(100):
         with closing(Output(os_shop.disk, os_shop.root, OutputOptions(), token=f"{number}")) as out:
             out.claim([(("new",), "file")])

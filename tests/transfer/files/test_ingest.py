@@ -13,7 +13,7 @@ from blake3 import blake3
 from gossipcache.errors import IntegrityError, NoSpace, SourceChanged
 from gossipcache.model.config import StoreConfig
 from gossipcache.system.disk import OsDisk, OsFile
-from gossipcache.system.real_env import ThreadWorkers
+from gossipcache.system.real_env import ThreadWorkerPool
 from gossipcache.transfer.files.chunks import LARGE_CHUNK_BYTES, SEVERAL_LANES_BYTES
 from gossipcache.transfer.files.ingest import StreamIngest
 from sim.storage.disk import SimDisk
@@ -53,7 +53,7 @@ def test_a_large_file_is_read_by_several_threads(os_shop: Shop, want_sha256: boo
         path,
         piece_size=PIECE,
         want_sha256=want_sha256,
-        lanes=ThreadWorkers().serial_worker,
+        lanes=ThreadWorkerPool().serial_worker,
     )
     assert os_shop.read(staging.data) == content
     assert ingested.tree.digests == tree_of(content).digests
@@ -102,7 +102,7 @@ def test_a_disk_that_is_full_at_the_end_of_a_large_file_ends_the_import(
             os_shop.store.stage(),
             path,
             piece_size=PIECE,
-            lanes=ThreadWorkers().serial_worker,
+            lanes=ThreadWorkerPool().serial_worker,
         )
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from gossipcache.errors import IntegrityError, NoSpace, TaskNotFound
 from gossipcache.model.config import StoreConfig
-from gossipcache.model.ids import task_id_of
+from gossipcache.model.ids import derive_task_id
 from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.transfer.store.blobs import MAX_OPEN, OpenPacks
 from gossipcache.transfer.store.index import StoredTask
@@ -77,7 +77,7 @@ def test_of_two_at_once_one_is_taken(shop: Shop) -> None:
 def test_what_was_deleted_is_not_taken(shop: Shop) -> None:
     signed = manifest_for(CONTENT)
     shop.store.remember_tombstone(tombstone_of(signed, 1))
-    assert shop.keep_packed(CONTENT, "a cid", "other") == [task_id_of("other", "")]
+    assert shop.keep_packed(CONTENT, "a cid", "other") == [derive_task_id("other", "")]
     assert len(files(shop)) == 1
 
 
@@ -146,13 +146,13 @@ def test_a_file_that_vanished_is_fetched_anew(shop: Shop) -> None:
 
 def test_a_lost_index_is_rebuilt_from_packed_tasks_too(shop: Shop) -> None:
     shop.keep_packed(CONTENT, "gone", "a cid", "another")
-    shop.store.remove(task_id_of("gone", ""), "deleted")
+    shop.store.remove(derive_task_id("gone", ""), "deleted")
     shop.keep(CONTENT, cid="in a folder")
     with closing(shop.disk.open(shop.root / "store" / "index", "write")) as file:
         file.write_at(file.size() // 2, b"rot" * 20)
     shop.reopen()
     assert len(shop.store.tasks()) == 3
-    for task_id in (TASK, task_id_of("another", ""), task_id_of("in a folder", "")):
+    for task_id in (TASK, derive_task_id("another", ""), derive_task_id("in a folder", "")):
         assert shop.store.require(task_id).suspect
         assert shop.store.verify(task_id) == ()
         assert shop.store.require(task_id).complete
@@ -172,12 +172,12 @@ def test_what_goes_frees_its_room_at_once_and_the_last_one_the_file() -> None:
     shop.keep_packed(CONTENT, *cids)
     assert files(shop) == ["1"]
     before = shop.store.used_bytes, room_of(shop)
-    freed = shop.store.remove(task_id_of("two", ""), "deleted")
+    freed = shop.store.remove(derive_task_id("two", ""), "deleted")
     assert freed >= len(CONTENT)
     assert (shop.store.used_bytes, room_of(shop)) == (before[0] - freed, before[1] - freed)
     for cid in ("a cid", "three"):
-        assert shop.content(task_id_of(cid, "")) == CONTENT
-        shop.store.remove(task_id_of(cid, ""), "deleted")
+        assert shop.content(derive_task_id(cid, "")) == CONTENT
+        shop.store.remove(derive_task_id(cid, ""), "deleted")
     assert files(shop) == []
 
 
@@ -188,7 +188,9 @@ def test_a_user_keeps_the_bytes_of_a_task_whose_neighbours_stay(shop: Shop) -> N
         shop.store.tidy()
         assert file.read_at(0, len(CONTENT)) == CONTENT
     shop.store.tidy()
-    with closing(shop.disk.open(shop.store.data_path(task_id_of("neighbour", "")), "read")) as pack:
+    with closing(
+        shop.disk.open(shop.store.data_path(derive_task_id("neighbour", "")), "read")
+    ) as pack:
         assert pack.read_at(0, len(CONTENT)) == bytes(len(CONTENT))
 
 
@@ -198,8 +200,8 @@ def test_a_start_frees_what_a_crash_left_between_a_removal_and_its_hole() -> Non
     shop.keep_packed(content, "one", "a cid", "last")
     room = room_of(shop)
     for cid in ("one", "last"):
-        with shop.store.using(task_id_of(cid, "")):
-            freed = shop.store.remove(task_id_of(cid, ""), "deleted")
+        with shop.store.using(derive_task_id(cid, "")):
+            freed = shop.store.remove(derive_task_id(cid, ""), "deleted")
         assert room_of(shop) == room
         shop.reopen()
         room -= freed
@@ -220,7 +222,7 @@ def test_no_number_is_given_twice_while_a_task_names_it(shop: Shop) -> None:
     assert shop.store.find(TASK) is None
     shop.keep_packed(CONTENT, "a cid")
     assert files(shop) == ["1", "3"]
-    shop.store.remove(task_id_of("one", ""), "deleted")
+    shop.store.remove(derive_task_id("one", ""), "deleted")
     shop.reopen()
     shop.keep_packed(CONTENT, "three")
     assert files(shop) == ["3", "4"]
@@ -234,7 +236,7 @@ def test_where_no_holes_can_be_made_each_task_has_a_pack(
     shop.reopen()
     shop.keep_packed(CONTENT, "a cid", "two", "three")
     assert len(files(shop)) == 3
-    shop.store.remove(task_id_of("two", ""), "deleted")
+    shop.store.remove(derive_task_id("two", ""), "deleted")
     assert len(files(shop)) == 2
     shop.reopen()
     assert shop.content() == CONTENT
@@ -275,7 +277,7 @@ def test_wherever_it_rots_it_is_found_and_mended(shop: Shop, offset: int) -> Non
         start = shop.store.require(TASK).start
         file.write_at(start + offset, bytes([CONTENT[offset] ^ 1]))
     for other in ("before", "behind"):
-        assert shop.store.verify(task_id_of(other, "")) == ()
+        assert shop.store.verify(derive_task_id(other, "")) == ()
     assert shop.store.verify(TASK) == (0, 1, 2)
     assert shop.store.require(TASK).damaged
     signed = shop.store.require(TASK).signed
@@ -285,8 +287,8 @@ def test_wherever_it_rots_it_is_found_and_mended(shop: Shop, offset: int) -> Non
     shop.store.finish(TASK)
     shop.reopen()
     for cid in ("before", "a cid", "behind"):
-        assert shop.content(task_id_of(cid, "")) == CONTENT
-        assert shop.store.verify(task_id_of(cid, "")) == ()
+        assert shop.content(derive_task_id(cid, "")) == CONTENT
+        assert shop.store.verify(derive_task_id(cid, "")) == ()
 
 
 @pytest.mark.parametrize("size", [0, 1, 4095, 4096, 4097, 8192])
@@ -297,8 +299,8 @@ def test_a_task_that_fills_its_blocks_goes_without_its_neighbours(shop: Shop, si
     shop.store.remove(TASK, "deleted")
     for _ in range(2):
         for cid in ("before", "behind"):
-            assert shop.content(task_id_of(cid, "")) == content
-            assert shop.store.verify(task_id_of(cid, "")) == ()
+            assert shop.content(derive_task_id(cid, "")) == content
+            assert shop.store.verify(derive_task_id(cid, "")) == ()
         shop.reopen()
 
 
@@ -309,7 +311,7 @@ def test_a_later_manifest_of_a_packed_task_outlives_a_lost_index(shop: Shop) -> 
     shop.disk.remove(shop.root / "store" / "index")
     shop.reopen()
     assert shop.store.require(TASK).generation == 2
-    assert shop.store.require(task_id_of("neighbour", "")).generation == 1
+    assert shop.store.require(derive_task_id("neighbour", "")).generation == 1
 
 
 def test_what_fits_the_disk_exactly_fits(disk: SimDisk) -> None:
@@ -329,7 +331,7 @@ def test_a_full_disk_leaves_nothing_of_a_task_that_found_no_room(disk: SimDisk) 
     for number in range(10):
         try:
             packing.add(manifest_for(content, cid=str(number)), tree_of(content), content)
-            added.append(task_id_of(str(number), ""))
+            added.append(derive_task_id(str(number), ""))
         except NoSpace:
             disk.medium.capacity_bytes = 4 * 2**20
     assert 0 < len(added) < 10
@@ -368,8 +370,8 @@ def test_a_hole_that_fails_is_made_by_the_next_start_and_fails_nothing_else(disk
     shop.keep_packed(CONTENT, "one", "two", "a cid")
     before = disk.room(FILES / "1")
     disk.fail("punch", count=3)
-    assert shop.store.remove(task_id_of("one", ""), "deleted") > 0
-    assert shop.store.remove(task_id_of("two", ""), "deleted") > 0
+    assert shop.store.remove(derive_task_id("one", ""), "deleted") > 0
+    assert shop.store.remove(derive_task_id("two", ""), "deleted") > 0
     assert disk.room(FILES / "1") == before
     shop.reopen()
     assert shop.content() == CONTENT
@@ -392,16 +394,16 @@ def test_a_pack_whose_tasks_were_not_taken_goes(disk: SimDisk) -> None:
         shop.keep_packed(CONTENT, "one", "two")
     assert disk.list_dir(FILES) == []
     shop.keep_packed(CONTENT, "one", "two")
-    assert shop.content(task_id_of("one", "")) == CONTENT
+    assert shop.content(derive_task_id("one", "")) == CONTENT
 
 
 def test_a_removal_that_fails_does_not_keep_the_room_of_others(disk: SimDisk) -> None:
     shop = Shop(disk, HOME)
     shop.keep_packed(CONTENT, "one", "two")
     shop.keep_packed(CONTENT, "a cid")
-    with shop.store.using(TASK), shop.store.using(task_id_of("one", "")):
+    with shop.store.using(TASK), shop.store.using(derive_task_id("one", "")):
         for cid in ("a cid", "one", "two"):
-            shop.store.remove(task_id_of(cid, ""), "deleted")
+            shop.store.remove(derive_task_id(cid, ""), "deleted")
     disk.fail("remove", count=1)
     shop.store.tidy()
     assert files(shop) == ["2"]
@@ -428,7 +430,7 @@ def test_many_packs_are_not_all_open_at_once(disk: SimDisk) -> None:
         shop.keep_packed(CONTENT, cid, f"beside {cid}")
     open_before, packs = disk.open_files, shop.store.open_packs()
     for cid in cids:
-        assert shop.store.read_whole(shop.manifest(task_id_of(cid, "")), packs) == CONTENT
+        assert shop.store.read_whole(shop.manifest(derive_task_id(cid, "")), packs) == CONTENT
         assert disk.open_files <= open_before + MAX_OPEN
     packs.close()
     assert disk.open_files == open_before

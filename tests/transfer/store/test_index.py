@@ -11,15 +11,15 @@ import pytest
 from msgspec.structs import replace
 
 from gossipcache.errors import TaskNotFound
-from gossipcache.model.ids import TaskId, task_id_of
-from gossipcache.protocol.manifest import SignedTombstone, renew
+from gossipcache.model.ids import TaskId, derive_task_id
+from gossipcache.protocol.manifest import SignedTombstone, renew_manifest
 from gossipcache.transfer.store.index import Place, Shares, StoredTask, new_task
 from sim.storage.disk import SimDisk
 from tests.fakes.manifests import PUBLISHER, TASK, manifest_for, tombstone_of
 from tests.transfer.samples import Shop
 
 HOME = PurePath("/home")
-OTHER = task_id_of("other", "")
+OTHER = derive_task_id("other", "")
 
 
 @pytest.fixture
@@ -277,7 +277,7 @@ def test_a_deletion_that_the_journal_refuses_still_counts(disk: SimDisk, shop: S
 def test_renew_keeps_longer_life_when_manifest_is_outdated(shop: Shop) -> None:
     shop.keep(b"content", expires_at=2000)
     original = shop.store.require(TASK).signed
-    shop.store.renew(renew(original, None, 2, PUBLISHER))
+    shop.store.renew(renew_manifest(original, None, 2, PUBLISHER))
     shop.store.renew(original)
     stored = shop.store.require(TASK)
     assert (stored.expires_at, stored.copies) == (None, 2)

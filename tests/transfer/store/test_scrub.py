@@ -9,7 +9,7 @@ import pytest
 from blake3 import blake3
 
 from gossipcache.errors import IntegrityError
-from gossipcache.system.real_env import ThreadWorkers
+from gossipcache.system.real_env import ThreadWorkerPool
 from gossipcache.transfer.store import scrub
 from tests.fakes.manifests import PIECE, TASK, content_of, manifest_for, tree_of
 from tests.transfer.samples import Shop
@@ -21,7 +21,7 @@ def in_two_lanes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def check(shop: Shop, told: list[int]) -> None:
-    manifest, lanes = shop.store.require(TASK).signed.manifest, ThreadWorkers().serial_worker
+    manifest, lanes = shop.store.require(TASK).signed.manifest, ThreadWorkerPool().serial_worker
     with closing(shop.store.open_data(shop.manifest())) as file:
         scrub.check_pieces(file, manifest, shop.store.tree(shop.manifest()), lanes, told.append)
 

@@ -10,8 +10,8 @@ import pytest
 
 from gossipcache.errors import Conflict, IntegrityError, NoSpace, TaskNotFound, UnsupportedVersion
 from gossipcache.model.config import StoreConfig
-from gossipcache.model.ids import task_id_of
-from gossipcache.protocol.manifest import SignedManifest, renew
+from gossipcache.model.ids import derive_task_id
+from gossipcache.protocol.manifest import SignedManifest, renew_manifest
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.journal import Journal
 from gossipcache.transfer.merkle import DigestTree
@@ -42,7 +42,7 @@ def test_an_import_is_complete_and_stays(shop: Shop, size: int) -> None:
     assert task.complete
     assert task.have.complete
     assert task.signed.manifest.size == size
-    assert task.manifest_name == task.signed.name
+    assert task.manifest_name == task.signed.hash
     assert shop.content(task_id) == content
     assert shop.store.tree(shop.manifest(task_id)).root == task.signed.manifest.root
     assert shop.store.verify(task_id) == ()
@@ -171,7 +171,7 @@ def accepted(shop: Shop, content: bytes) -> None:
     signed = manifest_for(content)
     shop.store.begin(signed, tree_of(content))
     shop.write(content, signed, list(range(tree_of(content).piece_count)))
-    shop.store.accept(TASK, manifest_name=signed.name)
+    shop.store.accept(TASK, manifest_name=signed.hash)
 
 
 def test_what_is_accepted_is_complete_and_not_yet_settled(shop: Shop) -> None:
@@ -271,7 +271,7 @@ def test_pieces_of_a_replaced_content_are_never_claimed_for_the_new_one(
         shop.store.begin(manifest_for(new, generation=generation), tree_of(new))
         slow_download.write_at(0, old[:PIECE])
         with pytest.raises(TaskNotFound):
-            shop.store.mark(TASK, [0], manifest_name=manifest_for(old).name)
+            shop.store.mark(TASK, [0], manifest_name=manifest_for(old).hash)
     assert shop.store.require(TASK).have.count == 0
     assert shop.content() == bytes(2 * PIECE)
 
@@ -286,7 +286,7 @@ def test_nor_if_it_is_replaced_while_the_disk_syncs_its_pieces(disk: SimDisk) ->
         shop.store.begin(manifest_for(new, generation=2), tree_of(new))
 
     disk.medium.observer = replace_task
-    shop.store.mark(TASK, [0], manifest_name=manifest_for(old).name)
+    shop.store.mark(TASK, [0], manifest_name=manifest_for(old).hash)
     assert shop.store.require(TASK).generation == 2
     assert shop.store.require(TASK).have.count == 0
 
@@ -355,7 +355,7 @@ def test_a_renewal_is_not_taken_back_by_an_earlier_word_of_the_same_manifest(sho
     content = content_of(2 * PIECE)
     first = manifest_for(content, expires_at=2000)
     shop.store.begin(first, tree_of(content))
-    renewed = renew(first, 3000, 1, PUBLISHER)
+    renewed = renew_manifest(first, 3000, 1, PUBLISHER)
     for signed in (renewed, first):
         shop.store.begin(signed, tree_of(content))
         assert shop.store.require(TASK).signed == renewed
@@ -395,7 +395,7 @@ def test_adopted_content_takes_the_header_that_the_replicas_settled_on(shop: Sho
     shop.store.adopt(staging, settled, tree_of(content), published=True)
     shop.reopen()
     task = shop.store.require(TASK)
-    assert (task.signed.name, task.published, task.pinned) == (settled.name, True, True)
+    assert (task.signed.hash, task.published, task.pinned) == (settled.hash, True, True)
     assert task.complete
     assert shop.content() == content
 
@@ -643,11 +643,11 @@ def test_tasks_that_want_more_copies_are_found_without_decoding_manifests(
     shop.keep(b"x", cid="one copy will do")
     shop.keep(b"x", cid="three", copies=3)
     shop.keep(b"x", cid="gone", copies=2)
-    shop.store.remove(task_id_of("gone", ""), "deleted")
+    shop.store.remove(derive_task_id("gone", ""), "deleted")
     monkeypatch.setattr(catalogue, "_opened", decoded)
     shop.reopen()
     (found,) = shop.store.replicated()
-    assert (found.task_id, found.copies) == (task_id_of("three", ""), 3)
+    assert (found.task_id, found.copies) == (derive_task_id("three", ""), 3)
 
 
 def test_a_late_write_does_not_take_back_a_use(shop: Shop) -> None:

@@ -12,7 +12,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from gossipcache.errors import NodeUnreachable
 from gossipcache.model.ids import NodeId
-from gossipcache.protocol.bitmap import PieceSet, have_messages, to_bitmap
+from gossipcache.protocol.bitmap import PieceSet, decode_bitfield, make_have_messages
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.transfer import (
@@ -78,7 +78,7 @@ async def serving(
 
 
 def open_task(signed: SignedManifest = SIGNED, *, follow: bool = False) -> OpenTaskRequest:
-    return OpenTaskRequest(task_id=signed.task_id, manifest_name=signed.name, follow=follow)
+    return OpenTaskRequest(task_id=signed.task_id, manifest_name=signed.hash, follow=follow)
 
 
 def request(request_id: int, index: int) -> PieceRequest:
@@ -804,13 +804,13 @@ async def test_a_child_with_almost_as_many_channels_takes_no_place(
 def test_a_bitmap_is_told_by_slices_without_the_empty_ends() -> None:
     total = 8 * 70_000
     pieces = 1 << 9 | 1 << (total - 1)
-    messages = list(have_messages(pieces, total))
+    messages = list(make_have_messages(pieces, total))
     assert [(message.first, len(message.bits)) for message in messages] == [(8, 1), (total - 8, 1)]
     told = 0
     for message in messages:
-        told |= to_bitmap(message.bits) << message.first
+        told |= decode_bitfield(message.bits) << message.first
     assert told == pieces
-    assert list(have_messages(0, total)) == []
+    assert list(make_have_messages(0, total)) == []
 
 
 async def test_two_children_are_told_of_different_pieces_first(parent: SwarmNode) -> None:
@@ -889,7 +889,7 @@ async def test_a_child_with_other_givers_hears_of_what_these_have_not_given(
         await opened(channel, follow=True)
         told = _pieces(await channel.receive())
         given = told | 1 << next(index for index in range(11) if not told >> index & 1)
-        for message in have_messages(given, 11):
+        for message in make_have_messages(given, 11):
             await channel.send(message)
         news = _pieces(await channel.receive())
         assert news
@@ -909,7 +909,7 @@ async def test_a_child_that_uses_up_what_it_was_told_of_hears_of_more_at_once(
             if told >> index & 1:
                 await channel.send(request(index + 1, index))
         told |= _pieces(await channel.receive())
-        for message in have_messages(told, 11):
+        for message in make_have_messages(told, 11):
             await channel.send(message)
         assert not _pieces(await channel.receive()) & told
         assert trio.current_time() == before
@@ -976,7 +976,7 @@ async def test_a_publisher_offers_the_first_pieces_first_and_other_parents_do_no
 
 def _pieces(message: Message | PieceArrived) -> int:
     assert isinstance(message, Have)
-    return to_bitmap(message.bits) << message.first
+    return decode_bitfield(message.bits) << message.first
 
 
 async def test_channel_serves_no_zeros_when_download_restarts_in_another_file(
