@@ -65,8 +65,8 @@ def send_command(
     All that travels is encrypted, and only who has the code can get it. If the connection breaks,
     run the same line there again: it goes on where it stopped.
     """
-    from gossipcache.direct.rendezvous import call, wait
-    from gossipcache.direct.sender import Parcel, give, read_stdin
+    from gossipcache.direct.rendezvous import connect_and_run, listen_and_run
+    from gossipcache.direct.sender import SendSource, run_sender, spool_stdin
 
     path, *more = paths
     if more:
@@ -76,15 +76,15 @@ def send_command(
             " that it shows; put several files into a folder",
         )
     with options.create_progress_bar("send") as bar:
-        stdin = read_stdin(bar) if path == "-" else None
-        parcel = Parcel(path, follow_links=follow_links, stdin=stdin)
+        stdin = spool_stdin(bar) if path == "-" else None
+        parcel = SendSource(path, follow_links=follow_links, stdin=stdin)
         if parcel.skipped:
             skipped = ", ".join(parcel.skipped[:3])
             options.warn(f"not sent, since they are no files: {skipped}")
-        session = partial(give, parcel=parcel, progress=bar)
+        session = partial(run_sender, source=parcel, progress=bar)
         if code is not None:
             hint = "leave out --to, and run the line that this command then shows on the other one"
-            taker = call(
+            taker = connect_and_run(
                 _handover_code(code), session, options.notify, hint, home=str(options.home.path)
             )
         else:
@@ -92,7 +92,9 @@ def send_command(
                 options.notify(
                     "the other machine writes a file named stdin; `-O -` there writes to a pipe"
                 )
-            taker = wait(listen, session, options.notify, partial(_show, options, "get {}"), ttl)
+            taker = listen_and_run(
+                listen, session, options.notify, partial(_show, options, "get {}"), ttl
+            )
     size, name = parcel.size, "stdin" if path == "-" else path
     options.print_result(
         {"path": path if path == "-" else os.path.abspath(path), "size": size, "receiver": taker},
@@ -139,8 +141,8 @@ def get_command(
     output exists, 10 if another receiver is using the code.
     """
     from gossipcache.client.exports import get_umask, is_stdout, open_output_stream
-    from gossipcache.direct.receiver import Pipe, take, take_stream
-    from gossipcache.direct.rendezvous import call, wait
+    from gossipcache.direct.receiver import StreamOutput, run_receiver, run_stream_receiver
+    from gossipcache.direct.rendezvous import connect_and_run, listen_and_run
     from gossipcache.transfer.files.atomic_write import OutputOptions
 
     if (code is None) == (listen is None):
@@ -153,21 +155,23 @@ def get_command(
     output_options = OutputOptions(umask=get_umask(), overwrite=overwrite, times=times)
     stream = None if output is None else open_output_stream(output, overwrite=overwrite)
     with options.create_progress_bar("get") as bar:
-        session = partial(take, output=output, options=output_options, progress=bar, merge=merge)
+        session = partial(
+            run_receiver, output=output, options=output_options, progress=bar, merge=merge
+        )
         if output is not None and stream is not None:
-            pipe = Pipe(stream, output)
-            session = partial(take_stream, output=pipe, progress=bar)
+            pipe = StreamOutput(stream, output)
+            session = partial(run_stream_receiver, output=pipe, progress=bar)
         if code is not None:
             hint = (
                 "open its port in the firewall there, or run `gossipcache get --listen` here if the"
                 " other machine can reach this one"
             )
-            result = call(
+            result = connect_and_run(
                 _handover_code(code), session, options.notify, hint, home=str(options.home.path)
             )
         else:
             show = partial(_show, options, "send --to {} PATH")
-            result = wait(listen, session, options.notify, show, ttl, at_once=1)
+            result = listen_and_run(listen, session, options.notify, show, ttl, max_sessions=1)
     for warning in result["warnings"]:
         options.warn(warning)
     if output is None or not is_stdout(output):

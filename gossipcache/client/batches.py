@@ -74,7 +74,7 @@ def export_files(
     """The same for exports."""
     from gossipcache.system.disk import OsDisk
     from gossipcache.transfer.files.atomic_write import OutputOptions
-    from gossipcache.transfer.files.batch import Target, place_small
+    from gossipcache.transfer.files.batch import SmallFile, write_small_files
 
     results: dict[int, BatchResult[ExportResult]] = {}
     indexes = (
@@ -93,15 +93,15 @@ def export_files(
                 index = batch[line["entry"]][0]
                 fetch_result = fetched[index] = msgspec.convert(line["result"], FetchResult)
                 request = requests[index]
-                options = OutputOptions.of(request)
-                targets[index] = Target(
+                options = OutputOptions.from_request(request)
+                targets[index] = SmallFile(
                     data,
                     request.path,
                     options,
                     executable=fetch_result.executable,
                     times=fetch_result.times,
                 )
-        failed = place_small(OsDisk(), targets, os.urandom(8).hex())
+        failed = write_small_files(OsDisk(), targets, os.urandom(8).hex())
         for index, fetch_result in fetched.items():
             path = requests[index].path
             if index in failed:

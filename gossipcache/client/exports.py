@@ -101,30 +101,32 @@ def _export_to_path(
         fd = None
     from gossipcache.system.disk import OsDisk, OsFile
     from gossipcache.transfer.files.atomic_write import OutputOptions
-    from gossipcache.transfer.files.materialize import OpenContent, output_beside, place
+    from gossipcache.transfer.files.materialize import ContentFile, open_scratch_output, place
 
     disk, target, token = OsDisk(), PurePath(path), os.urandom(8).hex()
     with ExitStack() as stack:
         file: DiskFile
         if fd is None:  # The output may go to another disk than that of the store.
-            output = stack.enter_context(closing(output_beside(disk, target, f"{token}-room")))
-            file = stack.enter_context(closing(output.spare_file()))
+            output = stack.enter_context(
+                closing(open_scratch_output(disk, target, f"{token}-room"))
+            )
+            file = stack.enter_context(closing(output.create_scratch_file()))
             result, fd = client.fetch(request.fetch_request, on_progress, file.fileno())
         if fd is not None:
             file = stack.enter_context(closing(OsFile(fd, target)))
-        content = OpenContent(
+        content = ContentFile(
             file,
             result["size"],
             result["listing_size"],
             is_tree=result["digest"].startswith("tree:"),
-            is_own=fd is None,
+            is_temporary=fd is None,
             executable=result["executable"],
             times=a2b_base64(result["times"]),
             verified_mtime_ns=result["verified_mtime_ns"],
         )
         # The owner of a linked file could change the output later.
         is_owned = fd is None or os.fstat(fd).st_uid == os.geteuid()
-        link, options = result["may_link"] and is_owned, OutputOptions.of(request)
+        link, options = result["may_link"] and is_owned, OutputOptions.from_request(request)
         method = place(disk, content, target, options, token=token, link=link)
     if request.times and not content.times:
         result["warnings"] = [*result["warnings"], NO_TIMES_WARNING]
@@ -145,9 +147,9 @@ def _check_task_is_directory(client: ControlClient, target: str, request: Export
         == "file"
     ):
         from gossipcache.system.disk import OsDisk
-        from gossipcache.transfer.files.atomic_write import check_is_no_folder
+        from gossipcache.transfer.files.atomic_write import check_not_directory
 
-        check_is_no_folder(OsDisk(), PurePath(absolute_path(target)))
+        check_not_directory(OsDisk(), PurePath(absolute_path(target)))
         raise Conflict(
             f"there is no folder {target}, and the task is a file",
             f"make the folder first, or leave out the slash: -O {target.rstrip('/')}",
@@ -242,7 +244,7 @@ def _overwrite_in_place(
     """Replaces the bytes of an open file. This cannot be taken back. So the node first gets and
     verifies all of the content."""
     from gossipcache.system.disk import OsFile
-    from gossipcache.transfer.files.atomic_write import write_into
+    from gossipcache.transfer.files.atomic_write import overwrite_in_place
     from gossipcache.transfer.files.materialize import check_unmodified
 
     result, fd = _fetch_to_file(client, _unlinked_fetch_request(request), on_progress)
@@ -250,7 +252,7 @@ def _overwrite_in_place(
         if result["digest"].startswith("tree:"):
             raise Conflict(f"{path} is a file, and the task is a folder", "name another output")
         with closing(OsFile(os.dup(file.fileno()), PurePath(path))) as output:
-            write_into(content, output, sync=request.sync)
+            overwrite_in_place(content, output, sync=request.sync)
         check_unmodified(content, result["verified_mtime_ns"])
     return result
 
@@ -289,11 +291,11 @@ def _iter_content(file: DiskFile, result: dict[str, Any]) -> Iterator[bytes]:
         yield from _iter_range(file, 0, result["size"])
         return
     from gossipcache.transfer.files.listing import decode_listing
-    from gossipcache.transfer.files.tar import Archive
+    from gossipcache.transfer.files.tar import VirtualTar
 
     listing = decode_listing(file.read_at(0, result["listing_size"]))
-    archive = Archive(listing, result["listing_size"])
-    for part in archive.parts(0, archive.size):
+    archive = VirtualTar(listing, result["listing_size"])
+    for part in archive.iter_range(0, archive.size):
         if isinstance(part, bytes):
             yield part
         else:

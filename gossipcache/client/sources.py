@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import BinaryIO, NamedTuple
 
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
-from gossipcache.transfer.files.mtimes import pack_times
+from gossipcache.transfer.files.mtimes import pack_mtimes
 
 READ_CHUNK_BYTES = 1024 * 1024
 
@@ -63,15 +63,15 @@ class ImportSource(NamedTuple):
         from pathlib import PurePath
 
         from gossipcache.system.disk import OsDisk
-        from gossipcache.transfer.files.ingest_tree import find_tree, tree_parts
+        from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
 
         disk, path = OsDisk(), PurePath(self.path)
         try:
-            tree = find_tree(disk, path, follow_links=follow_links)
+            tree = scan_tree(disk, path, follow_links=follow_links)
         except OSError as error:
             raise from_os_error(error) from error
-        parts = tree_parts(disk, path, tree, follow_links=follow_links)
-        return SourceStream(_map_os_errors(parts), tree.times, tree.skipped)
+        parts = serialize_tree(disk, path, tree, follow_links=follow_links)
+        return SourceStream(_map_os_errors(parts), tree.packed_mtimes, tree.skipped)
 
     def _iter_file_chunks(self) -> Iterator[bytes]:
         with self.open() as file:
@@ -112,7 +112,7 @@ def file_attribute_fields(status: os.stat_result) -> dict[str, object]:
     """The mode and time of a file, as fields of an `ImportRequest`."""
     return {
         "executable": bool(status.st_mode & stat.S_IXUSR),
-        "times": pack_times([status.st_mtime_ns]),
+        "times": pack_mtimes([status.st_mtime_ns]),
     }
 
 

@@ -74,7 +74,7 @@ from gossipcache.requests import (
 from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.disk import OsFile, create_memory_file
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.transfer.files.mtimes import MAX_TIMES_BYTES
+from gossipcache.transfer.files.mtimes import MAX_PACKED_BYTES
 
 JSON_HEADER = ("content-type", "application/json")
 OCTET_STREAM_TYPE = "application/octet-stream"
@@ -316,14 +316,16 @@ class ControlApi:
 
                 async def provide(progress: ProgressCallback) -> Provided:
                     provided = await self._node.open_export(wanted, room, progress=progress)
-                    if not provided.content.is_own:
+                    if not provided.content.is_temporary:
                         stack.callback(provided.content.file.close)
                     return provided
 
                 provided = await _stream_progress(exchange, provide)
             content = provided.content
-            file = None if content.is_own else stack.enter_context(_as_descriptor(content.file))
-            line = encode_line({"result": provided.result, "in_room": content.is_own})
+            file = (
+                None if content.is_temporary else stack.enter_context(_as_descriptor(content.file))
+            )
+            line = encode_line({"result": provided.result, "in_room": content.is_temporary})
             await exchange.write(line, file)
         await exchange.finish()
 
@@ -692,8 +694,8 @@ def _value(parameter: _Parameter, value: object) -> Any:
         if kind is PurePath:
             return PurePath(msgspec.convert(value, str))
         argument = msgspec.convert(value, kind, strict=False)
-        if kind is bytes and len(argument) > MAX_TIMES_BYTES:
-            raise ValueError(f"it has more than {MAX_TIMES_BYTES} bytes")
+        if kind is bytes and len(argument) > MAX_PACKED_BYTES:
+            raise ValueError(f"it has more than {MAX_PACKED_BYTES} bytes")
         return argument
     except (msgspec.ValidationError, ValueError) as error:
         raise UsageError(f"{name!r} in the request cannot be used: {error}") from error

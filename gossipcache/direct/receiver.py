@@ -23,7 +23,7 @@ import trio
 
 from gossipcache.client.api import RawProgressCallback
 from gossipcache.client.exports import NO_TIMES_WARNING, check_destination
-from gossipcache.direct.rendezvous import Partner, event
+from gossipcache.direct.rendezvous import PeerConnection, progress_event
 from gossipcache.errors import Conflict, NoSpace, ProtocolError, SourceChanged, UsageError
 from gossipcache.home.directory import absolute_path
 from gossipcache.model.units import format_size
@@ -41,18 +41,18 @@ from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.system.filesystem import decode_path, encode_path
 from gossipcache.system.real_env import ThreadSerialWorker
-from gossipcache.transfer.files.atomic_write import OutputOptions, hidden_name
+from gossipcache.transfer.files.atomic_write import OutputOptions, staging_dir_name
 from gossipcache.transfer.files.chunks import write_sparse
 from gossipcache.transfer.files.listing import Listing, decode_listing
-from gossipcache.transfer.files.materialize import OpenContent, claimed_tree, place
+from gossipcache.transfer.files.materialize import ContentFile, place, reserve_tree
 from gossipcache.transfer.merkle import piece_digest
 
-_STAGED = "staged-content"
-_LISTING = "staged-listing"
+_CONTENT_FILE = "staged-content"
+_LISTING_FILE = "staged-listing"
 """The listing that describes the layout of `_STAGED`. Empty for a single file."""
 
 
-class Arrival:
+class PartialDownload:
     """What has arrived, in a hidden folder beside the output. It stays there after `close`. An
     export into the same folder removes it a day later."""
 
@@ -60,42 +60,43 @@ class Arrival:
         """Raises `Conflict` if another process receives the same at this moment, or something else
         has the name of the hidden folder."""
         self._disk = OsDisk()
-        folder = target if os.path.isdir(target) else target.parent
+        directory = target if os.path.isdir(target) else target.parent
         # The name depends on the output alone, so that any later sender finds the partial download.
         token = hashlib.sha256(encode_path(str(target))).hexdigest()[:16]
-        self._name = hidden_name(token)
-        self._folder = self._disk.open_dir(folder)
+        self._name = staging_dir_name(token)
+        self._parent_dir = self._disk.open_dir(directory)
         try:
-            self._hidden = self._folder.make_dir(self._name)
+            self._staging_dir = self._parent_dir.make_dir(self._name)
         except FileExistsError:
-            self._hidden = self._folder.open_dir(self._name)
+            self._staging_dir = self._parent_dir.open_dir(self._name)
             # Another user who may write to `folder` could give this name to something else, which
             # `remove` would then remove.
-            if not self._hidden.is_owned_by_user() or {*self._hidden.list_names()} - {
-                _STAGED,
-                _LISTING,
+            if not self._staging_dir.is_owned_by_user() or {*self._staging_dir.list_names()} - {
+                _CONTENT_FILE,
+                _LISTING_FILE,
             }:
                 raise Conflict(
-                    f"{folder / self._name} is in the way", "move it away, or name another output"
+                    f"{directory / self._name} is in the way",
+                    "move it away, or name another output",
                 ) from None
         self.file = self._lock_content(target)
         if self.file.stat().links > 1:
             # An interrupted `get` has linked it to its output, which we must not overwrite.
             with closing(self.file):
-                self._hidden.remove(_STAGED)
+                self._staging_dir.remove(_CONTENT_FILE)
             self.file = self._lock_content(target)
         missing = min(offer.size, offer.disk_bytes) - self.file.size()
-        if missing > (free := self._disk.free_bytes(folder)):
+        if missing > (free := self._disk.free_bytes(directory)):
             if not self.file.size():
                 self.remove()
             raise NoSpace(
-                f"{format_size(missing)} do not fit on the disk of {folder}, which has"
+                f"{format_size(missing)} do not fit on the disk of {directory}, which has"
                 f" {format_size(free)} left",
                 "free space there, or name an output on another disk",
             )
 
     def _lock_content(self, target: PurePath) -> OsFile:
-        file = self._open(_STAGED)
+        file = self._open(_CONTENT_FILE)
         try:
             fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -107,7 +108,7 @@ class Arrival:
         return file
 
     def _open(self, name: str) -> OsFile:
-        return self._hidden.open(name, "write" if self._hidden.stat(name) else "create")
+        return self._staging_dir.open(name, "write" if self._staging_dir.stat(name) else "create")
 
     def adopt_layout(self, listing: bytes, size: int) -> None:
         """Rearrange the partial download for content of `size` bytes that starts with `listing`.
@@ -115,7 +116,7 @@ class Arrival:
         A file that grew, shrank, appeared or vanished shifts all files behind it. An interruption
         is harmless, because every part is compared with the sender's afterwards.
         """
-        with closing(self._open(_LISTING)) as saved:
+        with closing(self._open(_LISTING_FILE)) as saved:
             old_listing = saved.read_at(0, saved.size())
             if old_listing != listing:
                 moves = _plan_moves(old_listing, listing, self.file.size())
@@ -138,19 +139,19 @@ class Arrival:
             lambda start, count: start >= size or self.file.punch_hole(start, count),
         )
 
-    def digest(self, offset: int) -> bytes:
+    def hash_part(self, offset: int) -> bytes:
         """Return the digest of the part at `offset`."""
         return piece_digest(self.file.read_at(offset, PART_BYTES))
 
     def remove(self) -> None:
         """Removes all that has arrived."""
-        self._hidden.clear()
+        self._staging_dir.clear()
         self.file.close()  # On NFS, a removed file stays in its folder as long as it is open.
-        self._folder.remove(self._name)
+        self._parent_dir.remove(self._name)
 
     def close(self) -> None:
         """Releases the files."""
-        for opened in (self.file, self._hidden, self._folder):
+        for opened in (self.file, self._staging_dir, self._parent_dir):
             opened.close()
 
 
@@ -175,16 +176,16 @@ def _plan_moves(
         old = old_extents.get(path, range(0))
         size = min(len(old), len(new), held_bytes - old.start)
         moves += [
-            (old.start + at, new.start + at, min(PART_BYTES, size - at))
-            for at in range(0, size, PART_BYTES)
+            (old.start + position, new.start + position, min(PART_BYTES, size - position))
+            for position in range(0, size, PART_BYTES)
         ]
     # Both listings are sorted by path, so as in memmove(3) this order overwrites no source.
     yield from (move for move in moves if move[1] < move[0])
     yield from (move for move in reversed(moves) if move[1] > move[0])
 
 
-async def take(
-    partner: Partner,
+async def run_receiver(
+    peer: PeerConnection,
     output: str | None,
     options: OutputOptions,
     progress: RawProgressCallback,
@@ -197,46 +198,46 @@ async def take(
     `NotPermitted`, `UsageError`, and `SourceChanged` if the sender can no longer read it.
     """
     started = time.monotonic()
-    offer = await partner.receive(TransferOffer)
+    offer = await peer.receive(TransferOffer)
     if offer.listing_size > min(offer.size, MAX_LISTING_BYTES):
         raise ProtocolError("a listing that is too long")
-    target = PurePath(_target(offer, output, overwrite=options.overwrite, merge=merge))
-    listing = await partner.receive_bytes(offer.listing_size)
+    target = PurePath(_resolve_output_path(offer, output, overwrite=options.overwrite, merge=merge))
+    listing = await peer.receive_bytes(offer.listing_size)
     # Work that grows with the content runs in threads, so that heartbeats continue.
     if listing:
-        await run_in_thread(lambda: _check_tree(decode_listing(listing), target, options))
-    with closing(Arrival(target, offer)) as arrival:
+        await run_in_thread(lambda: _check_tree_conflicts(decode_listing(listing), target, options))
+    with closing(PartialDownload(target, offer)) as download:
         try:
-            await trio.to_thread.run_sync(arrival.adopt_layout, listing, offer.size)
-            resumed_bytes = await _receive_parts(partner, offer, arrival, progress)
+            await trio.to_thread.run_sync(download.adopt_layout, listing, offer.size)
+            resumed_bytes = await _receive_parts(peer, offer, download, progress)
             if not merge:
                 _refuse_directory(str(target))  # One may have appeared during the transfer.
-            content = OpenContent(
-                arrival.file,
+            content = ContentFile(
+                download.file,
                 offer.size,
                 offer.listing_size,
                 is_tree=offer.listing_size > 0,
-                is_own=True,
+                is_temporary=True,
                 executable=offer.executable,
                 times=offer.times,
             )
             await trio.to_thread.run_sync(_write_output, content, target, options)
         except NoSpace:
-            arrival.remove()  # A full disk would harm other programs.
+            download.remove()  # A full disk would harm other programs.
             raise
-        await run_in_thread(arrival.remove)
-    await partner.send_last(TransferAck())  # The output is complete even if this fails.
+        await run_in_thread(download.remove)
+    await peer.send_last(TransferAck())  # The output is complete even if this fails.
     return {
         "path": str(target),
         "size": offer.size,
         "seconds": time.monotonic() - started,
         "resumed_bytes": resumed_bytes,
-        "sender": partner.name,
+        "sender": peer.name,
         "warnings": [NO_TIMES_WARNING] if options.times and not offer.times else [],
     }
 
 
-def _write_output(content: OpenContent, target: PurePath, options: OutputOptions) -> None:
+def _write_output(content: ContentFile, target: PurePath, options: OutputOptions) -> None:
     place(
         OsDisk(),
         content,
@@ -247,7 +248,7 @@ def _write_output(content: OpenContent, target: PurePath, options: OutputOptions
     )
 
 
-class Pipe:
+class StreamOutput:
     """An output that gets the content as a stream. After a lost connection, the stream continues
     where it stopped."""
 
@@ -269,13 +270,13 @@ class Pipe:
             unwritten = unwritten[count:]
 
 
-async def take_stream(
-    partner: Partner, output: Pipe, progress: RawProgressCallback
+async def run_stream_receiver(
+    peer: PeerConnection, output: StreamOutput, progress: RawProgressCallback
 ) -> dict[str, Any]:
     """Receives a file, and writes it into `output`. Raises `UsageError` for a folder, and
     `SourceChanged` if the sender cannot read the file any more."""
     started = time.monotonic()
-    offer = await partner.receive(TransferOffer)
+    offer = await peer.receive(TransferOffer)
     if offer.listing_size:
         raise UsageError(
             "a folder comes, and a pipe takes a file only",
@@ -283,87 +284,90 @@ async def take_stream(
             " `tar c FOLDER | gossipcache send -`",
         )
     resumed_bytes = output.size
-    await partner.send(ResumeOffset(parts=len(output.digests)))
+    await peer.send(ResumeOffset(parts=len(output.digests)))
     for digest in output.digests:
-        await partner.send(PartDigest(digest=digest))
+        await peer.send(PartDigest(digest=digest))
     buffer = memoryview(bytearray(PART_BYTES))
-    at = output.size
+    position = output.size
     part_or_end: Any = PartHeader | EndOfTransfer
-    while isinstance(message := await partner.receive(part_or_end), PartHeader):
-        if message.offset != at or at + message.size > offer.size:
+    while isinstance(message := await peer.receive(part_or_end), PartHeader):
+        if message.offset != position or position + message.size > offer.size:
             raise SourceChanged("the sender has other content by now", "run the command again")
         part = buffer[: message.size]
         if message.is_hole:
             part[:] = bytes(len(part))
         else:
-            await partner.receive_into(part)
+            await peer.receive_into(part)
         # The reader of a pipe can pause for long.
         await trio.to_thread.run_sync(output.write, part, abandon_on_cancel=True)
-        at += message.size
-        partner.moved_bytes += message.size
-        progress(event("get", at, offer.size))
-    _check_end(message, at, offer)
-    await partner.send_last(TransferAck())
+        position += message.size
+        peer.transferred_bytes += message.size
+        progress(progress_event("get", position, offer.size))
+    _check_complete(message, position, offer)
+    await peer.send_last(TransferAck())
     return {
         "path": output.name,
         "size": offer.size,
         "seconds": time.monotonic() - started,
         "resumed_bytes": resumed_bytes,
-        "sender": partner.name,
+        "sender": peer.name,
         "warnings": [],
     }
 
 
-def _check_end(message: EndOfTransfer, at: int, offer: TransferOffer) -> None:
+def _check_complete(message: EndOfTransfer, position: int, offer: TransferOffer) -> None:
     """Raises `SourceChanged` or `ProtocolError` if the content is not whole."""
     if message.problem:
         raise SourceChanged(
             f"the sender cannot go on: {message.problem}", "run `gossipcache send` there again"
         )
-    if at != offer.size:
+    if position != offer.size:
         raise ProtocolError("the content ended early")
 
 
-def _check_tree(listing: Listing, target: PurePath, options: OutputOptions) -> None:
+def _check_tree_conflicts(listing: Listing, target: PurePath, options: OutputOptions) -> None:
     """Raise `Conflict` if files at `target` are in the way of those in `listing`."""
     if os.path.isdir(target):
-        claimed_tree(OsDisk(), listing, target, options, token=os.urandom(8).hex())[0].close()
+        reserve_tree(OsDisk(), listing, target, options, token=os.urandom(8).hex())[0].close()
 
 
 async def _receive_parts(
-    partner: Partner, offer: TransferOffer, arrival: Arrival, progress: RawProgressCallback
+    peer: PeerConnection,
+    offer: TransferOffer,
+    download: PartialDownload,
+    progress: RawProgressCallback,
 ) -> int:
     """Report the parts that we hold and receive the others. Return the number of bytes reused."""
-    held_bytes = arrival.file.size()
+    held_bytes = download.file.size()
     held = range(offer.listing_size, held_bytes, PART_BYTES)
-    await partner.send(ResumeOffset(parts=len(held)))
+    await peer.send(ResumeOffset(parts=len(held)))
     for index, offset in enumerate(held):
-        await partner.send(PartDigest(digest=arrival.digest(offset)))
-        progress(event("compare", (index + 1) * PART_BYTES, len(held) * PART_BYTES))
-    at, received_bytes = offer.listing_size, 0
+        await peer.send(PartDigest(digest=download.hash_part(offset)))
+        progress(progress_event("compare", (index + 1) * PART_BYTES, len(held) * PART_BYTES))
+    position, received_bytes = offer.listing_size, 0
     buffers = cycle([memoryview(bytearray(PART_BYTES)) for _ in range(2)])
     part_or_end: Any = PartHeader | EndOfTransfer
-    with closing(ThreadSerialWorker()) as writing:
-        while isinstance(message := await partner.receive(part_or_end), PartHeader):
+    with closing(ThreadSerialWorker()) as write_worker:
+        while isinstance(message := await peer.receive(part_or_end), PartHeader):
             end = message.offset + message.size
             # The sender may skip only what we hold.
-            if not at <= message.offset <= max(at, held_bytes) or end > offer.size:
+            if not position <= message.offset <= max(position, held_bytes) or end > offer.size:
                 raise ProtocolError("a part that does not fit")
             if not message.is_hole:
                 buffer = next(buffers)[: message.size]
-                await partner.receive_into(buffer)
-                writing.submit(partial(arrival.write, message.offset, buffer))
+                await peer.receive_into(buffer)
+                write_worker.submit(partial(download.write, message.offset, buffer))
             elif message.offset < held_bytes:
-                writing.submit(
-                    partial(arrival.write, message.offset, memoryview(bytes(message.size)))
+                write_worker.submit(
+                    partial(download.write, message.offset, memoryview(bytes(message.size)))
                 )
-            at = end
+            position = end
             received_bytes += message.size
-            partner.moved_bytes += message.size
-            progress(event("get", at, offer.size))
-        writing.wait()
-    _check_end(message, max(at, held_bytes), offer)
-    arrival.file.truncate(offer.size)  # Zeros at the end were not written.
+            peer.transferred_bytes += message.size
+            progress(progress_event("get", position, offer.size))
+        write_worker.wait()
+    _check_complete(message, max(position, held_bytes), offer)
+    download.file.truncate(offer.size)  # Zeros at the end were not written.
     return offer.size - offer.listing_size - received_bytes
 
 
@@ -376,7 +380,9 @@ def _refuse_directory(path: str) -> None:
         )
 
 
-def _target(offer: TransferOffer, output: str | None, *, overwrite: bool, merge: bool) -> str:
+def _resolve_output_path(
+    offer: TransferOffer, output: str | None, *, overwrite: bool, merge: bool
+) -> str:
     """The path of the output. As with cp(1), a folder at `output` gets the file or folder."""
     name = decode_path(offer.name)
     if "/" in name or "\0" in name or name in (".", ".."):
@@ -384,13 +390,13 @@ def _target(offer: TransferOffer, output: str | None, *, overwrite: bool, merge:
     if output is not None and merge and offer.listing_size:
         path = absolute_path(output)
     elif output is None or os.path.isdir(output):
-        folder = output or ""
-        path = absolute_path(os.path.join(folder, name))
+        directory = output or ""
+        path = absolute_path(os.path.join(directory, name))
         if name.startswith((".", "-")):  # such as .bashrc, which the user may not expect
             kind = "a hidden name" if name.startswith(".") else "which commands take for an option"
             raise UsageError(
                 f"the sender calls it {name}, {kind}",
-                f"add -O {shlex.quote(os.path.join(folder or '.', name))}",
+                f"add -O {shlex.quote(os.path.join(directory or '.', name))}",
             )
         if offer.listing_size:
             _refuse_directory(path)

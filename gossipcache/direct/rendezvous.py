@@ -52,24 +52,24 @@ from gossipcache.system.sockets import TcpStream, advertised_address, iter_inter
 
 DEFAULT_PORT = 7111
 """Another one is taken if this is in use."""
-MAX_ADDRESSES = 6
+MAX_CODE_ADDRESSES = 6
 """In a code. Each makes the code longer."""
-CONNECT_S = 10.0
+CONNECT_TIMEOUT_S = 10.0
 """How long an address may take to answer, and a caller to prove that it has the code."""
 IDLE_TIMEOUT_S = 30.0
 """How long to wait for a peer that sends neither data nor heartbeats."""
 HEARTBEAT_INTERVAL_S = 5.0
 CONFIRM_TIMEOUT_S = 10.0
 """After a refusal, how long the code stays valid for a receiver that was sent everything."""
-_UNUSABLE = 0x01 | 0x08 | 0x20 | 0x40
+_UNUSABLE_IPV6_FLAGS = 0x01 | 0x08 | 0x20 | 0x40
 """Flags of an IPv6 address (if_addr.h): temporary, failed, deprecated, tentative."""
 
-_NO_PARTNER = (OSError, trio.BrokenResourceError, GossipcacheError)
+_HANDSHAKE_ERRORS = (OSError, trio.BrokenResourceError, GossipcacheError)
 """What a caller without the code leads to."""
 
 M = TypeVar("M", bound=Message)
 R = TypeVar("R")
-Say = Callable[[str], None]
+Notify = Callable[[str], None]
 
 
 class ConnectionLost(NodeUnreachable):
@@ -84,14 +84,14 @@ class _CodeInUse(NotPermitted):
     """The code is bound to another caller."""
 
 
-class Partner:
+class PeerConnection:
     """The other machine, after it has proved to know the code."""
 
     def __init__(self, stream: ByteStream, public_key: bytes) -> None:
         self.stream = stream
         self.public_key = public_key
         self.name = stream.remote.host.removeprefix("::ffff:")
-        self.moved_bytes = 0
+        self.transferred_bytes = 0
         """How much of the content came or went."""
         self.was_sent_all = False
         """Whether all content went to this peer, so that only its confirmation is missing."""
@@ -101,7 +101,7 @@ class Partner:
         self._header = b""
         """The bytes received so far of the next length prefix."""
 
-    async def run_session(self, session: Callable[[Partner], Awaitable[R]]) -> R:
+    async def run_session(self, session: Callable[[PeerConnection], Awaitable[R]]) -> R:
         """Run `session` while sending heartbeats, then close the connection."""
         try:
             return await run_with_background(self._send_heartbeats, partial(session, self))
@@ -117,13 +117,13 @@ class Partner:
                         await self.send_bytes(HEARTBEAT)
 
     @contextmanager
-    def _watched(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise self._lost() from error
+            raise self._connection_lost_error() from error
 
-    def _lost(self) -> ConnectionLost:
+    def _connection_lost_error(self) -> ConnectionLost:
         return ConnectionLost(
             f"the connection to {self.name} broke",
             "see what it says there, then run the same command again: what has arrived is kept",
@@ -143,7 +143,7 @@ class Partner:
 
         async def write() -> None:
             async with self._send_lock:
-                with self._watched():
+                with self._translate_errors():
                     await self.stream.send_file(BytesFile(data), 0, len(data), head)
 
         # A slow peer blocks the write just as a frozen one does; only its heartbeats differ.
@@ -171,7 +171,7 @@ class Partner:
 
     async def send_bytes(self, data: bytes) -> None:
         """Send bytes without a length prefix."""
-        with self._watched():
+        with self._translate_errors():
             await self.stream.send_all(data)
 
     async def receive(self, kind: type[M]) -> M:
@@ -198,13 +198,13 @@ class Partner:
     async def receive_into(self, buffer: memoryview) -> None:
         """Fill `buffer`. Raises `ConnectionLost`."""
         idle_s = 0.0
-        with self._watched():
+        with self._translate_errors():
             while buffer:
                 unopened_bytes = self.stream.undecrypted_bytes
                 with trio.move_on_after(HEARTBEAT_INTERVAL_S) as poll:
                     count = await self.stream.receive_into(buffer)
                     if not count:
-                        raise self._lost()
+                        raise self._connection_lost_error()
                     buffer = buffer[count:]
                 # On a slow link, one encrypted record can take longer than the timeout.
                 is_idle = poll.cancelled_caught and self.stream.undecrypted_bytes == unopened_bytes
@@ -213,16 +213,18 @@ class Partner:
                     raise self._timeout_error()
 
 
-def event(phase: str, done_bytes: int, total_bytes: int) -> dict[str, Any]:
+def progress_event(phase: str, done_bytes: int, total_bytes: int) -> dict[str, Any]:
     """A progress event as those of the control API."""
     return {"phase": phase, "done_bytes": done_bytes, "total_bytes": total_bytes}
 
 
-Session = Callable[[Partner], Awaitable[R]]
+SessionFunc = Callable[[PeerConnection], Awaitable[R]]
 """The work of one machine after the connection is made."""
 
 
-def call(code: TransferCode, session: Session[R], say: Say, hint: str, *, home: str = "") -> R:
+def connect_and_run(
+    code: TransferCode, session: SessionFunc[R], notify: Notify, hint: str, *, home: str = ""
+) -> R:
     """Runs `session` with the machine that waits for `code`. If the connection breaks, calls again
     as long as this brings something.
 
@@ -233,34 +235,34 @@ def call(code: TransferCode, session: Session[R], say: Say, hint: str, *, home: 
     with this `hint`.
     """
 
-    async def run(security: TlsSecurity) -> R:
-        partner = await _dial(code, security, hint)
+    async def run(tls: TlsSecurity) -> R:
+        peer = await _dial(code, tls, hint)
         while True:
             try:
-                return await partner.run_session(session)
+                return await peer.run_session(session)
             except ConnectionLost as error:
-                if not partner.moved_bytes:
+                if not peer.transferred_bytes:
                     raise
-                say(f"{error.message}: reconnecting")
+                notify(f"{error.message}: reconnecting")
                 try:
-                    partner = await _dial(code, security, hint)
+                    peer = await _dial(code, tls, hint)
                 except NodeUnreachable:
                     raise error from None  # The hint about firewalls would mislead here.
 
-    key_path = _caller_key_path(code, home)
-    result = _run(partial(run, _security(code.secret, _load_caller_key(key_path))))
+    key_path = _client_key_path(code, home)
+    result = _run_trio(partial(run, _create_tls(code.secret, _load_client_key(key_path))))
     with suppress(OSError):
         os.unlink(key_path)
     return result
 
 
-def _caller_key_path(code: TransferCode, home: str) -> str:
+def _client_key_path(code: TransferCode, home: str) -> str:
     name = hashlib.blake2b(os.fsencode(home), key=code.secret, digest_size=16).hexdigest()
     directory = os.environ.get("TMPDIR") or "/var/tmp"  # Unlike /tmp, it survives a reboot.
     return os.path.join(directory, f"gossipcache-{os.geteuid()}-{name}.key")
 
 
-def _load_caller_key(path: str) -> bytes:
+def _load_client_key(path: str) -> bytes:
     """Return the key seed that an earlier process saved at `path`, or save a new one there.
 
     If the file is unusable, the new key serves this process only.
@@ -279,14 +281,14 @@ def _load_caller_key(path: str) -> bytes:
     return seed
 
 
-def wait(
+def listen_and_run(
     listen: str | None,
-    session: Session[R],
-    say: Say,
-    show: Callable[[TransferCode], None],
+    session: SessionFunc[R],
+    notify: Notify,
+    show_code: Callable[[TransferCode], None],
     ttl_s: float,
     *,
-    at_once: float = math.inf,
+    max_sessions: float = math.inf,
 ) -> R:
     """Calls `show` with a new code, and waits for a machine that calls by it. Returns the result of
     the first `session` that succeeds; the code then expires. Only the first caller may connect
@@ -301,59 +303,59 @@ def wait(
     from gossipcache.net.pool import HandshakeLimiter, PendingHandshake
 
     async def run() -> R:
-        listener, addresses = _listener(listen)
+        listener, addresses = _open_listener(listen)
         code = TransferCode(os.urandom(TRANSFER_SECRET_BYTES), addresses)
-        security = _security(code.secret, os.urandom(SEED_BYTES))
-        strangers, sessions = HandshakeLimiter(), trio.CapacityLimiter(at_once)
+        tls = _create_tls(code.secret, os.urandom(SEED_BYTES))
+        handshakes, sessions = HandshakeLimiter(), trio.CapacityLimiter(max_sessions)
         results: list[R] = []
-        first: Partner | None = None
+        first: PeerConnection | None = None
         refused_hosts: set[str] = set()
         expiry = trio.move_on_after(ttl_s)
 
-        def admit(partner: Partner) -> bool:
+        def admit(peer: PeerConnection) -> bool:
             nonlocal first
-            first = first or partner
-            if partner.public_key == first.public_key:
+            first = first or peer
+            if peer.public_key == first.public_key:
                 return True
-            if partner.name not in refused_hosts:
-                refused_hosts.add(partner.name)
-                say(f"warning: refused {partner.name}: {first.name} used the code first")
+            if peer.name not in refused_hosts:
+                refused_hosts.add(peer.name)
+                notify(f"warning: refused {peer.name}: {first.name} used the code first")
             if first.was_sent_all:
                 # A thief would never confirm, and nobody else can use the code any more.
-                say(f"warning: {first.name} was sent everything, but has not confirmed it")
+                notify(f"warning: {first.name} was sent everything, but has not confirmed it")
                 expiry.relative_deadline = min(expiry.relative_deadline, CONFIRM_TIMEOUT_S)
             return False
 
-        async def run_limited(partner: Partner) -> R:
+        async def run_limited(peer: PeerConnection) -> R:
             async with sessions:
-                return await session(partner)
+                return await session(peer)
 
         async def serve(raw: trio.SocketStream) -> None:
-            partner: Partner | None = None
-            with trio.CancelScope() as scope, suppress(*_NO_PARTNER):
+            peer: PeerConnection | None = None
+            with trio.CancelScope() as scope, suppress(*_HANDSHAKE_ERRORS):
                 stream = TcpStream(raw.socket)
-                stranger = PendingHandshake(stream.remote.host, scope.cancel)
-                strangers.add(stranger)
+                handshake = PendingHandshake(stream.remote.host, scope.cancel)
+                handshakes.add(handshake)
                 try:
-                    partner = await _proven(stream, security, admit)
+                    peer = await _handshake(stream, tls, admit)
                 finally:
-                    strangers.discard(stranger)
-            if partner is None:
+                    handshakes.discard(handshake)
+            if peer is None:
                 return  # It does not have the code, or was refused.
             try:
-                results.append(await partner.run_session(run_limited))
+                results.append(await peer.run_session(run_limited))
             except ConnectionLost as error:
                 assert first is not None
-                first.was_sent_all |= partner.was_sent_all
+                first.was_sent_all |= peer.was_sent_all
                 if isinstance(error, PeerUnresponsive):
-                    say(f"{error.message}. It can still resume with the same code")
-                elif partner.moved_bytes:
-                    say(f"{partner.name} disconnected early. It can resume with the same code")
+                    notify(f"{error.message}. It can still resume with the same code")
+                elif peer.transferred_bytes:
+                    notify(f"{peer.name} disconnected early. It can resume with the same code")
                 return
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
-            show(code)
+            show_code(code)
             with expiry:
                 await trio.serve_listeners(serve, [listener], handler_nursery=nursery)
         if first is None:
@@ -362,17 +364,17 @@ def wait(
             raise TimedOut(f"the code expired before {first.name} finished", "run it again")
         return results[0]
 
-    return _run(run)
+    return _run_trio(run)
 
 
-def _run(work: Callable[[], Awaitable[R]]) -> R:
+def _run_trio(work: Callable[[], Awaitable[R]]) -> R:
     try:
         return trio.run(work)
     except BaseExceptionGroup as group:
         raise only_error(group) from None
 
 
-def _security(secret: bytes, seed: bytes) -> TlsSecurity:
+def _create_tls(secret: bytes, seed: bytes) -> TlsSecurity:
     """Set up TLS with a CA derived from `secret`, and our own key derived from `seed`."""
     root_seed, signing_seed = (
         hashlib.blake2b(secret, person=name, digest_size=SEED_BYTES).digest()
@@ -384,37 +386,35 @@ def _security(secret: bytes, seed: bytes) -> TlsSecurity:
     return TlsSecurity(create_real_env(), identity, credentials, trust)
 
 
-async def _proven(
-    raw: TcpStream, security: TlsSecurity, admit: Callable[[Partner], bool] | None = None
-) -> Partner:
+async def _handshake(
+    raw: TcpStream, tls: TlsSecurity, admit: Callable[[PeerConnection], bool] | None = None
+) -> PeerConnection:
     """Check that the other machine knows the code. Only the listening side passes `admit`."""
     try:
-        with trio.fail_after(CONNECT_S):
-            work = security.accept(raw) if admit else security.connect(raw, "pieces")
+        with trio.fail_after(CONNECT_TIMEOUT_S):
+            work = tls.accept(raw) if admit else tls.connect(raw, "pieces")
             secured = await work
             if secured.purpose != "pieces":  # others need no certificate
                 raise ProtocolError("a connection for another purpose")
-            partner = Partner(secured.stream, secured.public_key)
+            peer = PeerConnection(secured.stream, secured.public_key)
             # What a caller sends before it hears something can be lost with the end of TLS.
             if admit:
-                is_accepted = admit(partner)
-                await partner.send_bytes(
+                is_accepted = admit(peer)
+                await peer.send_bytes(
                     DIRECT_PROTOCOL_VERSION + (ACCEPTED if is_accepted else REFUSED)
                 )
-            elif (
-                await partner.receive_bytes(len(DIRECT_PROTOCOL_VERSION)) != DIRECT_PROTOCOL_VERSION
-            ):
+            elif await peer.receive_bytes(len(DIRECT_PROTOCOL_VERSION)) != DIRECT_PROTOCOL_VERSION:
                 raise UnsupportedVersion(
-                    f"{partner.name} has another version of gossipcache", "upgrade the older one"
+                    f"{peer.name} has another version of gossipcache", "upgrade the older one"
                 )
             else:
-                is_accepted = await partner.receive_bytes(len(ACCEPTED)) == ACCEPTED
+                is_accepted = await peer.receive_bytes(len(ACCEPTED)) == ACCEPTED
             if not is_accepted:
                 raise _CodeInUse(
                     "cannot use the code: another user or machine has used it first",
                     "stop the command on the other machine, and run it again for a new code",
                 )
-            return partner
+            return peer
     except trio.TooSlowError as error:
         await trio.aclose_forcefully(raw)
         raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)) from error
@@ -423,18 +423,18 @@ async def _proven(
         raise
 
 
-async def _dial(code: TransferCode, security: TlsSecurity, hint: str) -> Partner:
+async def _dial(code: TransferCode, tls: TlsSecurity, hint: str) -> PeerConnection:
     """Calls all addresses at once, and takes the first that answers."""
     env = create_real_env()
-    found: list[Partner] = []
+    found: list[PeerConnection] = []
     failures: dict[Address, Exception] = {}
 
     async def attempt(address: Address) -> None:
         try:
-            with trio.fail_after(CONNECT_S):
+            with trio.fail_after(CONNECT_TIMEOUT_S):
                 raw = await env.network.dial(address)
             assert isinstance(raw, TcpStream)
-            found.append(await _proven(raw, security))
+            found.append(await _handshake(raw, tls))
         except (OSError, trio.TooSlowError, trio.BrokenResourceError, GossipcacheError) as error:
             failures[address] = error
         else:
@@ -444,13 +444,13 @@ async def _dial(code: TransferCode, security: TlsSecurity, hint: str) -> Partner
         for address in code.addresses:
             nursery.start_soon(attempt, address)
     if not found:
-        raise _why_none(failures, code, hint)
+        raise _explain_dial_failure(failures, code, hint)
     for other in found[1:]:
         await trio.aclose_forcefully(other.stream)
     return found[0]
 
 
-def _why_none(
+def _explain_dial_failure(
     failures: dict[Address, Exception], code: TransferCode, hint: str
 ) -> GossipcacheError:
     for address, error in failures.items():
@@ -468,11 +468,13 @@ def _why_none(
             "a code ends with its use, after a day, or when its command is stopped: run the command"
             " there again",
         )
-    reasons = "; ".join(f"{address}: {_told(error)}" for address, error in failures.items())
+    reasons = "; ".join(
+        f"{address}: {_describe_error(error)}" for address, error in failures.items()
+    )
     return NodeUnreachable(f"the other machine cannot be reached ({reasons})", hint)
 
 
-def _told(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, GossipcacheError):
         return error.message
     if isinstance(error, trio.TooSlowError):
@@ -480,33 +482,33 @@ def _told(error: Exception) -> str:
     return getattr(error, "strerror", None) or str(error)
 
 
-def _listener(listen: str | None) -> tuple[trio.SocketListener, tuple[Address, ...]]:
+def _open_listener(listen: str | None) -> tuple[trio.SocketListener, tuple[Address, ...]]:
     """Listens on the address that the user gave, or on all. Also returns how others can call."""
-    wanted = parse_address(listen) if listen else Address("0.0.0.0", DEFAULT_PORT)
-    is_for_all = wanted.host in ("0.0.0.0", "::")
+    address = parse_address(listen) if listen else Address("0.0.0.0", DEFAULT_PORT)
+    is_wildcard = address.host in ("0.0.0.0", "::")
     try:
         try:
-            bound = _bound(wanted, is_for_all=is_for_all)
+            bound = _bind_socket(address, is_wildcard=is_wildcard)
         except OSError as error:
             if error.errno == errno.EADDRNOTAVAIL:  # a public address that leads to this machine
-                bound = _bound(wanted, is_for_all=True)
+                bound = _bind_socket(address, is_wildcard=True)
             elif error.errno == errno.EADDRINUSE and not listen:
-                bound = _bound(Address(wanted.host, 0), is_for_all=True)
+                bound = _bind_socket(Address(address.host, 0), is_wildcard=True)
             else:
                 raise
     except OSError as error:
         raise UsageError(
-            f"cannot listen on {wanted} ({error.strerror or error})",
+            f"cannot listen on {address} ({error.strerror or error})",
             "give --listen with an address of this machine and a free port",
         ) from error
     port = bound.getsockname()[1]
-    hosts = own_hosts() if is_for_all else [wanted.host]
+    hosts = list_local_hosts() if is_wildcard else [address.host]
     listener = trio.SocketListener(trio.socket.from_stdlib_socket(bound))
     return listener, tuple(Address(host, port) for host in hosts)
 
 
-def _bound(address: Address, *, is_for_all: bool) -> socket.socket:
-    if is_for_all and socket.has_dualstack_ipv6():
+def _bind_socket(address: Address, *, is_wildcard: bool) -> socket.socket:
+    if is_wildcard and socket.has_dualstack_ipv6():
         return socket.create_server(("", address.port), family=socket.AF_INET6, dualstack_ipv6=True)
     family, _, _, _, where = socket.getaddrinfo(
         address.host, address.port, type=socket.SOCK_STREAM
@@ -514,7 +516,7 @@ def _bound(address: Address, *, is_for_all: bool) -> socket.socket:
     return socket.create_server(where[:2], family=family)
 
 
-def own_hosts() -> list[str]:
+def list_local_hosts() -> list[str]:
     """The addresses at which other machines may reach this one, the most likely ones first."""
     found = [
         advertised_address(Address(host, 0), family).host
@@ -526,12 +528,12 @@ def own_hosts() -> list[str]:
     with suppress(OSError), open("/proc/net/if_inet6") as table:
         for line in table:
             digits, _, _, _, flags, _ = line.split()
-            if not int(flags, 16) & _UNUSABLE:
+            if not int(flags, 16) & _UNUSABLE_IPV6_FLAGS:
                 found.append(str(ipaddress.IPv6Address(bytes.fromhex(digits))))
-    others = [host for host in dict.fromkeys(found) if _is_for_others(host)]
-    return others[:MAX_ADDRESSES] or ["127.0.0.1"]
+    others = [host for host in dict.fromkeys(found) if _is_routable(host)]
+    return others[:MAX_CODE_ADDRESSES] or ["127.0.0.1"]
 
 
-def _is_for_others(host: str) -> bool:
+def _is_routable(host: str) -> bool:
     address = ipaddress.ip_address(host)
     return not (address.is_loopback or address.is_link_local)

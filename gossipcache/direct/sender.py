@@ -18,7 +18,7 @@ import trio
 from gossipcache.client.api import RawProgressCallback
 from gossipcache.client.exports import open_scratch_file
 from gossipcache.client.sources import ImportSource, check_stdin_position
-from gossipcache.direct.rendezvous import HEARTBEAT_INTERVAL_S, Partner, event
+from gossipcache.direct.rendezvous import HEARTBEAT_INTERVAL_S, PeerConnection, progress_event
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, SourceChanged, UsageError
 from gossipcache.home.directory import absolute_path
 from gossipcache.model.units import format_size
@@ -35,16 +35,16 @@ from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.system.filesystem import DiskFile, encode_path
 from gossipcache.system.real_env import ThreadSerialWorker
-from gossipcache.transfer.files.ingest import changed, open_source
-from gossipcache.transfer.files.ingest_tree import find_tree
+from gossipcache.transfer.files.ingest import open_source, source_changed_error
+from gossipcache.transfer.files.ingest_tree import scan_tree
 from gossipcache.transfer.files.listing import encode_listing
-from gossipcache.transfer.files.mtimes import pack_times
+from gossipcache.transfer.files.mtimes import pack_mtimes
 from gossipcache.transfer.merkle import piece_digest
 
 _ZEROS = bytes(PART_BYTES)
 
 
-def read_stdin(progress: RawProgressCallback) -> BinaryIO:
+def spool_stdin(progress: RawProgressCallback) -> BinaryIO:
     """All that comes from stdin, in a temporary file: a connection may break, and the content is
     then sent again. Raises `NoSpace`."""
     check_stdin_position()
@@ -66,7 +66,7 @@ def read_stdin(progress: RawProgressCallback) -> BinaryIO:
     return file
 
 
-class Parcel:
+class SendSource:
     """The file or folder that is sent."""
 
     def __init__(self, path: str, *, follow_links: bool, stdin: BinaryIO | None = None) -> None:
@@ -81,17 +81,17 @@ class Parcel:
         if self._stdin is not None:
             path, files = "stdin", [(PurePath("stdin"), self._stdin.stat())]
         elif (source := ImportSource.from_path(path)).is_directory:
-            found = find_tree(disk, PurePath(path), follow_links=follow_links)
-            self.listing, self.skipped = encode_listing(found.draft), found.skipped
-            times = found.times
-            entries = [found.entries[entry.path] for entry in found.draft.files()]
+            found = scan_tree(disk, PurePath(path), follow_links=follow_links)
+            self.listing, self.skipped = encode_listing(found.draft_listing), found.skipped
+            times = found.packed_mtimes
+            entries = [found.entries[entry.path] for entry in found.draft_listing.files()]
             files = [(entry.path, entry.stamp) for entry in entries]
         else:
             real_path = PurePath(os.path.realpath(path))
             stamp = disk.stat(real_path)
             if stamp is None or not source.is_regular_file:
                 raise UsageError(f"{path} is no plain file", "name a file or folder")
-            files, times = [(real_path, stamp)], pack_times([stamp.mtime_ns])
+            files, times = [(real_path, stamp)], pack_mtimes([stamp.mtime_ns])
         for file, _ in files:
             if self._stdin is None and not os.access(file, os.R_OK):
                 raise NotPermitted(f"{file} cannot be read", "check its owner and mode")
@@ -107,7 +107,7 @@ class Parcel:
             executable=not self.listing and bool(files[0][1].mode & 0o100),
             times=times,
         )
-        self.last_step = trio.Semaphore(1)
+        self.completion_lock = trio.Semaphore(1)
         """Several machines can begin to receive. The sender finishes with one at a time, and only
         the first success counts."""
 
@@ -117,18 +117,18 @@ class Parcel:
             return OsFile(os.dup(self._stdin.fileno()), PurePath("stdin"))
         return open_source(self._disk, *self.files[index])
 
-    def check(self) -> None:
+    def check_unchanged(self) -> None:
         """Raises `SourceChanged` if any file has changed since it was found."""
         for path, stamp in self.files:
             if self._stdin is None and self._disk.stat(path) != stamp:
-                raise changed(path)
+                raise source_changed_error(path)
 
 
-class Reader:
+class SourceReader:
     """Reads the content of a parcel for one receiver."""
 
-    def __init__(self, parcel: Parcel) -> None:
-        self._parcel = parcel
+    def __init__(self, source: SendSource) -> None:
+        self._source = source
         self._opened: tuple[int, DiskFile] | None = None
         """The file that was read last."""
         self._read_started_s: float | None = None
@@ -144,96 +144,102 @@ class Reader:
             self._opened[1].close()
             self._opened = None
 
-    def holds(self, offset: int, digest: bytes) -> bool:
+    def part_matches(self, offset: int, digest: bytes) -> bool:
         """Return whether the part at `offset` has this digest."""
-        buffer = memoryview(bytearray(min(PART_BYTES, self._parcel.size - offset)))
+        buffer = memoryview(bytearray(min(PART_BYTES, self._source.size - offset)))
         try:
             self._read(offset, buffer)
         except GossipcacheError:  # `parts` meets it again.
             return False
         return piece_digest(buffer) == digest
 
-    def parts(self, offsets: Iterable[int]) -> Generator[tuple[int, memoryview]]:
+    def iter_parts(self, offsets: Iterable[int]) -> Generator[tuple[int, memoryview]]:
         """Yield each of `offsets` with its part, while a thread reads ahead.
 
         Raises `SourceChanged`, also after the last part if a file has changed since it was read.
         """
         buffers = cycle([memoryview(bytearray(PART_BYTES)) for _ in range(2)])
         previous: tuple[int, memoryview] | None = None
-        with closing(ThreadSerialWorker()) as reading:
+        with closing(ThreadSerialWorker()) as read_worker:
             for offset in offsets:
-                part = next(buffers)[: self._parcel.size - offset]
-                reading.submit(partial(self._read, offset, part))  # Waits until `previous` is read.
+                part = next(buffers)[: self._source.size - offset]
+                read_worker.submit(
+                    partial(self._read, offset, part)
+                )  # Waits until `previous` is read.
                 if previous is not None:
                     yield previous
                 previous = offset, part
-            reading.wait()
+            read_worker.wait()
         if previous is not None:
             yield previous
-        self._parcel.check()
+        self._source.check_unchanged()
 
     def _read(self, offset: int, buffer: memoryview) -> None:
-        starts = self._parcel.starts
+        starts = self._source.starts
         while buffer:
             index = bisect_right(starts, offset) - 1
-            path, stamp = self._parcel.files[index]
+            path, stamp = self._source.files[index]
             start = offset - starts[index]
             count = min(len(buffer), stamp.size - start)
             self._read_started_s = time.monotonic()
             try:
-                if self._file(index).read_into(start, buffer[:count]) != count:
-                    raise changed(path)
+                if self._get_file(index).read_into(start, buffer[:count]) != count:
+                    raise source_changed_error(path)
             finally:
                 self._read_started_s = None
             offset += count
             buffer = buffer[count:]
 
-    def _file(self, index: int) -> DiskFile:
+    def _get_file(self, index: int) -> DiskFile:
         if self._opened is None or self._opened[0] != index:
             self.close()
-            self._opened = index, self._parcel.open(index)
+            self._opened = index, self._source.open(index)
         return self._opened[1]
 
 
-async def give(partner: Partner, parcel: Parcel, progress: RawProgressCallback) -> str:
+async def run_sender(
+    peer: PeerConnection, source: SendSource, progress: RawProgressCallback
+) -> str:
     """Sends the parcel. Returns the name of the receiver. Raises `SourceChanged`, `NotPermitted`
     and `ConnectionLost`."""
-    await partner.send(parcel.offer, parcel.listing)
-    held = (await partner.receive(ResumeOffset)).parts
-    offsets = range(len(parcel.listing), parcel.size, PART_BYTES)
+    await peer.send(source.offer, source.listing)
+    held = (await peer.receive(ResumeOffset)).parts
+    offsets = range(len(source.listing), source.size, PART_BYTES)
     missing = []
     # Reads run in threads, because heartbeats must continue while a part of many files is read.
-    with closing(Reader(parcel)) as reader:
-        partner.is_stalled = reader.is_stalled
+    with closing(SourceReader(source)) as reader:
+        peer.is_stalled = reader.is_stalled
         for index in range(held):
-            digest = (await partner.receive(PartDigest)).digest
+            digest = (await peer.receive(PartDigest)).digest
             offset = offsets.start + index * PART_BYTES
-            if offset in offsets and not await run_in_thread(partial(reader.holds, offset, digest)):
+            if offset in offsets and not await run_in_thread(
+                partial(reader.part_matches, offset, digest)
+            ):
                 missing.append(offset)
-            progress(event("compare", (index + 1) * PART_BYTES, held * PART_BYTES))
-        parts = reader.parts(chain(missing, offsets[held:]))
+            progress(progress_event("compare", (index + 1) * PART_BYTES, held * PART_BYTES))
+        parts = reader.iter_parts(chain(missing, offsets[held:]))
         try:
             while item := await run_in_thread(lambda: next(parts, None)):
                 offset, part = item
                 # Memoryviews are compared item by item: the first byte decides, or else a copy.
                 is_hole = not part[0] and bytes(part) == _ZEROS[: len(part)]
                 message = PartHeader(offset=offset, size=len(part), is_hole=is_hole)
-                await partner.send(message, b"" if is_hole else part)
-                partner.moved_bytes += len(part)
-                progress(event("send", offset + len(part), parcel.size))
+                await peer.send(message, b"" if is_hole else part)
+                peer.transferred_bytes += len(part)
+                progress(progress_event("send", offset + len(part), source.size))
         except (SourceChanged, NotPermitted) as error:
             # The message can have the name of a file, which may be no valid text.
             problem = error.message.encode(errors="replace").decode()
-            await partner.send_last(EndOfTransfer(problem=problem))
+            await peer.send_last(EndOfTransfer(problem=problem))
             raise
         finally:
             parts.close()
-    partner.was_sent_all = True
-    await parcel.last_step.acquire()
+    peer.was_sent_all = True
+    await source.completion_lock.acquire()
     try:
-        await partner.send(EndOfTransfer(problem=""))
-        await partner.receive(TransferAck)
+        await peer.send(EndOfTransfer(problem=""))
+        await peer.receive(TransferAck)
     except BaseException:
-        parcel.last_step.release()
+        source.completion_lock.release()
         raise
-    return partner.name
+    return peer.name

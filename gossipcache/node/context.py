@@ -35,8 +35,8 @@ from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import TokenBucket
-from gossipcache.transfer.download.manager import Downloads
-from gossipcache.transfer.files.tar import Archive
+from gossipcache.transfer.download.manager import DownloadManager
+from gossipcache.transfer.files.tar import VirtualTar
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store
@@ -77,7 +77,7 @@ class NodeContext:
     records: RecordService
     announcer: SchedulerClient
     store: Store
-    downloads: Downloads
+    downloads: DownloadManager
     limits: TransferLimits
     batch_lock: trio.Lock = field(default_factory=trio.Lock)
     """Held while a round of small files is read or written. Two rounds at once would be slower,
@@ -85,9 +85,9 @@ class NodeContext:
     drain_lock: trio.Lock = field(default_factory=trio.Lock)
     """Held while this node is drained, and from then on."""
     eviction_backoff: EvictionBackoff = field(default_factory=EvictionBackoff)
-    archive_cache: dict[bytes, Archive] = field(default_factory=dict)
+    archive_cache: dict[bytes, VirtualTar] = field(default_factory=dict)
     """The archives of folders that were read last, by the name of the manifest; see
-    `Reader.open`."""
+    `SourceReader.open`."""
     pending_callbacks: dict[bytes, trio.Event] = field(default_factory=dict)
     """Datagrams requested from other members, by number."""
     callback_limiter: TokenBucket = field(

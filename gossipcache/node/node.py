@@ -380,7 +380,7 @@ class Node:
             download_rate=limits.download.rate,
             task_upload_rate=limits.upload.task_rate,
             task_download_rate=limits.download.task_rate,
-            max_uploads=limits.slots.total,
+            max_uploads=limits.slots.capacity,
             uploads_running=limits.slots.running,
             uploads_waiting=limits.slots.waiting,
             tasks=tuple(self._task_limits(task_id) for task_id in task_ids),
@@ -398,12 +398,12 @@ class Node:
 
     def change_limits(self, wanted: LimitsChange) -> LimitsInfo:
         """Sets new limits, which hold until the node ends. Returns all limits."""
-        self.services.limits.change(wanted)
+        self.services.limits.update(wanted)
         return self.limits()
 
     def change_task_limits(self, task: TaskQuery, wanted: TaskLimitsChange) -> LimitsInfo:
         """The same for one task, which need not be here yet."""
-        self.services.limits.change_task(derive_task_id(task.cid, task.tag), wanted)
+        self.services.limits.update_task(derive_task_id(task.cid, task.tag), wanted)
         return self.limits()
 
     # The decisions of the schedulers

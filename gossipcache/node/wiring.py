@@ -67,7 +67,7 @@ from gossipcache.system.concurrency import log_errors, supervise
 from gossipcache.system.env import BoundPort, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import PerSourceRateLimiter
-from gossipcache.transfer.download.manager import Downloads
+from gossipcache.transfer.download.manager import DownloadManager
 from gossipcache.transfer.download.runner import Downloader
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.store.store import Store
@@ -221,7 +221,7 @@ class NodeServices:
             config.transfer,
             store,
             metrics,
-            downloader.arrivals,
+            downloader.live_pieces,
             limits,
             self._records.clock.confirmed,
         )
@@ -238,7 +238,7 @@ class NodeServices:
             records=self._records,
             announcer=announcer,
             store=store,
-            downloads=Downloads(
+            downloads=DownloadManager(
                 downloader,
                 announcer.open_session,
                 lambda task_id: announce(self.services, task_id),

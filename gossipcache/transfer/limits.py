@@ -15,11 +15,11 @@ from gossipcache.requests import LimitsChange, TaskLimitsChange
 from gossipcache.system.rate_limit import BandwidthLimits, RateLimiter
 from gossipcache.transfer.upload.slots import UploadSlots
 
-QUEUED_INTERVAL_S = 2.0
+QUEUED_NOTICE_INTERVAL_S = 2.0
 """How often a parent tells waiting children that their requests are queued. So the children know
 that the parent is alive, and ask others meanwhile."""
 
-Tell = Callable[[bool], Awaitable[None]]
+QueueNotifier = Callable[[bool], Awaitable[None]]
 """Tells a child that its request still waits (False), and a last time that its turn has come."""
 
 
@@ -32,80 +32,82 @@ class TransferLimits:
         self.slots: UploadSlots[trio.Event] = UploadSlots(config.max_uploads)
         self._changed = trio.Event()
 
-    async def wait_change(self) -> None:
+    async def wait_for_change(self) -> None:
         """Returns when a limit has changed."""
         await self._changed.wait()
 
-    def change(self, wanted: LimitsChange) -> None:
+    def update(self, change: LimitsChange) -> None:
         """Sets new limits for the node. Fields that are None in `wanted` stay."""
         now = trio.current_time()
         for rate, setter in (
-            (wanted.upload_rate, self.upload.set_rate),
-            (wanted.download_rate, self.download.set_rate),
-            (wanted.task_upload_rate, self.upload.set_default_task_rate),
-            (wanted.task_download_rate, self.download.set_default_task_rate),
+            (change.upload_rate, self.upload.set_rate),
+            (change.download_rate, self.download.set_rate),
+            (change.task_upload_rate, self.upload.set_default_task_rate),
+            (change.task_download_rate, self.download.set_default_task_rate),
         ):
             if rate is not None:
                 setter(rate or None, now)
-        if wanted.max_uploads is not None:
-            self.slots.total = wanted.max_uploads
-        self._has_changed()
+        if change.max_uploads is not None:
+            self.slots.capacity = change.max_uploads
+        self._notify_changed()
 
-    def change_task(self, task_id: TaskId, wanted: TaskLimitsChange) -> None:
+    def update_task(self, task_id: TaskId, change: TaskLimitsChange) -> None:
         """New limits for one task, from now on."""
         now = trio.current_time()
         for direction, rate in (
-            (self.upload, wanted.upload_rate),
-            (self.download, wanted.download_rate),
+            (self.upload, change.upload_rate),
+            (self.download, change.download_rate),
         ):
-            if wanted.reset:
+            if change.reset:
                 direction.clear_task_rate(task_id, now)
             if rate is not None:
                 direction.set_task_rate(task_id, rate or None, now)
-        self._has_changed()
+        self._notify_changed()
 
-    def _has_changed(self) -> None:
-        self._grant()
+    def _notify_changed(self) -> None:
+        self._grant_slots()
         self._changed.set()
         self._changed = trio.Event()
 
-    async def pay(self, pace: RateLimiter, size_bytes: int) -> None:
+    async def throttle(self, limiter: RateLimiter, size_bytes: int) -> None:
         """Waits until the rate limit allows `size_bytes`."""
-        pace.consume(size_bytes, trio.current_time())
-        while (paid_at := pace.ready_at()) > trio.current_time():
-            with trio.move_on_at(paid_at):
-                await self.wait_change()
+        limiter.consume(size_bytes, trio.current_time())
+        while (allowed_at := limiter.ready_at()) > trio.current_time():
+            with trio.move_on_at(allowed_at):
+                await self.wait_for_change()
 
     @asynccontextmanager
-    async def slot(self, child: NodeId, tell: Tell | None = None) -> AsyncIterator[None]:
+    async def upload_slot(
+        self, child: NodeId, notify: QueueNotifier | None = None
+    ) -> AsyncIterator[None]:
         """Holds one upload slot for a piece to `child`; waits for its turn."""
-        turn = trio.Event()
-        self.slots.ask(child, turn)
-        self._grant()
+        granted = trio.Event()
+        self.slots.request(child, granted)
+        self._grant_slots()
         try:
-            if not turn.is_set():
-                await self._wait_turn(turn, tell)
+            if not granted.is_set():
+                await self._wait_for_slot(granted, notify)
             yield
         finally:
-            self.slots.end(child, turn)
-            self._grant()
+            self.slots.release(child, granted)
+            self._grant_slots()
 
-    async def _wait_turn(self, turn: trio.Event, tell: Tell | None) -> None:
-        tells_at = trio.current_time() + QUEUED_INTERVAL_S
-        was_told = False
-        while not turn.is_set():
-            grants_at = self.slots.next_timeout(trio.current_time())
-            with trio.move_on_at(min(tells_at, math.inf if grants_at is None else grants_at)):
-                await turn.wait()
-            self._grant()
-            if trio.current_time() >= tells_at and not turn.is_set():
-                tells_at = trio.current_time() + QUEUED_INTERVAL_S
-                if tell is not None:
-                    was_told = True
-                    await tell(False)
-        if tell is not None and was_told:
-            await tell(True)
+    async def _wait_for_slot(self, granted: trio.Event, notify: QueueNotifier | None) -> None:
+        notify_at = trio.current_time() + QUEUED_NOTICE_INTERVAL_S
+        was_notified = False
+        while not granted.is_set():
+            retry_at = self.slots.next_timeout(trio.current_time())
+            with trio.move_on_at(min(notify_at, math.inf if retry_at is None else retry_at)):
+                await granted.wait()
+            self._grant_slots()
+            if trio.current_time() >= notify_at and not granted.is_set():
+                notify_at = trio.current_time() + QUEUED_NOTICE_INTERVAL_S
+                if notify is not None:
+                    was_notified = True
+                    await notify(False)
+        if notify is not None and was_notified:
+            await notify(True)
 
-    def _grant(self) -> None:
-        for turn in self.slots.grant(trio.current_time()):
-            turn.set()
+    def _grant_slots(self) -> None:
+        for granted in self.slots.grant(trio.current_time()):
+            granted.set()

@@ -54,7 +54,7 @@ def page_count(piece_count: int, level: int) -> int:
     return max(pages, 1)
 
 
-def page_bytes(piece_count: int, level: int, index: int) -> int:
+def page_size_bytes(piece_count: int, level: int, index: int) -> int:
     """How long page `index` of `level` is."""
     digests = piece_count if level == 0 else page_count(piece_count, level - 1)
     return min(FANOUT, digests - index * FANOUT) * DIGEST_BYTES
@@ -91,7 +91,7 @@ class DigestTree:
         """The piece digests, joined in order."""
         return self._levels[0]
 
-    def piece(self, index: int) -> bytes:
+    def digest_at(self, index: int) -> bytes:
         """The digest of piece `index`. Raises `IndexError`."""
         if not 0 <= index < self.piece_count:
             raise IndexError(f"piece {index} of {self.piece_count}")
@@ -103,19 +103,19 @@ class DigestTree:
             raise IndexError(f"no page {index} at level {level}")
         return self._levels[level][index * MAX_PAGE_BYTES : (index + 1) * MAX_PAGE_BYTES]
 
-    def pieces_of_zeros(self, piece_size: int) -> list[int]:
+    def find_zero_pieces(self, piece_size: int) -> list[int]:
         """The pieces with only zeros. Leaves out a last one that is shorter than `piece_size`."""
         zeros = _digest_of_zeros(piece_size)
         if zeros not in self.digests:
             return []
-        return [index for index in range(self.piece_count) if self.piece(index) == zeros]
+        return [index for index in range(self.piece_count) if self.digest_at(index) == zeros]
 
-    def matches(self, index: int, data: Buffer) -> bool:
+    def verify_piece(self, index: int, data: Buffer) -> bool:
         """Whether `data` is piece `index`."""
-        return piece_digest(data) == self.piece(index)
+        return piece_digest(data) == self.digest_at(index)
 
 
-class TreeAssembly:
+class DigestTreeBuilder:
     """A tree that comes in by pages, from any holders, each checked against its parent.
 
     Ask for `wanted()`, hand each answer to `add`, until `tree` is there.
@@ -129,15 +129,15 @@ class TreeAssembly:
         self.tree: DigestTree | None = None
         """The whole tree, once the last page is in."""
         if piece_count == 0:
-            self.add(0, 0, b"")
+            self.add_page(0, 0, b"")
 
-    def wanted(self) -> tuple[tuple[int, int], ...]:
+    def missing_pages(self) -> tuple[tuple[int, int], ...]:
         """The pages (level, index) that can be verified now and are not in yet."""
         if self.tree is not None:
             return ()
         return tuple((self._level, at) for at, page in enumerate(self._pages) if page is None)
 
-    def add(self, level: int, index: int, page: bytes) -> None:
+    def add_page(self, level: int, index: int, page: bytes) -> None:
         """Adds a page. Pages that are not needed (any more) are ignored.
 
         Raises `IntegrityError` for a page that does not fit the root.
@@ -145,7 +145,7 @@ class TreeAssembly:
         if self.tree is not None or level != self._level or not 0 <= index < len(self._pages):
             return
         if (
-            len(page) != page_bytes(self._piece_count, level, index)
+            len(page) != page_size_bytes(self._piece_count, level, index)
             or page_digest(level, page) != self._expected[index]
         ):
             raise IntegrityError(f"page {index} of level {level} is not in the digest tree")

@@ -22,11 +22,11 @@ from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, FetchReq
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.filesystem import Buffer, Disk, FileStat
 from gossipcache.transfer.files.atomic_write import OutputOptions
-from gossipcache.transfer.files.batch import Target, place_small
-from gossipcache.transfer.files.ingest import found_at, open_source
-from gossipcache.transfer.files.ingest_tree import find_tree, tree_parts
-from gossipcache.transfer.files.materialize import output_beside, place
-from gossipcache.transfer.files.mtimes import pack_times
+from gossipcache.transfer.files.batch import SmallFile, write_small_files
+from gossipcache.transfer.files.ingest import open_source, resolve_and_stat
+from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
+from gossipcache.transfer.files.materialize import open_scratch_output, place
+from gossipcache.transfer.files.mtimes import pack_mtimes
 
 Tell = Callable[[int, BatchItemResult], None]
 
@@ -46,7 +46,7 @@ class CalledNode(Node):
             return await super().import_file(request, source, progress=progress)
         disk, run = self.services.env.disk, self.services.env.workers.run
         assert request.path is not None
-        path, stamp = await run(partial(found_at, disk, request.path))
+        path, stamp = await run(partial(resolve_and_stat, disk, request.path))
         if stamp is None:
             raise UsageError(f"{path} does not exist", "check the path")
         if stamp.kind != "directory":
@@ -55,15 +55,15 @@ class CalledNode(Node):
                 request = _with_attributes(request, stamp)
                 return await super().import_file(request, file, progress=progress)
         follow_links = request.follow_links
-        found = await run(partial(find_tree, disk, path, follow_links=follow_links))
-        parts = tree_parts(disk, path, found, follow_links=follow_links)
+        found = await run(partial(scan_tree, disk, path, follow_links=follow_links))
+        parts = serialize_tree(disk, path, found, follow_links=follow_links)
 
         async def stream() -> AsyncGenerator[Buffer, None]:
             while part := await run(lambda: next(parts, b"")):
                 yield part
 
         async with aclosing(stream()) as content:
-            request = request._replace(is_tree=True, times=found.times)
+            request = request._replace(is_tree=True, times=found.packed_mtimes)
             result = await super().import_file(request, content, progress=progress)
         return replace(result, skipped=tuple(found.skipped))
 
@@ -102,9 +102,11 @@ class CalledNode(Node):
             provided = await self.open_export(wanted, progress=progress)
         except NoSpace:  # of the node's store
             token = self.services.env.entropy(8).hex()
-            beside = await run(lambda: output_beside(self.services.env.disk, request.path, token))
+            beside = await run(
+                lambda: open_scratch_output(self.services.env.disk, request.path, token)
+            )
             try:
-                room = await run(beside.spare_file)
+                room = await run(beside.create_scratch_file)
                 provided = await self.open_export(wanted, room, progress=progress)
                 return await self._place(request, provided, started)
             finally:
@@ -124,7 +126,7 @@ class CalledNode(Node):
                     self.services.env.disk,
                     content,
                     request.path,
-                    OutputOptions.of(request),
+                    OutputOptions.from_request(request),
                     token=token,
                     link=told.may_link,
                     progress=progress,
@@ -140,10 +142,10 @@ class CalledNode(Node):
             [(number, _fetch_of(request)) for number, request in enumerate(requests)]
         )
         targets = {
-            number: Target(
+            number: SmallFile(
                 data,
                 requests[number].path,
-                OutputOptions.of(requests[number]),
+                OutputOptions.from_request(requests[number]),
                 executable=told.executable,
                 times=told.times,
             )
@@ -151,7 +153,7 @@ class CalledNode(Node):
         }
         token = self.services.env.entropy(8).hex()
         failed = await self.services.env.workers.run(
-            lambda: place_small(self.services.env.disk, targets, token)
+            lambda: write_small_files(self.services.env.disk, targets, token)
         )
         for number, (_, told) in small.items():
             path, seconds = str(requests[number].path), trio.current_time() - started
@@ -173,7 +175,9 @@ def _fetch_of(request: ExportRequest) -> FetchRequest:
 
 def _with_attributes(request: ImportRequest, stamp: FileStat) -> ImportRequest:
     """The request with what is kept of a file besides its content."""
-    return request._replace(executable=bool(stamp.mode & 0o100), times=pack_times([stamp.mtime_ns]))
+    return request._replace(
+        executable=bool(stamp.mode & 0o100), times=pack_mtimes([stamp.mtime_ns])
+    )
 
 
 def _small_files(
@@ -183,7 +187,7 @@ def _small_files(
     found = {}
     for number, request in enumerate(requests):
         assert request.path is not None
-        path, stamp = found_at(disk, request.path)
+        path, stamp = resolve_and_stat(disk, request.path)
         if stamp is not None and stamp.kind == "file" and stamp.size <= MAX_BATCHED_FILE_BYTES:
             with closing(open_source(disk, path)) as file:
                 data = file.read_at(0, stamp.size)

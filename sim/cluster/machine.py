@@ -20,7 +20,7 @@ from gossipcache.net.interface import ChannelHandler
 from gossipcache.node.wiring import NodeServices, SecurityFactory
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.env import Env, SerialWorker
-from gossipcache.transfer.files.chunks import inline_lane
+from gossipcache.transfer.files.chunks import inline_worker
 from sim.cluster.client import CalledNode
 from sim.cluster.light_transport import LightSecurity
 from sim.cluster.membership_node import MembersOnly
@@ -65,7 +65,7 @@ class SimWorkers:
 
     def serial_worker(self) -> AbstractContextManager[SerialWorker]:
         """Nothing runs beside anything."""
-        return inline_lane()
+        return inline_worker()
 
 
 class Incarnation:

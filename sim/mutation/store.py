@@ -50,7 +50,7 @@ STORE = (
         name="rot-served",
         breaks="a rotten copy is exported as it is",
         module="gossipcache.transfer.store.scrub",
-        old="            if _digest(file, manifest, index, buffer) != tree.piece(index):",
+        old="            if _digest(file, manifest, index, buffer) != tree.digest_at(index):",
         new="            if False:",
         scenarios=("bit-rot",),
     ),

@@ -174,7 +174,7 @@ class _Broadcast:
         await world.import_content(SEED, CID, self._size)
         await trio.sleep(SETTLE_S)
         self._began = world.clock.now
-        with mock.patch.object(runner, "MAX_PIECES_AT_ONCE", PIECES_AT_ONCE):
+        with mock.patch.object(runner, "MAX_BUFFERS_PER_DOWNLOAD", PIECES_AT_ONCE):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(during)
                 for name in self._children:

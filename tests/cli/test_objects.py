@@ -16,7 +16,7 @@ import pytest
 
 from gossipcache.home.directory import Home
 from gossipcache.requests import DeleteRequest, FetchRequest, ImportRequest, TaskQuery
-from gossipcache.transfer.files.mtimes import pack_times
+from gossipcache.transfer.files.mtimes import pack_mtimes
 from tests.cli.conftest import Run
 from tests.fakes.node import NODE_ID
 from tests.fakes.served import Served
@@ -108,7 +108,7 @@ def test_import_passes_every_option(
     assert fake.node.requests == [
         ImportRequest(
             path=file, cid="x", tag="t", ttl_s=604800, copies=2, pin=True, link=True, timeout_s=30,
-            executable=True, times=pack_times([file.stat().st_mtime_ns]),
+            executable=True, times=pack_mtimes([file.stat().st_mtime_ns]),
         )
     ]  # fmt: skip
 

@@ -22,10 +22,10 @@ from gossipcache.home.directory import Home
 from gossipcache.requests import ExportRequest, FetchRequest, TaskQuery
 from gossipcache.transfer.files.listing import (
     FileEntry,
-    LinkEntry,
+    SymlinkEntry,
     TreeEntry,
+    build_listing,
     encode_listing,
-    listing_of,
 )
 from tests.fakes.served import Served, served
 
@@ -60,13 +60,13 @@ def put_out(fake: Served, target: str | Path, **options: Any) -> dict[str, Any]:
 
 def keep_tree(fake: Served, **files: bytes) -> None:
     """The node has a folder with these files, and with a link."""
-    entries: list[TreeEntry] = [LinkEntry(b"link", b"a")]
+    entries: list[TreeEntry] = [SymlinkEntry(b"link", b"a")]
     entries += [
         FileEntry(path.encode(), len(content), path.endswith("run"), blake3(content).digest())
         for name, content in files.items()
         if (path := name.replace("__", "/"))
     ]
-    listing = encode_listing(listing_of(entries))
+    listing = encode_listing(build_listing(entries))
     fake.node.kind, fake.node.listing_size = "tree", len(listing)
     fake.node.tasks["x", ""] = listing + b"".join(files[name] for name in sorted(files))
 

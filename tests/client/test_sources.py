@@ -19,7 +19,7 @@ from gossipcache.errors import NotPermitted, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
 from gossipcache.system.disk import OsDisk
-from gossipcache.transfer.files.mtimes import pack_times
+from gossipcache.transfer.files.mtimes import pack_mtimes
 from tests.fakes.served import Served, served
 
 
@@ -111,7 +111,7 @@ def test_a_folder_is_sent_without_what_cannot_be_stored(fake: Served, tmp_path: 
     os.mkfifo(folder / "pipe")
     imported = Cache(fake.home.path).import_file(folder, "tree")
     assert imported.skipped == (str(folder / "pipe"),)
-    times = pack_times([(folder / "file").stat().st_mtime_ns])
+    times = pack_mtimes([(folder / "file").stat().st_mtime_ns])
     assert fake.node.requests[-1] == ImportRequest(folder, "tree", is_tree=True, times=times)
     assert fake.node.tasks["tree", ""].endswith(b"mine")
 

@@ -24,9 +24,16 @@ from gossipcache.auth.invites import TransferCode, parse_transfer_code
 from gossipcache.direct import receiver as receiving
 from gossipcache.direct import rendezvous
 from gossipcache.direct import sender as sending
-from gossipcache.direct.receiver import Pipe, take, take_stream
-from gossipcache.direct.rendezvous import CONNECT_S, ConnectionLost, Partner, Session, call, wait
-from gossipcache.direct.sender import Parcel, give
+from gossipcache.direct.receiver import StreamOutput, run_receiver, run_stream_receiver
+from gossipcache.direct.rendezvous import (
+    CONNECT_TIMEOUT_S,
+    ConnectionLost,
+    PeerConnection,
+    SessionFunc,
+    connect_and_run,
+    listen_and_run,
+)
+from gossipcache.direct.sender import SendSource, run_sender
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,
@@ -78,7 +85,7 @@ class Side:
     """One of the two machines, which waits for the other one in a thread."""
 
     def __init__(
-        self, session: Session[Any], ttl_s: float = LIMIT_S, at_once: float = math.inf
+        self, session: SessionFunc[Any], ttl_s: float = LIMIT_S, at_once: float = math.inf
     ) -> None:
         self.said: list[str] = []
         self._codes: queue.Queue[TransferCode] = queue.Queue()
@@ -87,10 +94,15 @@ class Side:
         self._thread.start()
         self.code = self._codes.get(timeout=LIMIT_S)
 
-    def _run(self, session: Session[Any], ttl_s: float, at_once: float) -> None:
+    def _run(self, session: SessionFunc[Any], ttl_s: float, at_once: float) -> None:
         try:
-            self._result = wait(
-                "127.0.0.1:0", session, self.said.append, self._codes.put, ttl_s, at_once=at_once
+            self._result = listen_and_run(
+                "127.0.0.1:0",
+                session,
+                self.said.append,
+                self._codes.put,
+                ttl_s,
+                max_sessions=at_once,
             )
         except GossipcacheError as error:
             self._result = error
@@ -109,8 +121,8 @@ class Side:
 
 
 def send(path: Path, progress: Progress = ignore, **options: Any) -> Side:
-    parcel = Parcel(str(path), follow_links=False)
-    return Side(partial(give, parcel=parcel, progress=progress), **options)
+    parcel = SendSource(str(path), follow_links=False)
+    return Side(partial(run_sender, source=parcel, progress=progress), **options)
 
 
 def get(
@@ -124,8 +136,8 @@ def get(
 ) -> dict[str, Any]:
     options = OutputOptions(umask=0o022, overwrite=overwrite)
     where = None if output is None else str(output)
-    session = partial(take, output=where, options=options, progress=progress, merge=merge)
-    return call(parse_transfer_code(str(code)), session, ignore, "", home=home)
+    session = partial(run_receiver, output=where, options=options, progress=progress, merge=merge)
+    return connect_and_run(parse_transfer_code(str(code)), session, ignore, "", home=home)
 
 
 def stop_at(parts: int) -> Progress:
@@ -352,7 +364,7 @@ def test_a_crowd_of_silent_callers_keeps_out_nobody_with_the_code(tmp_path: Path
             crowd.enter_context(socket.create_connection((address.host, address.port), LIMIT_S))
         started = time.monotonic()
         get(sender.code, tmp_path / "copy")
-        assert time.monotonic() - started < CONNECT_S / 2
+        assert time.monotonic() - started < CONNECT_TIMEOUT_S / 2
 
 
 def test_nothing_stays_on_a_network_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -382,7 +394,7 @@ def test_no_folder_is_removed_that_another_user_has_put_in_the_way(
     (tmp_path / "moved" / "work").write_text("of the receiver")
     sender = send(tmp_path / "file")
     with monkeypatch.context() as patch:
-        patch.setattr(receiving, "hidden_name", lambda _token: "moved")
+        patch.setattr(receiving, "staging_dir_name", lambda _token: "moved")
         with pytest.raises(Conflict, match="in the way"):
             get(sender.code, tmp_path / "copy")
     assert (tmp_path / "moved" / "work").exists()
@@ -400,11 +412,11 @@ def test_the_sender_calls_if_only_the_receiver_can_be_reached(tmp_path: Path) ->
     data = made_file(tmp_path / "file", 10)
     options = OutputOptions(umask=0o022)
     output = str(tmp_path / "copy")
-    receiver = Side(partial(take, output=output, options=options, progress=ignore))
+    receiver = Side(partial(run_receiver, output=output, options=options, progress=ignore))
     session = partial(
-        give, parcel=Parcel(str(tmp_path / "file"), follow_links=False), progress=ignore
+        run_sender, source=SendSource(str(tmp_path / "file"), follow_links=False), progress=ignore
     )
-    assert call(receiver.code, session, ignore, "") == "127.0.0.1"
+    assert connect_and_run(receiver.code, session, ignore, "") == "127.0.0.1"
     assert receiver.result()["size"] == 10
     assert (tmp_path / "copy").read_bytes() == data
 
@@ -419,9 +431,13 @@ def test_a_sender_that_lost_its_connection_calls_again(tmp_path: Path) -> None:
 
     options = OutputOptions(umask=0o022)
     output = str(tmp_path / "copy")
-    receiver = Side(partial(take, output=output, options=options, progress=ignore), at_once=1)
-    parcel = Parcel(str(tmp_path / "file"), follow_links=False)
-    call(receiver.code, partial(give, parcel=parcel, progress=break_once), ignore, "")
+    receiver = Side(
+        partial(run_receiver, output=output, options=options, progress=ignore), at_once=1
+    )
+    parcel = SendSource(str(tmp_path / "file"), follow_links=False)
+    connect_and_run(
+        receiver.code, partial(run_sender, source=parcel, progress=break_once), ignore, ""
+    )
     assert receiver.result()["resumed_bytes"] >= PART_BYTES
     assert (tmp_path / "copy").read_bytes() == data
 
@@ -485,9 +501,9 @@ def test_without_an_output_the_file_keeps_its_name(
 @pytest.mark.parametrize("name", [b"..", b"a/b", b"a\0"])
 def test_a_sender_cannot_write_elsewhere(tmp_path: Path, name: bytes) -> None:
     made_file(tmp_path / "file", 10)
-    parcel = Parcel(str(tmp_path / "file"), follow_links=False)
+    parcel = SendSource(str(tmp_path / "file"), follow_links=False)
     parcel.offer = msgspec.structs.replace(parcel.offer, name=name)
-    sender = Side(partial(give, parcel=parcel, progress=ignore), ttl_s=0.5)
+    sender = Side(partial(run_sender, source=parcel, progress=ignore), ttl_s=0.5)
     with pytest.raises(ProtocolError, match="a name that no file can have"):
         get(sender.code, tmp_path)
     assert os.listdir(tmp_path) == ["file"]
@@ -533,13 +549,13 @@ def test_send_fails_when_first_receiver_never_confirms_and_second_is_refused(
     made_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file", ttl_s=2 * LIMIT_S)
 
-    async def steal(partner: Partner) -> None:
+    async def steal(partner: PeerConnection) -> None:
         await partner.receive(TransferOffer)
         await partner.send(ResumeOffset(parts=0))
         await partner.receive_bytes((await partner.receive(PartHeader)).size)
         await partner.receive(EndOfTransfer)
 
-    call(sender.code, steal, ignore, "", home="thief")
+    connect_and_run(sender.code, steal, ignore, "", home="thief")
     with pytest.raises(NotPermitted):
         get(sender.code, tmp_path / "copy")
     with pytest.raises(TimedOut):
@@ -549,11 +565,19 @@ def test_send_fails_when_first_receiver_never_confirms_and_second_is_refused(
 def test_code_refuses_second_sender_when_receiver_listens(tmp_path: Path) -> None:
     data = made_file(tmp_path / "file", 3 * PART_BYTES)
     output, options = str(tmp_path / "copy"), OutputOptions(umask=0o022)
-    receiver = Side(partial(take, output=output, options=options, progress=ignore), at_once=1)
+    receiver = Side(
+        partial(run_receiver, output=output, options=options, progress=ignore), at_once=1
+    )
 
     def send_from(home: str, progress: Progress = ignore) -> None:
-        parcel = Parcel(str(tmp_path / "file"), follow_links=False)
-        call(receiver.code, partial(give, parcel=parcel, progress=progress), ignore, "", home=home)
+        parcel = SendSource(str(tmp_path / "file"), follow_links=False)
+        connect_and_run(
+            receiver.code,
+            partial(run_sender, source=parcel, progress=progress),
+            ignore,
+            "",
+            home=home,
+        )
 
     with pytest.raises(KeyboardInterrupt):
         send_from("first", stop_at(2))
@@ -612,7 +636,7 @@ def test_get_times_out_when_sender_freezes(
 
     def freeze(_event: object) -> None:
         if frozen == "process" and not thawed.is_set():
-            monkeypatch.setattr(rendezvous, "CONNECT_S", 0.1)
+            monkeypatch.setattr(rendezvous, "CONNECT_TIMEOUT_S", 0.1)
             thawed.wait(LIMIT_S)
 
     def read_when_thawed(file: OsFile, offset: int, buffer: memoryview) -> int:
@@ -625,7 +649,7 @@ def test_get_times_out_when_sender_freezes(
     with pytest.raises(TimedOut) as raised:
         get(sender.code, tmp_path / "copy")
     assert raised.value.exit_code == 5
-    monkeypatch.setattr(rendezvous, "CONNECT_S", CONNECT_S)
+    monkeypatch.setattr(rendezvous, "CONNECT_TIMEOUT_S", CONNECT_TIMEOUT_S)
     thawed.set()
     get(sender.code, tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == data
@@ -639,16 +663,18 @@ def test_send_times_out_when_receiver_freezes(
     made_file(tmp_path / "file", size)
     thawed = threading.Event()
 
-    async def freeze(partner: Partner) -> None:
+    async def freeze(partner: PeerConnection) -> None:
         await partner.receive(TransferOffer)
-        monkeypatch.setattr(rendezvous, "CONNECT_S", 0.1)
+        monkeypatch.setattr(rendezvous, "CONNECT_TIMEOUT_S", 0.1)
         await partner.send(ResumeOffset(parts=0))
         thawed.wait(LIMIT_S)
 
     receiver = Side(freeze)
-    parcel = Parcel(str(tmp_path / "file"), follow_links=False)
+    parcel = SendSource(str(tmp_path / "file"), follow_links=False)
     with pytest.raises(TimedOut):
-        call(receiver.code, partial(give, parcel=parcel, progress=ignore), ignore, "")
+        connect_and_run(
+            receiver.code, partial(run_sender, source=parcel, progress=ignore), ignore, ""
+        )
     thawed.set()
     receiver.result()
 
@@ -668,14 +694,16 @@ def test_send_keeps_waiting_when_reader_of_pipe_pauses(
 
         received = pool.submit(read_after_pause)
         with open(write_end, "wb"):
-            session = partial(take_stream, output=Pipe(write_end, "-"), progress=ignore)
-            call(sender.code, session, ignore, "")
+            session = partial(
+                run_stream_receiver, output=StreamOutput(write_end, "-"), progress=ignore
+            )
+            connect_and_run(sender.code, session, ignore, "")
         assert received.result() == data
     sender.result()
     assert sender.said == []
 
 
-@pytest.mark.parametrize(("owner", "step"), [(Parcel, "check"), (receiving, "place")])
+@pytest.mark.parametrize(("owner", "step"), [(SendSource, "check"), (receiving, "place")])
 def test_transfer_keeps_connection_when_step_outlasts_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, idle_timeout_s: float, owner: Any, step: str
 ) -> None:
@@ -759,7 +787,7 @@ def test_get_keeps_earlier_output_when_its_cleanup_was_interrupted(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(receiving.Arrival, "remove", interrupt)
+        patch.setattr(receiving.PartialDownload, "remove", interrupt)
         with pytest.raises(KeyboardInterrupt):
             get(sender.code, tmp_path / "copy")
     (tmp_path / "copy").rename(tmp_path / "moved")

@@ -12,7 +12,7 @@ import trio
 
 from gossipcache.system.env import Env, SerialWorker
 from gossipcache.system.filesystem import Disk
-from gossipcache.transfer.files.chunks import inline_lane
+from gossipcache.transfer.files.chunks import inline_worker
 
 R = TypeVar("R")
 START_S = 1_800_000_000.0
@@ -36,7 +36,7 @@ class InlineWorkers:
 
     def serial_worker(self) -> AbstractContextManager[SerialWorker]:
         """Nothing runs beside anything."""
-        return inline_lane()
+        return inline_worker()
 
 
 def fake_env(

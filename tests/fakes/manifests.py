@@ -15,7 +15,7 @@ from gossipcache.protocol.manifest import (
     sign_tombstone,
 )
 from gossipcache.protocol.signing import Identity
-from gossipcache.transfer.files.ingest import Ingested
+from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.merkle import DigestTree, piece_digest
 
 PUBLISHER = Identity(b"p" * 32)
@@ -73,7 +73,7 @@ def manifest_for(content: bytes, **options: Any) -> SignedManifest:
     return manifest_named(**(true | options))
 
 
-def manifest_of(ingested: Ingested, **options: Any) -> SignedManifest:
+def manifest_of(ingested: IngestResult, **options: Any) -> SignedManifest:
     """The manifest of what was read into a store; `options` as of `manifest_named`."""
     return manifest_named(
         kind="tree" if ingested.listing_digest else "file",

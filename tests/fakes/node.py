@@ -77,7 +77,7 @@ from gossipcache.requests import (
 )
 from gossipcache.system.filesystem import BytesFile, DiskFile
 from gossipcache.system.metrics import Metrics
-from gossipcache.transfer.files.materialize import OpenContent
+from gossipcache.transfer.files.materialize import ContentFile
 
 NODE_ID = "ab" * 16
 CHUNK_BYTES = 1000
@@ -296,7 +296,7 @@ class FakeNode(Node):
             file = fallback_file
         told = replace(self._told(data), may_link=request.link)
         is_tree = self.kind == "tree"
-        content = OpenContent(file, len(data), told.listing_size, is_tree, file is fallback_file)
+        content = ContentFile(file, len(data), told.listing_size, is_tree, file is fallback_file)
         return Provided(content, told)
 
     @asynccontextmanager

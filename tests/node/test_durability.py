@@ -20,13 +20,13 @@ SIZE = 3 * PIECE_BYTES
 @pytest.fixture
 def may_sync(monkeypatch: pytest.MonkeyPatch) -> trio.Event:
     """Hold back the final sync of every download until the event is set."""
-    event, settle = trio.Event(), PieceWriter.settle
+    event, settle = trio.Event(), PieceWriter.sync
 
     async def settle_later(writer: PieceWriter) -> None:
         await event.wait()
         await settle(writer)
 
-    monkeypatch.setattr(PieceWriter, "settle", settle_later)
+    monkeypatch.setattr(PieceWriter, "sync", settle_later)
     return event
 
 

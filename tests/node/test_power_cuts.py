@@ -11,7 +11,7 @@ from gossipcache import open_node
 from gossipcache.system.disk import OsFile
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.files.atomic_write import OutputOptions
-from gossipcache.transfer.files.materialize import OpenContent, place
+from gossipcache.transfer.files.materialize import ContentFile, place
 from sim.storage.disk import SimDisk
 from tests.node.harness import DATA, PIECE_BYTES, World, exporting, in_cluster, read
 
@@ -70,7 +70,7 @@ def test_linked_output_is_durable_when_its_source_was_not(sync: bool) -> None:
     disk.put(DATA / ("other" if sync else "out"), b"old")
     with closing(disk.open(DATA / "received", "create")) as file:
         file.write_at(0, b"new")
-        content = OpenContent(file, 3, is_own=not sync)
+        content = ContentFile(file, 3, is_temporary=not sync)
         options = OutputOptions(overwrite=True, sync=sync)
         place(disk, content, DATA / "out", options, token="t", link=sync)
     disk.sync_dir(DATA)
@@ -82,7 +82,7 @@ def test_overwrite_syncs_when_target_appears_during_export() -> None:
     disk.put(DATA / "other", b"")
     place(
         disk,
-        OpenContent(BytesFile(b"new"), 3),
+        ContentFile(BytesFile(b"new"), 3),
         DATA / "out",
         OutputOptions(overwrite=True),
         token="t",

@@ -14,12 +14,12 @@ import pytest
 
 from gossipcache.client.api import ControlClient
 from gossipcache.client.http import HttpConnection
-from gossipcache.direct.sender import Parcel, Reader
+from gossipcache.direct.sender import SendSource, SourceReader
 from gossipcache.errors import NotPermitted, SourceChanged
 from gossipcache.home.directory import Home
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.fd_passing import pack_fd
-from gossipcache.transfer.files.ingest_tree import find_tree, read_tree
+from gossipcache.transfer.files.ingest_tree import read_tree_files, scan_tree
 from tests.fakes.served import Served, served
 
 
@@ -88,14 +88,14 @@ def test_a_link_in_the_way_leads_no_import_to_a_private_file(tmp_path: Path) -> 
         (tmp_path / folder).mkdir(parents=True)
         (tmp_path / folder / "file").write_text(text)
     disk, shared = OsDisk(), tmp_path / "shared"
-    found = find_tree(disk, shared, follow_links=False)
-    parcel = Parcel(str(shared), follow_links=False)
+    found = scan_tree(disk, shared, follow_links=False)
+    parcel = SendSource(str(shared), follow_links=False)
     (shared / "open").rename(tmp_path / "before")
     (shared / "open").symlink_to(tmp_path / "private")
     with pytest.raises(SourceChanged):
-        next(read_tree(disk, shared, found, follow_links=False))
-    with closing(Reader(parcel)) as reader, pytest.raises(SourceChanged):
-        next(reader.parts(parcel.starts))
+        next(read_tree_files(disk, shared, found, follow_links=False))
+    with closing(SourceReader(parcel)) as reader, pytest.raises(SourceChanged):
+        next(reader.iter_parts(parcel.starts))
 
 
 def test_nobody_hands_files_to_a_node_of_another_user_by_mistake(

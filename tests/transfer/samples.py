@@ -13,10 +13,10 @@ from gossipcache.model.ids import TaskId
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.filesystem import Disk, DiskFile
 from gossipcache.transfer.files.atomic_write import OutputOptions
-from gossipcache.transfer.files.chunks import OnProgress, ignore_progress, inline_lane
-from gossipcache.transfer.files.ingest import Ingested, StreamIngest, ingest_file
-from gossipcache.transfer.files.ingest_tree import TreeStream, find_tree, tree_parts
-from gossipcache.transfer.files.materialize import Method, OpenContent, place
+from gossipcache.transfer.files.chunks import OnBytesDone, ignore_progress, inline_worker
+from gossipcache.transfer.files.ingest import IngestResult, StreamIngester, ingest_file
+from gossipcache.transfer.files.ingest_tree import TreeStreamIngester, scan_tree, serialize_tree
+from gossipcache.transfer.files.materialize import ContentFile, CopyMethod, place
 from gossipcache.transfer.store.blobs import Staging
 from gossipcache.transfer.store.recovery import open_store
 from gossipcache.transfer.store.scrub import check_pieces
@@ -74,7 +74,7 @@ class Shop:
         """Imports `content` as a published task."""
         staging = self.store.stage()
         try:
-            stream = StreamIngest(self.disk, staging, want_sha256=False, piece_size=PIECE)
+            stream = StreamIngester(self.disk, staging, want_sha256=False, piece_size=PIECE)
             stream.feed(content)
             ingested = stream.finish()
             signed = manifest_of(
@@ -163,7 +163,7 @@ class Shop:
                 file.write_at(index * PIECE, content[index * PIECE : (index + 1) * PIECE])
 
 
-def ingest(disk: Disk, staging: Staging, path: PurePath, **options: Any) -> Ingested:
+def ingest(disk: Disk, staging: Staging, path: PurePath, **options: Any) -> IngestResult:
     """Stores the file at `path`, as a client and its node do together."""
     with closing(disk.open(path, "read")) as file:
         return ingest_file(disk, staging, file, path, **options)
@@ -171,11 +171,11 @@ def ingest(disk: Disk, staging: Staging, path: PurePath, **options: Any) -> Inge
 
 def ingest_tree(
     disk: Disk, staging: Staging, path: PurePath, *, piece_size: int, follow_links: bool = False
-) -> tuple[Ingested, list[str]]:
+) -> tuple[IngestResult, list[str]]:
     """The same for a folder. Also returns the paths that were left out."""
-    found = find_tree(disk, path, follow_links=follow_links)
-    with closing(TreeStream(disk, staging, piece_size=piece_size)) as stream:
-        for part in tree_parts(disk, path, found, follow_links=follow_links):
+    found = scan_tree(disk, path, follow_links=follow_links)
+    with closing(TreeStreamIngester(disk, staging, piece_size=piece_size)) as stream:
+        for part in serialize_tree(disk, path, found, follow_links=follow_links):
             stream.feed(part)
         return stream.finish(), found.skipped
 
@@ -187,16 +187,16 @@ def put_out(
     umask: int = 0o022,
     overwrite: bool = False,
     link: bool = False,
-    progress: OnProgress = ignore_progress,
-) -> Method:
+    progress: OnBytesDone = ignore_progress,
+) -> CopyMethod:
     """Exports `TASK`, which is complete in the store, as a node and its client do together."""
     store, signed = shop.store, shop.manifest()
     manifest = signed.manifest
     with closing(store.open_complete(signed)) as file:
-        check_pieces(file, manifest, store.tree(signed), inline_lane, ignore_progress)
+        check_pieces(file, manifest, store.tree(signed), inline_worker, ignore_progress)
         if link:
             store.share(signed, file, umask)
         is_tree = manifest.kind == "tree"
-        content = OpenContent(file, manifest.size, manifest.listing_size, is_tree=is_tree)
+        content = ContentFile(file, manifest.size, manifest.listing_size, is_tree=is_tree)
         options = OutputOptions(umask, overwrite)
         return place(shop.disk, content, target, options, token="t", link=link, progress=progress)

@@ -55,7 +55,7 @@ class SwarmNode:
             self.config,
             self.store,
             self.metrics,
-            self.downloader.arrivals,
+            self.downloader.live_pieces,
             self.limits,
             env.wall_time,
         )
@@ -104,5 +104,5 @@ class FakeSwarm:
     async def session(
         self, _signed: SignedManifest, _have: Collection[int]
     ) -> AsyncIterator[ParentSource]:
-        """This swarm as what `Downloads` opens."""
+        """This swarm as what `DownloadManager` opens."""
         yield self

@@ -9,31 +9,31 @@ from dataclasses import dataclass, field
 
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
-from gossipcache.transfer.download.core import DownloadCore, Standstill
+from gossipcache.transfer.download.core import DownloadCore, StallDetector
 from gossipcache.transfer.download.events import (
     CancelPiece,
     CheckPiece,
+    DiagnoseStall,
+    DigestTreeReady,
     DropParent,
     Effect,
     Event,
     FetchPiece,
-    Finished,
-    NoProgress,
+    FinishDownload,
     OpenParent,
-    ParentHas,
+    ParentHasPieces,
     ParentLost,
     ParentProgressed,
     ParentRefused,
     ParentsAssigned,
     PieceChecked,
-    PieceQueuedBy,
     PieceReceived,
-    PieceRefusedBy,
+    RequestQueued,
+    RequestRejected,
     SlotOpened,
     StoreReady,
-    TreeKnown,
 )
-from gossipcache.transfer.limits import QUEUED_INTERVAL_S
+from gossipcache.transfer.limits import QUEUED_NOTICE_INTERVAL_S
 from tests.fakes.manifests import PIECE, content_of, manifest_for
 
 BUDGET = 8
@@ -110,7 +110,7 @@ class Swarm:
     def start(self, present: int = 0) -> Swarm:
         """The store has `present`; all parents are assigned."""
         self.present = present
-        self.at(0.0, TreeKnown())
+        self.at(0.0, DigestTreeReady())
         self.at(0.0, StoreReady(present))
         self.at(0.0, ParentsAssigned(tuple(self.parents)))
         return self
@@ -119,7 +119,7 @@ class Swarm:
         effects: list[Effect] = []
         for node, parent in self.parents.items():
             if parent.requests and (parent.trickles or parent.chats):
-                size_bytes = Standstill.MESSAGE_BYTES if parent.trickles else 100
+                size_bytes = StallDetector.MIN_PROGRESS_BYTES if parent.trickles else 100
                 effects += self.core.handle(ParentProgressed(node, size_bytes), self.now)
         return effects
 
@@ -135,14 +135,14 @@ class Swarm:
                 del self._owed[request_id]
                 del parent.requests[request_id]
                 parent.served.append(index)
-            case PieceQueuedBy(node, request_id):
+            case RequestQueued(node, request_id):
                 if request_id not in self._owed or self.now >= self.parents[node].dies_at:
                     return
                 if self.parents[node].queues_for_ever:
-                    self.at(self.now + QUEUED_INTERVAL_S, event)
+                    self.at(self.now + QUEUED_NOTICE_INTERVAL_S, event)
             case ParentLost(node):
                 self._void(node)
-            case SlotOpened(node) | ParentHas(node):
+            case SlotOpened(node) | ParentHasPieces(node):
                 if self.now >= self.parents[node].dies_at:
                     return
         self._apply(self.core.handle(event, self.now))
@@ -166,9 +166,9 @@ class Swarm:
                 case DropParent(node, fault):
                     self.dropped[node] = fault
                     self._void(node)
-                case NoProgress(is_over=True):
+                case DiagnoseStall(timed_out=True):
                     self.given_up_at = self.now
-                case Finished():
+                case FinishDownload():
                     assert self.present == self.everything
                     self.finished_at = self.now
 
@@ -181,7 +181,7 @@ class Swarm:
         else:
             for slot in range(connections):
                 self.at(self.now, SlotOpened(node, slot, rtt_s=0.001))
-            self.at(self.now, ParentHas(node, parent.pieces & self.everything))
+            self.at(self.now, ParentHasPieces(node, parent.pieces & self.everything))
             if parent.dies_at < float("inf"):
                 self.at(parent.dies_at, ParentLost(node))
 
@@ -199,10 +199,10 @@ class Swarm:
             self.at(self.now, ParentLost(node))
             return
         if index in parent.withholds:
-            self.at(self.now, PieceRefusedBy(node, request_id))
+            self.at(self.now, RequestRejected(node, request_id))
             return
         if parent.queues_for_ever:
-            self.at(self.now + QUEUED_INTERVAL_S, PieceQueuedBy(node, request_id))
+            self.at(self.now + QUEUED_NOTICE_INTERVAL_S, RequestQueued(node, request_id))
             return
         turn_at = max(parent.free_at, self.now) + parent.queue_s
         parent.free_at = turn_at + parent.piece_s
@@ -212,12 +212,12 @@ class Swarm:
 
     def _tell_queued(self, node: NodeId, request_id: int, turn_at: float) -> None:
         """What a parent says until `turn_at`."""
-        at = self.now + QUEUED_INTERVAL_S
+        at = self.now + QUEUED_NOTICE_INTERVAL_S
         while at < turn_at:
-            self.at(at, PieceQueuedBy(node, request_id))
-            at += QUEUED_INTERVAL_S
-        if at > self.now + QUEUED_INTERVAL_S:
-            self.at(turn_at, PieceQueuedBy(node, request_id, is_over=True))
+            self.at(at, RequestQueued(node, request_id))
+            at += QUEUED_NOTICE_INTERVAL_S
+        if at > self.now + QUEUED_NOTICE_INTERVAL_S:
+            self.at(turn_at, RequestQueued(node, request_id, is_dequeued=True))
 
     def _void(self, node: NodeId) -> None:
         for request_id in self.parents[node].requests:

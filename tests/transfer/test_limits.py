@@ -13,7 +13,7 @@ from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.requests import LimitsChange
 from gossipcache.transfer.limits import TransferLimits
-from gossipcache.transfer.upload.slots import AT_ONCE, FIRST_OVERTIME_S
+from gossipcache.transfer.upload.slots import INITIAL_SLOW_THRESHOLD_S, TARGET_CONCURRENT_UPLOADS
 
 
 @asynccontextmanager
@@ -22,7 +22,7 @@ async def uploads(limits: TransferLimits, count: int) -> AsyncIterator[list[floa
     begun: list[float] = []
 
     async def upload(child: int) -> None:
-        async with limits.slot(NodeId(bytes([child]) * 16)):
+        async with limits.upload_slot(NodeId(bytes([child]) * 16)):
             begun.append(trio.current_time())
             await trio.sleep_forever()
 
@@ -38,7 +38,7 @@ async def test_with_a_higher_limit_waiting_uploads_begin_at_once(autojump_clock:
     async with uploads(limits, 2) as begun:
         await trio.sleep(0.1)
         assert len(begun) == 1
-        limits.change(LimitsChange(max_uploads=2))
+        limits.update(LimitsChange(max_uploads=2))
         await wait_all_tasks_blocked()
         assert len(begun) == 2
 
@@ -46,7 +46,7 @@ async def test_with_a_higher_limit_waiting_uploads_begin_at_once(autojump_clock:
 async def test_uploads_that_take_unusually_long_hold_up_nobody(autojump_clock: MockClock) -> None:
     limits = TransferLimits(TransferConfig(max_uploads=64))
     started_at = trio.current_time()
-    async with uploads(limits, AT_ONCE + 1) as begun:
-        await trio.sleep(1.1 * FIRST_OVERTIME_S)
-    assert begun[AT_ONCE - 1] == started_at
-    assert begun[AT_ONCE] == pytest.approx(started_at + FIRST_OVERTIME_S)
+    async with uploads(limits, TARGET_CONCURRENT_UPLOADS + 1) as begun:
+        await trio.sleep(1.1 * INITIAL_SLOW_THRESHOLD_S)
+    assert begun[TARGET_CONCURRENT_UPLOADS - 1] == started_at
+    assert begun[TARGET_CONCURRENT_UPLOADS] == pytest.approx(started_at + INITIAL_SLOW_THRESHOLD_S)

@@ -9,7 +9,7 @@ from gossipcache.transfer.merkle import (
     FANOUT,
     MAX_PAGE_BYTES,
     DigestTree,
-    TreeAssembly,
+    DigestTreeBuilder,
     page_count,
     piece_digest,
 )
@@ -22,15 +22,15 @@ def tree_of(piece_count: int) -> DigestTree:
 @pytest.mark.parametrize("piece_count", [0, 1, 2, FANOUT, FANOUT + 1, 3 * FANOUT + 7])
 def test_a_child_gets_the_tree_by_pages_in_any_order(piece_count: int) -> None:
     tree, rng = tree_of(piece_count), random.Random(1)
-    assembly = TreeAssembly(tree.root, piece_count)
+    assembly = DigestTreeBuilder(tree.root, piece_count)
     while assembly.tree is None:
-        level, index = rng.choice(assembly.wanted())
+        level, index = rng.choice(assembly.missing_pages())
         page = tree.page(level, index)
         assert len(page) <= MAX_PAGE_BYTES
-        assembly.add(level, index, page)
+        assembly.add_page(level, index, page)
     assert assembly.tree.digests == tree.digests
     assert assembly.tree.root == tree.root
-    assert assembly.wanted() == ()
+    assert assembly.missing_pages() == ()
 
 
 def test_three_levels() -> None:
@@ -43,10 +43,10 @@ def test_three_levels() -> None:
 
 @pytest.mark.parametrize("forged", [b"", bytes(32), bytes(MAX_PAGE_BYTES)])
 def test_a_forged_page_is_refused(forged: bytes) -> None:
-    assembly = TreeAssembly(tree_of(5).root, 5)
+    assembly = DigestTreeBuilder(tree_of(5).root, 5)
     with pytest.raises(IntegrityError):
-        assembly.add(0, 0, forged)
-    assert assembly.wanted() == ((0, 0),)
+        assembly.add_page(0, 0, forged)
+    assert assembly.missing_pages() == ((0, 0),)
 
 
 def test_a_page_of_one_level_does_not_pass_for_one_of_another() -> None:
@@ -57,38 +57,38 @@ def test_a_page_of_one_level_does_not_pass_for_one_of_another() -> None:
 
 def test_a_page_does_not_pass_for_another_of_its_level() -> None:
     tree = tree_of(2 * FANOUT)
-    assembly = TreeAssembly(tree.root, 2 * FANOUT)
-    assembly.add(1, 0, tree.page(1, 0))
+    assembly = DigestTreeBuilder(tree.root, 2 * FANOUT)
+    assembly.add_page(1, 0, tree.page(1, 0))
     with pytest.raises(IntegrityError):
-        assembly.add(0, 0, tree.page(0, 1))
+        assembly.add_page(0, 0, tree.page(0, 1))
 
 
 def test_a_page_that_nobody_waits_for_is_ignored() -> None:
-    assembly = TreeAssembly(tree_of(2 * FANOUT).root, 2 * FANOUT)
-    assembly.add(0, 0, b"early")
-    assert assembly.wanted() == ((1, 0),)
+    assembly = DigestTreeBuilder(tree_of(2 * FANOUT).root, 2 * FANOUT)
+    assembly.add_page(0, 0, b"early")
+    assert assembly.missing_pages() == ((1, 0),)
 
 
 def test_an_empty_file_has_a_fixed_root() -> None:
     fixed = "a7e6628415ae27c722d7a3c7a08f9a9f9af9a908f3a0c17520746312e70de230"
     assert DigestTree(b"").root.hex() == fixed
-    assert TreeAssembly(DigestTree(b"").root, 0).tree is not None
+    assert DigestTreeBuilder(DigestTree(b"").root, 0).tree is not None
     with pytest.raises(IntegrityError):
-        TreeAssembly(bytes(32), 0)
+        DigestTreeBuilder(bytes(32), 0)
 
 
 def test_it_names_whole_pieces_of_zeros() -> None:
     pieces = (bytes(8), b"12345678", bytes(8), bytes(7))
     tree = DigestTree(b"".join(map(piece_digest, pieces)))
-    assert tree.pieces_of_zeros(8) == [0, 2]
-    assert tree_of(3).pieces_of_zeros(8) == []
+    assert tree.find_zero_pieces(8) == [0, 2]
+    assert tree_of(3).find_zero_pieces(8) == []
 
 
 def test_it_tells_a_good_piece_from_a_bad_one() -> None:
     tree = tree_of(3)
-    assert tree.matches(1, b"1")
-    assert not tree.matches(1, b"2")
+    assert tree.verify_piece(1, b"1")
+    assert not tree.verify_piece(1, b"2")
     with pytest.raises(IndexError):
-        tree.piece(3)
+        tree.digest_at(3)
     with pytest.raises(IndexError):
         tree.page(1, 0)

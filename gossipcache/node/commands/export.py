@@ -42,8 +42,8 @@ from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, FetchRequest
 from gossipcache.system.concurrency import result_or_error
 from gossipcache.system.filesystem import BytesFile, DiskFile
-from gossipcache.transfer.download.progress import DownloadOutcome
-from gossipcache.transfer.files.materialize import OpenContent
+from gossipcache.transfer.download.progress import DownloadResult
+from gossipcache.transfer.files.materialize import ContentFile
 from gossipcache.transfer.store.blobs import PackedContent
 from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.scrub import check_pieces, matching_tree, rotten
@@ -56,7 +56,7 @@ NOT_KEPT = "the content was not kept in this node's cache, since the store is fu
 class Provided:
     """The content of a task. The caller closes the file."""
 
-    content: OpenContent
+    content: ContentFile
     result: FetchResult
 
 
@@ -88,12 +88,12 @@ async def provide(
         signed, outcome, opened = await _provide(services, request, room, meter)
         services.store.touch(signed.task_id, services.records.clock.confirmed())
         manifest = signed.manifest
-        content = OpenContent(
+        content = ContentFile(
             opened.file,
             manifest.size,
             manifest.listing_size,
             is_tree=manifest.kind == "tree",
-            is_own=opened.file is room,
+            is_temporary=opened.file is room,
             executable=manifest.executable,
             times=manifest.times,
             verified_mtime_ns=opened.verified_mtime_ns,
@@ -111,7 +111,7 @@ async def provide(
 def _result(
     services: NodeContext,
     manifest: Manifest,
-    outcome: DownloadOutcome,
+    outcome: DownloadResult,
     opened: _Opened | None = None,
 ) -> FetchResult:
     return FetchResult(
@@ -119,7 +119,7 @@ def _result(
         resumed_bytes=outcome.resumed_bytes,
         digest=manifest.digest,
         sources=services.sources_of(outcome.bytes_by_source),
-        warnings=() if outcome.is_kept else (NOT_KEPT,),
+        warnings=() if outcome.is_cached else (NOT_KEPT,),
         listing_size=manifest.listing_size,
         executable=manifest.executable,
         times=manifest.times,
@@ -130,7 +130,7 @@ def _result(
 
 async def _provide(
     services: NodeContext, request: FetchRequest, room: DiskFile | None, meter: ProgressTracker
-) -> tuple[SignedManifest, DownloadOutcome, _Opened]:
+) -> tuple[SignedManifest, DownloadResult, _Opened]:
     stored = await find_current(services, request.task, local=request.local)
     if stored is not None and stored.complete and not stored.suspect:
         try:
@@ -142,7 +142,7 @@ async def _provide(
                 raise
             await _forget_bad_pieces(services, stored.task_id)
         else:
-            return stored.signed, DownloadOutcome({}, stored.size), opened
+            return stored.signed, DownloadResult({}, stored.size), opened
     if request.local:
         raise not_found_error(request.task, "it is not complete on this node", OMIT_LOCAL_HINT)
     timeout_s = min(FIND_TIMEOUT_S, request.timeout_s or FIND_TIMEOUT_S)
@@ -153,19 +153,19 @@ async def _provide(
         return signed, *await _fetch(services, request, signed, room, meter)
     except (Conflict, IntegrityError, NodeUnreachable, TaskNotFound):
         meter.set_waits_for("a program on this machine that reads the earlier content")
-        waited = await services.downloads.other_ended(signed)
+        waited = await services.downloads.wait_for_conflicting(signed)
         meter.set_waits_for("")
         if not (waited or await is_replaced(services, signed)):
             raise
     return await _provide(services, request, room, meter)
 
 
-async def _keep_small(services: NodeContext, small: Small) -> tuple[DownloadOutcome, _Opened]:
-    outcome = DownloadOutcome({small.source: len(small.data)}, 0)
+async def _keep_small(services: NodeContext, small: Small) -> tuple[DownloadResult, _Opened]:
+    outcome = DownloadResult({small.source: len(small.data)}, 0)
     try:
         await keep(services, {small.signed.task_id: small})
     except NoSpace:
-        outcome = replace(outcome, is_kept=False)
+        outcome = replace(outcome, is_cached=False)
     return outcome, _Opened(BytesFile(small.data))
 
 
@@ -175,11 +175,11 @@ async def _fetch(
     signed: SignedManifest,
     room: DiskFile | None,
     meter: ProgressTracker,
-) -> tuple[DownloadOutcome, _Opened]:
+) -> tuple[DownloadResult, _Opened]:
     """Fetches the content from other nodes, into the store or, without room there, into `room`."""
     check = request.task.digest is not None
 
-    async def get() -> DownloadOutcome:
+    async def get() -> DownloadResult:
         meter.start_phase("export", signed.manifest.size)
         return await fetch(services, signed, meter=meter, check=check, durable=request.sync)
 
@@ -204,7 +204,7 @@ async def _past_store(
     meter: ProgressTracker,
     *,
     check: bool,
-) -> DownloadOutcome:
+) -> DownloadResult:
     size = signed.manifest.size
     try:
         await services.env.workers.run(lambda: room.allocate(size))
@@ -214,7 +214,7 @@ async def _past_store(
             "free space there, or name an output on another disk",
         ) from error
     on_progress = partial(note_progress, services, meter)
-    return await services.downloads.past_store(
+    return await services.downloads.download_uncached(
         signed, room, on_progress=on_progress, check_digest=check
     )
 
@@ -293,14 +293,14 @@ async def provide_small(
         came = await result_or_error(lambda: _fetch_small(services, list(elsewhere)))
         for task_id, small in {} if isinstance(came, GossipcacheError) else came.items():
             is_kept = services.store.find(task_id) is not None
-            outcome = DownloadOutcome({small.source: len(small.data)}, 0, is_kept=is_kept)
+            outcome = DownloadResult({small.source: len(small.data)}, 0, is_cached=is_kept)
             result = _result(services, small.signed.manifest, outcome)
             found[elsewhere[task_id]] = small.data, result
     async with services.batch_lock:
         read = await services.env.workers.run(lambda: _read_small(services, here))
     for number, data in read.items():
         stored = here[number]
-        outcome = DownloadOutcome({}, stored.size)
+        outcome = DownloadResult({}, stored.size)
         found[number] = data, _result(services, stored.signed.manifest, outcome)
         services.store.touch(stored.task_id, services.records.clock.confirmed())
     return found

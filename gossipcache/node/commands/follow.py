@@ -184,7 +184,7 @@ class TaskFollower:
         if stored is None or not stored.complete or stored.manifest_name != current.hash:
             if services.drain_lock.locked():
                 raise Busy("the node is being drained")
-            if await services.downloads.other_ended(current):
+            if await services.downloads.wait_for_conflicting(current):
                 return await self._fetch_latest(entry)
             await fetch(services, current)
             stored = services.store.find(entry.task_id)

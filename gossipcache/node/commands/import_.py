@@ -60,12 +60,12 @@ from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
 from gossipcache.system.concurrency import log_errors
 from gossipcache.system.filesystem import Buffer, DiskFile
 from gossipcache.transfer.files.ingest import (
-    Ingested,
-    StreamIngest,
-    digest_tree_of,
+    IngestResult,
+    StreamIngester,
+    compute_digest_tree,
     ingest_file,
 )
-from gossipcache.transfer.files.ingest_tree import TreeStream
+from gossipcache.transfer.files.ingest_tree import TreeStreamIngester
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.blobs import Staging
 from gossipcache.transfer.store.index import COMING, StoredTask, coming_id
@@ -94,7 +94,7 @@ class Content:
     request: ImportRequest
     cid: str
     """That of the request, or else the digest."""
-    ingested: Ingested
+    ingested: IngestResult
     at: float
     """When it was imported, in seconds since 1970 by the schedulers' clock."""
 
@@ -247,13 +247,13 @@ async def _ingest(
     staging: Staging,
     source: Source,
     meter: ProgressTracker,
-) -> Ingested:
+) -> IngestResult:
     sha256 = request.cid is None or request.cid.startswith("sha256:")
     meter.start_phase("import", 0)
     if isinstance(source, AsyncIterator):
         return await _ingest_stream(services, request, staging, source, sha256, meter)
 
-    def work(progress: Callable[[int], None]) -> Ingested:
+    def work(progress: Callable[[int], None]) -> IngestResult:
         size = meter.total_bytes = source.size()
         return ingest_file(
             services.env.disk,
@@ -264,7 +264,7 @@ async def _ingest(
             # Other users of this node could write to the linked file later.
             link=request.link and request.user is None,
             want_sha256=sha256,
-            lanes=services.env.workers.serial_worker,
+            new_worker=services.env.workers.serial_worker,
             progress=progress,
         )
 
@@ -278,14 +278,14 @@ async def _ingest_stream(
     stream: AsyncIterator[Buffer],
     sha256: bool,
     meter: ProgressTracker,
-) -> Ingested:
+) -> IngestResult:
     run = services.env.workers.run
     disk, size_of_piece = services.env.disk, piece_size(services.config.transfer, 0)
 
-    def begin() -> StreamIngest | TreeStream:
+    def begin() -> StreamIngester | TreeStreamIngester:
         if request.is_tree:
-            return TreeStream(disk, staging, piece_size=size_of_piece)
-        return StreamIngest(disk, staging, want_sha256=sha256, piece_size=size_of_piece)
+            return TreeStreamIngester(disk, staging, piece_size=size_of_piece)
+        return StreamIngester(disk, staging, want_sha256=sha256, piece_size=size_of_piece)
 
     ingest = await run(begin)
     try:
@@ -309,7 +309,7 @@ def piece_size(config: TransferConfig, size: int) -> int:
     )
 
 
-def named(services: NodeContext, request: ImportRequest, ingested: Ingested) -> Content:
+def named(services: NodeContext, request: ImportRequest, ingested: IngestResult) -> Content:
     """The content with its name. Raises `IntegrityError` if a content-addressed cid does not
     fit."""
     cid = request.cid if request.cid is not None else ingested.digest
@@ -426,7 +426,7 @@ async def _tree_of(
 
     def cut() -> DigestTree:
         with closing(services.env.disk.open(staging.data, "read")) as file:
-            return digest_tree_of(file, manifest.piece_size)
+            return compute_digest_tree(file, manifest.piece_size)
 
     if (manifest.size, manifest.listing_size) != (ingested.size, ingested.listing_size):
         return None

@@ -39,7 +39,7 @@ from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
 from gossipcache.schedule.client import announce_timeout_error
 from gossipcache.system.concurrency import for_each_concurrent, result_or_error
 from gossipcache.system.filesystem import BytesFile
-from gossipcache.transfer.files.ingest import ingest_small
+from gossipcache.transfer.files.ingest import hash_in_memory
 from gossipcache.transfer.store.blobs import Packing
 
 PUBLISHED_AT_ONCE = 32
@@ -154,7 +154,7 @@ class _Batch:
             or len(data) > MAX_BATCHED_FILE_BYTES
         ):
             return None
-        ingested = ingest_small(
+        ingested = hash_in_memory(
             data,
             piece_size=piece_size(services.config.transfer, len(data)),
             want_sha256=request.cid is None or request.cid.startswith("sha256:"),

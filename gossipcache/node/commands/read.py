@@ -33,9 +33,9 @@ from gossipcache.node.context import (
 from gossipcache.protocol.manifest import SignedManifest, is_digest_cid
 from gossipcache.requests import TaskQuery
 from gossipcache.system.filesystem import DiskFile, decode_path
-from gossipcache.transfer.download.manager import LINGER_S, Joined
-from gossipcache.transfer.files.listing import FileEntry, checked_listing
-from gossipcache.transfer.files.tar import Archive, ContentRange
+from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S, DownloadHandle
+from gossipcache.transfer.files.listing import FileEntry, verify_listing
+from gossipcache.transfer.files.tar import ContentRange, VirtualTar
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.scrub import read_piece
 
@@ -53,7 +53,7 @@ class TaskReader:
         self,
         services: NodeContext,
         signed: SignedManifest,
-        download: Joined | None,
+        download: DownloadHandle | None,
         tracker: ProgressTracker,
         *,
         checks_digest: bool,
@@ -75,7 +75,7 @@ class TaskReader:
         self._signed = signed
         self._manifest = signed.manifest
         self._download = download
-        self._archive: Archive | None = None
+        self._archive: VirtualTar | None = None
         self._archive_member: ContentRange | None = None
         """The only file of a tree that is read."""
         self._file: DiskFile | None = None
@@ -109,7 +109,7 @@ class TaskReader:
     @property
     def is_cached(self) -> bool:
         """Whether all of the content is in the store."""
-        return self._download is None or self._download.has_all
+        return self._download is None or self._download.has_all_pieces
 
     async def list_files(self) -> tuple[DirectoryFile, ...]:
         """The files of a folder, by path. Empty for a file."""
@@ -122,7 +122,7 @@ class TaskReader:
         the store, or if only one file of a tree was read."""
         if self._download is None or self._archive_member is not None:
             return ()
-        outcome = await self._download.written()
+        outcome = await self._download.wait_written()
         return self._services.sources_of(outcome.bytes_by_source)
 
     async def wait_complete(self) -> None:
@@ -131,7 +131,7 @@ class TaskReader:
         Raise `IntegrityError` if it does not have the digest that its cid or the query names.
         """
         if self._download is not None:
-            await self._download.written()
+            await self._download.wait_written()
 
     async def read(self, offset: int, count: int) -> bytes:
         """Up to `count` bytes from `offset`. Fewer only at the end."""
@@ -192,12 +192,12 @@ class TaskReader:
         """
         if self._archive is None or not self._checks_digest or self._is_digest_verified:
             return
-        ends_served, is_end = self._archive.ends_given, part.end == file.end
+        ends_served, is_end = self._archive.served_file_ends, part.end == file.end
         if ends_served.get(file.offset) or not (is_end or file.offset in ends_served):
             return
         size = self._manifest.piece_size
         pieces = range(file.offset // size, -(-file.end // size))
-        is_cached = self._download is None or self._download.has(pieces)
+        is_cached = self._download is None or self._download.has_pieces(pieces)
         if is_cached:
             async for _ in self._iter_verified(file):
                 pass
@@ -211,9 +211,9 @@ class TaskReader:
 
     def _parts(self, start: int, end: int) -> Iterable[bytes | ContentRange]:
         if self._archive_member is not None:
-            return (self._archive_member.part(start, end),) if start < end else ()
+            return (self._archive_member.subrange(start, end),) if start < end else ()
         if self._archive is not None:
-            return self._archive.parts(start, end)
+            return self._archive.iter_range(start, end)
         return (ContentRange(start, end - start),) if start < end else ()
 
     async def _iter_content(self, start: int, stop: int) -> AsyncGenerator[bytes, None]:
@@ -226,7 +226,7 @@ class TaskReader:
                 self._cached_piece = (index, await self._services.env.workers.run(load))
             piece = self._cached_piece[1]
             if index == self._manifest.piece_count - 1 and start == 0 and self._download:
-                await self._download.written()
+                await self._download.wait_written()
             base = index * piece_size
             low, high = max(start - base, 0), min(stop - base, len(piece))
             for offset in range(low, high, CHUNK_BYTES):
@@ -237,10 +237,10 @@ class TaskReader:
         if self._download is None:
             return
         ahead = max(1, READAHEAD_BYTES // self._manifest.piece_size)
-        self._download.wish(range(index, min(stop, index + ahead)))
-        await self._download.wait_piece(index)
-        if self._checks_digest and self._download.has_all:
-            await self._download.written()
+        self._download.prioritize(range(index, min(stop, index + ahead)))
+        await self._download.wait_for_piece(index)
+        if self._checks_digest and self._download.has_all_pieces:
+            await self._download.wait_written()
 
     def _read_piece(self, index: int) -> bytes:
         file, tree = self._open_content()
@@ -270,7 +270,7 @@ class TaskReader:
             size = self._manifest.listing_size
             chunks = [chunk async for chunk in self._iter_content(0, size)]
             self._archive = await self._services.env.workers.run(
-                lambda: Archive(checked_listing(b"".join(chunks), self._manifest), size)
+                lambda: VirtualTar(verify_listing(b"".join(chunks), self._manifest), size)
             )
         cache[name] = self._archive
         while (
@@ -279,7 +279,7 @@ class TaskReader:
         ):
             del cache[next(iter(cache))]
         if path is not None:
-            self._archive_member = self._archive.find(path)
+            self._archive_member = self._archive.find_file(path)
             if self._archive_member is None:
                 raise TaskNotFound(
                     f"the folder {self._manifest.cid!r} has no file {path!r}",
@@ -292,11 +292,11 @@ class TaskReader:
             self._file.close()
 
 
-def _list_files(archive: Archive) -> tuple[DirectoryFile, ...]:
+def _list_files(archive: VirtualTar) -> tuple[DirectoryFile, ...]:
     files: list[DirectoryFile] = []
     for entry in archive.entries:
         path = decode_path(entry.path)
-        file = entry if isinstance(entry, FileEntry) else archive.find(path)
+        file = entry if isinstance(entry, FileEntry) else archive.find_file(path)
         if file is not None:
             files.append(DirectoryFile(path, file.size))
     return tuple(files)
@@ -330,7 +330,7 @@ async def open_reader(
                     meter=tracker,
                     check=query.digest is not None,
                     whole=prefetch,
-                    linger_s=LINGER_S,
+                    linger_s=DOWNLOAD_LINGER_S,
                 )
                 reader = None
                 try:
@@ -344,7 +344,7 @@ async def open_reader(
                     break
                 except (Conflict, IntegrityError, NodeUnreachable, TaskNotFound) as error:
                     # A node downloads one version of a task at a time.
-                    if reader is None and await services.downloads.other_ended(signed):
+                    if reader is None and await services.downloads.wait_for_conflicting(signed):
                         continue
                     if not await is_replaced(services, signed):
                         raise
@@ -367,7 +367,7 @@ async def _find_manifest(
 ) -> tuple[SignedManifest, bool]:
     """The manifest of the task, and whether all of it is in the store. Small content comes with the
     manifest and is stored at once."""
-    running = services.downloads.running(derive_task_id(query.cid, query.tag))
+    running = services.downloads.active_manifest(derive_task_id(query.cid, query.tag))
     if local or (running is not None and not matches_query(query, running)):
         running = None
     if running is not None and is_digest_cid(query.cid):
@@ -390,7 +390,7 @@ async def _open_task_reader(
     query: TaskQuery,
     path: str | None,
     signed: SignedManifest,
-    download: Joined | None,
+    download: DownloadHandle | None,
     tracker: ProgressTracker,
     started_at: float,
 ) -> AsyncIterator[TaskReader]:

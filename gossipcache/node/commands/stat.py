@@ -64,7 +64,7 @@ from gossipcache.protocol.messages.records import ListedTask, RecordRevision, Ta
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import HolderInfo, HolderLookup
 from gossipcache.system.concurrency import run_with_background
-from gossipcache.transfer.download.progress import Cause, ParentFault
+from gossipcache.transfer.download.progress import FaultCause, ParentFault
 from gossipcache.transfer.store.index import StoredTask
 
 RETRY_INTERVAL_S = 0.2
@@ -200,7 +200,7 @@ async def _probe_holders(
     probed = [node for node in candidates if not services.transport.is_reachable(node)]
     if not probed:
         return ()
-    faults: dict[NodeId, Cause] = dict.fromkeys(probed, "silent")
+    faults: dict[NodeId, FaultCause] = dict.fromkeys(probed, "silent")
 
     async def probe(node: NodeId) -> None:
         try:

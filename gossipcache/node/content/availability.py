@@ -32,7 +32,7 @@ from gossipcache.protocol.messages.diagnostics import (
 )
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.client import HolderInfo
-from gossipcache.transfer.download.progress import Cause, Outlook, ParentFault
+from gossipcache.transfer.download.progress import FaultCause, ParentFault, StallVerdict
 
 _DIGEST = re.compile("[0-9a-f]{64}")
 _NAME_AND_TAG = re.compile(r"([\w.-]+)[@:]([\w.-]+)")
@@ -213,8 +213,8 @@ async def judge(
     faults: Sequence[ParentFault],
     waited_s: float,
     is_over: bool,
-) -> Outlook:
-    """Finds out why a download gets nothing (see `Judge`).
+) -> StallVerdict:
+    """Finds out why a download gets nothing (see `StallDiagnoser`).
 
     Ends the download early if waiting is useless: the task has other content now, all copies are
     damaged, all their nodes have been offline for as long as a download waits, or nobody has
@@ -222,7 +222,7 @@ async def judge(
     """
     if await is_replaced(services, signed):
         name = format_task_name(signed.manifest.cid, signed.manifest.tag)
-        return Outlook("", TaskNotFound(f"{name} has other content now", "run it again"))
+        return StallVerdict("", TaskNotFound(f"{name} has other content now", "run it again"))
     try:
         holders = await services.announcer.find_holders(signed.task_id, ASK_HOLDERS_S)
     except (NodeUnreachable, TimedOut):
@@ -241,7 +241,7 @@ async def judge(
     is_hopeless = is_lasting and not (is_shared or may_be_new)
     waits_for = "; ".join(f"{copy.where} ({copy.why})" for copy in lost) or "a node that has it"
     is_at_end = is_over or (is_hopeless and is_settled(services))
-    return Outlook(
+    return StallVerdict(
         waits_for,
         unavailable(signed.manifest.cid, signed.manifest.tag, lost) if is_at_end else None,
     )
@@ -319,7 +319,7 @@ async def _withheld(
     signed: SignedManifest,
     node: NodeId,
     pieces: int | None,
-    cause: Cause | None,
+    cause: FaultCause | None,
 ) -> LostCopy:
     """The copy of a live node. `pieces`: the number of pieces there, if the replicas know."""
     where, total = _where(services, node), signed.manifest.piece_count
@@ -342,7 +342,7 @@ async def _withheld(
     return LostCopy(where, "has given nothing yet")
 
 
-_CAUSES: dict[Cause, str] = {
+_CAUSES: dict[FaultCause, str] = {
     "unreachable": "cannot be reached",
     "silent": "does not answer",
     "broken": "breaks off the connection",

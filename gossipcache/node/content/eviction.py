@@ -284,7 +284,7 @@ async def drop_if_over(services: NodeContext, task_id: TaskId) -> bool:
     if not _replaces(record, stored):
         await take_renewal(services, stored, record)
         return False
-    if services.downloads.running(task_id) is None:
+    if services.downloads.active_manifest(task_id) is None:
         await set_aside(services, stored)
     return True
 
@@ -340,7 +340,7 @@ async def _remove(services: NodeContext, stored: StoredTask, reason: RemovalReas
 def note_gone(services: NodeContext, task_id: TaskId) -> None:
     """If the task is no longer here, ends its download, and tells the replicas soon."""
     if services.store.find(task_id) is None:
-        services.downloads.end_deleted(task_id)
+        services.downloads.cancel_if_deleted(task_id)
         services.announcer.withdraw(task_id)
 
 

@@ -36,8 +36,8 @@ from gossipcache.protocol.messages.transfer import (
 from gossipcache.protocol.swarm import ParentSource
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import run_with_background
-from gossipcache.transfer.download.manager import Joined
-from gossipcache.transfer.download.progress import DownloadOutcome, DownloadProgress
+from gossipcache.transfer.download.manager import DownloadHandle
+from gossipcache.transfer.download.progress import DownloadProgress, DownloadResult
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.index import StoredTask, coming_id
 from gossipcache.transfer.store.scrub import proven_tree
@@ -258,11 +258,11 @@ async def fetch(
     check: bool = False,
     durable: bool = True,
     swarm: ParentSource | None = None,
-) -> DownloadOutcome:
+) -> DownloadResult:
     """Downloads the whole task into the store, and waits until it is written, or `durable`. For
-    `swarm` see `Downloads.join`. Raises the error that ended the download."""
+    `swarm` see `DownloadManager.join`. Raises the error that ended the download."""
     async with joined(services, signed, meter=meter, check=check, swarm=swarm) as download:
-        return await (download.wait() if durable else download.written())
+        return await (download.wait_durable() if durable else download.wait_written())
 
 
 @asynccontextmanager
@@ -275,11 +275,11 @@ async def joined(
     whole: bool = True,
     linger_s: float = 0.0,
     swarm: ParentSource | None = None,
-) -> AsyncIterator[Joined]:
+) -> AsyncIterator[DownloadHandle]:
     """Takes part in the download of a task, and announces the result. With `check` the digest of
     the whole content is verified even if the cid is not this digest. For the last three see
-    `Downloads.join`."""
-    services.downloads.check(signed)
+    `DownloadManager.join`."""
+    services.downloads.check_no_conflict(signed)
     if swarm is None:
         await _take_place(services, signed)
     await _make_room(services, signed)
@@ -289,7 +289,7 @@ async def joined(
             signed,
             on_progress=on_progress,
             check_digest=check,
-            whole=whole,
+            fetch_all=whole,
             linger_s=linger_s,
             swarm=swarm,
         ) as download:
@@ -498,7 +498,7 @@ class Question:
         limits = self._services.limits
         pace = limits.download.create_limiter(task_id)
         if pace.is_limited:
-            await limits.pay(pace, size_bytes)
+            await limits.throttle(pace, size_bytes)
 
     def proven(self, signed: SignedManifest) -> Small | None:
         """The content that was sent for the task, if it fits the manifest `signed`."""
@@ -529,11 +529,11 @@ async def handle_get_contents(
     stored = [one for one in wanted.values() if one is not None]
     found: dict[TaskId, bytes] = {}
     if stored:
-        async with limits.slot(peer.node_id):
+        async with limits.upload_slot(peer.node_id):
             for one in stored:
                 pace = limits.upload.create_limiter(one.task_id)
                 if pace.is_limited:
-                    await limits.pay(pace, one.size)
+                    await limits.throttle(pace, one.size)
             found = await services.env.workers.run(lambda: _read(services, stored))
         metrics.count("contents_sent", len(found))
         metrics.count("content_sent_bytes", sum(map(len, found.values())))

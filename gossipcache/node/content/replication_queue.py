@@ -35,7 +35,7 @@ from gossipcache.protocol.manifest import Manifest, SignedManifest, is_digest_ci
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, PieceReport
 from gossipcache.system.concurrency import for_each_concurrent, supervise
-from gossipcache.transfer.files.ingest import digest_tree_of
+from gossipcache.transfer.files.ingest import compute_digest_tree
 from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store, same_pieces
 
@@ -346,4 +346,4 @@ def _is_true(store: Store, manifest: Manifest) -> bool:
     if (known.size, known.listing_size) != (manifest.size, manifest.listing_size):
         return False
     with closing(store.open_data(signed)) as file:
-        return digest_tree_of(file, manifest.piece_size).root == manifest.root
+        return compute_digest_tree(file, manifest.piece_size).root == manifest.root

@@ -25,15 +25,15 @@ from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store, same_pieces
 
-MAX_LISTINGS_BYTES = 16 * 2**20
+MAX_SCANNED_LISTING_BYTES = 16 * 2**20
 """So much of the listings of stored folders is read for one download. These are some 150,000
 files."""
-MAX_VERSIONS = 8
+MAX_COMPARED_VERSIONS = 8
 """So many other versions of the task are compared piece by piece."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Part:
+class _Extent:
     """`size` bytes of the download from `start` on. They also exist in `source`, at `offset`."""
 
     start: int
@@ -42,7 +42,7 @@ class _Part:
     offset: int
 
 
-class LocalParts:
+class LocalDedup:
     """Parts of a download that this node has in other tasks. All methods block and run in
     workers."""
 
@@ -50,8 +50,8 @@ class LocalParts:
         """Looks for the whole content: as another task, or as a file in a folder."""
         self._store = store
         self._signed = signed
-        self._parts: list[_Part] = []
-        self._pieces: dict[int, _Part] = {}
+        self._extents: list[_Extent] = []
+        self._piece_extents: dict[int, _Extent] = {}
         """Single pieces, which may also be in `_parts`."""
         self._buffer = memoryview(b"")
         others = [
@@ -59,112 +59,118 @@ class LocalParts:
             for one in store.tasks(unpublished=True)
             if one.complete and one.task_id != signed.task_id
         ]
-        self._others = sorted(others, key=attrgetter("last_use"), reverse=True)
+        self._other_tasks = sorted(others, key=attrgetter("last_use"), reverse=True)
         manifest = signed.manifest
-        for task in self._others:
-            if task.size == manifest.size and _is_same(task.signed, signed):
-                self._parts = [_Part(0, task.size, task.signed, 0)]
+        for task in self._other_tasks:
+            if task.size == manifest.size and _has_same_content(task.signed, signed):
+                self._extents = [_Extent(0, task.size, task.signed, 0)]
                 return
         scheme, _, digest = manifest.digest.partition(":")
         if scheme == "blake3":
-            self._locate([(bytes.fromhex(digest), manifest.size)], 0)
+            self._add_file_extents([(bytes.fromhex(digest), manifest.size)], 0)
 
     @property
-    def has_files(self) -> bool:
+    def may_share_files(self) -> bool:
         """Whether `find_files` may find something."""
         is_tree = self._signed.manifest.kind == "tree"
-        return is_tree and not self._parts and bool(self._others)
+        return is_tree and not self._extents and bool(self._other_tasks)
 
     def find_pieces(self, tree: DigestTree) -> None:
         """Looks for single pieces in other versions of the task: its replaced content, and content
         with the same cid and another tag. `tree` has the digests to look for."""
         manifest, task_id = self._signed.manifest, self._signed.task_id
         cid = manifest.cid.encode()
-        versions = (one for one in self._others if one.earlier_of == task_id or cid in one.payload)
-        for task in islice(versions, MAX_VERSIONS):
+        versions = (
+            one for one in self._other_tasks if one.earlier_of == task_id or cid in one.payload
+        )
+        for task in islice(versions, MAX_COMPARED_VERSIONS):
             with suppress(GossipcacheError):
                 known = self._store.tree(task.signed)
                 size = task.signed.manifest.piece_size
-                offsets = {known.piece(index): index * size for index in range(known.piece_count)}
+                offsets = {
+                    known.digest_at(index): index * size for index in range(known.piece_count)
+                }
                 for index in range(tree.piece_count):
-                    if (offset := offsets.get(tree.piece(index))) is not None:
+                    if (offset := offsets.get(tree.digest_at(index))) is not None:
                         start, length = index * manifest.piece_size, manifest.piece_length(index)
-                        self._pieces[index] = _Part(start, length, task.signed, offset)
+                        self._piece_extents[index] = _Extent(start, length, task.signed, offset)
 
     def find_files(self, file: DiskFile) -> None:
         """Looks for the files of a folder. Its listing stands at the head of `file`."""
         manifest = self._signed.manifest
         files = read_listing(file, manifest).files()
-        self._locate([(entry.digest, entry.size) for entry in files], manifest.listing_size)
+        self._add_file_extents(
+            [(entry.digest, entry.size) for entry in files], manifest.listing_size
+        )
 
     @property
-    def pieces(self) -> list[int]:
+    def copyable_pieces(self) -> list[int]:
         """The pieces that can be copied whole."""
-        manifest, found = self._signed.manifest, set(self._pieces)
+        manifest, found = self._signed.manifest, set(self._piece_extents)
         start = end = 0  # Parts that follow each other are one.
-        for part in [*self._parts, None]:
-            if part is None or part.start != end:
+        for extent in [*self._extents, None]:
+            if extent is None or extent.start != end:
                 stop = end // manifest.piece_size if end < manifest.size else manifest.piece_count
                 found.update(range(-(-start // manifest.piece_size), stop))
-                start = end if part is None else part.start
-            end = end if part is None else part.start + part.size
+                start = end if extent is None else extent.start
+            end = end if extent is None else extent.start + extent.size
         return sorted(found)
 
-    def read(self, index: int) -> memoryview | None:
+    def read_piece(self, index: int) -> memoryview | None:
         """Piece `index` of `pieces`. It is not verified, and is valid until the next call. None if
         a task has gone or cannot be read."""
         manifest = self._signed.manifest
         if not self._buffer:
             self._buffer = memoryview(bytearray(manifest.piece_size))
         piece = self._buffer[: manifest.piece_length(index)]
-        if (same := self._pieces.get(index)) is not None:
+        if (same := self._piece_extents.get(index)) is not None:
             return piece if self._read_into(same.source, same.offset, piece) else None
         start, done = index * manifest.piece_size, 0
-        number = bisect_right(self._parts, start, key=attrgetter("start")) - 1
+        position = bisect_right(self._extents, start, key=attrgetter("start")) - 1
         while done < len(piece):
-            part = self._parts[number]
-            skipped = start + done - part.start
-            wanted = piece[done : done + part.size - skipped]
-            if not self._read_into(part.source, part.offset + skipped, wanted):
+            extent = self._extents[position]
+            skipped = start + done - extent.start
+            view = piece[done : done + extent.size - skipped]
+            if not self._read_into(extent.source, extent.offset + skipped, view):
                 return None
-            done += len(wanted)
-            number += 1
+            done += len(view)
+            position += 1
         return piece
 
-    def _read_into(self, source: SignedManifest, offset: int, wanted: memoryview) -> bool:
+    def _read_into(self, source: SignedManifest, offset: int, buffer: memoryview) -> bool:
         try:
             with closing(self._store.open_complete(source)) as file:
-                return file.read_into(offset, wanted) == len(wanted)
+                return file.read_into(offset, buffer) == len(buffer)
         except (GossipcacheError, OSError):
             return False
 
-    def _locate(self, files: Sequence[tuple[bytes, int]], start: int) -> None:
+    def _add_file_extents(self, files: Sequence[tuple[bytes, int]], start: int) -> None:
         """Finds these files (digest and size), which follow each other from `start` on."""
-        places = self._places({digest: size for digest, size in files if size})
+        locations = self._search_store({digest: size for digest, size in files if size})
         for digest, size in files:
-            if digest in places:
-                source, offset = places[digest]
-                self._parts.append(_Part(start, size, source, offset))
+            if digest in locations:
+                source, offset = locations[digest]
+                self._extents.append(_Extent(start, size, source, offset))
             start += size
 
-    def _places(self, wanted: Mapping[bytes, int]) -> dict[bytes, tuple[SignedManifest, int]]:
+    def _search_store(self, wanted: Mapping[bytes, int]) -> dict[bytes, tuple[SignedManifest, int]]:
         """Where stored tasks have the files `wanted` (sizes by digest): the task and the offset in
         its content."""
-        places: dict[bytes, tuple[SignedManifest, int]] = {}
-        sizes, left_bytes = frozenset(wanted.values()), MAX_LISTINGS_BYTES
-        for task in self._others:
+        locations: dict[bytes, tuple[SignedManifest, int]] = {}
+        sizes, remaining_bytes = frozenset(wanted.values()), MAX_SCANNED_LISTING_BYTES
+        for task in self._other_tasks:
             # To decode all manifests of a large store would take seconds.
             if task.size not in sizes and b"tree:" not in task.payload:
                 continue
             manifest = task.signed.manifest
-            if manifest.listing_size <= left_bytes and len(places) < len(wanted):
-                left_bytes -= manifest.listing_size
-                for digest, offset in self._files_in(task):
+            if manifest.listing_size <= remaining_bytes and len(locations) < len(wanted):
+                remaining_bytes -= manifest.listing_size
+                for digest, offset in self._iter_files(task):
                     if digest in wanted:
-                        places.setdefault(digest, (task.signed, offset))
-        return places
+                        locations.setdefault(digest, (task.signed, offset))
+        return locations
 
-    def _files_in(self, task: StoredTask) -> Iterator[tuple[bytes, int]]:
+    def _iter_files(self, task: StoredTask) -> Iterator[tuple[bytes, int]]:
         """The digest of each file in a task, and its offset in the content."""
         manifest = task.signed.manifest
         scheme, _, digest = manifest.digest.partition(":")
@@ -181,5 +187,5 @@ class LocalParts:
                 offset += entry.size
 
 
-def _is_same(one: SignedManifest, other: SignedManifest) -> bool:
-    return one.manifest.digest == other.manifest.digest or same_pieces(one, other)
+def _has_same_content(first: SignedManifest, second: SignedManifest) -> bool:
+    return first.manifest.digest == second.manifest.digest or same_pieces(first, second)

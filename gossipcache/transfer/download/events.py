@@ -6,10 +6,10 @@ from msgspec import Struct
 
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan
-from gossipcache.transfer.download.progress import Cause
+from gossipcache.transfer.download.progress import FaultCause
 
 
-class TreeKnown(Struct, frozen=True):
+class DigestTreeReady(Struct, frozen=True):
     """The digest tree is complete. Opening the store now can take long."""
 
 
@@ -37,15 +37,15 @@ class SlotOpened(Struct, frozen=True):
     rtt_s: float
 
 
-class ParentHas(Struct, frozen=True):
+class ParentHasPieces(Struct, frozen=True):
     """A parent has these `pieces` (bitmap), besides earlier ones."""
 
     parent: NodeId
     pieces: int
 
 
-class ParentSuperSeeds(Struct, frozen=True):
-    """A parent has all pieces, and says by `ParentHas` which ones to ask for first."""
+class SuperSeedingAnnounced(Struct, frozen=True):
+    """A parent has all pieces, and says by `ParentHasPieces` which ones to ask for first."""
 
     parent: NodeId
 
@@ -57,13 +57,13 @@ class ParentProgressed(Struct, frozen=True):
     size_bytes: int = 0
 
 
-class PieceQueuedBy(Struct, frozen=True):
+class RequestQueued(Struct, frozen=True):
     """A request still waits in the queue of a parent, and so do later ones on the same connection.
     Comes every few seconds, and with `is_over` when the piece begins."""
 
     parent: NodeId
     request_id: int
-    is_over: bool = False
+    is_dequeued: bool = False
 
 
 class PieceReceived(Struct, frozen=True):
@@ -79,7 +79,7 @@ class PieceChecked(Struct, frozen=True):
     valid: bool
 
 
-class PieceRefusedBy(Struct, frozen=True):
+class RequestRejected(Struct, frozen=True):
     """A parent does not have the requested piece."""
 
     parent: NodeId
@@ -98,49 +98,49 @@ class ParentLost(Struct, frozen=True):
     """A parent could not be reached, broke the connection, or broke the protocol."""
 
     parent: NodeId
-    in_order: bool = False
+    graceful: bool = False
     """The parent closed an idle channel, which is no fault."""
     hostile: bool = False
     """The parent broke the protocol or sent a wrong page of the digest tree. The download never
     tries this parent again."""
-    cause: Cause = "broken"
+    cause: FaultCause = "broken"
 
 
-class BudgetChanged(Struct, frozen=True):
+class BufferBudgetChanged(Struct, frozen=True):
     """At most `pieces` may now be in flight or being verified."""
 
     pieces: int
 
 
-class PiecesAwaited(Struct, frozen=True):
+class DemandChanged(Struct, frozen=True):
     """Readers wait for these `pieces` (bitmap), and for no others. They come before all others."""
 
     pieces: int
-    whole: bool = True
+    fetch_all: bool = True
     """Whether the rest is wanted too."""
 
 
-class PaceChanged(Struct, frozen=True):
+class RateLimitChanged(Struct, frozen=True):
     """Pieces may be asked for sooner, or only later, than it was."""
 
 
 Event = (
-    TreeKnown
+    DigestTreeReady
     | StoreReady
     | ParentsAssigned
     | SlotOpened
-    | ParentHas
-    | ParentSuperSeeds
+    | ParentHasPieces
+    | SuperSeedingAnnounced
     | ParentProgressed
-    | PieceQueuedBy
+    | RequestQueued
     | PieceReceived
     | PieceChecked
-    | PieceRefusedBy
+    | RequestRejected
     | ParentRefused
     | ParentLost
-    | BudgetChanged
-    | PiecesAwaited
-    | PaceChanged
+    | BufferBudgetChanged
+    | DemandChanged
+    | RateLimitChanged
 )
 
 
@@ -192,14 +192,14 @@ class SendHave(Struct, frozen=True):
     pieces: int
 
 
-class NoProgress(Struct, frozen=True):
+class DiagnoseStall(Struct, frozen=True):
     """Nothing has come in for a while, and no parent is about to give. Find out whether waiting
     makes sense. `is_over`: end the download."""
 
-    is_over: bool
+    timed_out: bool
 
 
-class Finished(Struct, frozen=True):
+class FinishDownload(Struct, frozen=True):
     """Every piece is present."""
 
 
@@ -210,6 +210,6 @@ Effect = (
     | CancelPiece
     | DropParent
     | SendHave
-    | NoProgress
-    | Finished
+    | DiagnoseStall
+    | FinishDownload
 )

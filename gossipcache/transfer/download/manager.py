@@ -16,10 +16,10 @@ from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource
 from gossipcache.system.concurrency import only_error, run_and_log_errors
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.transfer.download.progress import DownloadOutcome, DownloadProgress, OnProgress
-from gossipcache.transfer.download.runner import Arrivals, Downloader, Wishes
+from gossipcache.transfer.download.progress import DownloadProgress, DownloadResult, OnProgress
+from gossipcache.transfer.download.runner import Downloader, LivePieces, PieceDemand
 
-LINGER_S = 5.0
+DOWNLOAD_LINGER_S = 5.0
 """A download goes on for this long after its last reader, since readers often come back."""
 
 OpenSession = Callable[[SignedManifest, Collection[int]], AbstractAsyncContextManager[ParentSource]]
@@ -27,161 +27,165 @@ OpenSession = Callable[[SignedManifest, Collection[int]], AbstractAsyncContextMa
 _log = logging.getLogger(__name__)
 
 
-class Joined:
-    """One user of a download; see `Downloads.join`. Pieces are kept as bitmaps."""
+class DownloadHandle:
+    """One user of a download; see `DownloadManager.join`. Pieces are kept as bitmaps."""
 
     def __init__(
         self,
-        total: int,
+        piece_count: int,
         on_progress: OnProgress | None,
-        on_wish: Callable[[], None] = lambda: None,
+        on_demand_changed: Callable[[], None] = lambda: None,
         *,
-        whole: bool = True,
+        fetch_all: bool = True,
     ) -> None:
-        """`on_wish` is called when `awaited` has changed. `whole`: see `Downloads.join`."""
-        self.whole = whole
-        self.awaited = 0
+        """`on_wish` is called when `awaited` has changed. `whole`: see `DownloadManager.join`."""
+        self.fetch_all = fetch_all
+        self.priority_pieces = 0
         """The pieces (bitmap) that this user waits for. They come first."""
-        self._on_wish = on_wish
-        self._total = total
+        self._on_demand_changed = on_demand_changed
+        self._piece_count = piece_count
         self._on_progress = on_progress
         self._present = 0
-        self._outcome: DownloadOutcome | BaseException | None = None
-        self._written: DownloadOutcome | None = None
-        self._news = trio.Event()
+        self._outcome: DownloadResult | BaseException | None = None
+        self._written: DownloadResult | None = None
+        self._changed = trio.Event()
 
     @property
     def have(self) -> PieceSet:
         """The pieces that can be read from the store now."""
-        return PieceSet(self._present, self._total)
+        return PieceSet(self._present, self._piece_count)
 
     @property
-    def has_all(self) -> bool:
+    def has_all_pieces(self) -> bool:
         """Whether every piece can be read from the store now."""
-        return self._present.bit_count() == self._total
+        return self._present.bit_count() == self._piece_count
 
-    def has(self, pieces: range) -> bool:
+    def has_pieces(self, pieces: range) -> bool:
         """Whether all these pieces can be read from the store now."""
-        return not _bitmap(pieces) & ~self._present
+        return not _range_to_bitmap(pieces) & ~self._present
 
-    def wish(self, pieces: range) -> None:
+    def prioritize(self, pieces: range) -> None:
         """This user now waits for `pieces`, and no longer for those of an earlier call."""
-        awaited = _bitmap(pieces) & ~self._present
-        if awaited != self.awaited:
-            self.awaited = awaited
-            self._on_wish()
+        needed = _range_to_bitmap(pieces) & ~self._present
+        if needed != self.priority_pieces:
+            self.priority_pieces = needed
+            self._on_demand_changed()
 
-    async def wait_piece(self, index: int) -> None:
+    async def wait_for_piece(self, index: int) -> None:
         """Returns when piece `index` can be read from the store. Raises the error that ended the
         download."""
         while not self._present >> index & 1:
-            await self._change()
+            await self._wait_for_change()
 
-    async def written(self) -> DownloadOutcome:
+    async def wait_written(self) -> DownloadResult:
         """Returns when the task is complete for all users of this machine. It may not be durable
         yet. Raises the error that ended the download."""
         while isinstance(self._outcome, BaseException) or self._written is None:
-            await self._change()
+            await self._wait_for_change()
         return self._written
 
-    async def wait(self) -> DownloadOutcome:
+    async def wait_durable(self) -> DownloadResult:
         """Returns when the task is complete and durable. Raises the error that ended the
         download."""
-        while not isinstance(self._outcome, DownloadOutcome):
-            await self._change()
+        while not isinstance(self._outcome, DownloadResult):
+            await self._wait_for_change()
         return self._outcome
 
-    async def _change(self) -> None:
+    async def _wait_for_change(self) -> None:
         if isinstance(self._outcome, BaseException):
             raise self._outcome
-        await self._news.wait()
+        await self._changed.wait()
 
-    def found(self, present: int, progress: DownloadProgress | None = None) -> None:
+    def notify_pieces(self, present: int, progress: DownloadProgress | None = None) -> None:
         """The pieces in `present` (bitmap) can be read from the store."""
         self._present |= present
         if progress is not None and self._on_progress is not None:
             self._on_progress(progress)
-        self._wake()
+        self._wake_waiters()
 
-    def accepted(self, outcome: DownloadOutcome) -> None:
+    def notify_written(self, outcome: DownloadResult) -> None:
         """The task is complete, but not durable yet."""
         self._written = outcome
-        self._present = (1 << self._total) - 1
-        self._wake()
+        self._present = (1 << self._piece_count) - 1
+        self._wake_waiters()
 
-    def end(self, outcome: DownloadOutcome | BaseException) -> None:
+    def notify_finished(self, outcome: DownloadResult | BaseException) -> None:
         """The download is over."""
         self._outcome = outcome
-        if isinstance(outcome, DownloadOutcome):
-            self.accepted(outcome)
-        self._wake()
+        if isinstance(outcome, DownloadResult):
+            self.notify_written(outcome)
+        self._wake_waiters()
 
-    def _wake(self) -> None:
-        self._news.set()
-        self._news = trio.Event()
+    def _wake_waiters(self) -> None:
+        self._changed.set()
+        self._changed = trio.Event()
 
 
-class _Shared:
+class _SharedDownload:
     """A running download and its users."""
 
     def __init__(
         self,
         signed: SignedManifest,
-        arrivals: Arrivals,
+        live_pieces: LivePieces,
         *,
         check_digest: bool,
         swarm: ParentSource | None = None,
     ) -> None:
         self.signed = signed
-        self._arrivals = arrivals
+        self._live_pieces = live_pieces
         self.swarm = swarm
         self.check_digest = check_digest
-        self.written: DownloadOutcome | None = None
+        self.written: DownloadResult | None = None
         """Set when the task is complete, and only has to become durable."""
-        self.is_begun = False
+        self.is_in_store = False
         """Whether the task was put into the store. It may have been removed since."""
-        self.joined: tuple[Joined, ...] = ()
+        self.handles: tuple[DownloadHandle, ...] = ()
         """Replaced, never changed, since workers read it."""
         self.present = 0
-        self.wishes = Wishes(self.found, self.accepted, check_digest=check_digest)
+        self.demand = PieceDemand(self.on_progress, self.on_written, check_digest=check_digest)
         self.scope = trio.CancelScope()
-        self.over = trio.Event()
+        self.finished = trio.Event()
 
     @property
-    def is_left(self) -> bool:
+    def is_abandoned(self) -> bool:
         """Whether it has no users, and not all pieces."""
-        return not self.joined and self.written is None
+        return not self.handles and self.written is None
 
-    def gather_wishes(self) -> None:
+    def update_demand(self) -> None:
         """Tells the download which pieces the users wait for. Without users, `whole` stays."""
         pieces = 0
-        for one in self.joined:
-            pieces |= one.awaited
-        whole = any(one.whole for one in self.joined) if self.joined else self.wishes.whole
-        self.wishes.change(pieces, whole=whole)
+        for handle in self.handles:
+            pieces |= handle.priority_pieces
+        fetch_all = (
+            any(handle.fetch_all for handle in self.handles)
+            if self.handles
+            else self.demand.fetch_all
+        )
+        self.demand.update(pieces, fetch_all=fetch_all)
 
-    def found(self, progress: DownloadProgress) -> None:
+    def on_progress(self, progress: DownloadProgress) -> None:
         """More pieces are in the store, or the download waits for something else."""
-        present = self._arrivals.pieces(self.signed.task_id)
-        self.is_begun = present is not None
+        present = self._live_pieces.get_bitmap(self.signed.task_id)
+        self.is_in_store = present is not None
         self.present = present or 0
-        for one in self.joined:
-            one.found(self.present, progress)
+        for handle in self.handles:
+            handle.notify_pieces(self.present, progress)
 
     @property
-    def is_unchecked(self) -> bool:
+    def needs_digest_check(self) -> bool:
         """Whether the digest of the whole is still to be verified, for a user that joined later."""
-        return self.check_digest and not self.wishes.check_digest
+        return self.check_digest and not self.demand.check_digest
 
-    def accepted(self, outcome: DownloadOutcome) -> None:
+    def on_written(self, outcome: DownloadResult) -> None:
         """The task is complete."""
-        if not self.is_unchecked:
+        if not self.needs_digest_check:
             self.written = outcome
-            for one in self.joined:
-                one.accepted(outcome)
+            for handle in self.handles:
+                handle.notify_written(outcome)
 
 
-class Downloads:
+class DownloadManager:
     """The downloads of one node. A download goes on while it has users. Once all pieces are
     written, it goes on until they are durable."""
 
@@ -194,9 +198,9 @@ class Downloads:
         """`session(signed, have)` registers with the schedulers of the task. `on_end` is called
         after each download, whatever its result."""
         self._downloader = downloader
-        self._session = session
+        self._open_session = session
         self._on_end = on_end
-        self._running: dict[TaskId, _Shared] = {}
+        self._running: dict[TaskId, _SharedDownload] = {}
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -211,32 +215,34 @@ class Downloads:
         """The number of running downloads."""
         return len(self._running)
 
-    def running(self, task_id: TaskId) -> SignedManifest | None:
+    def active_manifest(self, task_id: TaskId) -> SignedManifest | None:
         """What is being fetched of this task now. None once all pieces are written."""
         shared = self._running.get(task_id)
-        is_over = shared is None or shared.written is not None or shared.scope.cancel_called
-        return None if shared is None or is_over or self._is_void(shared) else shared.signed
+        is_stopping = shared is None or shared.written is not None or shared.scope.cancel_called
+        return (
+            None if shared is None or is_stopping or self._is_invalidated(shared) else shared.signed
+        )
 
-    def check(self, signed: SignedManifest) -> None:
+    def check_no_conflict(self, signed: SignedManifest) -> None:
         """Raises `Conflict` while other content of the task is being downloaded for a user."""
-        if self._other(signed) is not None:
+        if self._find_conflicting(signed) is not None:
             raise Conflict("earlier content of this task is being downloaded", "try again later")
 
-    async def other_ended(self, signed: SignedManifest) -> bool:
+    async def wait_for_conflicting(self, signed: SignedManifest) -> bool:
         """Waits until `check` succeeds. Returns whether that took time: then `signed` may have been
         replaced."""
-        other = self._other(signed)
+        other = self._find_conflicting(signed)
         if other is not None:
-            await other.over.wait()
+            await other.finished.wait()
         return other is not None
 
-    def _other(self, signed: SignedManifest) -> _Shared | None:
+    def _find_conflicting(self, signed: SignedManifest) -> _SharedDownload | None:
         shared = self._running.get(signed.task_id)
-        if shared is None or shared.signed.hash == signed.hash or shared.is_left:
+        if shared is None or shared.signed.hash == signed.hash or shared.is_abandoned:
             return None
-        return None if shared.scope.cancel_called or self._is_void(shared) else shared
+        return None if shared.scope.cancel_called or self._is_invalidated(shared) else shared
 
-    def end_deleted(self, task_id: TaskId) -> None:
+    def cancel_if_deleted(self, task_id: TaskId) -> None:
         """Ends the download of the task if the task was deleted."""
         shared = self._running.get(task_id)
         if shared is not None and self._was_deleted(shared):
@@ -249,15 +255,15 @@ class Downloads:
         *,
         on_progress: OnProgress | None = None,
         check_digest: bool = False,
-        whole: bool = True,
+        fetch_all: bool = True,
         linger_s: float = 0.0,
         swarm: ParentSource | None = None,
-    ) -> AsyncIterator[Joined]:
+    ) -> AsyncIterator[DownloadHandle]:
         """Takes part in the download of a task, which begins if none runs.
 
-        For `on_progress` and `check_digest` see `Wishes`.
+        For `on_progress` and `check_digest` see `PieceDemand`.
 
-        Without `whole`, only the pieces of `Joined.wish` are fetched, unless others want all.
+        Without `whole`, only the pieces of `DownloadHandle.prioritize` are fetched, unless others want all.
 
         Users can leave the block early without harm to others. When the last user leaves, the
         download stops after `linger_s` unless all pieces are written, and its progress is kept.
@@ -266,34 +272,36 @@ class Downloads:
 
         Raises `Conflict`; see `check`.
         """
-        shared = await self._shared(signed, check_digest, swarm)
-        total = signed.manifest.piece_count
-        me = Joined(total, on_progress, shared.gather_wishes, whole=whole)
-        shared.joined += (me,)
-        shared.gather_wishes()
+        shared = await self._get_or_start(signed, check_digest, swarm)
+        piece_count = signed.manifest.piece_count
+        own_handle = DownloadHandle(
+            piece_count, on_progress, shared.update_demand, fetch_all=fetch_all
+        )
+        shared.handles += (own_handle,)
+        shared.update_demand()
         shared.scope.deadline = math.inf
-        me.found(shared.present)
+        own_handle.notify_pieces(shared.present)
         if shared.written is not None and not check_digest:
-            me.accepted(shared.written)
+            own_handle.notify_written(shared.written)
         try:
-            yield me
+            yield own_handle
         finally:
-            shared.joined = tuple(one for one in shared.joined if one is not me)
-            shared.gather_wishes()
-            if shared.is_left:
+            shared.handles = tuple(handle for handle in shared.handles if handle is not own_handle)
+            shared.update_demand()
+            if shared.is_abandoned:
                 if linger_s:
                     shared.scope.deadline = trio.current_time() + linger_s
                 else:
                     shared.scope.cancel()
 
-    async def past_store(
+    async def download_uncached(
         self,
         signed: SignedManifest,
         into: DiskFile,
         *,
         on_progress: OnProgress | None = None,
         check_digest: bool = False,
-    ) -> DownloadOutcome:
+    ) -> DownloadResult:
         """Downloads a task into a file for one user, since the store has no room. See `into` in
         `Downloader.download`.
 
@@ -301,54 +309,58 @@ class Downloads:
         task.
         """
         while (running := self._running.get(signed.task_id)) is not None:
-            if running.is_left:
+            if running.is_abandoned:
                 running.scope.cancel()
-            await running.over.wait()
-        mine = self._running[signed.task_id] = _Shared(
-            signed, self._downloader.arrivals, check_digest=check_digest
+            await running.finished.wait()
+        placeholder = self._running[signed.task_id] = _SharedDownload(
+            signed, self._downloader.live_pieces, check_digest=check_digest
         )
-        mine.scope.cancel()  # So nobody joins.
+        placeholder.scope.cancel()  # So nobody joins.
         try:
-            async with self._session(signed, ()) as swarm:
-                wishes = Wishes(on_progress, check_digest=check_digest)
-                return await self._downloader.download(signed, swarm, wishes, into)
+            async with self._open_session(signed, ()) as swarm:
+                demand = PieceDemand(on_progress, check_digest=check_digest)
+                return await self._downloader.download(signed, swarm, demand, into)
         finally:
             del self._running[signed.task_id]
-            mine.over.set()
+            placeholder.finished.set()
 
-    async def _shared(
+    async def _get_or_start(
         self, signed: SignedManifest, check_digest: bool, swarm: ParentSource | None
-    ) -> _Shared:
+    ) -> _SharedDownload:
         while (shared := self._running.get(signed.task_id)) is not None:
-            self.check(signed)
-            is_over = shared.scope.cancel_called or self._is_void(shared)
-            if shared.signed.hash == signed.hash and not is_over:
+            self.check_no_conflict(signed)
+            is_stopping = shared.scope.cancel_called or self._is_invalidated(shared)
+            if shared.signed.hash == signed.hash and not is_stopping:
                 shared.check_digest |= check_digest
                 return shared
             shared.scope.cancel()
-            await shared.over.wait()
+            await shared.finished.wait()
         if self._nursery is None:
             raise Interrupted("the node is not running")
-        shared = _Shared(signed, self._downloader.arrivals, check_digest=check_digest, swarm=swarm)
+        shared = _SharedDownload(
+            signed, self._downloader.live_pieces, check_digest=check_digest, swarm=swarm
+        )
         self._running[signed.task_id] = shared
         metrics = self._downloader.metrics
-        self._nursery.start_soon(run_and_log_errors, metrics, "a download", self._host, shared)
+        self._nursery.start_soon(
+            run_and_log_errors, metrics, "a download", self._run_download, shared
+        )
         return shared
 
-    def _was_deleted(self, shared: _Shared) -> bool:
+    def _was_deleted(self, shared: _SharedDownload) -> bool:
         """Whether the task was deleted before it was durable."""
-        return shared.is_begun and self._downloader.store.find(shared.signed.task_id) is None
+        return shared.is_in_store and self._downloader.store.find(shared.signed.task_id) is None
 
-    def _is_void(self, shared: _Shared) -> bool:
+    def _is_invalidated(self, shared: _SharedDownload) -> bool:
         """Whether the result of this download is gone: the task was deleted, or pieces were found
         bad."""
         stored = self._downloader.store.find(shared.signed.task_id)
         if stored is None:
-            return shared.is_begun
+            return shared.is_in_store
         return shared.written is not None and not stored.complete
 
-    async def _host(self, shared: _Shared) -> None:
-        outcome: DownloadOutcome | BaseException | None = None
+    async def _run_download(self, shared: _SharedDownload) -> None:
+        outcome: DownloadResult | BaseException | None = None
         try:
             with shared.scope:
                 outcome = await self._download(shared)
@@ -362,24 +374,26 @@ class Downloads:
             if shared.scope.cancelled_caught and self._was_deleted(shared):
                 outcome = TaskNotFound("the task was deleted while it was downloaded")
             del self._running[shared.signed.task_id]
-            shared.over.set()
-            for one in shared.joined:
-                one.end(outcome or Interrupted("the download was stopped"))
+            shared.finished.set()
+            for handle in shared.handles:
+                handle.notify_finished(outcome or Interrupted("the download was stopped"))
             self._on_end(shared.signed.task_id)
 
-    async def _download(self, shared: _Shared) -> DownloadOutcome:
+    async def _download(self, shared: _SharedDownload) -> DownloadResult:
         signed, store = shared.signed, self._downloader.store
         stored = store.find(signed.task_id)
         have = stored.have if stored and stored.manifest_name == signed.hash else ()
-        session = self._session(signed, have) if shared.swarm is None else nullcontext(shared.swarm)
+        session = (
+            self._open_session(signed, have) if shared.swarm is None else nullcontext(shared.swarm)
+        )
         async with session as swarm:
-            outcome = await self._downloader.download(signed, swarm, shared.wishes)
-        if shared.is_unchecked:
+            outcome = await self._downloader.download(signed, swarm, shared.demand)
+        if shared.needs_digest_check:
             await self._downloader.env.workers.run(
                 lambda: store.finish(signed.task_id, manifest_name=signed.hash, check_digest=True)
             )
         return outcome
 
 
-def _bitmap(pieces: range) -> int:
+def _range_to_bitmap(pieces: range) -> int:
     return (1 << pieces.stop) - (1 << pieces.start)

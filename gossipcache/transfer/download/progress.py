@@ -10,7 +10,7 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.manifest import SignedManifest
 
-Cause = Literal[
+FaultCause = Literal[
     "unreachable", "silent", "broken", "hostile", "missing", "damaged", "unreadable", "busy"
 ]
 """Why a parent gave nothing: no connection · no answer · the connection broke · the parent broke
@@ -22,13 +22,13 @@ class ParentFault:
     """The last fault of one parent."""
 
     parent: NodeId
-    cause: Cause
+    cause: FaultCause
     at: float
     """Monotonic seconds."""
 
 
 @dataclass(frozen=True, slots=True)
-class Outlook:
+class StallVerdict:
     """Why a download gets no pieces, and whether to give up."""
 
     waits_for: str
@@ -37,7 +37,9 @@ class Outlook:
     """The error that ends the download. None: it goes on waiting."""
 
 
-Judge = Callable[[SignedManifest, Sequence[ParentFault], float, bool], Awaitable[Outlook]]
+StallDiagnoser = Callable[
+    [SignedManifest, Sequence[ParentFault], float, bool], Awaitable[StallVerdict]
+]
 """Finds out why a download gets nothing. Called with the task, the faults of its parents, for how
 long nothing has come (s), and whether the time is over. In this case it must return an error."""
 
@@ -50,18 +52,18 @@ class DownloadProgress:
     resumed_bytes: int
     bytes_by_source: Mapping[NodeId, int]
     waits_for: str = ""
-    """See `Outlook`; empty while pieces come in."""
+    """See `StallVerdict`; empty while pieces come in."""
 
 
 @dataclass(frozen=True, slots=True)
-class DownloadOutcome:
+class DownloadResult:
     """Where the bytes of a complete download came from."""
 
     bytes_by_source: dict[NodeId, int] = field(default_factory=dict)
     resumed_bytes: int = 0
-    is_kept: bool = True
+    is_cached: bool = True
     """Whether the content is in the store now."""
 
 
 OnProgress = Callable[[DownloadProgress], None]
-OnWritten = Callable[[DownloadOutcome], None]
+OnWritten = Callable[[DownloadResult], None]

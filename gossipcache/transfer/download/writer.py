@@ -23,19 +23,19 @@ from gossipcache.transfer.files.chunks import write_sparse
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.store import Store
 
-WRITERS = 2
+WRITER_THREADS = 2
 """One worker hashes while the other writes. More of them would wait for each other at the file."""
-_CATCH_UP_PIECES = 4
+_MAX_CATCH_UP_PIECES = 4
 """An arriving piece causes at most this many earlier ones to be read back. So it never waits for
 long, and the hash still keeps up."""
-_KEPT_BYTES = 8 * 2**20
+_REORDER_BUFFER_BYTES = 8 * 2**20
 """Memory for pieces that come too early. With two connections most are early by one."""
-_NEAR_PIECES = 16
+_REORDER_WINDOW_PIECES = 16
 """A piece is kept, or waited for, only if it is at most this far ahead of the hash."""
 
 
 @dataclass(frozen=True, slots=True)
-class Checked:
+class PieceCheckResult:
     """The result for one piece. Its buffer is free again."""
 
     check: CheckPiece
@@ -55,7 +55,7 @@ class PieceWriter:
         store: Store,
         signed: SignedManifest,
         into: DiskFile | None,
-        done: Callable[[Checked], None],
+        on_checked: Callable[[PieceCheckResult], None],
     ) -> None:
         """With `into`, the pieces go into this file instead of the store. The file has the length
         of the content. `done` is called on the event loop and must not raise."""
@@ -63,17 +63,17 @@ class PieceWriter:
         self._store = store
         self._signed = signed
         self._into = into
-        self._done = done
-        self._queue: deque[Callable[[], Checked]] = deque()
-        self._more = trio.lowlevel.ParkingLot()
+        self._on_checked = on_checked
+        self._queue: deque[Callable[[], PieceCheckResult]] = deque()
+        self._idle_workers = trio.lowlevel.ParkingLot()
         self._tree: DigestTree | None = None
         self._file: DiskFile | None = None
-        self._whole: WholeDigest | None = None
+        self._content_hasher: OutOfOrderHasher | None = None
         self._checks_digest = False
-        self._unmarked: list[int] = []
+        self._unsynced: list[int] = []
         """Written pieces that are not durable yet."""
-        self._can_mark = into is None
-        self._is_settled = False
+        self._can_checkpoint = into is None
+        self._is_synced = False
 
     @property
     def file(self) -> DiskFile:
@@ -81,7 +81,7 @@ class PieceWriter:
         assert self._file is not None
         return self._file
 
-    async def known_tree(self) -> DigestTree | None:
+    async def load_stored_tree(self) -> DigestTree | None:
         """The digest tree of an earlier download, if it belongs to this manifest."""
         stored = self._store.find(self._signed.task_id)
         if stored is None or stored.signed.manifest.root != self._signed.manifest.root:
@@ -114,107 +114,107 @@ class PieceWriter:
             resumed, is_complete = stored.have, stored.complete
         self._file = self._into or self._store.open_data(signed)
         if not is_complete:
-            resumed = self._with_holes(resumed)
-        if self._checks_digest and not is_complete and WholeDigest.supports(manifest):
-            self._whole = WholeDigest(manifest, self._file)
-            self._whole.found(list(resumed))
+            resumed = self._fill_zero_pieces(resumed)
+        if self._checks_digest and not is_complete and OutOfOrderHasher.supports(manifest):
+            self._content_hasher = OutOfOrderHasher(manifest, self._file)
+            self._content_hasher.add_existing(list(resumed))
         return resumed
 
-    def _with_holes(self, present: PieceSet) -> PieceSet:
+    def _fill_zero_pieces(self, present: PieceSet) -> PieceSet:
         """Adds the pieces that have only zeros. They need not be fetched."""
         assert self._tree is not None
         size = self._signed.manifest.piece_size
-        holes = [index for index in self._tree.pieces_of_zeros(size) if index not in present]
+        holes = [index for index in self._tree.find_zero_pieces(size) if index not in present]
         zeros = memoryview(bytes(size if holes else 0))
         for index in holes:
             write_sparse(self.file.write_at, index * size, zeros, self.file.punch_hole)
-        self._unmarked += holes
+        self._unsynced += holes
         return present.with_pieces(holes)
 
     # Pieces
 
-    def add(
-        self, check: CheckPiece, buffer: memoryview, size: int, *, is_awaited: bool = False
+    def enqueue(
+        self, check: CheckPiece, buffer: memoryview, size: int, *, is_priority: bool = False
     ) -> None:
         """Queues a piece, which is in the first `size` bytes of `buffer`. A piece that a reader
         waits for (`is_awaited`) comes first."""
-        add = self._queue.appendleft if is_awaited else self._queue.append
-        add(partial(self._check, check, buffer, size))
-        self._more.unpark()
+        add = self._queue.appendleft if is_priority else self._queue.append
+        add(partial(self._check_piece, check, buffer, size))
+        self._idle_workers.unpark()
 
     async def run(self) -> None:
         """Runs one worker until cancelled. Raises the errors of `write`. The worker takes the next
         piece by itself, since the event loop may be busy."""
         while True:
             if not self._queue:
-                await self._more.park()
-            await self._workers.drain_queue(self._queue, self._done)
+                await self._idle_workers.park()
+            await self._workers.drain_queue(self._queue, self._on_checked)
 
-    def clear(self) -> None:
+    def clear_queue(self) -> None:
         """Removes the pieces that no worker has begun."""
         self._queue.clear()
 
-    def _check(self, check: CheckPiece, buffer: memoryview, size: int) -> Checked:
-        return Checked(check, buffer, self.write(check.index, buffer[:size]))
+    def _check_piece(self, check: CheckPiece, buffer: memoryview, size: int) -> PieceCheckResult:
+        return PieceCheckResult(check, buffer, self.verify_and_write(check.index, buffer[:size]))
 
-    def write(self, index: int, data: memoryview) -> bool:
+    def verify_and_write(self, index: int, data: memoryview) -> bool:
         """Writes piece `index` if `data` is correct. Returns whether it is. Runs in a worker, also
         in several at once."""
         assert self._tree is not None
-        if not self._tree.matches(index, data):
+        if not self._tree.verify_piece(index, data):
             return False
         offset = index * self._signed.manifest.piece_size
         write_sparse(self.file.write_at, offset, data, self.file.punch_hole)
-        if self._whole is not None:
-            self._whole.feed(index, data)
-        self._unmarked.append(index)
+        if self._content_hasher is not None:
+            self._content_hasher.feed(index, data)
+        self._unsynced.append(index)
         return True
 
-    async def mark(self) -> None:
+    async def checkpoint(self) -> None:
         """Makes new pieces durable. Raises `OSError`, `NoSpace`, `TaskNotFound`. After an error
         nothing more is marked, since a second sync can succeed although data was lost."""
-        pieces = list(self._unmarked)
-        if not pieces or not self._can_mark:
+        pieces = list(self._unsynced)
+        if not pieces or not self._can_checkpoint:
             return
         task_id, name = self._signed.task_id, self._signed.hash
         try:
             await self._workers.run(lambda: self._store.mark(task_id, pieces, manifest_name=name))
         except Exception:
-            self._can_mark = False
+            self._can_checkpoint = False
             raise
-        del self._unmarked[: len(pieces)]
+        del self._unsynced[: len(pieces)]
 
     # The end
 
-    async def accept(self) -> None:
+    async def finalize(self) -> None:
         """Makes the task complete, after each piece was written (`Store.accept`). Raises
         `IntegrityError` if the digest of the whole content is wrong, and `TaskNotFound`."""
-        await self._workers.run(self._accept)
+        await self._workers.run(self._finalize)
 
-    def _accept(self) -> None:
-        if self._whole is not None:
-            self._whole.check()
+    def _finalize(self) -> None:
+        if self._content_hasher is not None:
+            self._content_hasher.verify()
         if self._into is None:
             self._store.accept(
                 self._signed.task_id,
                 manifest_name=self._signed.hash,
                 check_digest=self._checks_digest,
-                digest_checked=self._whole is not None,
+                digest_checked=self._content_hasher is not None,
             )
 
-    async def settle(self) -> None:
+    async def sync(self) -> None:
         """Makes an accepted task durable. Cannot be cancelled. Raises `OSError`, `TaskNotFound`.
         Nothing is marked after this; see `mark`."""
-        self._can_mark = False
+        self._can_checkpoint = False
         with trio.CancelScope(shield=True):
-            await self._workers.run(self._settle)
-        self._is_settled = True
+            await self._workers.run(self._sync)
+        self._is_synced = True
 
-    def _settle(self) -> None:
+    def _sync(self) -> None:
         if self._into is None:
             self._store.settle(self._signed.task_id, manifest_name=self._signed.hash)
 
-    def _withdraw(self) -> None:
+    def _mark_incomplete(self) -> None:
         self._store.withdraw(self._signed.task_id, manifest_name=self._signed.hash)
 
     async def close(self, *, failed: bool) -> None:
@@ -223,17 +223,17 @@ class PieceWriter:
         if self._file is None:
             return
         try:
-            if self._into is None and not self._is_settled:
-                await self._workers.run(self._withdraw if failed else self._settle)
-                await self.mark()
+            if self._into is None and not self._is_synced:
+                await self._workers.run(self._mark_incomplete if failed else self._sync)
+                await self.checkpoint()
         except (GossipcacheError, OSError):
             pass
-        self._whole = None
+        self._content_hasher = None
         if self._into is None:
             await self._workers.run(self._file.close)
 
 
-class WholeDigest:
+class OutOfOrderHasher:
     """SHA-256 or BLAKE3 of content whose pieces arrive in any order, in any worker.
 
     The next piece in order is hashed while it is in memory. A few early pieces are kept, others are
@@ -246,15 +246,15 @@ class WholeDigest:
         self._file = file
         scheme = manifest.digest.partition(":")[0]
         self._state = hashlib.sha256() if scheme == "sha256" else blake3()
-        self._next = 0
-        self._early: set[int] = set()
-        self._kept: dict[int, memoryview] = {}
+        self._next_index = 0
+        self._pending: set[int] = set()
+        self._buffered: dict[int, memoryview] = {}
         """The content of some early pieces."""
-        self._spare: list[memoryview] = []
-        self._room = _KEPT_BYTES // manifest.piece_size
+        self._free_buffers: list[memoryview] = []
+        self._buffers_available = _REORDER_BUFFER_BYTES // manifest.piece_size
         """How many more pieces can be kept."""
-        self._early_lock = threading.Lock()
-        self._turn = threading.Lock()
+        self._pending_lock = threading.Lock()
+        self._hash_lock = threading.Lock()
         """Held by the worker that hashes."""
         self._scratch: bytearray | None = None
 
@@ -263,35 +263,35 @@ class WholeDigest:
         """Whether the digest in the manifest is one over the plain content."""
         return manifest.digest.startswith(("sha256:", "blake3:"))
 
-    def is_far(self, index: int) -> bool:
+    def is_beyond_window(self, index: int) -> bool:
         """Whether piece `index` is so early that it will be read back from the file."""
-        return index > self._next + _NEAR_PIECES
+        return index > self._next_index + _REORDER_WINDOW_PIECES
 
     def feed(self, index: int, data: memoryview) -> None:
         """Piece `index` with the content `data` was verified and written.
 
         Waits for another `feed` only if that takes less time than reading the piece back later.
         """
-        waits = not self._room and not self.is_far(index)
-        if not self._turn.acquire(blocking=waits):
-            self._note(index, data)
+        blocking = not self._buffers_available and not self.is_beyond_window(index)
+        if not self._hash_lock.acquire(blocking=blocking):
+            self._defer(index, data)
             return
         try:
-            self._catch_up(_NEAR_PIECES if waits else _CATCH_UP_PIECES)
-            if index == self._next:
+            self._catch_up(_REORDER_WINDOW_PIECES if blocking else _MAX_CATCH_UP_PIECES)
+            if index == self._next_index:
                 self._state.update(data)
-                self._next += 1
+                self._next_index += 1
             else:
-                self._note(index, data)
-            self._catch_up(_CATCH_UP_PIECES)
+                self._defer(index, data)
+            self._catch_up(_MAX_CATCH_UP_PIECES)
         finally:
-            self._turn.release()
+            self._hash_lock.release()
 
-    def check(self) -> None:
+    def verify(self) -> None:
         """Call this when the file is complete. Raises `IntegrityError` if the digest is wrong."""
-        with self._turn:
-            while self._next < self._manifest.piece_count:
-                self._take_next()
+        with self._hash_lock:
+            while self._next_index < self._manifest.piece_count:
+                self._hash_next()
             digest = self._state.hexdigest()
         if digest != self._manifest.digest.partition(":")[2]:
             raise IntegrityError(
@@ -299,48 +299,48 @@ class WholeDigest:
                 "its publisher made a false statement; name another with --publisher",
             )
 
-    def found(self, pieces: list[int]) -> None:
+    def add_existing(self, pieces: list[int]) -> None:
         """`pieces` were in the file before."""
-        with self._early_lock:
-            self._early.update(pieces)
+        with self._pending_lock:
+            self._pending.update(pieces)
 
-    def _note(self, index: int, data: memoryview) -> None:
+    def _defer(self, index: int, data: memoryview) -> None:
         size = self._manifest.piece_size
-        with self._early_lock:
-            if not self._room or self.is_far(index):
-                self._early.add(index)
+        with self._pending_lock:
+            if not self._buffers_available or self.is_beyond_window(index):
+                self._pending.add(index)
                 return
-            self._room -= 1
-            copy = self._spare.pop() if self._spare else memoryview(bytearray(size))
+            self._buffers_available -= 1
+            copy = self._free_buffers.pop() if self._free_buffers else memoryview(bytearray(size))
         copy[: len(data)] = data
-        with self._early_lock:
-            self._kept[index] = copy
-            self._early.add(index)
+        with self._pending_lock:
+            self._buffered[index] = copy
+            self._pending.add(index)
 
     def _catch_up(self, limit: int) -> None:
         for _ in range(limit):
-            with self._early_lock:
-                if self._next not in self._early:
+            with self._pending_lock:
+                if self._next_index not in self._pending:
                     return
-            self._take_next()
+            self._hash_next()
 
-    def _take_next(self) -> None:
-        with self._early_lock:
-            kept = self._kept.pop(self._next, None)
-        if kept is None:
-            self._read_back()
+    def _hash_next(self) -> None:
+        with self._pending_lock:
+            buffer = self._buffered.pop(self._next_index, None)
+        if buffer is None:
+            self._hash_from_file()
         else:
-            self._state.update(kept[: self._manifest.piece_length(self._next)])
-            with self._early_lock:
-                self._spare.append(kept)
-                self._room += 1
-        self._next += 1
+            self._state.update(buffer[: self._manifest.piece_length(self._next_index)])
+            with self._pending_lock:
+                self._free_buffers.append(buffer)
+                self._buffers_available += 1
+        self._next_index += 1
 
-    def _read_back(self) -> None:
+    def _hash_from_file(self) -> None:
         if self._scratch is None:
             self._scratch = bytearray(min(2**20, self._manifest.piece_size))
-        offset = self._next * self._manifest.piece_size
-        end = offset + self._manifest.piece_length(self._next)
+        offset = self._next_index * self._manifest.piece_size
+        end = offset + self._manifest.piece_length(self._next_index)
         while offset < end:
             part = memoryview(self._scratch)[: end - offset]
             if self._file.read_into(offset, part) != len(part):

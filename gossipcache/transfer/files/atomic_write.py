@@ -28,24 +28,24 @@ from gossipcache.errors import (
 )
 from gossipcache.requests import ExportRequest
 from gossipcache.system.filesystem import DirHandle, Disk, DiskFile, FileId, FileStat
-from gossipcache.transfer.files.chunks import CHUNK_BYTES, chunks
+from gossipcache.transfer.files.chunks import CHUNK_BYTES, read_chunks
 
-_PREFIX = ".gossipcache-"
-_SUFFIX = ".part"
-_STAGED = "staged-"
-_STALE_NS = 86400 * 10**9
-_LISTED_BYTES = 64 * 1024
+_STAGING_DIR_PREFIX = ".gossipcache-"
+_STAGING_DIR_SUFFIX = ".part"
+_STAGED_ENTRY_PREFIX = "staged-"
+_STALE_AGE_NS = 86400 * 10**9
+_ALWAYS_SCAN_DIR_BYTES = 64 * 1024
 """Exports always look for stale files in folders up to this size (st_size), which have some
 thousand files."""
-_NO_EXCHANGE = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
-_FORBIDDEN = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
-_MAX_OPEN_FOLDERS = 32
-_MAX_NAMES_TOLD = 20
-_MAX_SINGLE_SYNCS = 32
+_EXCHANGE_UNSUPPORTED_ERRNOS = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
+_PERMISSION_ERRNOS = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
+_MAX_OPEN_DIRS = 32
+_MAX_NAMES_IN_ERROR = 20
+_BULK_SYNC_THRESHOLD = 32
 
-Parts = tuple[str, ...]
+PathParts = tuple[str, ...]
 """The names on the way from the output's folder to a file or folder in it."""
-Kind = Literal["file", "directory", "link"]
+EntryKind = Literal["file", "directory", "link"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,13 +61,13 @@ class OutputOptions:
     """Files keep their modification times."""
 
     @classmethod
-    def of(cls, request: ExportRequest) -> OutputOptions:
+    def from_request(cls, request: ExportRequest) -> OutputOptions:
         """What `request` asks for."""
         return cls(request.umask, request.overwrite, request.sync, request.times)
 
 
 @dataclass(frozen=True, slots=True)
-class Attributes:
+class FileAttributes:
     """The mode and time of a new file."""
 
     executable: bool = False
@@ -75,20 +75,20 @@ class Attributes:
     """When it was changed last, in nanoseconds since 1970. None: now."""
 
 
-PLAIN = Attributes()
+DEFAULT_ATTRIBUTES = FileAttributes()
 
 
-def hidden_name(token: str) -> str:
+def staging_dir_name(token: str) -> str:
     """The name of the hidden folders of an output with this `token`."""
-    return f"{_PREFIX}{token}{_SUFFIX}"
+    return f"{_STAGING_DIR_PREFIX}{token}{_STAGING_DIR_SUFFIX}"
 
 
-def is_hidden(name: str) -> bool:
-    """Whether `hidden_name` gives such names."""
-    return name.startswith(_PREFIX) and name.endswith(_SUFFIX)
+def is_staging_dir_name(name: str) -> bool:
+    """Whether `staging_dir_name` gives such names."""
+    return name.startswith(_STAGING_DIR_PREFIX) and name.endswith(_STAGING_DIR_SUFFIX)
 
 
-def _remove_stale(folder: DirHandle, now_ns: int, token: str) -> None:
+def _remove_stale_staging_dirs(directory: DirHandle, now_ns: int, token: str) -> None:
     """Removes the hidden folders of processes that were killed a day ago or earlier.
 
     A large folder takes long to list. So only some exports look through it, which their random
@@ -97,34 +97,34 @@ def _remove_stale(folder: DirHandle, now_ns: int, token: str) -> None:
     Another user could give such a name to a folder, a file or a link. So a folder stays if it has
     another owner or other content, and what cannot be opened or removed holds up nothing.
     """
-    stamp = folder.stat()
-    if stamp is not None and crc32(token.encode()) % (stamp.size // _LISTED_BYTES + 1):
+    stamp = directory.stat()
+    if stamp is not None and crc32(token.encode()) % (stamp.size // _ALWAYS_SCAN_DIR_BYTES + 1):
         return
     names: list[str] = []
     with suppress(OSError):  # Some folders can be written to, but not listed.
-        names = folder.list_names()
-    for name in filter(is_hidden, names):
+        names = directory.list_names()
+    for name in filter(is_staging_dir_name, names):
         with suppress(OSError, GossipcacheError):
-            with closing(folder.open_dir(name)) as hidden:
-                inside = hidden.list_names()
-                stamps = [hidden.stat(), *map(hidden.stat, inside)]
-                if not hidden.is_owned_by_user() or not all(
-                    inner.startswith(_STAGED) for inner in inside
+            with closing(directory.open_dir(name)) as staging:
+                inside = staging.list_names()
+                stats = [staging.stat(), *map(staging.stat, inside)]
+                if not staging.is_owned_by_user() or not all(
+                    inner.startswith(_STAGED_ENTRY_PREFIX) for inner in inside
                 ):
                     continue
-                if any(stamp and now_ns - stamp.mtime_ns < _STALE_NS for stamp in stamps):
+                if any(stamp and now_ns - stamp.mtime_ns < _STALE_AGE_NS for stamp in stats):
                     continue
-                hidden.clear()
-            folder.remove(name)
+                staging.clear()
+            directory.remove(name)
 
 
-class Output:
+class StagedOutput:
     """Files and folders that an export puts into one folder. All else in the folder stays."""
 
     def __init__(
         self,
         disk: Disk,
-        folder: PurePath,
+        directory: PurePath,
         options: OutputOptions,
         *,
         token: str,
@@ -134,340 +134,348 @@ class Output:
         Raises `UsageError` if there is no such folder.
         """
         self._disk = disk
-        self._path = folder
+        self._path = directory
         self._options = options
-        self._folders = _OpenFolders(_open_folder(disk, folder), folder)
-        self._hidden_name = hidden_name(token)
-        self._hidden: dict[Parts, None] = {}
+        self._dirs = _DirHandleCache(_open_output_dir(disk, directory), directory)
+        self._staging_name = staging_dir_name(token)
+        self._staging_dirs: dict[PathParts, None] = {}
         """The hidden folders."""
-        self._standing: dict[Parts, None] = {(): None}
+        self._existing_dirs: dict[PathParts, None] = {(): None}
         """The folders of the output that existed before."""
-        self._claims: dict[Parts, str] = {}
+        self._staged_names: dict[PathParts, str] = {}
         """For each part of the output, its highest new or replaced path, with its hidden name."""
-        self._replacing: list[Parts] = []
+        self._replacing: list[PathParts] = []
         """The claims of existing files, until the first `put`."""
-        self._made: dict[Parts, Kind] = {}
+        self._created: dict[PathParts, EntryKind] = {}
         """All files, links and folders that were made. Each folder comes before its content."""
-        self._unsealed: dict[Parts, int] = {}
+        self._pending_modes: dict[PathParts, int] = {}
         """The modes that are still to be set."""
-        self._times: dict[Parts, int] = {}
+        self._pending_mtimes: dict[PathParts, int] = {}
         """The modification times that are still to be set, in nanoseconds since 1970."""
 
-    def claim(self, entries: Iterable[tuple[Parts, Kind]]) -> None:
+    def reserve(self, entries: Iterable[tuple[PathParts, EntryKind]]) -> None:
         """Finds a place for each entry. A folder comes before its content, or is left out. Raises
         `Conflict` with the names of all files that are in the way."""
-        new: dict[Parts, None] = {}
-        existing: dict[Parts, None] = {}
-        unfit: dict[Parts, str] = {}
+        new: dict[PathParts, None] = {}
+        existing: dict[PathParts, None] = {}
+        conflicts: dict[PathParts, str] = {}
         for parts, kind in entries:
-            self._find_place(parts, kind, new, existing, unfit)
-        if unfit:
-            raise self._unfit(unfit)
+            self._classify_path(parts, kind, new, existing, conflicts)
+        if conflicts:
+            raise self._type_conflict_error(conflicts)
         if existing and not self._options.overwrite:
-            raise self._exists(list(existing))
-        hidden = dict.fromkeys((*parts[:-1], self._hidden_name) for parts in (*new, *existing))
-        self._make_hidden([parts for parts in hidden if parts not in self._hidden])
+            raise self._exists_error(list(existing))
+        staging = dict.fromkeys((*parts[:-1], self._staging_name) for parts in (*new, *existing))
+        self._create_staging_dirs([parts for parts in staging if parts not in self._staging_dirs])
         for parts in (*new, *existing):
-            self._claims[parts] = f"{_STAGED}{len(self._claims)}"
+            self._staged_names[parts] = f"{_STAGED_ENTRY_PREFIX}{len(self._staged_names)}"
         self._replacing += existing
 
-    def _find_place(
+    def _classify_path(
         self,
-        parts: Parts,
-        kind: Kind,
-        new: dict[Parts, None],
-        existing: dict[Parts, None],
-        unfit: dict[Parts, str],
+        parts: PathParts,
+        kind: EntryKind,
+        new: dict[PathParts, None],
+        existing: dict[PathParts, None],
+        conflicts: dict[PathParts, str],
     ) -> None:
         """Adds the highest part of the path that does not exist as a folder to `new`, `existing` or
         `unfit`."""
         for length in range(1, len(parts) + 1):
             path = parts[:length]
-            if path in self._standing:
+            if path in self._existing_dirs:
                 continue
-            if path in self._claims or path in new or path in existing or path in unfit:
+            if path in self._staged_names or path in new or path in existing or path in conflicts:
                 return
-            found = self._folders.open(path[:-1]).stat(path[-1] or ".")
-            is_folder = length < len(parts) or kind == "directory"
+            found = self._dirs.open(path[:-1]).stat(path[-1] or ".")
+            needs_directory = length < len(parts) or kind == "directory"
             if found is None:
                 new[path] = None
-            elif found.kind == "directory" and is_folder:
-                self._standing[path] = None
+            elif found.kind == "directory" and needs_directory:
+                self._existing_dirs[path] = None
                 continue
-            elif is_folder:
-                unfit[path] = "is a link" if found.kind == "link" else "is not a folder"
+            elif needs_directory:
+                conflicts[path] = "is a link" if found.kind == "link" else "is not a folder"
             elif found.kind == "directory":
-                unfit[path] = "is a folder"
+                conflicts[path] = "is a folder"
             elif found.kind == "other":
-                unfit[path] = "is not a file"
+                conflicts[path] = "is not a file"
             else:
                 existing[path] = None
             return
 
-    def _make_hidden(self, hidden: list[Parts]) -> None:
-        for parts in hidden:
-            self._hidden[parts] = None
+    def _create_staging_dirs(self, staging: list[PathParts]) -> None:
+        for parts in staging:
+            self._staging_dirs[parts] = None
             try:
-                stamp = self._folders.make(parts).stat()
+                stamp = self._dirs.mkdir(parts).stat()
                 if len(parts) == 1 and stamp is not None:
-                    _remove_stale(self._folders.open(()), stamp.mtime_ns, self._hidden_name)
+                    _remove_stale_staging_dirs(
+                        self._dirs.open(()), stamp.mtime_ns, self._staging_name
+                    )
             except OSError as error:
-                if error.errno not in _FORBIDDEN:
+                if error.errno not in _PERMISSION_ERRNOS:
                     raise
-                folder = self._path.joinpath(*parts[:-1])
+                directory = self._path.joinpath(*parts[:-1])
                 raise NotPermitted(
-                    f"{folder} cannot be written to ({error.strerror})",
+                    f"{directory} cannot be written to ({error.strerror})",
                     "check the owner and mode of this folder, or name another output",
                 ) from error
 
-    def create(self, parts: Parts, attributes: Attributes = PLAIN) -> DiskFile:
+    def create(self, parts: PathParts, attributes: FileAttributes = DEFAULT_ATTRIBUTES) -> DiskFile:
         """Makes a file of the output. The caller writes and closes it. `seal` then sets its mode
         and modification time."""
-        folder, name = self._place(parts)
-        file = folder.open(name, "create")
-        self._note_file(parts, attributes)
+        directory, name = self._prepare_parent(parts)
+        file = directory.open(name, "create")
+        self._record_file(parts, attributes)
         return file
 
-    def clone(self, source: DiskFile, parts: Parts, attributes: Attributes) -> bool:
+    def clone(self, source: DiskFile, parts: PathParts, attributes: FileAttributes) -> bool:
         """Makes a file of the output as a clone (reflink) of `source`. Returns False, and makes no
         file, if the file system cannot do that."""
-        folder, name = self._place(parts)
-        if not folder.clone(source, name):
+        directory, name = self._prepare_parent(parts)
+        if not directory.clone(source, name):
             return False
-        self._note_file(parts, attributes)
+        self._record_file(parts, attributes)
         return True
 
-    def link(self, existing: DiskFile, parts: Parts, attributes: Attributes | None = None) -> None:
+    def link(
+        self, existing: DiskFile, parts: PathParts, attributes: FileAttributes | None = None
+    ) -> None:
         """Makes a file of the output as a hard link. Without `attributes`, mode and time stay.
         Raises `OSError` across file systems."""
-        folder, name = self._place(parts)
-        folder.link(existing, name)
-        self._made[parts] = "file"
+        directory, name = self._prepare_parent(parts)
+        directory.link(existing, name)
+        self._created[parts] = "file"
         if attributes is not None:
-            self._note_file(parts, attributes)
+            self._record_file(parts, attributes)
 
-    def _note_file(self, parts: Parts, attributes: Attributes) -> None:
-        self._made[parts] = "file"
-        self._unsealed[parts] = 0o777 if attributes.executable else 0o666
+    def _record_file(self, parts: PathParts, attributes: FileAttributes) -> None:
+        self._created[parts] = "file"
+        self._pending_modes[parts] = 0o777 if attributes.executable else 0o666
         if attributes.mtime_ns is not None:
-            self._times[parts] = attributes.mtime_ns
+            self._pending_mtimes[parts] = attributes.mtime_ns
 
-    def spare_file(self) -> DiskFile:
+    def create_scratch_file(self) -> DiskFile:
         """A file on the same file system, which `close` removes."""
-        hidden = (self._hidden_name,)
-        if hidden not in self._hidden:
-            self._make_hidden([hidden])
-        return self._folders.open(hidden).open(f"{_STAGED}spare", "create")
+        staging = (self._staging_name,)
+        if staging not in self._staging_dirs:
+            self._create_staging_dirs([staging])
+        return self._dirs.open(staging).open(f"{_STAGED_ENTRY_PREFIX}spare", "create")
 
-    def symlink(self, target: str, parts: Parts) -> None:
+    def symlink(self, target: str, parts: PathParts) -> None:
         """Makes a symbolic link of the output. Raises `NotPermitted`."""
-        folder, name = self._place(parts)
+        directory, name = self._prepare_parent(parts)
         try:
-            folder.symlink(target, name)
+            directory.symlink(target, name)
         except PermissionError as error:  # The hidden folder is this user's own.
             raise NotPermitted(
                 f"{self._path.joinpath(*parts)} is a link, and this disk has no symbolic links",
                 "import the folder again with --follow-links, or name an output on another disk",
             ) from error
-        self._made[parts] = "link"
+        self._created[parts] = "link"
 
-    def make_folder(self, parts: Parts) -> None:
+    def mkdir(self, parts: PathParts) -> None:
         """Makes a folder of the output, unless it exists."""
-        if parts not in self._standing and parts not in self._made:
-            folder, name = self._place(parts)
-            folder.make_dir(name).close()
-            self._made[parts] = "directory"
-            self._unsealed[parts] = 0o777
+        if parts not in self._existing_dirs and parts not in self._created:
+            directory, name = self._prepare_parent(parts)
+            directory.make_dir(name).close()
+            self._created[parts] = "directory"
+            self._pending_modes[parts] = 0o777
 
-    def _place(self, parts: Parts) -> tuple[DirHandle, str]:
+    def _prepare_parent(self, parts: PathParts) -> tuple[DirHandle, str]:
         """The folder in which this part of the output is written, and its name there."""
-        above, missing = parts[:-1], []
-        while above not in self._standing and above not in self._made:
-            missing.append(above)
-            above = above[:-1]
-        for folder in reversed(missing):
-            self.make_folder(folder)
-        staged = self._staged(parts)
-        return self._folders.open(staged[:-1]), staged[-1]
+        ancestor, missing = parts[:-1], []
+        while ancestor not in self._existing_dirs and ancestor not in self._created:
+            missing.append(ancestor)
+            ancestor = ancestor[:-1]
+        for directory in reversed(missing):
+            self.mkdir(directory)
+        staged = self._staged_parts(parts)
+        return self._dirs.open(staged[:-1]), staged[-1]
 
-    def _staged(self, parts: Parts) -> Parts:
+    def _staged_parts(self, parts: PathParts) -> PathParts:
         """Where this part of the output is written before it is put."""
-        length = next(n for n in range(1, len(parts) + 1) if parts[:n] in self._claims)
-        name = self._claims[parts[:length]]
-        return (*parts[: length - 1], self._hidden_name, name, *parts[length:])
+        length = next(n for n in range(1, len(parts) + 1) if parts[:n] in self._staged_names)
+        name = self._staged_names[parts[:length]]
+        return (*parts[: length - 1], self._staging_name, name, *parts[length:])
 
-    def staged_path(self, parts: Parts) -> PurePath:
+    def staged_path(self, parts: PathParts) -> PurePath:
         """The path of this part of the output before it is put."""
-        return self._path.joinpath(*self._staged(parts))
+        return self._path.joinpath(*self._staged_parts(parts))
 
-    def seal(self) -> None:
+    def apply_metadata(self) -> None:
         """Sets the modes and times of all that was made. With the option `sync`, makes the content
         durable first."""
         # The content of a folder comes first: the umask may forbid this user to use the folder.
-        unsealed = [(self._staged(parts), parts) for parts in reversed(self._unsealed)]
+        pending = [(self._staged_parts(parts), parts) for parts in reversed(self._pending_modes)]
         if self._options.sync:
-            self._flush(self._made)
-            for parts, kind in reversed(self._made.items()):
-                _sync(self._folders, self._staged(parts), kind)
-            for hidden in self._hidden:
-                self._folders.open(hidden).sync()
-        for staged, parts in unsealed:
-            folder = self._folders.open(staged[:-1])
-            if parts in self._times:
-                folder.set_mtime(staged[-1], self._times.pop(parts))
-            mode = folder.creation_mode(self._unsealed.pop(parts), self._options.umask)
-            folder.set_mode(staged[-1], mode)
+            self._bulk_sync(self._created)
+            for parts, kind in reversed(self._created.items()):
+                _sync_entry(self._dirs, self._staged_parts(parts), kind)
+            for staging in self._staging_dirs:
+                self._dirs.open(staging).sync()
+        for staged, parts in pending:
+            directory = self._dirs.open(staged[:-1])
+            if parts in self._pending_mtimes:
+                directory.set_mtime(staged[-1], self._pending_mtimes.pop(parts))
+            mode = directory.creation_mode(self._pending_modes.pop(parts), self._options.umask)
+            directory.set_mode(staged[-1], mode)
 
-    def _flush(self, entries: Collection[Parts]) -> None:
+    def _bulk_sync(self, entries: Collection[PathParts]) -> None:
         """Write many staged files to disk together, so that syncing each of them is quick."""
-        if len(entries) > _MAX_SINGLE_SYNCS:
-            files = [self.staged_path(one) for one in entries if self._made.get(one) == "file"]
+        if len(entries) > _BULK_SYNC_THRESHOLD:
+            files = [
+                self.staged_path(parts) for parts in entries if self._created.get(parts) == "file"
+            ]
             with suppress(OSError):  # The sync of each file reports its error.
                 self._disk.sync_all(files)
 
-    def put(self, claims: Iterable[Parts] | None = None) -> None:
+    def commit(self, paths: Iterable[PathParts] | None = None) -> None:
         """Gives what was sealed its place: all of it, or only these claims. If the user asked for
         that, the names are durable on return.
 
         Raises `Conflict` if something else has come to a place since the claim, and `OSError`. What
         was put before is then taken back.
         """
-        wanted = list(self._claims if claims is None else claims)
-        self._flush(self._replacing)
+        targets = list(self._staged_names if paths is None else paths)
+        self._bulk_sync(self._replacing)
         self._replacing = []
-        moves = _Moves(self._folders, self._path, self._options)
+        transaction = _RenameTransaction(self._dirs, self._path, self._options)
         try:
-            for parts in wanted:
-                moves.put(self._staged(parts), parts)
+            for parts in targets:
+                transaction.move(self._staged_parts(parts), parts)
             if self._options.sync:
-                for folder in dict.fromkeys(parts[:-1] for parts in wanted):
-                    self._folders.open(folder).sync()
-            moves.write_mounted()
+                for directory in dict.fromkeys(parts[:-1] for parts in targets):
+                    self._dirs.open(directory).sync()
+            transaction.overwrite_mount_points()
         except BaseException:
-            moves.take_back(self._made)
+            transaction.roll_back(self._created)
             raise
 
     def close(self) -> None:
         """Removes the hidden folders, with everything that was not put or that was replaced."""
-        for hidden in self._hidden:
+        for staging in self._staging_dirs:
             # A later export removes what stays.
             with suppress(OSError, GossipcacheError):
-                self._folders.open(hidden).clear()
-                self._folders.open(hidden[:-1]).remove(hidden[-1])
-        self._folders.close()
+                self._dirs.open(staging).clear()
+                self._dirs.open(staging[:-1]).remove(staging[-1])
+        self._dirs.close()
 
-    def _exists(self, existing: list[Parts]) -> Conflict:
+    def _exists_error(self, existing: list[PathParts]) -> Conflict:
         if len(existing) == 1:
-            return in_the_way(self._path.joinpath(*existing[0]))
-        names = _listed("/".join(parts) for parts in existing)
+            return file_exists_error(self._path.joinpath(*existing[0]))
+        names = _format_names("/".join(parts) for parts in existing)
         return Conflict(
             f"{len(existing)} files exist in {self._path}: {names}",
             "add --overwrite to replace these files and keep all others, or name another output",
         )
 
-    def _unfit(self, unfit: dict[Parts, str]) -> Conflict:
-        names = _listed(f"{self._path.joinpath(*parts)} {why}" for parts, why in unfit.items())
+    def _type_conflict_error(self, conflicts: dict[PathParts, str]) -> Conflict:
+        names = _format_names(
+            f"{self._path.joinpath(*parts)} {why}" for parts, why in conflicts.items()
+        )
         return Conflict(names, "move it away, or name another output")
 
 
-class _Moves:
+class _RenameTransaction:
     """Moves of staged files and folders to their places, which can be taken back."""
 
-    def __init__(self, folders: _OpenFolders, path: PurePath, options: OutputOptions) -> None:
-        self._folders = folders
+    def __init__(self, dirs: _DirHandleCache, path: PurePath, options: OutputOptions) -> None:
+        self._dirs = dirs
         self._path = path
         self._options = options
-        self._ours: dict[Parts, int] = {}
+        self._our_inodes: dict[PathParts, int] = {}
         """The inode number of each file or folder that was put."""
-        self._new: dict[Parts, None] = {}
-        self._exchanged: list[tuple[Parts, Parts]] = []
-        self._mounted: list[tuple[Parts, Parts]] = []
+        self._new: dict[PathParts, None] = {}
+        self._exchanged: list[tuple[PathParts, PathParts]] = []
+        self._mounted: list[tuple[PathParts, PathParts]] = []
 
-    def put(self, staged: Parts, target: Parts) -> None:
+    def move(self, staged: PathParts, target: PathParts) -> None:
         """Moves what is `staged` to its place. Raises `Conflict`."""
-        source, folder = self._folders.open(staged[:-1]), self._folders.open(target[:-1])
+        source, directory = self._dirs.open(staged[:-1]), self._dirs.open(target[:-1])
         ours = source.stat(staged[-1])
         if ours is None:
             raise Conflict(f"something removed {self._path.joinpath(*staged)}", "run it again")
-        self._ours[target] = ours.inode
+        self._our_inodes[target] = ours.inode
         with suppress(FileExistsError):
-            source.rename(staged[-1], folder, target[-1], "new")
+            source.rename(staged[-1], directory, target[-1], "new")
             self._new[target] = None
             return
-        theirs = folder.stat(target[-1])
+        theirs = directory.stat(target[-1])
         if theirs is None:  # It went just now.
-            self.put(staged, target)
+            self.move(staged, target)
         elif ours.kind == theirs.kind == "directory":
             # Another export has made this folder since the claim: both put their files in it.
-            for name in self._folders.open(staged).list_names():
-                self.put((*staged, name), (*target, name))
+            for name in self._dirs.open(staged).list_names():
+                self.move((*staged, name), (*target, name))
         elif not self._options.overwrite or not _is_replaceable(ours, theirs):
-            raise in_the_way(self._path.joinpath(*target))
+            raise file_exists_error(self._path.joinpath(*target))
         else:
             # Otherwise a power cut could keep the rename and lose the data: both files are gone.
-            _sync(self._folders, staged, ours.kind)
+            _sync_entry(self._dirs, staged, ours.kind)
             self._replace(staged, target)
 
-    def _replace(self, staged: Parts, target: Parts) -> None:
-        source, folder = self._folders.open(staged[:-1]), self._folders.open(target[:-1])
+    def _replace(self, staged: PathParts, target: PathParts) -> None:
+        source, directory = self._dirs.open(staged[:-1]), self._dirs.open(target[:-1])
         try:
-            source.rename(staged[-1], folder, target[-1], "exchange")
+            source.rename(staged[-1], directory, target[-1], "exchange")
         except OSError as error:
             if error.errno == errno.EBUSY:
                 self._mounted.append((staged, target))
-            elif error.errno in _NO_EXCHANGE:
-                source.rename(staged[-1], folder, target[-1], "replace")
+            elif error.errno in _EXCHANGE_UNSUPPORTED_ERRNOS:
+                source.rename(staged[-1], directory, target[-1], "replace")
             else:
                 raise
             return
         self._exchanged.append((staged, target))
         replaced = source.stat(staged[-1])
         if replaced is not None and replaced.kind in ("directory", "other"):
-            raise in_the_way(self._path.joinpath(*target))
+            raise file_exists_error(self._path.joinpath(*target))
 
-    def write_mounted(self) -> None:
+    def overwrite_mount_points(self) -> None:
         """Writes into the files that are mount points, since no other file can take their place.
         This comes last: it cannot be taken back."""
         for staged, target in self._mounted:
             with (
-                closing(self._folders.open(staged[:-1]).open(staged[-1], "read")) as content,
-                closing(self._folders.open(target[:-1]).open(target[-1], "write")) as file,
+                closing(self._dirs.open(staged[:-1]).open(staged[-1], "read")) as content,
+                closing(self._dirs.open(target[:-1]).open(target[-1], "write")) as file,
             ):
-                write_into(content, file, sync=self._options.sync)
+                overwrite_in_place(content, file, sync=self._options.sync)
 
-    def take_back(self, made: Iterable[Parts]) -> None:
+    def roll_back(self, created: Iterable[PathParts]) -> None:
         """Restores the replaced files, as far as possible."""
         for staged, target in reversed(self._exchanged):
             with suppress(OSError, GossipcacheError):
-                source, folder = self._folders.open(staged[:-1]), self._folders.open(target[:-1])
-                if self._is_ours(folder, target):
-                    source.rename(staged[-1], folder, target[-1], "exchange")
+                source, directory = self._dirs.open(staged[:-1]), self._dirs.open(target[:-1])
+                if self._is_ours(directory, target):
+                    source.rename(staged[-1], directory, target[-1], "exchange")
         # One by one: other programs may have put files into the new folders.
-        for parts in reversed(list(made)):
+        for parts in reversed(list(created)):
             if any(parts[:length] in self._new for length in range(1, len(parts) + 1)):
                 with suppress(OSError, GossipcacheError):
-                    folder = self._folders.open(parts[:-1])
-                    if self._is_ours(folder, parts):
-                        folder.remove(parts[-1])
+                    directory = self._dirs.open(parts[:-1])
+                    if self._is_ours(directory, parts):
+                        directory.remove(parts[-1])
 
-    def _is_ours(self, folder: DirHandle, target: Parts) -> bool:
+    def _is_ours(self, directory: DirHandle, target: PathParts) -> bool:
         """Whether the file at `target` is still the one that this export has written."""
-        stamp = folder.stat(target[-1])
-        return stamp is not None and self._ours.get(target, stamp.inode) == stamp.inode
+        stamp = directory.stat(target[-1])
+        return stamp is not None and self._our_inodes.get(target, stamp.inode) == stamp.inode
 
 
-def _sync(folders: _OpenFolders, staged: Parts, kind: str) -> None:
+def _sync_entry(dirs: _DirHandleCache, staged: PathParts, kind: str) -> None:
     """Make a staged file or directory durable. A symlink is durable with its name."""
     if kind == "directory":
-        folders.open(staged).sync()
+        dirs.open(staged).sync()
     elif kind == "file":
-        with closing(folders.open(staged[:-1]).open(staged[-1], "read")) as file:
+        with closing(dirs.open(staged[:-1]).open(staged[-1], "read")) as file:
             file.sync()
 
 
-def check_is_no_folder(disk: Disk, target: PurePath) -> None:
+def check_not_directory(disk: Disk, target: PurePath) -> None:
     """Raises `Conflict` if a folder stands where a file is to be written."""
-    if not is_folder(disk, target):
+    if not is_directory(disk, target):
         return
     raise Conflict(
         f"{target} is a folder, and the task is a file",
@@ -475,7 +483,7 @@ def check_is_no_folder(disk: Disk, target: PurePath) -> None:
     )
 
 
-def is_folder(disk: Disk, path: PurePath) -> bool:
+def is_directory(disk: Disk, path: PurePath) -> bool:
     """Whether `path` leads to a folder; links are followed."""
     try:
         disk.open_dir(path).close()
@@ -484,7 +492,7 @@ def is_folder(disk: Disk, path: PurePath) -> bool:
     return True
 
 
-class _OpenFolders:
+class _DirHandleCache:
     """The folders below an open one. Each is opened by its name in the one above, without links.
 
     Raises `Conflict` where another folder stands than before, `OSError`.
@@ -493,58 +501,58 @@ class _OpenFolders:
     def __init__(self, root: DirHandle, path: PurePath) -> None:
         self._root = root
         self._path = path
-        self._open: dict[Parts, DirHandle] = {}
+        self._open: dict[PathParts, DirHandle] = {}
         """The last used ones, in order of use."""
-        self._seen: dict[Parts, tuple[FileId, int]] = {}
+        self._seen: dict[PathParts, tuple[FileId, int]] = {}
         """Which folder was there, and its owner: a new folder can reuse a removed one's number."""
 
-    def open(self, parts: Parts) -> DirHandle:
+    def open(self, parts: PathParts) -> DirHandle:
         """An open folder. It is closed when 32 others were opened."""
         length = len(parts)
         while length and parts[:length] not in self._open:
             length -= 1
-        folder = self._root
+        directory = self._root
         if length:
-            folder = self._open[parts[:length]] = self._open.pop(parts[:length])
+            directory = self._open[parts[:length]] = self._open.pop(parts[:length])
         for end in range(length + 1, len(parts) + 1):
-            inner = folder.open_dir(parts[end - 1])
+            inner = directory.open_dir(parts[end - 1])
             if end > length + 1:
-                folder.close()
-            folder = self._checked(parts[:end], inner)
-        return self._keep(parts, folder) if length < len(parts) else folder
+                directory.close()
+            directory = self._verify_identity(parts[:end], inner)
+        return self._add_to_cache(parts, directory) if length < len(parts) else directory
 
-    def make(self, parts: Parts) -> DirHandle:
+    def mkdir(self, parts: PathParts) -> DirHandle:
         """Makes and opens a folder."""
-        folder = self.open(parts[:-1]).make_dir(parts[-1])
-        return self._keep(parts, self._checked(parts, folder))
+        directory = self.open(parts[:-1]).make_dir(parts[-1])
+        return self._add_to_cache(parts, self._verify_identity(parts, directory))
 
-    def _checked(self, parts: Parts, folder: DirHandle) -> DirHandle:
-        stamp = folder.stat()
+    def _verify_identity(self, parts: PathParts, directory: DirHandle) -> DirHandle:
+        stamp = directory.stat()
         found = ((0, 0), 0) if stamp is None else (stamp.file_id, stamp.owner)
         if self._seen.setdefault(parts, found) != found:
-            folder.close()
+            directory.close()
             path = self._path.joinpath(*parts)
             raise Conflict(f"another folder was put at {path} during the export", "run it again")
-        return folder
+        return directory
 
-    def _keep(self, parts: Parts, folder: DirHandle) -> DirHandle:
-        if len(self._open) == _MAX_OPEN_FOLDERS:
+    def _add_to_cache(self, parts: PathParts, directory: DirHandle) -> DirHandle:
+        if len(self._open) == _MAX_OPEN_DIRS:
             self._open.pop(next(iter(self._open))).close()
-        self._open[parts] = folder
-        return folder
+        self._open[parts] = directory
+        return directory
 
     def close(self) -> None:
         """Releases all folders."""
-        for folder in (*self._open.values(), self._root):
-            folder.close()
+        for directory in (*self._open.values(), self._root):
+            directory.close()
         self._open.clear()
 
 
-def write_into(content: DiskFile, file: DiskFile, *, sync: bool) -> None:
+def overwrite_in_place(content: DiskFile, file: DiskFile, *, sync: bool) -> None:
     """Replaces the bytes of `file` by those of `content`. Raises `NoSpace` before any change."""
     size, offset = content.size(), 0
     file.allocate(max(size, file.size()))
-    for chunk in chunks(content, 0, size, memoryview(bytearray(CHUNK_BYTES))):
+    for chunk in read_chunks(content, 0, size, memoryview(bytearray(CHUNK_BYTES))):
         file.write_at(offset, chunk)
         offset += len(chunk)
     file.truncate(size)
@@ -552,14 +560,14 @@ def write_into(content: DiskFile, file: DiskFile, *, sync: bool) -> None:
         file.sync()
 
 
-def in_the_way(target: PurePath) -> Conflict:
+def file_exists_error(target: PurePath) -> Conflict:
     """The error for an output whose place is taken."""
     return Conflict(
         f"{target} exists", "add --overwrite to replace this file, or name another output"
     )
 
 
-def _open_folder(disk: Disk, path: PurePath) -> DirHandle:
+def _open_output_dir(disk: Disk, path: PurePath) -> DirHandle:
     try:
         return disk.open_dir(path)
     except FileNotFoundError as error:
@@ -573,8 +581,8 @@ def _is_replaceable(ours: FileStat, theirs: FileStat) -> bool:
     return ours.kind in kinds and theirs.kind in kinds
 
 
-def _listed(names: Iterable[str]) -> str:
+def _format_names(names: Iterable[str]) -> str:
     all_names = list(names)
-    told = ", ".join(all_names[:_MAX_NAMES_TOLD])
-    more = len(all_names) - _MAX_NAMES_TOLD
-    return f"{told} and {more} more" if more > 0 else told
+    shown = ", ".join(all_names[:_MAX_NAMES_IN_ERROR])
+    more = len(all_names) - _MAX_NAMES_IN_ERROR
+    return f"{shown} and {more} more" if more > 0 else shown

@@ -12,17 +12,17 @@ from pathlib import PurePath
 from gossipcache.errors import GossipcacheError, normalize_error
 from gossipcache.system.filesystem import Disk
 from gossipcache.transfer.files.atomic_write import (
-    Attributes,
-    Output,
+    FileAttributes,
     OutputOptions,
-    check_is_no_folder,
+    StagedOutput,
+    check_not_directory,
 )
 from gossipcache.transfer.files.chunks import write_sparse
-from gossipcache.transfer.files.mtimes import unpack_times
+from gossipcache.transfer.files.mtimes import unpack_mtimes
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class SmallFile:
     """The content of a small file, and where it goes."""
 
     data: bytes
@@ -33,59 +33,63 @@ class Target:
     """Its modification time, packed."""
 
 
-MAX_FOLDERS = 32
+MAX_OPEN_DIRS = 32
 """Most folders that are open at a time."""
 
 
-def place_small(
-    disk: Disk, targets: Mapping[int, Target], token: str
+def write_small_files(
+    disk: Disk, targets: Mapping[int, SmallFile], token: str
 ) -> dict[int, GossipcacheError]:
     """Puts each file at its path. Returns the errors by number."""
     failed: dict[int, GossipcacheError] = {}
-    left = dict(targets)
-    while left:
-        folders = list(dict.fromkeys(target.path.parent for target in left.values()))
-        few = {n: each for n, each in left.items() if each.path.parent in folders[:MAX_FOLDERS]}
-        failed |= _place_few(disk, few, f"{token}-{len(left):x}")
-        left = {number: target for number, target in left.items() if number not in few}
+    remaining = dict(targets)
+    while remaining:
+        directories = list(dict.fromkeys(target.path.parent for target in remaining.values()))
+        batch = {
+            n: target
+            for n, target in remaining.items()
+            if target.path.parent in directories[:MAX_OPEN_DIRS]
+        }
+        failed |= _write_batch(disk, batch, f"{token}-{len(remaining):x}")
+        remaining = {index: target for index, target in remaining.items() if index not in batch}
     return failed
 
 
-def _place_few(
-    disk: Disk, targets: Mapping[int, Target], token: str
+def _write_batch(
+    disk: Disk, targets: Mapping[int, SmallFile], token: str
 ) -> dict[int, GossipcacheError]:
     failed: dict[int, GossipcacheError] = {}
-    shared = _shared(targets, token)
-    outputs: dict[str, Output] = {}
+    tokens = _assign_tokens(targets, token)
+    outputs: dict[str, StagedOutput] = {}
 
-    def attempt(number: int, work: Callable[[int, Target], None]) -> None:
+    def attempt(index: int, work: Callable[[int, SmallFile], None]) -> None:
         try:
-            work(number, targets[number])
+            work(index, targets[index])
         except (GossipcacheError, OSError) as error:
-            failed[number] = normalize_error(error)
+            failed[index] = normalize_error(error)
 
-    def write(number: int, target: Target) -> None:
-        check_is_no_folder(disk, target.path)
-        output = outputs.get(shared[number])
+    def write(index: int, target: SmallFile) -> None:
+        check_not_directory(disk, target.path)
+        output = outputs.get(tokens[index])
         if output is None:
-            output = outputs[shared[number]] = Output(
+            output = outputs[tokens[index]] = StagedOutput(
                 disk,
                 target.path.parent,
                 replace(target.options, sync=False),  # `sync` below does that for many at once
-                token=shared[number],
+                token=tokens[index],
             )
         parts = (target.path.name,)
-        output.claim([(parts, "file")])
-        mtime_ns = unpack_times(target.times, 1) if target.options.times else []
-        attributes = Attributes(target.executable, *mtime_ns)
+        output.reserve([(parts, "file")])
+        mtime_ns = unpack_mtimes(target.times, 1) if target.options.times else []
+        attributes = FileAttributes(target.executable, *mtime_ns)
         with closing(output.create(parts, attributes)) as file:
             file.truncate(len(target.data))
             if target.data:
                 write_sparse(file.write_at, 0, memoryview(target.data))
-        output.seal()
+        output.apply_metadata()
 
-    def put(number: int, target: Target) -> None:
-        outputs[shared[number]].put([(target.path.name,)])
+    def commit(index: int, target: SmallFile) -> None:
+        outputs[tokens[index]].commit([(target.path.name,)])
 
     def sync(paths: Mapping[int, PurePath]) -> None:
         try:
@@ -93,33 +97,33 @@ def _place_few(
         except (GossipcacheError, OSError) as error:
             failed.update(dict.fromkeys(paths, normalize_error(error)))
 
-    def staged(number: int) -> PurePath:
-        return outputs[shared[number]].staged_path((targets[number].path.name,))
+    def staged_path(index: int) -> PurePath:
+        return outputs[tokens[index]].staged_path((targets[index].path.name,))
 
-    durable = {number for number, target in targets.items() if target.options.sync}
+    durable = {index for index, target in targets.items() if target.options.sync}
     try:
-        for number in targets:
-            attempt(number, write)
-        written = [number for number in targets if number not in failed]
-        sync({number: staged(number) for number in written if number in durable})
-        for number in [number for number in written if number not in failed]:
-            attempt(number, put)
-        put_ = [number for number in written if number not in failed]
-        sync({number: targets[number].path.parent for number in put_ if number in durable})
+        for index in targets:
+            attempt(index, write)
+        written = [index for index in targets if index not in failed]
+        sync({index: staged_path(index) for index in written if index in durable})
+        for index in [index for index in written if index not in failed]:
+            attempt(index, commit)
+        committed = [index for index in written if index not in failed]
+        sync({index: targets[index].path.parent for index in committed if index in durable})
     finally:
         for output in outputs.values():
             output.close()
     return failed
 
 
-def _shared(targets: Mapping[int, Target], token: str) -> dict[int, str]:
+def _assign_tokens(targets: Mapping[int, SmallFile], token: str) -> dict[int, str]:
     """The token of each target's output. Targets share one if they are in one folder, with the
     same options and different names."""
     tokens: dict[tuple[object, ...], str] = {}
-    times: Counter[PurePath] = Counter()
-    shared = {}
-    for number, target in targets.items():
-        path, times[target.path] = target.path, times[target.path] + 1
-        key = (path.parent, target.options, times[path])
-        shared[number] = tokens.setdefault(key, f"{token}-{len(tokens):x}")
-    return shared
+    occurrences: Counter[PurePath] = Counter()
+    token_by_index = {}
+    for index, target in targets.items():
+        path, occurrences[target.path] = target.path, occurrences[target.path] + 1
+        key = (path.parent, target.options, occurrences[path])
+        token_by_index[index] = tokens.setdefault(key, f"{token}-{len(tokens):x}")
+    return token_by_index

@@ -17,12 +17,12 @@ if TYPE_CHECKING:
 CHUNK_BYTES = 2**20
 LARGE_CHUNK_BYTES = 4 * 2**20
 """For large files that several threads work on: fewer changes of threads."""
-SEVERAL_LANES_BYTES = 16 * 2**20
+MIN_THREADED_BYTES = 16 * 2**20
 """Several threads work on content from this size on."""
 _HOLE_BYTES = 2**20
 _ZEROS = bytes(_HOLE_BYTES)
 
-OnProgress = Callable[[int], None]
+OnBytesDone = Callable[[int], None]
 """Called in the worker with the number of bytes that are done. Its errors end the work."""
 
 
@@ -30,16 +30,18 @@ def ignore_progress(_done_bytes: int) -> None:
     """For callers that do not want to know."""
 
 
-def chunks(file: DiskFile, offset: int, count: int, buffer: memoryview) -> Iterator[memoryview]:
+def read_chunks(
+    file: DiskFile, offset: int, count: int, buffer: memoryview
+) -> Iterator[memoryview]:
     """Yields `count` bytes from `offset`. Each step overwrites `buffer`. Raises `IntegrityError` if
     the file ends early."""
     while count:
-        wanted = buffer[: min(count, len(buffer))]
-        if file.read_into(offset, wanted) != len(wanted):
+        view = buffer[: min(count, len(buffer))]
+        if file.read_into(offset, view) != len(view):
             raise IntegrityError("a file is shorter than it was")
-        yield wanted
-        offset += len(wanted)
-        count -= len(wanted)
+        yield view
+        offset += len(view)
+        count -= len(view)
 
 
 def write_sparse(
@@ -63,7 +65,7 @@ def write_sparse(
         write(offset + start, chunk[start:])
 
 
-class InlineLane:
+class InlineWorker:
     """A `SerialWorker` that does each step at once."""
 
     def submit(self, work: Callable[[], object]) -> None:
@@ -75,6 +77,6 @@ class InlineLane:
 
 
 @contextmanager
-def inline_lane() -> Iterator[SerialWorker]:
+def inline_worker() -> Iterator[SerialWorker]:
     """Where there is no other processor, or little to do."""
-    yield InlineLane()
+    yield InlineWorker()

@@ -22,22 +22,22 @@ from gossipcache.system.filesystem import Buffer, Disk, DiskFile, FileStat
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
     LARGE_CHUNK_BYTES,
-    SEVERAL_LANES_BYTES,
-    OnProgress,
+    MIN_THREADED_BYTES,
+    OnBytesDone,
     ignore_progress,
-    inline_lane,
+    inline_worker,
     write_sparse,
 )
-from gossipcache.transfer.files.materialize import Method
+from gossipcache.transfer.files.materialize import CopyMethod
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.blobs import Staging
 from gossipcache.transfer.store.index import LinkStamp
 
-_MAX_LINKS = 40
+_MAX_SYMLINK_HOPS = 40
 
 
 @dataclass(frozen=True)
-class Ingested:
+class IngestResult:
     """Content in a staging folder, with all values for its manifest."""
 
     size: int
@@ -49,7 +49,7 @@ class Ingested:
     listing_size: int = 0
     listing_digest: str | None = None
     """For a folder: the digest of its listing, in hex."""
-    method: Method = "copy"
+    method: CopyMethod = "copy"
     """How the store got the file."""
     linked: LinkStamp | None = None
 
@@ -91,14 +91,14 @@ class PieceHasher:
         self._piece, self._piece_bytes = blake3(), 0
 
 
-class StreamIngest:
+class StreamIngester:
     """Stores a stream of unknown length. `feed` and `finish` run in workers, one at a time. Call
     `close` in any case."""
 
     def __init__(self, disk: Disk, staging: Staging, *, want_sha256: bool, piece_size: int) -> None:
         self._staging = staging
         self._file = disk.open(staging.data, "create")
-        self._hashing = _Hashing(want_sha256, piece_size)
+        self._hasher = _ContentHasher(want_sha256, piece_size)
 
     def feed(self, data: Buffer) -> None:
         """Adds the next bytes. Raises `NoSpace`."""
@@ -106,21 +106,21 @@ class StreamIngest:
         self._staging.reserve(len(view))
         for at in range(0, len(view), CHUNK_BYTES):
             chunk = view[at : at + CHUNK_BYTES]
-            write_sparse(self._file.write_at, self._hashing.size, chunk)
-            self._hashing.update(chunk)
+            write_sparse(self._file.write_at, self._hasher.size, chunk)
+            self._hasher.update(chunk)
 
-    def finish(self) -> Ingested:
+    def finish(self) -> IngestResult:
         """Ends the stream, and returns its values."""
-        self._file.truncate(self._hashing.size)  # Zeros at the end were not written.
+        self._file.truncate(self._hasher.size)  # Zeros at the end were not written.
         self.close()
-        return self._hashing.result()
+        return self._hasher.result()
 
     def close(self) -> None:
         """Releases the file; a second call does nothing."""
         self._file.close()
 
 
-class _Hashing:
+class _ContentHasher:
     def __init__(self, want_sha256: bool, piece_size: int) -> None:
         self._piece_size = piece_size
         self._pieces = PieceHasher(piece_size)
@@ -130,19 +130,19 @@ class _Hashing:
 
     def update(self, data: memoryview) -> None:
         self.update_pieces(data)
-        self.update_whole(data)
+        self.update_content(data)
 
     def update_pieces(self, data: memoryview) -> None:
         self._pieces.update(data)
         self.size += len(data)
 
-    def update_whole(self, data: memoryview) -> None:
+    def update_content(self, data: memoryview) -> None:
         for state in (self._sha256, self._blake3):
             if state is not None:
                 state.update(data)
 
-    def result(self, method: Method = "copy", linked: LinkStamp | None = None) -> Ingested:
-        return Ingested(
+    def result(self, method: CopyMethod = "copy", linked: LinkStamp | None = None) -> IngestResult:
+        return IngestResult(
             size=self.size,
             piece_size=self._piece_size,
             tree=DigestTree(self._pieces.digests()),
@@ -162,18 +162,18 @@ def ingest_file(
     piece_size: int,
     link: bool = False,
     want_sha256: bool = False,
-    lanes: SerialWorkerFactory = inline_lane,
-    progress: OnProgress = ignore_progress,
-) -> Ingested:
+    new_worker: SerialWorkerFactory = inline_worker,
+    progress: OnBytesDone = ignore_progress,
+) -> IngestResult:
     """Stores an open file. With `link` the store gets a hard link if that is possible, else a
     reflink, else a copy. `path` is for messages only.
 
     Raises `SourceChanged` and `NoSpace`. Errors of `progress` end the work.
     """
     before = source.stat()
-    hashing = _Hashing(want_sha256, piece_size)
-    method: Method = "copy"
-    if link and _is_linked(disk, source, staging.data):
+    hasher = _ContentHasher(want_sha256, piece_size)
+    method: CopyMethod = "copy"
+    if link and _try_hard_link(disk, source, staging.data):
         method = "link"
     else:
         staging.reserve(min(before.size, before.allocated_bytes))
@@ -181,18 +181,18 @@ def ingest_file(
             method = "reflink"
     if method != "copy":
         with closing(disk.open(staging.data, "read")) as file:
-            _read(file, None, before.size, hashing, lanes, progress)
+            _hash_and_copy(file, None, before.size, hasher, new_worker, progress)
     else:
         with closing(disk.open(staging.data, "create")) as copy:
             copy.truncate(before.size)
-            _read(source, copy, before.size, hashing, lanes, progress)
+            _hash_and_copy(source, copy, before.size, hasher, new_worker, progress)
     after = source.stat()
-    if hashing.size != before.size or LinkStamp.of(before) != LinkStamp.of(after):
-        raise changed(path)
-    return hashing.result(method, LinkStamp.of(before) if method == "link" else None)
+    if hasher.size != before.size or LinkStamp.of(before) != LinkStamp.of(after):
+        raise source_changed_error(path)
+    return hasher.result(method, LinkStamp.of(before) if method == "link" else None)
 
 
-def _is_linked(disk: Disk, source: DiskFile, new: PurePath) -> bool:
+def _try_hard_link(disk: Disk, source: DiskFile, new: PurePath) -> bool:
     """Makes a hard link. False if the file is on another file system, or belongs to another
     user."""
     try:
@@ -202,48 +202,48 @@ def _is_linked(disk: Disk, source: DiskFile, new: PurePath) -> bool:
     return True
 
 
-def ingest_small(data: bytes, *, piece_size: int, want_sha256: bool) -> Ingested:
+def hash_in_memory(data: bytes, *, piece_size: int, want_sha256: bool) -> IngestResult:
     """The values of a small file that is in memory."""
     if 0 < len(data) <= piece_size and not want_sha256:
         # The whole is one piece, and has its digest.
         digest = blake3(data).digest()
-        return Ingested(len(data), piece_size, DigestTree(digest), digest.hex())
-    hashing = _Hashing(want_sha256, piece_size)
-    hashing.update(memoryview(data))
-    return hashing.result()
+        return IngestResult(len(data), piece_size, DigestTree(digest), digest.hex())
+    hasher = _ContentHasher(want_sha256, piece_size)
+    hasher.update(memoryview(data))
+    return hasher.result()
 
 
-def _read(
+def _hash_and_copy(
     file: DiskFile,
     copy: DiskFile | None,
     size: int,
-    hashing: _Hashing,
-    lanes: SerialWorkerFactory,
-    progress: OnProgress,
+    hasher: _ContentHasher,
+    new_worker: SerialWorkerFactory,
+    progress: OnBytesDone,
 ) -> None:
-    if size < SEVERAL_LANES_BYTES:
-        lanes = inline_lane
+    if size < MIN_THREADED_BYTES:
+        new_worker = inline_worker
     chunk_bytes = min(LARGE_CHUNK_BYTES, max(size, 1))
     buffers = cycle([memoryview(bytearray(chunk_bytes)) for _ in range(2)])
     write = None if copy is None else copy.write_at
-    with lanes() as whole, lanes() as writing:
-        while hashing.size < size:
-            offset = hashing.size
+    with new_worker() as hash_worker, new_worker() as write_worker:
+        while hasher.size < size:
+            offset = hasher.size
             # The other buffer is still being hashed and written.
-            wanted = next(buffers)[: min(chunk_bytes, size - offset)]
-            chunk = wanted[: file.read_into(offset, wanted)]
+            buffer = next(buffers)[: min(chunk_bytes, size - offset)]
+            chunk = buffer[: file.read_into(offset, buffer)]
             if not chunk:
                 break
-            whole.submit(partial(hashing.update_whole, chunk))
+            hash_worker.submit(partial(hasher.update_content, chunk))
             if write is not None:
-                writing.submit(partial(write_sparse, write, offset, chunk))
-            hashing.update_pieces(chunk)
-            progress(hashing.size)
-        whole.wait()
-        writing.wait()
+                write_worker.submit(partial(write_sparse, write, offset, chunk))
+            hasher.update_pieces(chunk)
+            progress(hasher.size)
+        hash_worker.wait()
+        write_worker.wait()
 
 
-def digest_tree_of(file: DiskFile, piece_size: int) -> DigestTree:
+def compute_digest_tree(file: DiskFile, piece_size: int) -> DigestTree:
     """The digest tree of the file, cut into pieces of `piece_size` bytes."""
     hasher, offset = PieceHasher(piece_size), 0
     buffer = memoryview(bytearray(CHUNK_BYTES))
@@ -253,14 +253,14 @@ def digest_tree_of(file: DiskFile, piece_size: int) -> DigestTree:
     return DigestTree(hasher.digests())
 
 
-def followed(disk: Disk, path: PurePath) -> PurePath:
+def resolve_symlink(disk: Disk, path: PurePath) -> PurePath:
     """The path that `path` leads to when its last part is a symbolic link."""
-    return found_at(disk, path)[0]
+    return resolve_and_stat(disk, path)[0]
 
 
-def found_at(disk: Disk, path: PurePath) -> tuple[PurePath, FileStat | None]:
+def resolve_and_stat(disk: Disk, path: PurePath) -> tuple[PurePath, FileStat | None]:
     """The same, with the stamp of the file or folder."""
-    for _ in range(_MAX_LINKS):
+    for _ in range(_MAX_SYMLINK_HOPS):
         stamp = disk.stat(path)
         if stamp is None or stamp.kind != "link":
             return path, stamp
@@ -278,13 +278,13 @@ def open_source(disk: Disk, path: PurePath, stamp: FileStat | None = None) -> Di
             f"{path} cannot be read ({error.strerror})", "check its owner and mode"
         ) from error
     except FileNotFoundError as error:
-        raise changed(path) from error
+        raise source_changed_error(path) from error
     if stamp is not None and file.stat().file_id != stamp.file_id:
         file.close()
-        raise changed(path)
+        raise source_changed_error(path)
     return file
 
 
-def changed(path: PurePath) -> SourceChanged:
+def source_changed_error(path: PurePath) -> SourceChanged:
     """The error for a source that was written to."""
     return SourceChanged(f"{path} changed while it was read")

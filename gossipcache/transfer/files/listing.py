@@ -24,40 +24,40 @@ from gossipcache.protocol.manifest import MAX_LISTING_BYTES, Count, Digest, Mani
 from gossipcache.system.filesystem import DiskFile
 
 MAX_ENTRIES = 2**20
-MAX_FOLDERS = 2**20
+MAX_DIRECTORIES = 2**20
 """Those on the way to the entries. A short listing could name millions, and fill a disk."""
 MAX_PATH_BYTES = 4095
 MAX_NAME_BYTES = 255
-_BATCH_ENTRIES = 1000
-_UNSIGNED, _BYTES, _FALSE, _TRUE = 0, 2, 0xF4, 0xF5
-_WIDTHS = {24: 1, 25: 2, 26: 4, 27: 8}
+_DECODE_BATCH_ENTRIES = 1000
+_CBOR_UINT, _CBOR_BYTES, _CBOR_FALSE, _CBOR_TRUE = 0, 2, 0xF4, 0xF5
+_CBOR_ARGUMENT_BYTES = {24: 1, 25: 2, 26: 4, 27: 8}
 
-Path = Annotated[bytes, Meta(min_length=1, max_length=MAX_PATH_BYTES)]
+RelativePath = Annotated[bytes, Meta(min_length=1, max_length=MAX_PATH_BYTES)]
 
 
 class FileEntry(CompactRecord, frozen=True, tag=0):
     """A regular file; `digest` is BLAKE3-256 of its bytes."""
 
-    path: Path
+    path: RelativePath
     size: Count
     executable: bool
     digest: Digest
 
 
-class FolderEntry(CompactRecord, frozen=True, tag=1):
+class DirectoryEntry(CompactRecord, frozen=True, tag=1):
     """An empty folder."""
 
-    path: Path
+    path: RelativePath
 
 
-class LinkEntry(CompactRecord, frozen=True, tag=2):
+class SymlinkEntry(CompactRecord, frozen=True, tag=2):
     """A symbolic link. `target` is relative and leads to a place inside the tree."""
 
-    path: Path
-    target: Path
+    path: RelativePath
+    target: RelativePath
 
 
-TreeEntry = FileEntry | FolderEntry | LinkEntry
+TreeEntry = FileEntry | DirectoryEntry | SymlinkEntry
 
 
 class Listing(CompactRecord, frozen=True, dict=True):
@@ -76,10 +76,10 @@ class Listing(CompactRecord, frozen=True, dict=True):
         return sum(entry.size for entry in self.files())
 
 
-def listing_of(entries: Iterable[TreeEntry]) -> Listing:
+def build_listing(entries: Iterable[TreeEntry]) -> Listing:
     """The one listing with `entries`. Raises `ProtocolError` if they cannot be a tree."""
-    listing = Listing(1, tuple(sorted(entries, key=_order)))
-    _check(listing)
+    listing = Listing(1, tuple(sorted(entries, key=_sort_key)))
+    _validate_listing(listing)
     return listing
 
 
@@ -100,62 +100,62 @@ def decode_listing(data: bytes) -> Listing:
     if len(data) > MAX_LISTING_BYTES:
         raise ProtocolError(f"a listing of {len(data)} bytes, the limit is {MAX_LISTING_BYTES}")
     entries: list[TreeEntry] = []
-    at = 0
+    offset = 0
     try:
-        count, at = _listing_head(data)
+        count, offset = _parse_header(data)
         while len(entries) < count:
-            batch, start = min(_BATCH_ENTRIES, count - len(entries)), at
+            batch, start = min(_DECODE_BATCH_ENTRIES, count - len(entries)), offset
             for _ in range(batch):
-                at = _entry_end(data, at)
+                offset = _skip_entry(data, offset)
             # An array of the batch alone: two bytes always suffice for its length.
-            part = encode_plain([0] * batch)[:-batch] + data[start:at]
+            part = encode_plain([0] * batch)[:-batch] + data[start:offset]
             entries += decode(part, list[TreeEntry], MAX_LISTING_BYTES)
     except IndexError:
-        at = -1
-    if at != len(data):
+        offset = -1
+    if offset != len(data):
         raise ProtocolError("a listing that ends too early or too late")
     listing = Listing(1, tuple(entries))
-    _check(listing)
+    _validate_listing(listing)
     return listing
 
 
-def _listing_head(data: bytes) -> tuple[int, int]:
+def _parse_header(data: bytes) -> tuple[int, int]:
     """How many entries there are, and where the first begins. Raises `IndexError`."""
-    count, at = _number(data, 2)
+    count, offset = _read_cbor_argument(data, 2)
     if data[:2] != b"\x82\x01" or data[2] >> 5 != 4 or count > MAX_ENTRIES:
         raise ProtocolError("not a listing, or one with too many entries")
-    return count, at
+    return count, offset
 
 
-def _entry_end(data: bytes, at: int) -> int:
+def _skip_entry(data: bytes, offset: int) -> int:
     """The end of the entry that begins at `at`. Raises `ProtocolError` for parts that no entry has,
     and `IndexError`."""
-    head, at = data[at], at + 1
+    head, offset = data[offset], offset + 1
     if not 0x82 <= head <= 0x85:
         raise ProtocolError("a listing with something that is no entry")
     for _ in range(head - 0x80):
-        kind = data[at] >> 5
-        if kind in (_UNSIGNED, _BYTES):
-            number, at = _number(data, at)
-            at += number if kind == _BYTES else 0
-        elif data[at] in (_FALSE, _TRUE):
-            at += 1
+        kind = data[offset] >> 5
+        if kind in (_CBOR_UINT, _CBOR_BYTES):
+            number, offset = _read_cbor_argument(data, offset)
+            offset += number if kind == _CBOR_BYTES else 0
+        elif data[offset] in (_CBOR_FALSE, _CBOR_TRUE):
+            offset += 1
         else:
             raise ProtocolError("an entry of a listing with a part of another kind")
-    return at
+    return offset
 
 
-def _number(data: bytes, at: int) -> tuple[int, int]:
+def _read_cbor_argument(data: bytes, offset: int) -> tuple[int, int]:
     """The number in the head (RFC 8949, section 3) at `at`, and where the head ends. Raises
     `ProtocolError`, `IndexError`."""
-    info = data[at] & 0x1F
+    info = data[offset] & 0x1F
     if info < 24:
-        return info, at + 1
-    if info not in _WIDTHS or at + 1 + _WIDTHS[info] > len(data):
+        return info, offset + 1
+    if info not in _CBOR_ARGUMENT_BYTES or offset + 1 + _CBOR_ARGUMENT_BYTES[info] > len(data):
         raise IndexError
-    end = at + 1 + _WIDTHS[info]
-    number = int.from_bytes(data[at + 1 : end], "big")
-    if number < (24 if info == 24 else 1 << 4 * _WIDTHS[info]):
+    end = offset + 1 + _CBOR_ARGUMENT_BYTES[info]
+    number = int.from_bytes(data[offset + 1 : end], "big")
+    if number < (24 if info == 24 else 1 << 4 * _CBOR_ARGUMENT_BYTES[info]):
         raise ProtocolError("a number in a listing that is not in its shortest form")
     return number, end
 
@@ -167,10 +167,10 @@ def listing_digest(data: bytes) -> str:
 
 def read_listing(file: DiskFile, manifest: Manifest) -> Listing:
     """The listing at the head of a tree's content. Raises `IntegrityError`."""
-    return checked_listing(file.read_at(0, manifest.listing_size), manifest)
+    return verify_listing(file.read_at(0, manifest.listing_size), manifest)
 
 
-def checked_listing(raw: bytes, manifest: Manifest) -> Listing:
+def verify_listing(raw: bytes, manifest: Manifest) -> Listing:
     """The listing in `raw`, if it is the one of the manifest. Raises `IntegrityError`."""
     if f"tree:{listing_digest(raw)}" != manifest.digest:
         raise IntegrityError("a tree's listing is not the one its digest names")
@@ -183,62 +183,62 @@ def checked_listing(raw: bytes, manifest: Manifest) -> Listing:
     return listing
 
 
-def _order(entry: TreeEntry) -> list[bytes]:
+def _sort_key(entry: TreeEntry) -> list[bytes]:
     return entry.path.split(b"/")
 
 
-def _check(listing: Listing) -> None:
+def _validate_listing(listing: Listing) -> None:
     if len(listing.entries) > MAX_ENTRIES:
         raise ProtocolError(f"a tree of more than {MAX_ENTRIES} entries")
-    before: list[bytes] = []
-    folders = 0
+    previous: list[bytes] = []
+    directories = 0
     for entry in listing.entries:
-        parts = _order(entry)
-        if parts[:-1] != before[:-1]:
-            folders += len(parts) - 1 - _shared_folders(before, parts)
+        parts = _sort_key(entry)
+        if parts[:-1] != previous[:-1]:
+            directories += len(parts) - 1 - _count_common_parents(previous, parts)
         for part in parts:
-            _check_name(part, entry.path)
-        if before and parts <= before:
+            _validate_name(part, entry.path)
+        if previous and parts <= previous:
             raise ProtocolError(f"a listing out of order, or with {entry.path!r} twice")
         # Sorted by components, what lies below an entry comes right after it.
-        if before and parts[: len(before)] == before:
+        if previous and parts[: len(previous)] == previous:
             raise ProtocolError(f"{entry.path!r} lies below an entry that is no folder")
-        if isinstance(entry, LinkEntry):
-            check_link(entry)
-        before = parts
-    if folders > MAX_FOLDERS:
-        raise ProtocolError(f"a tree of more than {MAX_FOLDERS} folders")
+        if isinstance(entry, SymlinkEntry):
+            validate_symlink(entry)
+        previous = parts
+    if directories > MAX_DIRECTORIES:
+        raise ProtocolError(f"a tree of more than {MAX_DIRECTORIES} folders")
 
 
-def _shared_folders(one: list[bytes], other: list[bytes]) -> int:
+def _count_common_parents(path: list[bytes], other: list[bytes]) -> int:
     """How many folders two paths begin with in common."""
     count = 0
-    for name, other_name in zip(one[:-1], other[:-1], strict=False):
+    for name, other_name in zip(path[:-1], other[:-1], strict=False):
         if name != other_name:
             break
         count += 1
     return count
 
 
-def _check_name(name: bytes, path: bytes) -> None:
+def _validate_name(name: bytes, path: bytes) -> None:
     if name in (b"", b".", b"..") or b"\0" in name or len(name) > MAX_NAME_BYTES:
         raise ProtocolError(f"{path!r} is not a plain relative path")
 
 
-def check_link(entry: LinkEntry) -> None:
+def validate_symlink(entry: SymlinkEntry) -> None:
     """Raises `ProtocolError` unless the link leads to a place inside the tree.
 
     `..` may stand at the head of a target only: behind a name, which may be a link itself,
     it could lead anywhere. So every target lies inside, through whatever links it goes."""
     if entry.target.startswith(b"/") or b"\0" in entry.target:
         raise ProtocolError(f"the link {entry.path!r} does not lead to a place inside the tree")
-    ups, below, depth = 0, False, entry.path.count(b"/")
+    levels_up, has_descended, depth = 0, False, entry.path.count(b"/")
     for part in entry.target.split(b"/"):
         if part in (b"", b"."):
             continue
         if part != b"..":
-            below = True
-        elif below or ups == depth:
+            has_descended = True
+        elif has_descended or levels_up == depth:
             raise ProtocolError(f"the link {entry.path!r} does not lead to a place inside the tree")
         else:
-            ups += 1
+            levels_up += 1

@@ -9,49 +9,51 @@ import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 
-MAX_TIMES_BYTES = 2048
+MAX_PACKED_BYTES = 2048
 _UNITS_NS = (1, 10**6, 10**9)
-_HEAD = 9
-_LIMIT_NS = 2**63
+_HEADER_BYTES = 9
+_MAX_TIMESTAMP_NS = 2**63
 
 
-def pack_times(times_ns: Sequence[int]) -> bytes:
-    """The times in at most `MAX_TIMES_BYTES`: exact if possible, else in milliseconds or seconds.
+def pack_mtimes(times_ns: Sequence[int]) -> bytes:
+    """The times in at most `MAX_PACKED_BYTES`: exact if possible, else in milliseconds or seconds.
     Empty if that is still too much, as with thousands of files of different age. Also empty if a
     time is centuries away."""
-    if not _fit(times_ns):
+    if not _are_in_range(times_ns):
         return b""
-    for number, unit_ns in enumerate(_UNITS_NS):
+    for unit_index, unit_ns in enumerate(_UNITS_NS):
         times = [time // unit_ns for time in times_ns]
         first = min(times, default=0)
         width = ((max(times, default=0) - first).bit_length() + 7) // 8
-        packed = number.to_bytes(1, "big") + first.to_bytes(_HEAD - 1, "big", signed=True)
+        packed = unit_index.to_bytes(1, "big") + first.to_bytes(
+            _HEADER_BYTES - 1, "big", signed=True
+        )
         if width:
             packed += zlib.compress(
                 b"".join((time - first).to_bytes(width, "big") for time in times)
             )
-        if len(packed) <= MAX_TIMES_BYTES:
+        if len(packed) <= MAX_PACKED_BYTES:
             return packed
     return b""
 
 
-def unpack_times(packed: bytes, count: int) -> list[int]:
+def unpack_mtimes(packed: bytes, count: int) -> list[int]:
     """The times of `count` files in nanoseconds since 1970. Empty if they are not known. `packed`
     may come from anybody."""
     with suppress(IndexError, ValueError, ZeroDivisionError, zlib.error):
-        unit_ns, rest = _UNITS_NS[packed[0]], packed[_HEAD:]
-        first = int.from_bytes(packed[1:_HEAD], "big", signed=True)
+        unit_ns, rest = _UNITS_NS[packed[0]], packed[_HEADER_BYTES:]
+        first = int.from_bytes(packed[1:_HEADER_BYTES], "big", signed=True)
         offsets = zlib.decompressobj().decompress(rest, 8 * count + 1) if rest else b""
-        width, odd = divmod(len(offsets), count)
+        width, remainder = divmod(len(offsets), count)
         times = [
             (first + int.from_bytes(offsets[at * width : (at + 1) * width], "big")) * unit_ns
             for at in range(count)
         ]
-        if not odd and _fit(times):
+        if not remainder and _are_in_range(times):
             return times
     return []
 
 
-def _fit(times_ns: Sequence[int]) -> bool:
+def _are_in_range(times_ns: Sequence[int]) -> bool:
     """Whether the system can set these times."""
-    return all(-_LIMIT_NS <= time < _LIMIT_NS for time in times_ns)
+    return all(-_MAX_TIMESTAMP_NS <= time < _MAX_TIMESTAMP_NS for time in times_ns)

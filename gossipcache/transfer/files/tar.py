@@ -10,11 +10,17 @@ from dataclasses import dataclass
 from posixpath import normpath
 
 from gossipcache.system.filesystem import decode_path, encode_path
-from gossipcache.transfer.files.listing import FileEntry, FolderEntry, LinkEntry, Listing, TreeEntry
+from gossipcache.transfer.files.listing import (
+    DirectoryEntry,
+    FileEntry,
+    Listing,
+    SymlinkEntry,
+    TreeEntry,
+)
 
-MAX_PLAIN_SIZE_BYTES = 8**11
+MAX_USTAR_SIZE_BYTES = 8**11
 """The size of a larger file does not fit into a plain header."""
-MAX_LINKS = 40
+MAX_SYMLINK_HOPS = 40
 """How many links are followed to one file, as in Linux."""
 
 
@@ -34,14 +40,14 @@ class ContentRange:
         """The offset after the last byte."""
         return self.offset + self.size
 
-    def part(self, start: int, stop: int) -> ContentRange:
+    def subrange(self, start: int, stop: int) -> ContentRange:
         """The bytes from `start` to before `stop` of this file."""
         if stop - start == self.size:
             return self
         return ContentRange(self.offset + start, stop - start, file=self)
 
 
-class Archive:
+class VirtualTar:
     """A POSIX (pax) tar archive of a tree, of which any range can be read.
 
     Times, owners and the umask play no part: every node gives the same bytes.
@@ -49,50 +55,50 @@ class Archive:
 
     def __init__(self, listing: Listing, listing_size: int) -> None:
         self.entries = listing.entries
-        self._starts = array("Q")
+        self._header_offsets = array("Q")
         """Where the header of each entry begins in the archive."""
-        self._contents = array("Q")
+        self._content_offsets = array("Q")
         """Where the bytes of each entry begin in the task's content."""
         at, content = 0, listing_size
         for entry in self.entries:
-            self._starts.append(at)
-            self._contents.append(content)
+            self._header_offsets.append(at)
+            self._content_offsets.append(content)
             size = entry.size if isinstance(entry, FileEntry) else 0
             at += _header_size(entry) + size + -size % tarfile.BLOCKSIZE
             content += size
-        self.ends_given: dict[int, bool] = {}
+        self.served_file_ends: dict[int, bool] = {}
         """The files (by their offset in the content) whose end was given as a range. True: the
         digest of the file was verified before."""
         self._end = at
         self.size = at + 2 * tarfile.BLOCKSIZE
         self.size += -self.size % tarfile.RECORDSIZE
 
-    def find(self, path: str) -> ContentRange | None:
+    def find_file(self, path: str) -> ContentRange | None:
         """The file at `path` in the tree, links followed. None if there is none."""
         parts = normpath(encode_path(path)).split(b"/")
-        for _ in range(MAX_LINKS):
+        for _ in range(MAX_SYMLINK_HOPS):
             # No entry lies below another one. So only the last one up to this path can be on the
             # way to it.
-            number = bisect_right(self.entries, parts, key=_parts_of) - 1
-            if number < 0:
+            index = bisect_right(self.entries, parts, key=_split_path) - 1
+            if index < 0:
                 return None
-            entry = self.entries[number]
-            above = _parts_of(entry)
-            rest = parts[len(above) :]
-            if parts[: len(above)] != above:
+            entry = self.entries[index]
+            entry_parts = _split_path(entry)
+            rest = parts[len(entry_parts) :]
+            if parts[: len(entry_parts)] != entry_parts:
                 return None
-            if isinstance(entry, LinkEntry):
-                parts = normpath(b"/".join([*above[:-1], entry.target, *rest])).split(b"/")
+            if isinstance(entry, SymlinkEntry):
+                parts = normpath(b"/".join([*entry_parts[:-1], entry.target, *rest])).split(b"/")
             elif isinstance(entry, FileEntry) and not rest:
-                return ContentRange(self._contents[number], entry.size, entry.digest)
+                return ContentRange(self._content_offsets[index], entry.size, entry.digest)
             else:
                 return None
         return None
 
-    def parts(self, start: int, stop: int) -> Iterator[bytes | ContentRange]:
+    def iter_range(self, start: int, stop: int) -> Iterator[bytes | ContentRange]:
         """The bytes from `start` to before `stop`: some as they are, others as ranges of the
         content."""
-        for at, part in self._whole_parts(start):
+        for at, part in self._iter_segments(start):
             if at >= stop:
                 return
             size = part.size if isinstance(part, ContentRange) else len(part)
@@ -102,42 +108,44 @@ class Archive:
             if isinstance(part, bytes):
                 yield part[low:high]
             else:
-                yield part.part(low, high)
+                yield part.subrange(low, high)
 
-    def _whole_parts(self, start: int) -> Iterator[tuple[int, bytes | ContentRange]]:
+    def _iter_segments(self, start: int) -> Iterator[tuple[int, bytes | ContentRange]]:
         """The parts from the entry at `start` on, each with its place in the archive."""
-        for number in range(max(0, bisect_right(self._starts, start) - 1), len(self.entries)):
-            entry, at = self.entries[number], self._starts[number]
-            header = _header(entry)
+        for index in range(
+            max(0, bisect_right(self._header_offsets, start) - 1), len(self.entries)
+        ):
+            entry, at = self.entries[index], self._header_offsets[index]
+            header = _build_header(entry)
             yield at, header
             if isinstance(entry, FileEntry):
                 at += len(header)
-                yield at, ContentRange(self._contents[number], entry.size, entry.digest)
+                yield at, ContentRange(self._content_offsets[index], entry.size, entry.digest)
                 yield at + entry.size, bytes(-entry.size % tarfile.BLOCKSIZE)
         yield self._end, bytes(self.size - self._end)
 
 
-def _parts_of(entry: TreeEntry) -> list[bytes]:
+def _split_path(entry: TreeEntry) -> list[bytes]:
     return entry.path.split(b"/")
 
 
 def _header_size(entry: TreeEntry) -> int:
     """The length of `_header(entry)`, in a fraction of the time."""
-    target = entry.target if isinstance(entry, LinkEntry) else b""
+    target = entry.target if isinstance(entry, SymlinkEntry) else b""
     size = entry.size if isinstance(entry, FileEntry) else 0
-    is_plain = (entry.path + target).isascii() and size < MAX_PLAIN_SIZE_BYTES
-    if is_plain and max(len(entry.path) + 1, len(target)) <= tarfile.LENGTH_NAME:
+    fits_ustar = (entry.path + target).isascii() and size < MAX_USTAR_SIZE_BYTES
+    if fits_ustar and max(len(entry.path) + 1, len(target)) <= tarfile.LENGTH_NAME:
         return tarfile.BLOCKSIZE
-    return len(_header(entry))
+    return len(_build_header(entry))
 
 
-def _header(entry: TreeEntry) -> bytes:
+def _build_header(entry: TreeEntry) -> bytes:
     info = tarfile.TarInfo(decode_path(entry.path))
     info.mode = 0o644
     if isinstance(entry, FileEntry):
         info.size = entry.size
         info.mode = 0o755 if entry.executable else 0o644
-    elif isinstance(entry, FolderEntry):
+    elif isinstance(entry, DirectoryEntry):
         info.type, info.mode = tarfile.DIRTYPE, 0o755
     else:
         info.type, info.mode = tarfile.SYMTYPE, 0o777

@@ -15,11 +15,11 @@ from gossipcache.system.env import SerialWorkerFactory
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.chunks import (
     CHUNK_BYTES,
-    SEVERAL_LANES_BYTES,
-    OnProgress,
-    chunks,
+    MIN_THREADED_BYTES,
+    OnBytesDone,
     ignore_progress,
-    inline_lane,
+    inline_worker,
+    read_chunks,
 )
 from gossipcache.transfer.files.listing import read_listing
 from gossipcache.transfer.merkle import DigestTree
@@ -33,14 +33,14 @@ def bad_pieces(
     manifest: Manifest,
     tree: DigestTree,
     pieces: Iterable[int],
-    progress: OnProgress = ignore_progress,
+    progress: OnBytesDone = ignore_progress,
 ) -> tuple[int, ...]:
     """Those of `pieces` that cannot be read from `file`, or do not have the digests in `tree`."""
     buffer = memoryview(bytearray(HOT_BYTES))
     bad, done = [], 0
     for index in pieces:
         try:
-            is_good = _digest(file, manifest, index, buffer) == tree.piece(index)
+            is_good = _digest(file, manifest, index, buffer) == tree.digest_at(index)
         except (IntegrityError, OSError) as error:
             check_is_damage(error)
             is_good = False
@@ -63,7 +63,7 @@ def check_pieces(
     manifest: Manifest,
     tree: DigestTree,
     lanes: SerialWorkerFactory,
-    progress: OnProgress,
+    progress: OnBytesDone,
 ) -> None:
     """Verifies all pieces, with two threads if the content is large. Raises `IntegrityError` for a
     bad piece; `bad_pieces` then finds them all."""
@@ -72,11 +72,11 @@ def check_pieces(
     def work() -> None:
         buffer = memoryview(bytearray(min(HOT_BYTES, max(manifest.size, 1))))
         for index in left:
-            if _digest(file, manifest, index, buffer) != tree.piece(index):
+            if _digest(file, manifest, index, buffer) != tree.digest_at(index):
                 raise rotten(f"piece {index} of {manifest.cid!r}")
             progress(min(next(done) * manifest.piece_size, manifest.size))
 
-    with (lanes if manifest.size >= SEVERAL_LANES_BYTES else inline_lane)() as beside:
+    with (lanes if manifest.size >= MIN_THREADED_BYTES else inline_worker)() as beside:
         beside.submit(work)
         work()
         beside.wait()
@@ -84,7 +84,7 @@ def check_pieces(
 
 def _digest(file: DiskFile, manifest: Manifest, index: int, buffer: memoryview) -> bytes:
     state, offset = blake3(), index * manifest.piece_size
-    for chunk in chunks(file, offset, manifest.piece_length(index), buffer):
+    for chunk in read_chunks(file, offset, manifest.piece_length(index), buffer):
         state.update(chunk)
     return state.digest()
 
@@ -106,7 +106,7 @@ def rotten(what: str) -> IntegrityError:
 def read_piece(file: DiskFile, manifest: Manifest, tree: DigestTree, index: int) -> bytes:
     """Reads piece `index` from `file`. Raises `IntegrityError` if its digest is wrong."""
     piece = file.read_at(index * manifest.piece_size, manifest.piece_length(index))
-    if not tree.matches(index, piece):
+    if not tree.verify_piece(index, piece):
         raise IntegrityError(
             f"piece {index} of {manifest.cid!r} is damaged in this node's store",
             "run `gossipcache verify`, then try again",
@@ -127,7 +127,7 @@ def check_whole(file: DiskFile, manifest: Manifest) -> None:
         _check_tree(file, manifest, buffer)
         return
     state = hashlib.sha256() if scheme == "sha256" else blake3()
-    for chunk in chunks(file, 0, manifest.size, buffer):
+    for chunk in read_chunks(file, 0, manifest.size, buffer):
         state.update(chunk)
     if state.hexdigest() != expected:
         raise IntegrityError(
@@ -141,7 +141,7 @@ def _check_tree(file: DiskFile, manifest: Manifest, buffer: memoryview) -> None:
     offset = manifest.listing_size
     for entry in listing.files():
         state = blake3()
-        for chunk in chunks(file, offset, entry.size, buffer):
+        for chunk in read_chunks(file, offset, entry.size, buffer):
             state.update(chunk)
         if state.digest() != entry.digest:
             raise IntegrityError(f"a file in the tree is not what the listing says: {entry.path!r}")
@@ -169,7 +169,7 @@ def matching_tree(manifest: Manifest, data: bytes) -> DigestTree | None:
 def _is_whole(manifest: Manifest, data: bytes, tree: DigestTree) -> bool:
     scheme, _, expected = manifest.digest.partition(":")
     if scheme == "blake3" and tree.piece_count == 1:
-        return tree.piece(0).hex() == expected  # the whole is one piece
+        return tree.digest_at(0).hex() == expected  # the whole is one piece
     if scheme == "sha256":
         return hashlib.sha256(data).hexdigest() == expected
     return scheme == "blake3" and blake3(data).hexdigest() == expected

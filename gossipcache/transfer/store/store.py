@@ -34,7 +34,7 @@ from gossipcache.model.units import format_count, parse_size_or_percentage
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.system.filesystem import Disk, DiskFile, FileStat
-from gossipcache.transfer.files.chunks import OnProgress, ignore_progress
+from gossipcache.transfer.files.chunks import OnBytesDone, ignore_progress
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.blobs import (
     Budget,
@@ -488,7 +488,7 @@ class Store(Catalogue):
     def _begin_anew(self, signed: SignedManifest, tree: DigestTree) -> None:
         manifest = signed.manifest
         staging = self.stage()
-        holes = tree.pieces_of_zeros(manifest.piece_size)
+        holes = tree.find_zero_pieces(manifest.piece_size)
         size = manifest.size - len(holes) * manifest.piece_size
         try:
             staging.reserve(size)
@@ -689,7 +689,7 @@ class Store(Catalogue):
                 return task.task_id
         return None
 
-    def verify(self, task_id: TaskId, progress: OnProgress = ignore_progress) -> tuple[int, ...]:
+    def verify(self, task_id: TaskId, progress: OnBytesDone = ignore_progress) -> tuple[int, ...]:
         """Hashes the pieces that are there, or all pieces of a suspect task. Returns the bad ones.
 
         Bad pieces are removed from the bitmap, so the task is partial until a download repairs it.
@@ -729,7 +729,7 @@ class Store(Catalogue):
         task: StoredTask,
         pieces: Collection[int],
         stamp: FileStat | None,
-        progress: OnProgress,
+        progress: OnBytesDone,
     ) -> tuple[int, ...]:
         if stamp is None or stamp.kind != "file":
             return tuple(pieces)

@@ -32,64 +32,64 @@ from gossipcache.protocol.messages.transfer import (
 from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
-from gossipcache.transfer.download.runner import Arrivals
+from gossipcache.transfer.download.runner import LivePieces
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.merkle import DigestTree, page_count
 from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store
-from gossipcache.transfer.upload.super_seeding import SuperSeeding
+from gossipcache.transfer.upload.super_seeding import SuperSeeder
 
-IDLE_TIMEOUT_S = 300.0
+CHANNEL_IDLE_TIMEOUT_S = 300.0
 """A channel without requests and pieces is closed after this time."""
 HAVE_INTERVAL_S = 0.1
 """New pieces are reported together, at most this often. A child without open requests is told at
 once."""
-HAVE_POLL_S = 30.0
+HAVE_POLL_INTERVAL_S = 30.0
 """How often to look at a partial task for which no download runs."""
-SLOWEST_BYTES_PER_S = 16 * 1024
+MIN_UPLOAD_BYTES_PER_S = 16 * 1024
 """The channel to a child that receives more slowly is closed."""
 
 
-class Offers:
-    """An `SuperSeeding`, and the channels to wake when it changes."""
+class OfferCoordinator:
+    """An `SuperSeeder`, and the channels to wake when it changes."""
 
     def __init__(self, piece_count: int, start: int) -> None:
-        self.core = SuperSeeding(piece_count, start)
-        self._due: dict[NodeId, trio.Event] = {}
+        self.core = SuperSeeder(piece_count, start)
+        self._wakeups: dict[NodeId, trio.Event] = {}
 
-    def asked(self, child: NodeId, index: int) -> None:
+    def record_request(self, child: NodeId, index: int) -> None:
         """A child asks for a piece."""
-        if self.core.asked(child, index):
+        if self.core.record_request(child, index):
             self._wake(child)
 
-    def gets_elsewhere(self, child: NodeId, pieces: int) -> None:
+    def record_have(self, child: NodeId, pieces: int) -> None:
         """The child gets these pieces (bitmap) from others."""
-        if self.core.gets_elsewhere(child, pieces):
+        if self.core.record_have(child, pieces):
             self._wake(child)
 
-    async def wait(self, child: NodeId) -> None:
+    async def wait_until_offer_due(self, child: NodeId) -> None:
         """Returns when the child should be told of more pieces."""
-        due = self._due[child] = trio.Event()
+        due = self._wakeups[child] = trio.Event()
         with trio.move_on_after(HAVE_INTERVAL_S):
             await due.wait()
-        self._due.pop(child, None)
+        self._wakeups.pop(child, None)
 
     def _wake(self, child: NodeId) -> None:
-        if child in self._due:
-            self._due[child].set()
+        if child in self._wakeups:
+            self._wakeups[child].set()
 
 
 @dataclass(frozen=True, slots=True)
-class OpenedTask:
+class ServedTask:
     """The task of one channel."""
 
     store: Store
-    arrivals: Arrivals
+    live_pieces: LivePieces
     manifest: Manifest
     manifest_name: bytes
     tree: DigestTree
     file: DiskFile
-    opened: StoredTask
+    initial_entry: StoredTask
     """The task as it was when the channel began."""
 
     @property
@@ -97,34 +97,34 @@ class OpenedTask:
         """The task's id."""
         return TaskId(self.manifest.task_id)
 
-    def stored(self) -> StoredTask | None:
+    def current_entry(self) -> StoredTask | None:
         """The task as it is in the store. None if it was deleted.
 
         If it has new content or another file, this channel still serves the file that is open.
         """
         stored = self.store.named(self.task_id, self.manifest_name)
-        if stored is not None and stored.place == self.opened.place:
+        if stored is not None and stored.place == self.initial_entry.place:
             return stored
         if stored is None and self.store.find(self.task_id) is None:
             return None
-        is_whole = self.opened.have.complete and self.opened.linked is None
-        return self.opened if is_whole else None
+        is_complete = self.initial_entry.have.complete and self.initial_entry.linked is None
+        return self.initial_entry if is_complete else None
 
-    def pieces(self, stored: StoredTask) -> int:
+    def available_pieces(self, stored: StoredTask) -> int:
         """The pieces that can be served now (bitmap)."""
-        arrived = None if stored.have.complete else self.arrivals.pieces(self.task_id)
-        return stored.have.bits if arrived is None else arrived
+        live = None if stored.have.complete else self.live_pieces.get_bitmap(self.task_id)
+        return stored.have.bits if live is None else live
 
 
-class Upload:
+class UploadSession:
     """One channel with an open task. One trio task reads the child's messages, another one sends.
     The queue is limited: a child that asks for more than it may is disconnected."""
 
     def __init__(
         self,
         channel: PieceChannel,
-        task: OpenedTask,
-        offers: Offers | None,
+        task: ServedTask,
+        offers: OfferCoordinator | None,
         workers: WorkerPool,
         config: TransferConfig,
         limits: TransferLimits,
@@ -137,122 +137,132 @@ class Upload:
         self._workers = workers
         self._config = config
         self._limits = limits
-        self._pace = limits.upload.create_limiter(task.task_id)
+        self._limiter = limits.upload.create_limiter(task.task_id)
         self._metrics = metrics
-        self._pages: deque[tuple[int, int]] = deque()
-        self._wanted: dict[int, int] = {}
+        self._requested_pages: deque[tuple[int, int]] = deque()
+        self._requests: dict[int, int] = {}
         """The requested pieces by request id, in the order of the requests."""
-        self._told = 0
+        self._announced = 0
         """The pieces that the child was told of (bitmap)."""
-        self._work = trio.Event()
+        self._work_available = trio.Event()
         self._idle = trio.Event()
         """Set while the child has no open request."""
         self._idle.set()
 
     async def run(self, *, follow: bool) -> None:
         """Serves until the channel or the task ends."""
-        whole = self._task.opened.have.complete
-        offers = whole and self._offers is not None and not self._offers.core.is_open
-        await self._channel.send(OpenTaskResponse(complete=whole, super_seeding=offers))
+        is_complete = self._task.initial_entry.have.complete
+        super_seeding = (
+            is_complete and self._offers is not None and not self._offers.core.is_task_too_small
+        )
+        await self._channel.send(
+            OpenTaskResponse(complete=is_complete, super_seeding=super_seeding)
+        )
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._send_all, nursery.cancel_scope)
-                if follow and (offers or not whole):
-                    nursery.start_soon(self._offer_pieces if offers else self._tell_pieces)
-                await self._read()
+                nursery.start_soon(self._send_loop, nursery.cancel_scope)
+                if follow and (super_seeding or not is_complete):
+                    nursery.start_soon(
+                        self._offer_pieces if super_seeding else self._announce_pieces
+                    )
+                await self._receive_loop()
         finally:
-            for index in self._wanted.values():
-                self._settled(lost=index)
+            for index in self._requests.values():
+                self._finish_request(lost=index)
 
-    async def _read(self) -> None:
+    async def _receive_loop(self) -> None:
         while True:
-            with trio.move_on_after(IDLE_TIMEOUT_S):
-                self._take(await self._channel.receive())
+            with trio.move_on_after(CHANNEL_IDLE_TIMEOUT_S):
+                self._handle_message(await self._channel.receive())
                 continue
-            if not self._limits.slots.serves(self._child):
+            if not self._limits.slots.has_uploads_for(self._child):
                 raise trio.EndOfChannel  # It has no open request on any channel.
 
-    def _take(self, message: Message) -> None:
+    def _handle_message(self, message: Message) -> None:
         match message:
             case PieceRequest(request_id=request_id, index=index):
-                self._take_request(request_id, index)
+                self._queue_piece_request(request_id, index)
             case PieceCancel(request_id=request_id):
-                if self._wanted.pop(request_id, None) is not None:
-                    self._settled()
+                if self._requests.pop(request_id, None) is not None:
+                    self._finish_request()
             case Have() as have:
                 pieces = decode_have(have, self._task.manifest.piece_count)
                 if self._offers is not None:
-                    self._offers.gets_elsewhere(self._child, pieces)
+                    self._offers.record_have(self._child, pieces)
             case DigestPageRequest(level=level, first=first, count=count):
-                self._take_pages(level, range(first, first + count))
+                self._queue_page_request(level, range(first, first + count))
             case _:
                 raise ProtocolError(f"{type(message).__name__} has no place on a piece channel")
-        self._work.set()
+        self._work_available.set()
 
-    def _take_request(self, request_id: int, index: int) -> None:
-        if index >= self._task.manifest.piece_count or request_id in self._wanted:
+    def _queue_piece_request(self, request_id: int, index: int) -> None:
+        if index >= self._task.manifest.piece_count or request_id in self._requests:
             raise ProtocolError("a request for a piece that is not in the task, or a second time")
-        if len(self._wanted) >= MAX_OUTSTANDING_REQUESTS:
+        if len(self._requests) >= MAX_OUTSTANDING_REQUESTS:
             raise ProtocolError(f"more than {MAX_OUTSTANDING_REQUESTS} requests at once")
-        self._wanted[request_id] = index
+        self._requests[request_id] = index
         if self._idle.is_set():
             self._idle = trio.Event()
         if self._offers is not None:
-            self._offers.asked(self._child, index)
+            self._offers.record_request(self._child, index)
 
-    def _settled(self, lost: int | None = None) -> None:
+    def _finish_request(self, lost: int | None = None) -> None:
         """A request was answered or cancelled, or its piece was `lost` with the channel."""
         if self._offers is not None:
-            self._offers.core.settled(self._child, lost)
+            self._offers.core.finish_request(self._child, lost)
 
-    def _take_pages(self, level: int, pages: range) -> None:
+    def _queue_page_request(self, level: int, pages: range) -> None:
         tree = self._task.tree
         if level >= tree.levels or pages.stop > page_count(tree.piece_count, level):
             raise ProtocolError("a request for pages that are not in the digest tree")
-        if len(self._pages) + len(pages) > MAX_PAGES_PER_REQUEST:
+        if len(self._requested_pages) + len(pages) > MAX_PAGES_PER_REQUEST:
             raise ProtocolError(f"more than {MAX_PAGES_PER_REQUEST} pages at once")
-        self._pages.extend((level, index) for index in pages)
+        self._requested_pages.extend((level, index) for index in pages)
 
-    async def _send_all(self, done: trio.CancelScope) -> None:
+    async def _send_loop(self, done: trio.CancelScope) -> None:
         while True:
-            await self._work.wait()
-            self._work = trio.Event()
-            while self._pages or self._wanted:
-                if self._task.stored() is None:
-                    await self._answer(TaskRefused(code="not_found"))
+            await self._work_available.wait()
+            self._work_available = trio.Event()
+            while self._requested_pages or self._requests:
+                if self._task.current_entry() is None:
+                    await self._send_message(TaskRefused(code="not_found"))
                     done.cancel()
                     return
-                if self._pages:
-                    level, index = self._pages.popleft()
+                if self._requested_pages:
+                    level, index = self._requested_pages.popleft()
                     data = self._task.tree.page(level, index)
-                    await self._answer(DigestPageResponse(level=level, index=index, data=data))
+                    await self._send_message(
+                        DigestPageResponse(level=level, index=index, data=data)
+                    )
                 else:
-                    await self._send_next()
+                    await self._serve_next_request()
             self._idle.set()
 
-    async def _send_next(self) -> None:
-        async with self._limits.slot(self._child, self._tell_queued):
-            stored = self._task.stored()  # The turn can come minutes after the request.
-            if stored is None or not self._wanted:
+    async def _serve_next_request(self) -> None:
+        async with self._limits.upload_slot(self._child, self._notify_queued):
+            stored = self._task.current_entry()  # The turn can come minutes after the request.
+            if stored is None or not self._requests:
                 return
-            request_id, index = next(iter(self._wanted.items()))
-            del self._wanted[request_id]
+            request_id, index = next(iter(self._requests.items()))
+            del self._requests[request_id]
             lost: int | None = index
             try:
-                if self._task.pieces(stored) >> index & 1 and await self._is_sound(stored):
+                if self._task.available_pieces(stored) >> index & 1 and await self._is_unmodified(
+                    stored
+                ):
                     await self._send_piece(request_id, index)
                 else:
-                    await self._answer(PieceRefused(request_id=request_id))
+                    await self._send_message(PieceRefused(request_id=request_id))
                 lost = None
             finally:
-                self._settled(lost)
+                self._finish_request(lost)
 
-    async def _tell_queued(self, is_over: bool) -> None:
-        request_id = next(iter(self._wanted), None)
+    async def _notify_queued(self, is_dequeued: bool) -> None:
+        request_id = next(iter(self._requests), None)
         if request_id is not None:
-            await self._answer(PieceQueued(request_id=request_id, is_over=is_over))
+            await self._send_message(PieceQueued(request_id=request_id, is_over=is_dequeued))
 
-    async def _answer(self, message: Message) -> None:
+    async def _send_message(self, message: Message) -> None:
         """Sends a message while no piece is on its way. Raises `NodeUnreachable` if the child does
         not take the message in."""
         with trio.move_on_after(self._config.piece_timeout_s) as scope:
@@ -260,7 +270,7 @@ class Upload:
         if scope.cancelled_caught:
             raise NodeUnreachable("a child takes in no message")
 
-    async def _is_sound(self, stored: StoredTask) -> bool:
+    async def _is_unmodified(self, stored: StoredTask) -> bool:
         """Whether a file that is linked to a file of the user has not changed since it was
         verified."""
         if stored.linked is None:
@@ -274,35 +284,37 @@ class Upload:
     async def _send_piece(self, request_id: int, index: int) -> None:
         manifest = self._task.manifest
         offset, count = index * manifest.piece_size, manifest.piece_length(index)
-        limit_s = self._config.piece_timeout_s + count / SLOWEST_BYTES_PER_S
-        began_at = trio.current_time()
-        with trio.move_on_after(limit_s) as scope:
-            pay = partial(self._pay, scope) if self._pace.is_limited else None
-            await self._channel.send_piece(request_id, self._task.file, offset, count, pay)
+        timeout_s = self._config.piece_timeout_s + count / MIN_UPLOAD_BYTES_PER_S
+        started_at = trio.current_time()
+        with trio.move_on_after(timeout_s) as scope:
+            throttle = partial(self._throttle, scope) if self._limiter.is_limited else None
+            await self._channel.send_piece(request_id, self._task.file, offset, count, throttle)
         if scope.cancelled_caught:
             raise NodeUnreachable("a child took a piece in too slowly")
-        self._limits.slots.sent(trio.current_time() - began_at)
+        self._limits.slots.record_duration(trio.current_time() - started_at)
         self._metrics.count("pieces_sent")
         self._metrics.count("piece_sent_bytes", count)
 
-    async def _pay(self, scope: trio.CancelScope, size_bytes: int) -> None:
+    async def _throttle(self, scope: trio.CancelScope, size_bytes: int) -> None:
         """Waits for this node's own rate limit. The child is not blamed for this time."""
-        left_s, scope.deadline = scope.deadline - trio.current_time(), math.inf
-        await self._limits.pay(self._pace, size_bytes)
-        scope.deadline = trio.current_time() + left_s
+        remaining_s, scope.deadline = scope.deadline - trio.current_time(), math.inf
+        await self._limits.throttle(self._limiter, size_bytes)
+        scope.deadline = trio.current_time() + remaining_s
 
-    async def _tell_pieces(self) -> None:
+    async def _announce_pieces(self) -> None:
         """Reports all present and new pieces to the child, until all pieces are reported."""
         task_id, total = self._task.task_id, self._task.manifest.piece_count
-        while (stored := self._task.stored()) is not None and self._told.bit_count() < total:
-            news = self._task.pieces(stored) & ~self._told
-            if not news:
-                with trio.move_on_after(HAVE_POLL_S):
-                    await self._task.arrivals.change(task_id)
+        while (
+            stored := self._task.current_entry()
+        ) is not None and self._announced.bit_count() < total:
+            new_pieces = self._task.available_pieces(stored) & ~self._announced
+            if not new_pieces:
+                with trio.move_on_after(HAVE_POLL_INTERVAL_S):
+                    await self._task.live_pieces.wait_for_change(task_id)
                 continue
-            for message in make_have_messages(news, total):
+            for message in make_have_messages(new_pieces, total):
                 await self._channel.send(message)
-            self._told |= news
+            self._announced |= new_pieces
             if not self._idle.is_set():  # else the loop's next turn would be waited for
                 with trio.move_on_after(HAVE_INTERVAL_S):
                     await self._idle.wait()
@@ -311,7 +323,9 @@ class Upload:
         """Tells the child of this node's pieces, a few at a time."""
         offers, total = self._offers, self._task.manifest.piece_count
         assert offers is not None
-        while not offers.core.knows_all(self._child) and self._task.stored() is not None:
-            for message in make_have_messages(offers.core.more(self._child), total):
+        while (
+            not offers.core.has_offered_all(self._child) and self._task.current_entry() is not None
+        ):
+            for message in make_have_messages(offers.core.next_offer(self._child), total):
                 await self._channel.send(message)
-            await offers.wait(self._child)
+            await offers.wait_until_offer_due(self._child)

@@ -14,20 +14,20 @@ from gossipcache.net.interface import PieceChannel
 from gossipcache.protocol.messages.transfer import OpenTaskRequest, TaskRefusalCode, TaskRefused
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
-from gossipcache.transfer.download.runner import Arrivals
+from gossipcache.transfer.download.runner import LivePieces
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store
-from gossipcache.transfer.upload.channel import Offers, OpenedTask, Upload
+from gossipcache.transfer.upload.channel import OfferCoordinator, ServedTask, UploadSession
 
-OPEN_TIMEOUT_S = 10.0
+OPEN_TASK_TIMEOUT_S = 10.0
 """A channel is closed if no task is opened on it within this time."""
 MAX_CHANNELS = 1024
 """Most channels at a time. This limits the number of waiting requests, and with it the memory.
 Further children are refused as `busy`."""
-FAIR_CHANNELS = 2
+GUARANTEED_CHANNELS_PER_CHILD = 2
 """Each child may keep this many channels, however many other children come."""
-UNREADABLE_S = 10.0
+DISK_ERROR_COOLDOWN_S = 10.0
 """After a disk error, a task is refused for this long, so that its children learn the cause."""
 
 
@@ -37,30 +37,30 @@ class PieceServer:
 
     def __init__(
         self,
-        me: NodeId,
+        node_id: NodeId,
         env: Env,
         config: TransferConfig,
         store: Store,
         metrics: Metrics,
-        arrivals: Arrivals,
+        live_pieces: LivePieces,
         limits: TransferLimits,
         scheduler_time: Callable[[], float],
     ) -> None:
         """`arrivals`: of this node's `Downloader`, so that new pieces are served immediately.
         `scheduler_time` returns the time by which to judge expiry, in seconds since 1970."""
         self._scheduler_time = scheduler_time
-        self._me = me
+        self._node_id = node_id
         self._env = env
         self._config = config
         self._store = store
         self._metrics = metrics
-        self._arrivals = arrivals
+        self._live_pieces = live_pieces
         self._limits = limits
-        self._offers: dict[bytes, Offers] = {}
+        self._offers: dict[bytes, OfferCoordinator] = {}
         """For each manifest: the offers of a complete task with children."""
-        self._served: dict[NodeId, dict[trio.CancelScope, None]] = {}
+        self._channels: dict[NodeId, dict[trio.CancelScope, None]] = {}
         """The channels of each child, the oldest first."""
-        self._unreadable: dict[TaskId, float] = {}
+        self._unreadable_until: dict[TaskId, float] = {}
         """Until when each task is refused after a disk error."""
 
     async def serve(self, channel: PieceChannel) -> None:
@@ -79,51 +79,57 @@ class PieceServer:
 
     async def _admit(self, channel: PieceChannel) -> None:
         child = channel.peer.node_id
-        if sum(map(len, self._served.values())) >= MAX_CHANNELS and not self._make_room(child):
-            await self._send_away(channel)
+        if sum(map(len, self._channels.values())) >= MAX_CHANNELS and not self._evict_channel_for(
+            child
+        ):
+            await self._refuse_as_busy(channel)
             return
         with trio.CancelScope() as scope:
-            self._served.setdefault(child, {})[scope] = None
+            self._channels.setdefault(child, {})[scope] = None
             try:
-                await self._serve(channel)
+                await self._serve_task(channel)
             finally:
-                self._forget(child, scope)
+                self._remove_channel(child, scope)
 
-    def _make_room(self, child: NodeId) -> bool:
+    def _evict_channel_for(self, child: NodeId) -> bool:
         """Closes the oldest channel of the child with the most channels, if it has many. Otherwise
         a few nodes could keep all others away with idle channels."""
-        greedy = max(self._served, key=lambda node: len(self._served[node]))
-        if len(self._served[greedy]) <= max(FAIR_CHANNELS, len(self._served.get(child, ())) + 1):
+        greedy = max(self._channels, key=lambda node: len(self._channels[node]))
+        if len(self._channels[greedy]) <= max(
+            GUARANTEED_CHANNELS_PER_CHILD, len(self._channels.get(child, ())) + 1
+        ):
             return False
-        oldest = next(iter(self._served[greedy]))
-        self._forget(greedy, oldest)
+        oldest = next(iter(self._channels[greedy]))
+        self._remove_channel(greedy, oldest)
         oldest.cancel()
         self._metrics.count("piece_channels_displaced")
         return True
 
-    def _forget(self, child: NodeId, scope: trio.CancelScope) -> None:
-        channels = self._served.get(child, {})
+    def _remove_channel(self, child: NodeId, scope: trio.CancelScope) -> None:
+        channels = self._channels.get(child, {})
         channels.pop(scope, None)
         if not channels:
-            self._served.pop(child, None)
+            self._channels.pop(child, None)
 
-    async def _send_away(self, channel: PieceChannel) -> None:
-        await _open_request(channel)
+    async def _refuse_as_busy(self, channel: PieceChannel) -> None:
+        await _receive_open_task(channel)
         self._metrics.count("piece_channels_refused")
         await channel.send(TaskRefused(code="busy"))
 
-    async def _serve(self, channel: PieceChannel) -> None:
-        request = await _open_request(channel)
+    async def _serve_task(self, channel: PieceChannel) -> None:
+        request = await _receive_open_task(channel)
         task_id = TaskId(request.task_id)
         with ExitStack() as stack:
-            opened = await self._open(request, stack)
-            if not isinstance(opened, OpenedTask):
+            opened = await self._open_task(request, stack)
+            if not isinstance(opened, ServedTask):
                 self._metrics.count("piece_tasks_refused")
                 await channel.send(TaskRefused(code=opened))
                 return
             self._store.touch(task_id, self._scheduler_time())
-            offers = stack.enter_context(self._offered(opened, channel.peer.node_id, request))
-            upload = Upload(
+            offers = stack.enter_context(
+                self._join_super_seeding(opened, channel.peer.node_id, request)
+            )
+            upload = UploadSession(
                 channel,
                 opened,
                 offers,
@@ -135,49 +141,49 @@ class PieceServer:
             try:
                 await upload.run(follow=request.follow)
             except* OSError:
-                self._unreadable[task_id] = trio.current_time() + UNREADABLE_S
+                self._unreadable_until[task_id] = trio.current_time() + DISK_ERROR_COOLDOWN_S
                 raise
 
     @contextmanager
-    def _offered(
-        self, task: OpenedTask, child: NodeId, request: OpenTaskRequest
-    ) -> Iterator[Offers | None]:
+    def _join_super_seeding(
+        self, task: ServedTask, child: NodeId, request: OpenTaskRequest
+    ) -> Iterator[OfferCoordinator | None]:
         """How to offer a complete task to this child. None: the child does not follow."""
-        stored, name = task.stored(), request.manifest_name
+        stored, name = task.current_entry(), request.manifest_name
         if stored is None or not stored.have.complete or not task.manifest.piece_count:
             yield None
             return
         if not request.follow:
             offers = self._offers.get(name)
-            yield offers if offers is not None and offers.core.follows(child) else None
+            yield offers if offers is not None and offers.core.has_child(child) else None
             return
         total = task.manifest.piece_count
         # The publisher begins with the first piece, so that an only child can hash in order.
-        is_publisher = stored.signed.publisher == self._me
+        is_publisher = stored.signed.publisher == self._node_id
         start = 0 if is_publisher else self._env.rng.randrange(total)
-        offers = self._offers.setdefault(name, Offers(total, start))
-        offers.core.join(child)
+        offers = self._offers.setdefault(name, OfferCoordinator(total, start))
+        offers.core.add_child(child)
         try:
             yield offers
         finally:
-            offers.core.leave(child)
+            offers.core.remove_child(child)
             if offers.core.is_idle:
                 self._offers.pop(name, None)
 
-    def _find(self, request: OpenTaskRequest) -> StoredTask | None:
+    def _find_task(self, request: OpenTaskRequest) -> StoredTask | None:
         """The task with the manifest that the child names, also if it was replaced. None if it has
         expired."""
         stored = self._store.named(TaskId(request.task_id), request.manifest_name)
         return None if stored is None or stored.is_expired(self._scheduler_time()) else stored
 
-    async def _open(
+    async def _open_task(
         self, request: OpenTaskRequest, stack: ExitStack
-    ) -> OpenedTask | TaskRefusalCode:
+    ) -> ServedTask | TaskRefusalCode:
         """Returns the task, or the reason why it cannot be served."""
         task_id = TaskId(request.task_id)
-        if trio.current_time() < self._unreadable.get(task_id, 0.0):
+        if trio.current_time() < self._unreadable_until.get(task_id, 0.0):
             return "unreadable"
-        if (found := self._find(request)) is None:
+        if (found := self._find_task(request)) is None:
             return "not_found"
         task_id = found.task_id
         stack.enter_context(self._store.using(task_id))
@@ -189,8 +195,8 @@ class PieceServer:
         except TaskNotFound:
             return "not_found"
         except IntegrityError as error:
-            now = self._store.find(task_id)
-            if now is not None and now.suspect:
+            current = self._store.find(task_id)
+            if current is not None and current.suspect:
                 return "busy"  # The node reads the content again. It may still be good.
             cause = error.__cause__
             is_disk = isinstance(cause, OSError) and not isinstance(cause, FileNotFoundError)
@@ -199,16 +205,16 @@ class PieceServer:
             self._metrics.count("piece_read_errors")
             return "unreadable"
         stack.callback(file.close)
-        stored = self._find(request)
+        stored = self._find_task(request)
         if stored is None or stored.place != found.place:
             # The entry says which pieces we have, so it must be that of the open file.
             return "not_found"
         manifest, name = stored.signed.manifest, stored.manifest_name
-        return OpenedTask(self._store, self._arrivals, manifest, name, tree, file, stored)
+        return ServedTask(self._store, self._live_pieces, manifest, name, tree, file, stored)
 
 
-async def _open_request(channel: PieceChannel) -> OpenTaskRequest:
-    with trio.move_on_after(OPEN_TIMEOUT_S):
+async def _receive_open_task(channel: PieceChannel) -> OpenTaskRequest:
+    with trio.move_on_after(OPEN_TASK_TIMEOUT_S):
         message = await channel.receive()
         if not isinstance(message, OpenTaskRequest):
             raise ProtocolError("a piece channel that does not begin with OpenTask")

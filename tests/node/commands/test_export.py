@@ -13,20 +13,14 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from gossipcache.errors import (
-    Conflict,
-    IntegrityError,
-    NodeUnreachable,
-    TaskNotFound,
-    TimedOut,
-)
+from gossipcache.errors import Conflict, IntegrityError, NodeUnreachable, TaskNotFound, TimedOut
 from gossipcache.model.ids import derive_task_id
 from gossipcache.node.commands import read as reading
 from gossipcache.node.commands.read import TaskReader
 from gossipcache.requests import ExportRequest, FetchRequest
 from gossipcache.transfer.files import ingest_tree
-from gossipcache.transfer.files.ingest import Ingested
-from gossipcache.transfer.files.listing import Listing, TreeEntry, listing_of
+from gossipcache.transfer.files.ingest import IngestResult
+from gossipcache.transfer.files.listing import Listing, TreeEntry, build_listing
 from sim.cluster.client import CalledNode
 from tests.node.harness import (
     DATA,
@@ -319,7 +313,7 @@ def test_a_pinned_digest_is_checked_also_for_content_that_is_here(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     claimed = f"blake3:{'0' * 64}"
-    monkeypatch.setattr(Ingested, "digest", claimed)
+    monkeypatch.setattr(IngestResult, "digest", claimed)
 
     async def test(world: World) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -344,7 +338,7 @@ def test_ranges_come_early_but_never_add_up_to_content_with_another_digest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     claimed, pieces = f"blake3:{'0' * 64}", 50
-    monkeypatch.setattr(Ingested, "digest", claimed)
+    monkeypatch.setattr(IngestResult, "digest", claimed)
 
     async def test(world: World) -> None:
         await world.import_content("n0", "report", pieces * PIECE_BYTES)
@@ -370,7 +364,7 @@ def test_a_file_of_a_folder_cannot_be_put_together_from_ranges_unless_it_is_the_
     size, header_bytes = 2 * PIECE_BYTES, tarfile.BLOCKSIZE
 
     def lie(entries: Iterable[TreeEntry]) -> Listing:
-        return listing_of(replace(entry, digest=bytes(32)) for entry in entries)
+        return build_listing(replace(entry, digest=bytes(32)) for entry in entries)
 
     async def test(world: World) -> None:
         machine = world.machines["n0"]
@@ -378,7 +372,7 @@ def test_a_file_of_a_folder_cannot_be_put_together_from_ranges_unless_it_is_the_
         machine.disk.make_dirs(folder)
         machine.put_file("tree/a", b"x" * size)
         machine.put_file("tree/b", b"x" * 200 * PIECE_BYTES)
-        monkeypatch.setattr(ingest_tree, "listing_of", lie)
+        monkeypatch.setattr(ingest_tree, "build_listing", lie)
         imported = await world.on("n0", lambda node: node.import_file(importing(folder, None)))
         async with world.node("n1").open_reader(query(imported.cid)) as reader:
             assert await reader.read(header_bytes, size - 1) == b"x" * (size - 1)

@@ -15,19 +15,13 @@ import trio
 from blake3 import blake3
 
 from gossipcache.dht.records.client import Published
-from gossipcache.errors import (
-    Conflict,
-    IntegrityError,
-    NotPermitted,
-    TaskNotFound,
-    UsageError,
-)
+from gossipcache.errors import Conflict, IntegrityError, NotPermitted, TaskNotFound, UsageError
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import BatchItemResult, ImportResult
 from gossipcache.node.commands.import_ import MAX_COPIED_BYTES, piece_size
 from gossipcache.requests import ImportRequest
-from gossipcache.transfer.files.ingest import Ingested
+from gossipcache.transfer.files.ingest import IngestResult
 from sim.cluster.client import CalledNode
 from sim.cluster.machine import NodeKilled
 from sim.storage.disk import SimDisk
@@ -583,7 +577,7 @@ def test_an_import_finds_out_that_the_standing_record_lies(monkeypatch: pytest.M
     async def test(world: World) -> None:
         path = world.machines["n0"].put_file("wrong", bytes(len(right)))
         with monkeypatch.context() as lying:
-            lying.setattr(Ingested, "digest", f"blake3:{blake3(right).hexdigest()}")
+            lying.setattr(IngestResult, "digest", f"blake3:{blake3(right).hexdigest()}")
             await world.on("n0", lambda node: node.import_file(importing(path, "model")))
         mine = world.machines["n1"].put_file("right", right)
         with pytest.raises(IntegrityError, match="made a false statement"):

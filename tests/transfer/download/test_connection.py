@@ -18,15 +18,15 @@ from gossipcache.protocol.messages.transfer import (
     OpenTaskResponse,
     TaskRefused,
 )
-from gossipcache.transfer.download.connection import ParentConnection, TreePages
+from gossipcache.transfer.download.connection import ParentConnection, SharedDigestTree
 from gossipcache.transfer.download.events import (
     Event,
-    ParentHas,
+    ParentHasPieces,
     ParentLost,
     ParentRefused,
     SlotOpened,
 )
-from gossipcache.transfer.files.ingest import Ingested
+from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.merkle import FANOUT, DigestTree
 from tests.fakes.manifests import PIECE, manifest_for, manifest_of
 
@@ -40,18 +40,18 @@ def page(level: int, index: int) -> DigestPageResponse:
 
 def test_parents_share_the_pages_of_a_large_tree() -> None:
     size = PAGES * FANOUT * PIECE
-    pages = TreePages(manifest_of(Ingested(size, PIECE, TREE, blake3="0" * 64)))
-    assert [pages.wanted(turn) for turn in range(2)] == [(1, 0, 1)] * 2
-    pages.add(page(1, 0))
-    wanted = [pages.wanted(turn) for turn in range(4)]
+    pages = SharedDigestTree(manifest_of(IngestResult(size, PIECE, TREE, blake3="0" * 64)))
+    assert [pages.next_page_range(turn) for turn in range(2)] == [(1, 0, 1)] * 2
+    pages.add_page(page(1, 0))
+    wanted = [pages.next_page_range(turn) for turn in range(4)]
     assert wanted == [(0, 0, 16), (0, 16, 16), (0, 32, 3), (0, 13, 16)]
-    pages.add(page(0, 2))
-    assert pages.wanted(0) == (0, 0, 2)
+    pages.add_page(page(0, 2))
+    assert pages.next_page_range(0) == (0, 0, 2)
     for index in range(PAGES):
         assert not pages.complete.is_set()
-        pages.add(page(0, index))
+        pages.add_page(page(0, index))
     assert pages.complete.is_set()
-    assert pages.wanted(0) is None
+    assert pages.next_page_range(0) is None
     assert pages.tree.root == TREE.root
 
 
@@ -103,7 +103,7 @@ class BreakingChannel:
     [
         (ProtocolError("garbage"), ParentLost(PARENT, hostile=True)),
         (TaskRefused(code="damaged"), ParentRefused(PARENT, "damaged")),
-        (trio.EndOfChannel(), ParentLost(PARENT, in_order=True)),
+        (trio.EndOfChannel(), ParentLost(PARENT, graceful=True)),
     ],
 )
 async def test_the_last_word_of_a_parent_counts_more_than_the_broken_connection(
@@ -115,7 +115,7 @@ async def test_the_last_word_of_a_parent_counts_more_than_the_broken_connection(
 async def test_nothing_is_said_of_a_connection_that_breaks_while_it_is_closed() -> None:
     """The parent may be connected anew by then."""
     events = await events_of(BreakingChannel(trio.EndOfChannel()), closes=True)
-    assert [type(event) for event in events] == [SlotOpened, ParentHas]
+    assert [type(event) for event in events] == [SlotOpened, ParentHasPieces]
 
 
 async def events_of(channel: BreakingChannel, *, closes: bool = False) -> list[Event]:
@@ -124,12 +124,12 @@ async def events_of(channel: BreakingChannel, *, closes: bool = False) -> list[E
     def emit(event: Event) -> None:
         events.append(event)
         if isinstance(event, SlotOpened):
-            connection.cancel(0, request_id=1)
+            connection.cancel_request(0, request_id=1)
 
     events: list[Event] = []
     signed, links = manifest_for(b""), cast(RpcTransport, channel)
-    connection = ParentConnection(links, PARENT, signed, TreePages(signed), emit)
+    connection = ParentConnection(links, PARENT, signed, SharedDigestTree(signed), emit)
     if closes:
         channel.on_break = connection.close
-    await connection.run(connections=1, turn=0)
+    await connection.run(connections=1, parent_index=0)
     return events

@@ -11,41 +11,41 @@ from gossipcache.model.ids import NodeId
 from gossipcache.protocol.swarm import CrossZonePlan
 from gossipcache.system.rate_limit import RateLimiter, TokenBucket
 from gossipcache.transfer.download.core import (
-    IDLE_LIMIT_S,
-    OPEN_TIMEOUT_S,
-    QUEUE_LIMIT_S,
+    OFFER_TIMEOUT_S,
+    PARENT_OPEN_TIMEOUT_S,
+    PARENT_QUEUE_TIMEOUT_S,
     DownloadCore,
-    Parent,
-    RateMeter,
-    Request,
-    Standstill,
+    InFlightRequest,
+    ParentState,
+    StallDetector,
+    ThroughputEstimator,
 )
 from gossipcache.transfer.download.events import (
-    BudgetChanged,
+    BufferBudgetChanged,
     CancelPiece,
     CheckPiece,
+    DemandChanged,
+    DiagnoseStall,
+    DigestTreeReady,
     DropParent,
     Effect,
     Event,
     FetchPiece,
-    Finished,
-    NoProgress,
+    FinishDownload,
     OpenParent,
-    ParentHas,
+    ParentHasPieces,
     ParentLost,
     ParentProgressed,
     ParentRefused,
     ParentsAssigned,
-    ParentSuperSeeds,
     PieceChecked,
-    PieceQueuedBy,
     PieceReceived,
-    PieceRefusedBy,
-    PiecesAwaited,
+    RequestQueued,
+    RequestRejected,
     SendHave,
     SlotOpened,
     StoreReady,
-    TreeKnown,
+    SuperSeedingAnnounced,
 )
 from tests.fakes.manifests import PIECE
 from tests.transfer.swarms import BUDGET, FakeParent, Swarm
@@ -63,7 +63,7 @@ def test_opens_parents_before_the_store_is_ready_and_asks_after() -> None:
     core = Swarm(20, {}).core
     assert core.handle(ParentsAssigned((A,)), 0.0) == [OpenParent(A, 2)]
     assert core.handle(SlotOpened(A, 0, 0.001), 0.0) == []
-    assert core.handle(ParentHas(A, 0b1), 0.0) == []
+    assert core.handle(ParentHasPieces(A, 0b1), 0.0) == []
     assert core.handle(StoreReady(0), 1.0) == [FetchPiece(A, 0, 0, request_id=1)]
 
 
@@ -72,7 +72,7 @@ def test_a_gateway_fetches_only_its_share_from_another_zone() -> None:
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A,), CrossZonePlan(parents=(A,), stripes=0b1)), 0.0)
     core.handle(SlotOpened(A, 0, 0.001), 0.0)
-    effects = core.handle(ParentHas(A, (1 << 16) - 1), 0.0)
+    effects = core.handle(ParentHasPieces(A, (1 << 16) - 1), 0.0)
     assert [one.index for one in effects if isinstance(one, FetchPiece)] == [0, 8]
 
 
@@ -82,7 +82,7 @@ def test_requests_are_spread_over_both_connections() -> None:
     core.handle(ParentsAssigned((A,)), 0.0)
     core.handle(SlotOpened(A, 0, 0.001), 0.0)
     core.handle(SlotOpened(A, 1, 0.001), 0.0)
-    effects = core.handle(ParentHas(A, (1 << 20) - 1), 0.0)
+    effects = core.handle(ParentHasPieces(A, (1 << 20) - 1), 0.0)
     slots = [effect.slot for effect in effects if isinstance(effect, FetchPiece)]
     assert slots == [0, 1] * (BUDGET // 2)
 
@@ -99,7 +99,7 @@ def test_what_is_present_is_not_fetched() -> None:
 
 def test_a_complete_task_finishes_at_once() -> None:
     swarm = Swarm(3, {})
-    assert swarm.core.handle(StoreReady(0b111), 0.0) == [Finished()]
+    assert swarm.core.handle(StoreReady(0b111), 0.0) == [FinishDownload()]
 
 
 def test_several_parents_share_the_work_by_their_speed() -> None:
@@ -112,10 +112,10 @@ def test_several_parents_share_the_work_by_their_speed() -> None:
 
 def test_equal_parents_take_turns_where_little_is_asked_for_at_a_time() -> None:
     core = opened(A, B, C)
-    core.handle(BudgetChanged(1), 0.0)
-    asked = core.handle(ParentHas(A, 0b1111), 0.0)
+    core.handle(BufferBudgetChanged(1), 0.0)
+    asked = core.handle(ParentHasPieces(A, 0b1111), 0.0)
     for node in (B, C):
-        asked += core.handle(ParentHas(node, 0b1111), 0.0)
+        asked += core.handle(ParentHasPieces(node, 0b1111), 0.0)
     for request_id in (1, 2, 3):
         asked += core.handle(PieceReceived(request_id), float(request_id))
         asked += core.handle(PieceChecked(request_id, valid=True), float(request_id))
@@ -124,10 +124,12 @@ def test_equal_parents_take_turns_where_little_is_asked_for_at_a_time() -> None:
 
 
 def test_the_parent_that_uses_the_least_of_its_window_is_next() -> None:
-    slow, quick = (Parent(node, window, 0.0, slots={0: 0}) for node, window in ((A, 2), (B, 8)))
+    slow, quick = (
+        ParentState(node, window, 0.0, slots={0: 0}) for node, window in ((A, 2), (B, 8))
+    )
     for request_id, parent in enumerate((slow, quick, quick)):
-        parent.begin(Request(request_id, parent, 0, request_id, PIECE, 0.0), 0.0)
-    assert quick.turn < slow.turn
+        parent.add_request(InFlightRequest(request_id, parent, 0, request_id, PIECE, 0.0), 0.0)
+    assert quick.load < slow.load
 
 
 def test_a_lying_parent_is_dropped_for_good_and_its_pieces_fetched_elsewhere() -> None:
@@ -192,7 +194,7 @@ def test_a_parent_of_unknown_speed_takes_only_its_fair_share() -> None:
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A, B)), 0.0)
     core.handle(SlotOpened(A, 0, 0.001), 0.0)
-    assert len(core.handle(ParentHas(A, (1 << 40) - 1), 0.0)) == BUDGET // 2
+    assert len(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == BUDGET // 2
 
 
 def test_equally_fast_parents_do_hardly_anything_twice() -> None:
@@ -216,7 +218,7 @@ def test_the_next_piece_is_asked_for_as_soon_as_the_rate_limit_allows() -> None:
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A,)), 0.0)
     core.handle(SlotOpened(A, 0, 0.001), 0.0)
-    assert pieces_asked(core.handle(ParentHas(A, 0b1111), 0.0)) == [0]
+    assert pieces_asked(core.handle(ParentHasPieces(A, 0b1111), 0.0)) == [0]
     for index in (1, 2, 3):
         core.handle(PieceReceived(index), 100.0 * index - 90.0)
         core.handle(PieceChecked(index, valid=True), 100.0 * index - 90.0)
@@ -228,15 +230,15 @@ def test_the_next_piece_is_asked_for_as_soon_as_the_rate_limit_allows() -> None:
 
 
 def test_the_speed_of_a_parent_is_what_it_sends_in_a_second() -> None:
-    meter = RateMeter()
+    meter = ThroughputEstimator()
     for tenth in range(1, 50):
-        meter.add(100, tenth / 10)
+        meter.record(100, tenth / 10)
     assert meter.rate == pytest.approx(1000)
 
 
 def test_the_time_for_a_piece_does_not_count_for_the_next_one() -> None:
     core = opened(A)
-    core.handle(ParentHas(A, 0b1111), 0.0)
+    core.handle(ParentHasPieces(A, 0b1111), 0.0)
     for request_id in (1, 2):
         check, *_ = core.handle(PieceReceived(request_id), float(request_id))
         assert isinstance(check, CheckPiece)
@@ -267,9 +269,9 @@ def test_a_parent_cannot_refuse_in_the_name_of_another() -> None:
     core.handle(ParentsAssigned((A, B)), 0.0)
     core.handle(SlotOpened(A, 0, 0.001), 0.0)
     core.handle(SlotOpened(B, 0, 0.001), 0.0)
-    assert core.handle(ParentHas(A, 0b1), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
-    core.handle(ParentHas(B, 0b1), 0.0)
-    assert core.handle(PieceRefusedBy(B, 1), 0.0) == []
+    assert core.handle(ParentHasPieces(A, 0b1), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
+    core.handle(ParentHasPieces(B, 0b1), 0.0)
+    assert core.handle(RequestRejected(B, 1), 0.0) == []
 
 
 def test_partial_parents_are_asked_for_what_they_have_as_they_get_it() -> None:
@@ -278,7 +280,7 @@ def test_partial_parents_are_asked_for_what_they_have_as_they_get_it() -> None:
     swarm.run(until=5.0)
     assert swarm.present == 0b0011
     partial.pieces = 0b1111
-    swarm.at(6.0, ParentHas(A, 0b1111))
+    swarm.at(6.0, ParentHasPieces(A, 0b1111))
     swarm.run()
     assert swarm.finished_at is not None
 
@@ -304,9 +306,9 @@ def test_an_empty_assignment_stops_nobody() -> None:
 
 def test_what_a_lost_parent_owed_is_asked_of_the_next_one_before_all_else() -> None:
     core, everything = opened(A, B, total=40), (1 << 40) - 1
-    owed = pieces_asked(core.handle(ParentHas(A, everything), 0.0))
+    owed = pieces_asked(core.handle(ParentHasPieces(A, everything), 0.0))
     core.handle(ParentLost(A), 0.0)
-    assert pieces_asked(core.handle(ParentHas(B, everything), 0.0))[: len(owed)] == owed
+    assert pieces_asked(core.handle(ParentHasPieces(B, everything), 0.0))[: len(owed)] == owed
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -373,7 +375,7 @@ def test_several_parents_get_one_connection_each_and_a_single_one_two() -> None:
 
 def test_a_partial_parent_is_asked_for_two_pieces_until_one_is_here() -> None:
     core = opened(A, total=40)
-    first = core.handle(ParentHas(A, (1 << 20) - 1), 0.0)
+    first = core.handle(ParentHasPieces(A, (1 << 20) - 1), 0.0)
     assert len(pieces_asked(first)) == 2
     check, *more = core.handle(PieceReceived(1), 0.1)
     assert isinstance(check, CheckPiece)
@@ -386,8 +388,8 @@ def test_what_few_pieces_there_are_is_not_asked_of_one_alone_who_tells_by_and_by
     core.handle(ParentsAssigned((A, B)), 0.0)
     for node in (A, B):
         core.handle(SlotOpened(node, 0, 0.001), 0.0)
-    of_a = core.handle(ParentHas(A, 0b11), 0.0)
-    of_b = core.handle(ParentHas(B, 0b11), 0.0)
+    of_a = core.handle(ParentHasPieces(A, 0b11), 0.0)
+    of_b = core.handle(ParentHasPieces(B, 0b11), 0.0)
     asked = [effect for effect in of_a + of_b if isinstance(effect, FetchPiece)]
     assert [fetch.parent for fetch in asked] == [A, B]
     assert {fetch.index for fetch in asked} == {0, 1}
@@ -413,14 +415,14 @@ def offered_by_a(*others: NodeId) -> DownloadCore:
     core.handle(ParentsAssigned((A, *others)), 0.0)
     for node in (A, *others):
         core.handle(SlotOpened(node, 0, 0.001), 0.0)
-    core.handle(ParentSuperSeeds(A), 0.0)
+    core.handle(SuperSeedingAnnounced(A), 0.0)
     return core
 
 
 def test_what_a_partial_parent_has_is_not_asked_of_one_that_offers() -> None:
     core = offered_by_a(B)
-    core.handle(ParentHas(B, 0b11), 0.0)
-    asked = core.handle(ParentHas(A, 0b110), 0.0)
+    core.handle(ParentHasPieces(B, 0b11), 0.0)
+    asked = core.handle(ParentHasPieces(A, 0b110), 0.0)
     assert [(fetch.parent, fetch.index) for fetch in asked if isinstance(fetch, FetchPiece)] == [
         (A, 2)
     ]
@@ -428,17 +430,17 @@ def test_what_a_partial_parent_has_is_not_asked_of_one_that_offers() -> None:
 
 def test_a_parent_that_offers_hears_what_others_gave_of_it() -> None:
     core = offered_by_a(B)
-    core.handle(ParentSuperSeeds(B), 0.0)
-    asked = core.handle(ParentHas(B, 0b11), 0.0)
+    core.handle(SuperSeedingAnnounced(B), 0.0)
+    asked = core.handle(ParentHasPieces(B, 0b11), 0.0)
     assert asked == [FetchPiece(B, 0, 0, request_id=1), FetchPiece(B, 0, 1, request_id=2)]
-    assert core.handle(ParentHas(A, 0b11), 0.0) == [SendHave(A, 0b11)]
-    assert core.handle(ParentHas(A, 0b100), 0.0) == [FetchPiece(A, 0, 2, request_id=3)]
+    assert core.handle(ParentHasPieces(A, 0b11), 0.0) == [SendHave(A, 0b11)]
+    assert core.handle(ParentHasPieces(A, 0b100), 0.0) == [FetchPiece(A, 0, 2, request_id=3)]
 
 
 def test_a_parent_that_offers_and_refuses_is_left() -> None:
     core = offered_by_a(B)
-    core.handle(ParentHas(A, 0b1), 0.0)
-    dropped, *_ = core.handle(PieceRefusedBy(A, 1), 0.0)
+    core.handle(ParentHasPieces(A, 0b1), 0.0)
+    dropped, *_ = core.handle(RequestRejected(A, 1), 0.0)
     assert isinstance(dropped, DropParent)
     assert dropped.fault is not None
 
@@ -446,32 +448,32 @@ def test_a_parent_that_offers_and_refuses_is_left() -> None:
 def test_a_parent_that_does_not_open_keeps_nobody_from_hearing_what_others_gave() -> None:
     core = offered_by_a(B)
     core.handle(ParentsAssigned((A, B, C)), 0.0)
-    core.handle(ParentSuperSeeds(B), 0.0)
-    core.handle(ParentHas(B, 0b11), 0.0)
-    assert core.handle(ParentHas(A, 0b11), 0.0) == [SendHave(A, 0b11)]
+    core.handle(SuperSeedingAnnounced(B), 0.0)
+    core.handle(ParentHasPieces(B, 0b11), 0.0)
+    assert core.handle(ParentHasPieces(A, 0b11), 0.0) == [SendHave(A, 0b11)]
 
 
 def test_a_parent_that_offers_hears_nothing_where_one_that_does_not_may_bring_the_rest() -> None:
     core = offered_by_a(B)
-    core.handle(ParentHas(B, 0b11), 0.0)
-    assert core.handle(ParentHas(A, 0b11), 0.0) == []
+    core.handle(ParentHasPieces(B, 0b11), 0.0)
+    assert core.handle(ParentHasPieces(A, 0b11), 0.0) == []
 
 
 def test_a_parent_that_offers_is_asked_for_anything_once_nothing_else_comes() -> None:
     core = offered_by_a()
-    assert core.next_timeout() == IDLE_LIMIT_S
+    assert core.next_timeout() == OFFER_TIMEOUT_S
     assert core.handle_timeout(0.0) == []
-    assert {type(effect) for effect in core.handle_timeout(IDLE_LIMIT_S)} == {FetchPiece}
+    assert {type(effect) for effect in core.handle_timeout(OFFER_TIMEOUT_S)} == {FetchPiece}
     timeout = core.next_timeout()
     assert timeout is not None
-    assert timeout > IDLE_LIMIT_S
+    assert timeout > OFFER_TIMEOUT_S
 
 
 def test_a_parent_that_offers_is_asked_for_anything_while_others_let_requests_wait() -> None:
     core = offered_by_a(B)
-    assert core.handle(ParentHas(B, 1 << 7), 0.0) == [FetchPiece(B, 0, 7, request_id=1)]
-    core.handle(PieceQueuedBy(B, 1), 0.0)
-    assert len(pieces_asked(core.handle_timeout(IDLE_LIMIT_S))) == 2
+    assert core.handle(ParentHasPieces(B, 1 << 7), 0.0) == [FetchPiece(B, 0, 7, request_id=1)]
+    core.handle(RequestQueued(B, 1), 0.0)
+    assert len(pieces_asked(core.handle_timeout(OFFER_TIMEOUT_S))) == 2
 
 
 @pytest.mark.parametrize("trickles", [False, True])
@@ -479,20 +481,20 @@ def test_a_parent_that_offers_gives_all_while_another_one_says_it_has_all_and_gi
     trickles: bool,
 ) -> None:
     core, config = offered_by_a(B), TransferConfig()
-    assert {one.parent for one in fetches(core.handle(ParentHas(B, 0b11111111), 0.0))} == {B}
+    assert {one.parent for one in fetches(core.handle(ParentHasPieces(B, 0b11111111), 0.0))} == {B}
     late_s = config.piece_timeout_s if trickles else config.stall_s
     if trickles:
         core.handle(ParentProgressed(B, 1), late_s - 1.0)
     core.handle_timeout(late_s)
-    asked = fetches(core.handle_timeout(late_s + IDLE_LIMIT_S))
+    asked = fetches(core.handle_timeout(late_s + OFFER_TIMEOUT_S))
     assert {one.parent for one in asked} == {A}
 
 
 def test_a_parent_that_offers_is_left_to_its_offers_as_soon_as_another_gives() -> None:
     core = offered_by_a(B)
     core.handle_timeout(0.0)
-    assert pieces_asked(core.handle_timeout(IDLE_LIMIT_S)) == [0, 1]
-    assert core.handle(ParentHas(B, 1 << 7), 1.0) == [FetchPiece(B, 0, 7, request_id=3)]
+    assert pieces_asked(core.handle_timeout(OFFER_TIMEOUT_S)) == [0, 1]
+    assert core.handle(ParentHasPieces(B, 1 << 7), 1.0) == [FetchPiece(B, 0, 7, request_id=3)]
     assert pieces_asked(core.handle(PieceReceived(1), 1.0)) == []
 
 
@@ -510,15 +512,15 @@ def queued_by_a(*others: NodeId) -> DownloadCore:
     """A core whose parent A was asked for the two missing pieces, and says that they wait in its
     queue. The parents `others` are open as well, and have nothing yet."""
     core = opened(A, *others, present=0b1100)
-    asked = core.handle(ParentHas(A, 0b1111), 0.0)
+    asked = core.handle(ParentHasPieces(A, 0b1111), 0.0)
     assert asked == [FetchPiece(A, 0, 0, request_id=1), FetchPiece(A, 0, 1, request_id=2)]
-    assert core.handle(PieceQueuedBy(A, 1), 0.0) == []
+    assert core.handle(RequestQueued(A, 1), 0.0) == []
     return core
 
 
 def test_a_queued_piece_is_asked_of_others_and_cancelled_when_it_comes() -> None:
     core = queued_by_a(B)
-    asked = core.handle(ParentHas(B, 0b1111), 1.0)
+    asked = core.handle(ParentHasPieces(B, 0b1111), 1.0)
     assert asked == [FetchPiece(B, 0, 0, request_id=3), FetchPiece(B, 0, 1, request_id=4)]
     check, *others = core.handle(PieceReceived(3), 2.0)
     assert check == CheckPiece(B, 0, 3, elapsed_s=1.0)
@@ -527,45 +529,45 @@ def test_a_queued_piece_is_asked_of_others_and_cancelled_when_it_comes() -> None
 
 def test_a_place_in_a_queue_is_kept_by_a_request_for_another_missing_piece() -> None:
     core = opened(A, B)
-    assert core.handle(ParentHas(A, 0b0001), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
-    core.handle(PieceQueuedBy(A, 1), 0.0)
-    assert core.handle(ParentHas(A, 0b0010), 1.0) == [], "one request holds the place"
-    assert core.handle(ParentHas(B, 0b0001), 1.0) == [FetchPiece(B, 0, 0, request_id=2)]
+    assert core.handle(ParentHasPieces(A, 0b0001), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
+    core.handle(RequestQueued(A, 1), 0.0)
+    assert core.handle(ParentHasPieces(A, 0b0010), 1.0) == [], "one request holds the place"
+    assert core.handle(ParentHasPieces(B, 0b0001), 1.0) == [FetchPiece(B, 0, 0, request_id=2)]
     _, *effects = core.handle(PieceReceived(2), 2.0)
     assert effects == [CancelPiece(A, 0, 1), FetchPiece(A, 0, 1, request_id=3)]
 
 
 def test_a_parent_that_is_asked_again_after_long_may_let_that_request_wait_too() -> None:
-    core, later = opened(A, B), QUEUE_LIMIT_S + 100.0
-    core.handle(ParentHas(A, 0b0001), 0.0)
-    core.handle(PieceQueuedBy(A, 1), 0.0)
-    core.handle(ParentHas(B, 0b0001), 1.0)
+    core, later = opened(A, B), PARENT_QUEUE_TIMEOUT_S + 100.0
+    core.handle(ParentHasPieces(A, 0b0001), 0.0)
+    core.handle(RequestQueued(A, 1), 0.0)
+    core.handle(ParentHasPieces(B, 0b0001), 1.0)
     core.handle(PieceReceived(2), 2.0)
-    assert core.handle(ParentHas(A, 0b0010), later) == [FetchPiece(A, 0, 1, request_id=3)]
+    assert core.handle(ParentHasPieces(A, 0b0010), later) == [FetchPiece(A, 0, 1, request_id=3)]
     assert dropped_by(core.handle_timeout(later + 1.0)) == []
 
 
 def test_when_a_queued_piece_begins_requests_in_other_queues_are_cancelled() -> None:
     core = queued_by_a(B)
-    core.handle(ParentHas(B, 0b1111), 1.0)
-    core.handle(PieceQueuedBy(B, 3), 1.0)
-    assert core.handle(PieceQueuedBy(A, 1, is_over=True), 2.0) == [CancelPiece(B, 0, 3)]
+    core.handle(ParentHasPieces(B, 0b1111), 1.0)
+    core.handle(RequestQueued(B, 3), 1.0)
+    assert core.handle(RequestQueued(A, 1, is_dequeued=True), 2.0) == [CancelPiece(B, 0, 3)]
 
 
 def test_when_a_queued_piece_begins_another_parent_that_is_sending_it_goes_on() -> None:
     core = queued_by_a(B)
-    core.handle(ParentHas(B, 0b1111), 1.0)
-    assert core.handle(PieceQueuedBy(A, 1, is_over=True), 2.0) == []
+    core.handle(ParentHasPieces(B, 0b1111), 1.0)
+    assert core.handle(RequestQueued(A, 1, is_dequeued=True), 2.0) == []
 
 
 def test_a_piece_whose_turn_has_come_is_asked_of_others_only_once_it_is_late() -> None:
     core = opened(A, B)
-    assert core.handle(ParentHas(A, 0b0001), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
-    core.handle(PieceQueuedBy(A, 1), 0.0)
-    core.handle(PieceQueuedBy(A, 1, is_over=True), 2.0)
+    assert core.handle(ParentHasPieces(A, 0b0001), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
+    core.handle(RequestQueued(A, 1), 0.0)
+    core.handle(RequestQueued(A, 1, is_dequeued=True), 2.0)
     late_at = 2.0 + TransferConfig().piece_timeout_s
-    assert core.handle(ParentHas(B, 0b0001), 3.0) == []
-    assert core.handle(PieceQueuedBy(A, 1), 4.0) == [], "it does not wait a second time"
+    assert core.handle(ParentHasPieces(B, 0b0001), 3.0) == []
+    assert core.handle(RequestQueued(A, 1), 4.0) == [], "it does not wait a second time"
     assert core.handle(ParentProgressed(A), late_at - 1.0) == []
     assert core.next_timeout() == late_at
     assert core.handle_timeout(late_at) == [FetchPiece(B, 0, 0, request_id=2)]
@@ -573,30 +575,32 @@ def test_a_piece_whose_turn_has_come_is_asked_of_others_only_once_it_is_late() -
 
 def test_a_parent_whose_pieces_are_late_is_asked_for_no_more_of_them() -> None:
     core, late_at = opened(A, total=40), TransferConfig().piece_timeout_s
-    core.handle(BudgetChanged(2), 0.0)
-    assert pieces_asked(core.handle(ParentHas(A, (1 << 40) - 1), 0.0)) == [0, 1]
+    core.handle(BufferBudgetChanged(2), 0.0)
+    assert pieces_asked(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
     core.handle(ParentProgressed(A), late_at - 1.0)
     core.handle_timeout(late_at)
-    assert core.handle(BudgetChanged(BUDGET), late_at) == []
+    assert core.handle(BufferBudgetChanged(BUDGET), late_at) == []
     assert pieces_asked(core.handle(PieceReceived(1), late_at)) == [2], "until one comes"
 
 
 def test_a_parent_that_no_longer_says_that_requests_are_queued_has_stalled() -> None:
     core, config = queued_by_a(), TransferConfig()
-    core.handle(PieceQueuedBy(A, 1), 8.0)
+    core.handle(RequestQueued(A, 1), 8.0)
     assert core.next_timeout() == 8.0 + config.stall_s
     assert dropped_by(core.handle_timeout(8.0 + config.stall_s)) == []
     dropped = core.handle_timeout(8.0 + config.piece_timeout_s)
     assert dropped_by(dropped) == [DropParent(A, "it stopped sending")]
     assert not any(isinstance(effect, OpenParent) for effect in dropped), "there is a pause"
-    assert [fault.cause for fault in core.faults(8.0 + config.piece_timeout_s)] == ["silent"]
+    assert [fault.cause for fault in core.collect_faults(8.0 + config.piece_timeout_s)] == [
+        "silent"
+    ]
 
 
 def test_a_sign_of_life_does_not_end_the_wait_in_a_queue() -> None:
     core, stall_s = queued_by_a(B), TransferConfig().stall_s
     core.handle_timeout(stall_s)
     core.handle(ParentProgressed(A), stall_s + 1.0)
-    assert pieces_asked(core.handle(ParentHas(B, 0b1111), stall_s + 1.0)) == [0, 1]
+    assert pieces_asked(core.handle(ParentHasPieces(B, 0b1111), stall_s + 1.0)) == [0, 1]
 
 
 def test_a_busy_parent_is_waited_for_and_every_piece_comes_once() -> None:
@@ -616,9 +620,11 @@ def test_a_child_of_a_busy_and_a_free_parent_waits_for_the_free_one_only() -> No
 
 
 def test_a_parent_that_queues_requests_for_ever_is_given_up() -> None:
-    swarm = Swarm(4, {A: FakeParent(queues_for_ever=True)}).start().run(until=QUEUE_LIMIT_S)
+    swarm = (
+        Swarm(4, {A: FakeParent(queues_for_ever=True)}).start().run(until=PARENT_QUEUE_TIMEOUT_S)
+    )
     assert swarm.dropped == {}
-    swarm.run(until=QUEUE_LIMIT_S + 3.0)
+    swarm.run(until=PARENT_QUEUE_TIMEOUT_S + 3.0)
     assert swarm.dropped == {A: "requests waited in its queue for too long"}
 
 
@@ -629,11 +635,11 @@ def test_parents_that_queue_requests_for_ever_delay_nobody_with_an_honest_one() 
     assert swarm.finished_at < 4.0
 
 
-@pytest.mark.parametrize("answer", [PieceReceived(1), PieceRefusedBy(A, 1)])
+@pytest.mark.parametrize("answer", [PieceReceived(1), RequestRejected(A, 1)])
 def test_a_parent_that_answers_again_after_a_stall_is_asked_again(answer: Event) -> None:
     core, stall_s = opened(A, total=40), TransferConfig().stall_s
-    core.handle(BudgetChanged(2), 0.0)
-    assert pieces_asked(core.handle(ParentHas(A, (1 << 40) - 1), 0.0)) == [0, 1]
+    core.handle(BufferBudgetChanged(2), 0.0)
+    assert pieces_asked(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
     core.handle_timeout(stall_s)
     asked = core.handle(answer, stall_s + 1.0)
     asked += core.handle(PieceChecked(1, valid=True), stall_s + 1.0)
@@ -642,10 +648,10 @@ def test_a_parent_that_answers_again_after_a_stall_is_asked_again(answer: Event)
 
 def test_a_parent_that_was_asked_for_nothing_for_long_has_time_to_answer() -> None:
     core, config = opened(A), TransferConfig()
-    core.handle(ParentHas(A, 0b0001), 0.0)
+    core.handle(ParentHasPieces(A, 0b0001), 0.0)
     core.handle(PieceReceived(1), 1.0)
     core.handle(PieceChecked(1, valid=True), 1.0)
-    assert pieces_asked(core.handle(ParentHas(A, 0b0010), 30.0)) == [1]
+    assert pieces_asked(core.handle(ParentHasPieces(A, 0b0010), 30.0)) == [1]
     assert dropped_by(core.handle_timeout(29.0 + config.piece_timeout_s)) == []
 
 
@@ -667,7 +673,9 @@ LIMIT_S = TransferConfig().no_progress_s
 def test_a_download_ends_when_nobody_gives_for_too_long(parent: FakeParent, cause: str) -> None:
     swarm = Swarm(3, {A: parent}).start().run()
     assert swarm.given_up_at == pytest.approx(LIMIT_S, abs=TransferConfig().stall_s)
-    assert [(fault.parent, fault.cause) for fault in swarm.core.faults(swarm.now)] == [(A, cause)]
+    assert [(fault.parent, fault.cause) for fault in swarm.core.collect_faults(swarm.now)] == [
+        (A, cause)
+    ]
 
 
 def test_a_download_that_gets_bytes_goes_on_however_slowly() -> None:
@@ -694,7 +702,7 @@ def test_the_only_parent_is_relied_on_when_it_becomes_slow() -> None:
 def test_a_parent_that_comes_back_in_time_ends_the_wait() -> None:
     swarm = Swarm(3, {A: FakeParent(starts_at=LIMIT_S - 30.0)}).start().run()
     assert swarm.finished_at is not None
-    assert swarm.core.faults(swarm.now) == ()
+    assert swarm.core.collect_faults(swarm.now) == ()
 
 
 def test_what_a_parent_refused_is_asked_for_again_after_ten_seconds_without_progress() -> None:
@@ -705,39 +713,39 @@ def test_what_a_parent_refused_is_asked_for_again_after_ten_seconds_without_prog
     swarm.run()
     assert swarm.dropped == {A: None}
     assert swarm.finished_at is not None
-    assert 20.0 + OPEN_TIMEOUT_S < swarm.finished_at - parent.piece_s < 36.0
+    assert 20.0 + PARENT_OPEN_TIMEOUT_S < swarm.finished_at - parent.piece_s < 36.0
 
 
 def test_pieces_that_are_copied_on_this_node_are_progress_while_no_parent_gives_any() -> None:
     core = Swarm(40, {}).core
     core.handle(StoreReady(0), 0.0)
-    core.handle(PiecesAwaited(1 << 39, whole=False), 0.0)
+    core.handle(DemandChanged(1 << 39, fetch_all=False), 0.0)
     for index in range(20):
         now = 10.0 * index
         core.handle(StoreReady(1 << index), now)
-        assert NoProgress(is_over=True) not in core.handle_timeout(now + 5.0)
+        assert DiagnoseStall(timed_out=True) not in core.handle_timeout(now + 5.0)
 
 
 def test_messages_are_no_progress_and_pieces_are_however_slowly_their_bytes_come() -> None:
-    standstill, most_bytes = Standstill(45.0, now=0.0), Standstill.MESSAGE_BYTES - 1
+    standstill, most_bytes = StallDetector(45.0, now=0.0), StallDetector.MIN_PROGRESS_BYTES - 1
     for now, size_bytes, since in ((10, most_bytes, 0), (20, 1, 20), (30, most_bytes, 20)):
-        standstill.received(size_bytes, now)
+        standstill.record_bytes(size_bytes, now)
         assert standstill.since == since
 
 
 def test_a_place_in_a_queue_does_not_shorten_the_wait_for_an_own_limit() -> None:
-    standstill = Standstill(45.0, now=0.0)
-    standstill.excuse(100.0)
-    standstill.queued(50.0)
+    standstill = StallDetector(45.0, now=0.0)
+    standstill.postpone(100.0)
+    standstill.record_queued(50.0)
     assert standstill.since == 100.0
 
 
 def test_the_cause_of_a_standstill_is_looked_for_more_and_more_seldom() -> None:
-    standstill, looks = Standstill(45.0, now=100.0), list[float]()
+    standstill, looks = StallDetector(45.0, now=100.0), list[float]()
     for _ in range(7):
-        now = standstill.look_at
+        now = standstill.next_check_at
         looks.append(now - 100.0)
-        assert standstill.looked(now) == (looks[-1] >= 45.0)
+        assert standstill.record_check(now) == (looks[-1] >= 45.0)
     assert looks == [1, 3, 7, 15, 31, 45, 90]
 
 
@@ -749,26 +757,26 @@ def test_a_standstill_leaves_a_parent_the_time_to_open() -> None:
 
 def test_a_good_piece_that_is_checked_after_a_bad_one_hides_no_damage() -> None:
     core = opened(A)
-    core.handle(ParentHas(A, 0b11), 0.0)
+    core.handle(ParentHasPieces(A, 0b11), 0.0)
     for request_id in (1, 2):
         core.handle(PieceReceived(request_id), 0.1)
     core.handle(PieceChecked(1, valid=False), 0.2)
     core.handle(PieceChecked(2, valid=True), 0.2)
-    assert [fault.cause for fault in core.faults(0.3)] == ["damaged"]
+    assert [fault.cause for fault in core.collect_faults(0.3)] == ["damaged"]
 
 
 def test_a_download_does_not_wait_in_queues_for_ever() -> None:
     liar = FakeParent(queues_for_ever=True)
     swarm = Swarm(3, {A: liar}).start().run(until=10_000.0)
     assert swarm.given_up_at is not None
-    assert 3600.0 < swarm.given_up_at < 3600.0 + QUEUE_LIMIT_S + LIMIT_S
+    assert 3600.0 < swarm.given_up_at < 3600.0 + PARENT_QUEUE_TIMEOUT_S + LIMIT_S
 
 
 def test_waiting_in_line_and_an_own_limit_are_no_lack_of_progress() -> None:
     swarm = Swarm(3, {A: FakeParent(queue_s=3 * LIMIT_S)}).start().run(until=1000.0)
     assert swarm.finished_at is not None
     core = DownloadCore(TransferConfig(), swarm.manifest.manifest, BUDGET, random.Random(0))
-    core.handle(TreeKnown(), 0.0)
+    core.handle(DigestTreeReady(), 0.0)
     assert core.next_timeout() is None, "the store is being opened, however long that takes"
 
 
@@ -801,7 +809,7 @@ def test_the_pause_before_a_parent_is_tried_again_grows_until_it_gives_a_piece()
         assert now + pause_s <= opened_at <= now + 1.5 * pause_s
         now = opened_at
     core.handle(SlotOpened(A, 0, 0.001), now)
-    assert core.handle(ParentHas(A, 0b1), now) == [FetchPiece(A, 0, 0, request_id=1)]
+    assert core.handle(ParentHasPieces(A, 0b1), now) == [FetchPiece(A, 0, 0, request_id=1)]
     core.handle(PieceReceived(1), now)
     core.handle(PieceChecked(1, valid=True), now)
     core.handle(ParentLost(A), now)
@@ -812,8 +820,8 @@ def test_a_parent_that_closes_idle_connections_is_always_opened_again_soon() -> 
     """A reader may come back after an hour."""
     core, now = opened(A), 0.0
     for _ in range(10):
-        core.handle(ParentLost(A, in_order=True), now)
-        assert core.faults(now) == ()
+        core.handle(ParentLost(A, graceful=True), now)
+        assert core.collect_faults(now) == ()
         opened_at = opens_at(core)
         assert now + 1.0 <= opened_at <= now + 1.5
         core.handle(SlotOpened(A, 0, 0.001), opened_at)
@@ -854,7 +862,7 @@ def pieces_asked(effects: list[Effect]) -> list[int]:
 
 def test_a_piece_that_a_reader_waits_for_is_asked_for_first() -> None:
     swarm = Swarm(100, {A: FakeParent()}).start()
-    swarm.at(1.0, PiecesAwaited(1 << 99))
+    swarm.at(1.0, DemandChanged(1 << 99))
     swarm.run()
     assert sorted(swarm.fetched) == list(range(100))
     assert swarm.fetched.index(99) <= 12, "about ten pieces came in the first second"
@@ -862,8 +870,8 @@ def test_a_piece_that_a_reader_waits_for_is_asked_for_first() -> None:
 
 def test_a_parent_is_asked_for_what_a_reader_waits_for_even_if_it_did_not_offer_it() -> None:
     core = offered_by_a()
-    assert pieces_asked(core.handle(PiecesAwaited(1 << 7), 0.0)) == [7]
-    assert pieces_asked(core.handle(PiecesAwaited(0), 0.0)) == []
+    assert pieces_asked(core.handle(DemandChanged(1 << 7), 0.0)) == [7]
+    assert pieces_asked(core.handle(DemandChanged(0), 0.0)) == []
 
 
 def test_on_a_slow_link_other_pieces_make_way_for_that_of_a_reader() -> None:
@@ -871,7 +879,7 @@ def test_on_a_slow_link_other_pieces_make_way_for_that_of_a_reader() -> None:
     swarm.run(until=10.5)
     before, owed = len(swarm.fetched), len(swarm.parents[A].requests)
     assert owed > 2
-    swarm.at(10.5, PiecesAwaited(1 << 49))
+    swarm.at(10.5, DemandChanged(1 << 49))
     swarm.run(until=10.6)
     assert len(swarm.parents[A].requests) == 3, "one on each connection is on its way"
     swarm.run()
@@ -881,52 +889,52 @@ def test_on_a_slow_link_other_pieces_make_way_for_that_of_a_reader() -> None:
 
 def test_a_parent_is_asked_for_a_few_pieces_at_a_time_also_if_readers_wait_for_many() -> None:
     core, everything = opened(A, B, total=40), (1 << 40) - 1
-    core.handle(PiecesAwaited(everything, whole=False), 0.0)
-    asked = pieces_asked(core.handle(ParentHas(A, everything), 0.0))
+    core.handle(DemandChanged(everything, fetch_all=False), 0.0)
+    asked = pieces_asked(core.handle(ParentHasPieces(A, everything), 0.0))
     assert len(asked) == TransferConfig().pipeline_depth
 
 
 def test_a_reader_does_not_wait_for_a_busy_parent_if_another_has_the_piece() -> None:
     core = queued_by_a(B)
-    core.handle(PiecesAwaited(0b0001), 0.0)
-    asked = core.handle(ParentHas(B, 0b0011), 1.0)
+    core.handle(DemandChanged(0b0001), 0.0)
+    asked = core.handle(ParentHasPieces(B, 0b0011), 1.0)
     assert FetchPiece(B, 0, 0, request_id=3) in asked
 
 
 def test_a_reader_does_not_wait_for_a_silent_parent_if_another_has_the_piece() -> None:
     core, stall_s = opened(A, B, total=40), TransferConfig().stall_s
-    core.handle(ParentHas(A, (1 << 40) - 1), 0.0)
+    core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)
     core.handle_timeout(stall_s)
-    assert pieces_asked(core.handle(PiecesAwaited(1 << 39), stall_s)) == []
-    assert pieces_asked(core.handle(ParentHas(B, 1 << 39), stall_s)) == [39]
+    assert pieces_asked(core.handle(DemandChanged(1 << 39), stall_s)) == []
+    assert pieces_asked(core.handle(ParentHasPieces(B, 1 << 39), stall_s)) == [39]
 
 
 def test_a_piece_that_a_reader_waits_for_is_asked_of_one_parent() -> None:
     core, everything = opened(A, B, total=40), (1 << 40) - 1
     for parent in (A, B):
-        core.handle(PiecesAwaited(0, whole=False), 0.0)
-        core.handle(ParentHas(parent, everything), 0.0)
-    assert pieces_asked(core.handle(PiecesAwaited(1 << 39, whole=False), 0.0)) == [39]
+        core.handle(DemandChanged(0, fetch_all=False), 0.0)
+        core.handle(ParentHasPieces(parent, everything), 0.0)
+    assert pieces_asked(core.handle(DemandChanged(1 << 39, fetch_all=False), 0.0)) == [39]
 
 
 def test_only_what_readers_wait_for_is_fetched_if_nobody_wants_the_rest() -> None:
     swarm = Swarm(100, {A: FakeParent()})
-    swarm.at(0.0, PiecesAwaited(0b11 << 50, whole=False))
+    swarm.at(0.0, DemandChanged(0b11 << 50, fetch_all=False))
     swarm.start()
-    swarm.at(100.0, PiecesAwaited(1 << 7, whole=False))
+    swarm.at(100.0, DemandChanged(1 << 7, fetch_all=False))
     swarm.run(until=200.0)
     assert swarm.fetched == [50, 51, 7]
     assert swarm.given_up_at is None, "to want nothing is no lack of progress"
-    swarm.at(200.0, PiecesAwaited(0))
+    swarm.at(200.0, DemandChanged(0))
     swarm.run()
     assert sorted(swarm.fetched) == list(range(100))
 
 
 def test_a_reader_that_gets_nothing_learns_it_also_if_nobody_wants_the_rest() -> None:
     swarm = Swarm(100, {A: FakeParent(freezes_at=10.0)})
-    swarm.at(0.0, PiecesAwaited(0, whole=False))
+    swarm.at(0.0, DemandChanged(0, fetch_all=False))
     swarm.start()
-    swarm.at(20.0, PiecesAwaited(1, whole=False))
+    swarm.at(20.0, DemandChanged(1, fetch_all=False))
     swarm.run()
     assert swarm.given_up_at is not None
     assert swarm.given_up_at > 20.0 + TransferConfig().no_progress_s - 1

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from gossipcache.protocol.manifest import SignedManifest, sign_manifest
 from gossipcache.transfer.download import dedup
-from gossipcache.transfer.download.dedup import LocalParts
+from gossipcache.transfer.download.dedup import LocalDedup
 from sim.storage.disk import SimDisk
 from tests.fakes.manifests import PIECE, PUBLISHER, content_of, manifest_for, tree_of
 from tests.transfer.samples import Shop
@@ -32,17 +32,17 @@ def elsewhere() -> Shop:
     return Shop(SimDisk(), PurePath("/home"))
 
 
-def found(here: Shop, elsewhere: Shop, signed: SignedManifest) -> LocalParts:
+def found(here: Shop, elsewhere: Shop, signed: SignedManifest) -> LocalDedup:
     """What `here` holds of a folder. Its listing has been fetched."""
-    local = LocalParts(here.store, signed)
-    if local.has_files:
+    local = LocalDedup(here.store, signed)
+    if local.may_share_files:
         with closing(elsewhere.store.open_data(signed)) as file:
             local.find_files(file)
     return local
 
 
-def pieces(local: LocalParts) -> dict[int, bytes | None]:
-    read = ((index, local.read(index)) for index in local.pieces)
+def pieces(local: LocalDedup) -> dict[int, bytes | None]:
+    read = ((index, local.read_piece(index)) for index in local.copyable_pieces)
     return {index: None if piece is None else bytes(piece) for index, piece in read}
 
 
@@ -71,7 +71,7 @@ def test_a_file_is_found_in_a_folder_and_under_another_name(here: Shop, elsewher
     here.keep(CHANGED, cid="alone")
     for content in (OLD["c"], CHANGED):
         local = found(here, elsewhere, manifest_for(content, cid="other"))
-        assert not local.has_files, "only a folder has a listing to wait for"
+        assert not local.may_share_files, "only a folder has a listing to wait for"
         assert pieces(local) == in_pieces(content, range(-(-len(content) // PIECE)))
 
 
@@ -89,8 +89,8 @@ def test_the_same_folder_is_found_with_its_listing(
     here.keep_folder("old", OLD)
     signed = elsewhere.keep_folder("new", OLD)
     manifest = replace(signed.manifest, piece_size=piece_size)
-    local = LocalParts(here.store, sign_manifest(manifest, PUBLISHER))
-    assert not local.has_files
+    local = LocalDedup(here.store, sign_manifest(manifest, PUBLISHER))
+    assert not local.may_share_files
     assert b"".join(piece or b"" for piece in pieces(local).values()) == elsewhere.content(
         signed.task_id
     )
@@ -99,7 +99,7 @@ def test_the_same_folder_is_found_with_its_listing(
 def test_the_same_pieces_are_found_under_another_digest(here: Shop) -> None:
     here.keep(OLD["a"], cid="alone")
     other = manifest_for(OLD["a"], cid="other", digest=f"sha256:{'0' * 64}")
-    local = LocalParts(here.store, other)
+    local = LocalDedup(here.store, other)
     assert pieces(local) == in_pieces(OLD["a"], range(6))
 
 
@@ -108,11 +108,11 @@ def test_the_pieces_of_another_version_are_found(here: Shop) -> None:
     new = old[: 2 * PIECE] + CHANGED[:PIECE] + old[5 * PIECE :]
     here.keep(old, cid="model", tag="1")
     here.keep(old, cid="something else")
-    local = LocalParts(here.store, manifest_for(new, cid="model", tag="2"))
+    local = LocalDedup(here.store, manifest_for(new, cid="model", tag="2"))
     assert pieces(local) == {}
     local.find_pieces(tree_of(new))
     assert pieces(local) == in_pieces(new, [0, 1, 3, 4, 5, 6, 7])
-    unrelated = LocalParts(here.store, manifest_for(new, cid="other"))
+    unrelated = LocalDedup(here.store, manifest_for(new, cid="other"))
     unrelated.find_pieces(tree_of(new))
     assert pieces(unrelated) == {}
 
@@ -120,12 +120,12 @@ def test_the_pieces_of_another_version_are_found(here: Shop) -> None:
 def test_a_task_that_is_not_complete_gives_nothing(here: Shop) -> None:
     partial = manifest_for(OLD["a"], cid="partial")
     here.store.begin(partial, tree_of(OLD["a"]))
-    assert pieces(LocalParts(here.store, manifest_for(OLD["a"], cid="other"))) == {}
+    assert pieces(LocalDedup(here.store, manifest_for(OLD["a"], cid="other"))) == {}
 
 
 def test_a_task_that_was_removed_gives_nothing(here: Shop) -> None:
     here.keep(OLD["a"], cid="alone")
-    local = LocalParts(here.store, manifest_for(OLD["a"], cid="other"))
+    local = LocalDedup(here.store, manifest_for(OLD["a"], cid="other"))
     here.store.remove(here.store.tasks()[0].task_id, "deleted")
     assert set(pieces(local).values()) == {None}
 
@@ -138,7 +138,7 @@ def test_only_the_listings_of_the_folders_used_last_are_read(
         here.now += 1
         sizes.add(here.keep_folder(f"only {name}", {"file": OLD[name]}).manifest.listing_size)
     (listing_size,) = sizes
-    monkeypatch.setattr(dedup, "MAX_LISTINGS_BYTES", 2 * listing_size)
+    monkeypatch.setattr(dedup, "MAX_SCANNED_LISTING_BYTES", 2 * listing_size)
     for name, is_found in (("a", False), ("b", True), ("c", True)):
-        local = LocalParts(here.store, manifest_for(OLD[name], cid="other"))
-        assert bool(local.pieces) is is_found
+        local = LocalDedup(here.store, manifest_for(OLD[name], cid="other"))
+        assert bool(local.copyable_pieces) is is_found

@@ -70,6 +70,6 @@ async def test_it_leaves_nothing_open_and_claims_no_piece_that_is_lost(
         assert not (count and "sync_error" in disk.bites), "a second sync finds no fault"
         assert disk.open_files == open_before
         assert not child.store.files.in_use()
-        assert child.downloader.arrivals.pieces(TASK) is None
+        assert child.downloader.live_pieces.get_bitmap(TASK) is None
         check_pieces(Shop(disk.crash(power_loss=True), PurePath("/home")).store)
     assert {0, 10} <= outcomes, "some were interrupted in time, and some were not"

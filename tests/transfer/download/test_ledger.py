@@ -6,31 +6,31 @@ from gossipcache.model.ids import NodeId
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.swarm import PieceReport
 from gossipcache.transfer.download.progress import DownloadProgress
-from gossipcache.transfer.download.runner import Ledger
+from gossipcache.transfer.download.runner import DownloadStats
 from tests.fakes.manifests import PIECE, content_of, manifest_for
 
 A, B = (NodeId(name * 16) for name in (b"a", b"b"))
 
 
 def test_each_report_has_what_a_parent_gave_since_the_last_one() -> None:
-    ledger = Ledger(manifest_for(content_of(3 * PIECE + 1)).manifest)
-    ledger.came(A, 0, elapsed_s=0.5)
-    ledger.came(A, 3, elapsed_s=0.25)
-    ledger.failed(B)
+    ledger = DownloadStats(manifest_for(content_of(3 * PIECE + 1)).manifest)
+    ledger.record_received(A, 0, elapsed_s=0.5)
+    ledger.record_received(A, 3, elapsed_s=0.25)
+    ledger.record_failure(B)
     assert ledger.take_reports() == (
         PieceReport(A, (0, 3), PIECE + 1, 0.75, 0),
         PieceReport(B, (), 0, 0.0, 1),
     )
-    ledger.came(B, 1, elapsed_s=1.0)
+    ledger.record_received(B, 1, elapsed_s=1.0)
     assert ledger.take_reports() == (PieceReport(B, (1,), PIECE, 1.0, 0),)
     assert ledger.take_reports() == ()
 
 
 def test_what_was_here_before_and_what_was_copied_counts_as_done_and_as_resumed() -> None:
-    ledger = Ledger(manifest_for(content_of(3 * PIECE + 1)).manifest)
+    ledger = DownloadStats(manifest_for(content_of(3 * PIECE + 1)).manifest)
     assert ledger.progress() == DownloadProgress(0, 0, {})
-    ledger.resumed(PieceSet.empty(4).with_pieces([0, 3]))
-    ledger.copied(1)
-    ledger.came(A, 2, elapsed_s=0.5)
+    ledger.record_resumed(PieceSet.empty(4).with_pieces([0, 3]))
+    ledger.record_copied(1)
+    ledger.record_received(A, 2, elapsed_s=0.5)
     assert ledger.progress() == DownloadProgress(3 * PIECE + 1, 2 * PIECE + 1, {A: PIECE})
     assert [report.parent for report in ledger.take_reports()] == [A]

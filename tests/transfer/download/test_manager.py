@@ -13,7 +13,7 @@ from gossipcache.errors import Conflict, TaskNotFound
 from gossipcache.model.ids import TaskId
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.swarm import ParentSource
-from gossipcache.transfer.download.manager import Downloads
+from gossipcache.transfer.download.manager import DownloadManager
 from sim.storage.disk import SimDisk
 from tests.fakes.channels import Wire
 from tests.fakes.links import Switchboard
@@ -39,7 +39,7 @@ class Bench:
         self.sessions = 0
         self.had: list[int] = []
         """The pieces that the schedulers were told of at the beginning of the last session."""
-        self.downloads = Downloads(self.child.downloader, self._session)
+        self.downloads = DownloadManager(self.child.downloader, self._session)
 
     def _session(
         self, signed: SignedManifest, have: Collection[int]
@@ -59,7 +59,7 @@ class Output:
     async def export(self) -> None:
         """Takes part in the download until every piece is here."""
         async with self._bench.downloads.join(SIGNED) as joined:
-            await joined.wait()
+            await joined.wait_durable()
         self.is_whole = self._bench.child.shop.content() == CONTENT
 
 
@@ -103,7 +103,7 @@ async def test_the_last_one_to_leave_stops_it_and_progress_is_kept(
     stored = bench.child.store.find(TASK)
     assert stored is not None
     assert 3 <= stored.have.count <= 2 * 5.5, "two connections, and nothing after the end"
-    assert bench.child.downloader.arrivals.pieces(TASK) is None, (
+    assert bench.child.downloader.live_pieces.get_bitmap(TASK) is None, (
         "the store alone says what is there"
     )
     bench.swarm.assign(bench.parent_id)
@@ -127,11 +127,11 @@ async def test_who_joins_while_the_last_leaves_begins_anew(
 
 async def test_pieces_can_be_waited_for_one_by_one(bench: Bench, autojump_clock: MockClock) -> None:
     async with bench.downloads.join(SIGNED) as joined:
-        await joined.wait_piece(3)
+        await joined.wait_for_piece(3)
         assert 3 in joined.have
         assert not joined.have.complete
-        await joined.wait_piece(20)
-        outcome = await joined.wait()
+        await joined.wait_for_piece(20)
+        outcome = await joined.wait_durable()
     assert sum(outcome.bytes_by_source.values()) == len(CONTENT)
 
 
@@ -141,7 +141,7 @@ async def test_all_hear_of_a_deletion(bench: Bench, autojump_clock: MockClock) -
         bench.swarm.delete()
         for joined in (one, other):
             with pytest.raises(TaskNotFound):
-                await joined.wait_piece(20)
+                await joined.wait_for_piece(20)
     assert bench.child.metrics.value("downloads_unsettled") == 0
 
 
@@ -153,9 +153,9 @@ async def test_another_generation_is_refused_meanwhile(
         with pytest.raises(Conflict):
             async with bench.downloads.join(later):
                 pass
-        assert await bench.downloads.other_ended(later)
-        await one.wait()
-    assert not await bench.downloads.other_ended(later)
+        assert await bench.downloads.wait_for_conflicting(later)
+        await one.wait_durable()
+    assert not await bench.downloads.wait_for_conflicting(later)
 
 
 async def test_a_late_joiner_can_ask_for_the_digest_of_the_whole(
@@ -167,8 +167,8 @@ async def test_a_late_joiner_can_ask_for_the_digest_of_the_whole(
             bench.downloads.join(SIGNED, check_digest=True) as other,
             bench.downloads.join(SIGNED),
         ):
-            await one.wait()
-            await other.wait()
+            await one.wait_durable()
+            await other.wait_durable()
     stored = bench.child.store.find(TASK)
     assert stored is not None
     assert stored.digest_checked
@@ -183,7 +183,7 @@ class SlowSettling:
         run = workers.run
 
         async def slow(work: Callable[[], T]) -> T:
-            if getattr(work, "__name__", "") == "_settle":
+            if getattr(work, "__name__", "") == "_sync":
                 self.begun.set()
                 await self._go_on.wait()
             return await run(work)
@@ -200,19 +200,19 @@ async def test_a_download_is_written_before_it_is_durable(
     settling, ended = SlowSettling(bench, monkeypatch), list[TaskId]()
     monkeypatch.setattr(bench.downloads, "_on_end", ended.append)
     async with bench.downloads.join(SIGNED) as joined:
-        outcome = await joined.written()
+        outcome = await joined.wait_written()
         assert sum(outcome.bytes_by_source.values()) == len(CONTENT)
     found = bench.child.store.require(TASK)
     assert found.complete
     assert not found.settled
     assert bench.child.shop.content() == CONTENT
-    assert bench.downloads.running(TASK) is None
+    assert bench.downloads.active_manifest(TASK) is None
     # Who comes now takes part in the same download, and may wait for its end.
     async with bench.downloads.join(SIGNED) as late:
         assert late.have.complete
-        await late.written()
+        await late.wait_written()
         settling.go_on()
-        assert await late.wait() == outcome
+        assert await late.wait_durable() == outcome
     assert bench.child.store.require(TASK).settled
     assert bench.sessions == 1
     assert ended == [TASK]
@@ -223,10 +223,10 @@ async def test_who_wants_the_digest_of_the_whole_afterwards_waits_for_it(
 ) -> None:
     settling = SlowSettling(bench, monkeypatch)
     async with bench.downloads.join(SIGNED) as joined:
-        await joined.written()
+        await joined.wait_written()
         async with bench.downloads.join(SIGNED, check_digest=True) as late:
             settling.go_on()
-            await late.written()
+            await late.wait_written()
             assert bench.child.store.require(TASK).digest_checked
 
 
@@ -234,11 +234,11 @@ async def test_settling_goes_on_when_the_node_stops(
     bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settling = SlowSettling(bench, monkeypatch)
-    downloads = Downloads(bench.child.downloader, bench._session)
+    downloads = DownloadManager(bench.child.downloader, bench._session)
     async with trio.open_nursery() as node:
         await node.start(downloads.run)
         async with downloads.join(SIGNED) as joined:
-            await joined.written()
+            await joined.wait_written()
         await settling.begun.wait()
         node.cancel_scope.cancel()
         settling.go_on()
@@ -250,13 +250,13 @@ async def test_a_failed_sync_ends_it_for_those_who_wait_for_the_end(
 ) -> None:
     settling = SlowSettling(bench, monkeypatch)
     async with bench.downloads.join(SIGNED) as joined:
-        await joined.written()
+        await joined.wait_written()
         disk = bench.child.shop.disk
         assert isinstance(disk, SimDisk)
         disk.fail("sync")
         settling.go_on()
         with pytest.raises(OSError):
-            await joined.wait()
+            await joined.wait_durable()
     assert not bench.child.store.require(TASK).complete
     assert bench.child.metrics.value("downloads_unsettled") == 1
 
@@ -266,11 +266,11 @@ async def test_a_deletion_in_the_midst_of_settling_stands(
 ) -> None:
     settling = SlowSettling(bench, monkeypatch)
     async with bench.downloads.join(SIGNED) as joined:
-        await joined.written()
+        await joined.wait_written()
         bench.child.store.remove(TASK, "deleted")
         settling.go_on()
         with pytest.raises(TaskNotFound):
-            await joined.wait()
+            await joined.wait_durable()
     assert bench.child.store.find(TASK) is None
 
 
@@ -300,7 +300,7 @@ async def test_who_comes_after_a_loss_in_the_midst_of_settling_begins_anew(
 ) -> None:
     settling, output = SlowSettling(bench, monkeypatch), Output(bench)
     async with bench.downloads.join(SIGNED) as joined:
-        await joined.written()
+        await joined.wait_written()
     await settling.begun.wait()
     store, disk = bench.child.store, bench.child.shop.disk
     if loss == "a deletion":
@@ -336,7 +336,7 @@ async def test_a_download_past_the_store_ends_one_without_users_and_the_next_one
         file.truncate(len(CONTENT))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(come_late)
-            outcome = await bench.downloads.past_store(SIGNED, file)
+            outcome = await bench.downloads.download_uncached(SIGNED, file)
             assert not bench.child.store.require(TASK).complete
             bench.swarm.assign(bench.parent_id)
         assert file.read_at(0, len(CONTENT)) == CONTENT
@@ -353,8 +353,8 @@ async def test_a_download_past_the_store_waits_for_one_with_users(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(output.export)
             await trio.sleep(2.5)
-            nursery.start_soon(bench.downloads.past_store, SIGNED, file)
-            await bench.downloads.other_ended(manifest_for(CONTENT, generation=2))
+            nursery.start_soon(bench.downloads.download_uncached, SIGNED, file)
+            await bench.downloads.wait_for_conflicting(manifest_for(CONTENT, generation=2))
             bench.swarm.assign(bench.parent_id)
         assert file.read_at(0, len(CONTENT)) == CONTENT
     assert output.is_whole
@@ -368,8 +368,8 @@ async def test_a_reader_gets_its_piece_long_before_the_rest(
         nursery.start_soon(output.export)
         await trio.sleep(2.5)
         async with bench.downloads.join(SIGNED) as reader:
-            reader.wish(range(20, 21))
-            await reader.wait_piece(20)
+            reader.prioritize(range(20, 21))
+            await reader.wait_for_piece(20)
             assert reader.have.count < 15
     assert output.is_whole
 
@@ -417,10 +417,10 @@ async def test_a_deletion_ends_a_download_after_its_last_reader(
 ) -> None:
     async with bench.downloads.join(SIGNED, linger_s=1000.0):
         await trio.sleep(2.5)
-    assert bench.downloads.running(TASK) == SIGNED
+    assert bench.downloads.active_manifest(TASK) == SIGNED
     bench.child.store.remove(TASK, "deleted")
-    bench.downloads.end_deleted(TASK)
-    assert bench.downloads.running(TASK) is None
+    bench.downloads.cancel_if_deleted(TASK)
+    assert bench.downloads.active_manifest(TASK) is None
     await trio.sleep(1.0)
     before = bench.child.metrics.value("pieces_received")
     await trio.sleep(5.0)
@@ -439,10 +439,10 @@ async def test_another_generation_does_not_wait_until_readers_of_the_old_one_com
 async def test_the_rest_is_fetched_as_long_as_a_user_wants_it(
     bench: Bench, autojump_clock: MockClock
 ) -> None:
-    async with bench.downloads.join(SIGNED, whole=False, linger_s=100.0) as reader:
-        reader.wish(range(15, 18))
-        reader.wish(range(5, 7))
-        await reader.wait_piece(6)
+    async with bench.downloads.join(SIGNED, fetch_all=False, linger_s=100.0) as reader:
+        reader.prioritize(range(15, 18))
+        reader.prioritize(range(5, 7))
+        await reader.wait_for_piece(6)
         await trio.sleep(20)
         assert sorted(reader.have) == [5, 6]
         with trio.move_on_after(3.5):

@@ -30,9 +30,9 @@ from gossipcache.protocol.messages.transfer import (
 )
 from gossipcache.requests import LimitsChange
 from gossipcache.transfer.download import writer
-from gossipcache.transfer.download.progress import DownloadProgress, Outlook
-from gossipcache.transfer.download.runner import Buffers, Wishes
-from gossipcache.transfer.download.writer import WholeDigest
+from gossipcache.transfer.download.progress import DownloadProgress, StallVerdict
+from gossipcache.transfer.download.runner import PieceBufferPool, PieceDemand
+from gossipcache.transfer.download.writer import OutOfOrderHasher
 from gossipcache.transfer.upload import server
 from sim.storage.disk import SimDisk
 from tests.fakes.channels import Wire
@@ -126,12 +126,12 @@ async def test_the_schedulers_hear_of_new_pieces_while_the_download_runs(
 async def test_a_new_limit_counts_for_the_present_download(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    child.downloader.limits.change(LimitsChange(download_rate=1))
+    child.downloader.limits.update(LimitsChange(download_rate=1))
     swarm = FakeSwarm(holder(board, "a").node_id)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(child.downloader.download, SIGNED, swarm)
         await trio.sleep(5.0)
-        child.downloader.limits.change(LimitsChange(download_rate=0))
+        child.downloader.limits.update(LimitsChange(download_rate=0))
         await trio.sleep(5.0)
         assert is_whole(child)
 
@@ -141,7 +141,7 @@ async def test_progress_never_goes_back(
 ) -> None:
     parent = holder(board, "a")
     progress: list[DownloadProgress] = []
-    await child.downloader.download(SIGNED, FakeSwarm(parent.node_id), Wishes(progress.append))
+    await child.downloader.download(SIGNED, FakeSwarm(parent.node_id), PieceDemand(progress.append))
     assert [step.done_bytes for step in progress] == sorted(step.done_bytes for step in progress)
     assert (progress[0].done_bytes, progress[-1].done_bytes) == (0, len(CONTENT))
 
@@ -149,29 +149,33 @@ async def test_progress_never_goes_back(
 async def test_a_user_hears_what_a_download_without_progress_waits_for(
     child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    async def judge(*_facts: object) -> Outlook:
-        return Outlook("the only holder, which is off", error=None)
+    async def judge(*_facts: object) -> StallVerdict:
+        return StallVerdict("the only holder, which is off", error=None)
 
-    child.downloader.judge = judge
+    child.downloader.diagnose_stall = judge
     progress: list[DownloadProgress] = []
     with trio.move_on_after(30.0):
-        await child.downloader.download(SIGNED, FakeSwarm(), Wishes(progress.append))
+        await child.downloader.download(SIGNED, FakeSwarm(), PieceDemand(progress.append))
     assert progress[-1].waits_for == "the only holder, which is off"
 
 
 async def test_what_comes_in_while_the_cause_is_looked_for_ends_the_wait(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    async def judge(_signed: object, _faults: object, _waited_s: float, is_over: bool) -> Outlook:
+    async def judge(
+        _signed: object, _faults: object, _waited_s: float, is_over: bool
+    ) -> StallVerdict:
         if is_over:
             swarm.assign(parent.node_id)
             await trio.sleep(5)
-        return Outlook("the only holder, which is off", NodeUnreachable("") if is_over else None)
+        return StallVerdict(
+            "the only holder, which is off", NodeUnreachable("") if is_over else None
+        )
 
     parent, swarm = holder(board, "a", Wire(piece_s=1.0)), FakeSwarm()
-    child.downloader.judge = judge
+    child.downloader.diagnose_stall = judge
     progress: list[DownloadProgress] = []
-    await child.downloader.download(SIGNED, swarm, Wishes(progress.append))
+    await child.downloader.download(SIGNED, swarm, PieceDemand(progress.append))
     assert is_whole(child)
     waits = [step.waits_for for step in progress if not step.done_bytes]
     assert waits[-1] == "the only holder, which is off"
@@ -182,8 +186,8 @@ async def test_a_piece_that_is_fetched_and_copied_at_once_counts_once(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     child.shop.keep(CONTENT[: 20 * PIECE], tag="old")
-    parent, wishes = holder(board, "a", Wire(piece_s=1.0)), Wishes()
-    wishes.change(1 << 3, whole=True)
+    parent, wishes = holder(board, "a", Wire(piece_s=1.0)), PieceDemand()
+    wishes.update(1 << 3, fetch_all=True)
     outcome = await child.downloader.download(SIGNED, FakeSwarm(parent.node_id), wishes)
     assert child.metrics.value("pieces_received") == 1
     assert (outcome.resumed_bytes, sum(outcome.bytes_by_source.values())) == (20 * PIECE, 1)
@@ -193,15 +197,15 @@ async def test_for_a_reader_of_a_part_nothing_is_copied_until_somebody_wants_all
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     child.shop.keep(CONTENT[: 20 * PIECE], tag="old")
-    swarm, wishes = FakeSwarm(holder(board, "a").node_id), Wishes()
-    wishes.change(1 << 3, whole=False)
+    swarm, wishes = FakeSwarm(holder(board, "a").node_id), PieceDemand()
+    wishes.update(1 << 3, fetch_all=False)
     progress: list[DownloadProgress] = []
     wishes.on_progress = progress.append
     async with trio.open_nursery() as nursery:
         nursery.start_soon(child.downloader.download, SIGNED, swarm, wishes)
         await trio.sleep(5)
-        assert child.downloader.arrivals.pieces(TASK) == 1 << 3
-        wishes.change(0, whole=True)
+        assert child.downloader.live_pieces.get_bitmap(TASK) == 1 << 3
+        wishes.update(0, fetch_all=True)
     assert is_whole(child)
     assert (progress[-1].resumed_bytes, progress[-1].done_bytes) == (19 * PIECE, len(CONTENT))
 
@@ -296,8 +300,8 @@ async def test_requests_that_a_parent_refuses_keep_no_memory(
     class Memory(bytearray):
         """Tells when it is freed, as a plain `bytearray` does not."""
 
-    class Counted(Buffers):
-        def take(self, piece_size: int) -> memoryview:
+    class Counted(PieceBufferPool):
+        def acquire(self, piece_size: int) -> memoryview:
             memory = Memory(piece_size)
             taken.append(weakref.ref(memory))
             return memoryview(memory)
@@ -359,9 +363,9 @@ async def test_a_download_takes_over_the_memory_of_another_that_has_ended(
 
     parent = holder(board, "a", Wire(piece_s=10.0))
     swarm = FakeSwarm(parent.node_id)
-    buffers = child.downloader.buffers = Buffers(limit_bytes=2 * PIECE)
+    buffers = child.downloader.buffers = PieceBufferPool(limit_bytes=2 * PIECE)
     async with trio.open_nursery() as nursery:
-        with buffers.download():
+        with buffers.track_download():
             nursery.start_soon(child.downloader.download, SIGNED, swarm)
             await trio.sleep(2)
             assert asked() == 1
@@ -380,9 +384,11 @@ async def test_a_parent_that_dies_as_another_download_ends_is_asked_for_nothing_
         node.shop.keep(content)
         node.serve(Wire(piece_s=0.1))
     swarm = FakeSwarm(first.node_id)
-    child.downloader.buffers = Buffers(limit_bytes=4 * PIECE)
+    child.downloader.buffers = PieceBufferPool(limit_bytes=4 * PIECE)
     async with trio.open_nursery() as nursery:
-        with child.downloader.buffers.download():  # Half of the buffers are for the other one.
+        with (
+            child.downloader.buffers.track_download()
+        ):  # Half of the buffers are for the other one.
             nursery.start_soon(child.downloader.download, manifest_for(content), swarm)
             await trio.sleep(0.05)
         board.refuse(first.node_id)
@@ -535,7 +541,7 @@ async def test_a_digest_that_the_user_named_is_verified_too(
     parent.serve()
     with pytest.raises(IntegrityError):
         await child.downloader.download(
-            signed, FakeSwarm(parent.node_id), Wishes(check_digest=True)
+            signed, FakeSwarm(parent.node_id), PieceDemand(check_digest=True)
         )
 
 
@@ -550,15 +556,15 @@ async def test_a_download_into_a_file_leaves_the_store_as_it_is_and_offers_nothi
     parent.shop.download(CONTENT, signed, list(range(21)))
     parent.serve()
     swarm, offered = FakeSwarm(parent.node_id), set[int | None]()
-    arrivals = child.downloader.arrivals
+    arrivals = child.downloader.live_pieces
     with closing(child.shop.disk.open(PurePath("/output"), "create")) as file:
         file.truncate(len(CONTENT))
         if honest:
-            wishes = Wishes(lambda _progress: offered.add(arrivals.pieces(signed.task_id)))
+            wishes = PieceDemand(lambda _progress: offered.add(arrivals.get_bitmap(signed.task_id)))
             outcome = await child.downloader.download(signed, swarm, wishes, into=file)
             assert offered == {None}
             assert file.read_at(0, len(CONTENT)) == CONTENT
-            assert not outcome.is_kept
+            assert not outcome.is_cached
         else:
             with pytest.raises(IntegrityError):
                 await child.downloader.download(signed, swarm, into=file)
@@ -579,26 +585,26 @@ def test_the_whole_digest_takes_pieces_in_any_order(
     shop = Shop(SimDisk(), PurePath("/home"))
     path = shop.write_source("data", content)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(writer, "_KEPT_BYTES", kept * PIECE)
-        whole = WholeDigest(manifest, shop.disk.open(path, "read"))
-    whole.found(sorted(present))
+        patch.setattr(writer, "_REORDER_BUFFER_BYTES", kept * PIECE)
+        whole = OutOfOrderHasher(manifest, shop.disk.open(path, "read"))
+    whole.add_existing(sorted(present))
     for index in order:
         if index not in present:
             whole.feed(index, memoryview(content)[index * PIECE : (index + 1) * PIECE])
-    whole.check()
+    whole.verify()
 
 
 def test_buffers_are_shared_between_downloads() -> None:
-    buffers = Buffers(limit_bytes=16 * 100)
-    with buffers.download():
-        assert buffers.share(100) == 16
-        assert buffers.share(1000) == 1
-        assert buffers.share(1) == 32
-        with buffers.download():
-            assert buffers.share(100) == 8
-        first = buffers.take(100)
-        buffers.give(first)
-        assert buffers.take(100) is first
+    buffers = PieceBufferPool(limit_bytes=16 * 100)
+    with buffers.track_download():
+        assert buffers.budget_per_download(100) == 16
+        assert buffers.budget_per_download(1000) == 1
+        assert buffers.budget_per_download(1) == 32
+        with buffers.track_download():
+            assert buffers.budget_per_download(100) == 8
+        first = buffers.acquire(100)
+        buffers.release(first)
+        assert buffers.acquire(100) is first
 
 
 async def test_many_children_of_a_slow_parent_with_one_slot_wait_and_all_get_their_task(
@@ -607,7 +613,7 @@ async def test_many_children_of_a_slow_parent_with_one_slot_wait_and_all_get_the
     parent, content = SwarmNode(board, "p"), content_of(3 * PIECE)
     parent.shop.keep(content)
     parent.serve(Wire(piece_s=12.0))
-    parent.limits.change(LimitsChange(max_uploads=1))
+    parent.limits.update(LimitsChange(max_uploads=1))
     children, signed = [SwarmNode(board, name) for name in "abcdef"], manifest_for(content)
     async with trio.open_nursery() as downloads:
         for child in children:

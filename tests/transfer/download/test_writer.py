@@ -19,7 +19,12 @@ from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.real_env import ThreadWorkerPool
 from gossipcache.transfer.download import writer as writer_module
 from gossipcache.transfer.download.events import CheckPiece
-from gossipcache.transfer.download.writer import WRITERS, Checked, PieceWriter, WholeDigest
+from gossipcache.transfer.download.writer import (
+    WRITER_THREADS,
+    OutOfOrderHasher,
+    PieceCheckResult,
+    PieceWriter,
+)
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.store import Store
 from sim.storage.disk import SimDisk
@@ -36,7 +41,7 @@ class Writer(PieceWriter):
     def __init__(
         self,
         workers: WorkerPool,
-        done: Callable[[Checked], None],
+        done: Callable[[PieceCheckResult], None],
         write: Callable[[int], bool] = lambda _index: True,
     ) -> None:
         signed = manifest_for(content_of(1))
@@ -44,25 +49,25 @@ class Writer(PieceWriter):
         self.written: list[tuple[int, bytes]] = []
         self._write = write
 
-    def write(self, index: int, data: memoryview) -> bool:
+    def verify_and_write(self, index: int, data: memoryview) -> bool:
         self.written.append((index, bytes(data)))
         return self._write(index)
 
 
 def add(writer: PieceWriter, index: int, *, is_awaited: bool = False) -> None:
     check = CheckPiece(PARENT, index, request_id=index, elapsed_s=0.0)
-    writer.add(check, memoryview(b"%04d rest" % index), 4, is_awaited=is_awaited)
+    writer.enqueue(check, memoryview(b"%04d rest" % index), 4, is_priority=is_awaited)
 
 
 @pytest.mark.parametrize("workers", [InlineWorkers, ThreadWorkerPool])
-@pytest.mark.parametrize("at_once", [1, WRITERS, 5])
+@pytest.mark.parametrize("at_once", [1, WRITER_THREADS, 5])
 async def test_each_piece_is_checked_once_whenever_it_comes(
     workers: Callable[[], WorkerPool], at_once: int
 ) -> None:
     count, told = 60, dict[int, bool]()
     all_told = trio.Event()
 
-    def done(checked: Checked) -> None:
+    def done(checked: PieceCheckResult) -> None:
         assert checked.check.index not in told
         told[checked.check.index] = checked.valid
         if len(told) == count:
@@ -70,7 +75,7 @@ async def test_each_piece_is_checked_once_whenever_it_comes(
 
     writer = Writer(workers(), done, lambda index: index % 7 != 0)
     async with trio.open_nursery() as nursery:
-        for _ in range(WRITERS):
+        for _ in range(WRITER_THREADS):
             nursery.start_soon(writer.run)
         for first in range(0, count, at_once):
             for index in range(first, first + at_once):
@@ -110,7 +115,7 @@ async def test_a_cancellation_waits_for_the_piece_under_way_and_drops_what_is_cl
         add(writer, 0)
         add(writer, 1)
         await begun.wait()
-        writer.clear()
+        writer.clear_queue()
         nursery.cancel_scope.cancel()
         may_end.set()
     assert told == [0]
@@ -126,7 +131,7 @@ async def test_what_cannot_be_written_ends_its_worker_and_the_others_go_on() -> 
             raise OSError("no such disk")
         return True
 
-    def done(checked: Checked) -> None:
+    def done(checked: PieceCheckResult) -> None:
         told.append(checked.check.index)
         if len(told) == 3:
             all_told.set()
@@ -161,7 +166,9 @@ async def stored(
     writer = PieceWriter(InlineWorkers(), shop.store, signed, None, lambda _checked: None)
     present = await writer.open(tree_of(CONTENT), check_digest=check_digest)
     for index in range(present.count, pieces):
-        assert writer.write(index, memoryview(CONTENT)[index * PIECE : (index + 1) * PIECE])
+        assert writer.verify_and_write(
+            index, memoryview(CONTENT)[index * PIECE : (index + 1) * PIECE]
+        )
     return writer
 
 
@@ -176,9 +183,9 @@ async def test_after_a_failed_sync_no_piece_counts_although_the_next_sync_succee
     writer = await stored(shop)
     disk.fail("sync")
     with pytest.raises(OSError, match="error"):
-        await writer.mark()
+        await writer.checkpoint()
     if is_accepted:
-        await writer.accept()
+        await writer.finalize()
     await writer.close(failed=True)
     assert shop.store.require(TASK).have.count == 0
     assert disk.open_files == open_before
@@ -188,10 +195,10 @@ async def test_what_the_last_sync_has_lost_does_not_count_although_the_next_one_
     disk = SimDisk()
     shop = Shop(disk, PurePath("/home"))
     writer = await stored(shop)
-    await writer.accept()
+    await writer.finalize()
     disk.fail("sync")
     with pytest.raises(OSError, match="error"):
-        await writer.settle()
+        await writer.sync()
     await writer.close(failed=False)
     assert shop.store.require(TASK).have.count == 0
 
@@ -203,7 +210,7 @@ async def test_an_accepted_task_does_not_stay_complete_if_the_sync_at_the_end_fa
     disk = SimDisk()
     shop = Shop(disk, PurePath("/home"))
     writer = await stored(shop)
-    await writer.accept()
+    await writer.finalize()
     disk.fail("sync")
     await writer.close(failed=failed)
     assert shop.store.require(TASK).have.count == 0
@@ -212,7 +219,7 @@ async def test_an_accepted_task_does_not_stay_complete_if_the_sync_at_the_end_fa
 async def test_a_download_that_fails_after_its_last_piece_keeps_its_pieces() -> None:
     shop = Shop(SimDisk(), PurePath("/home"))
     writer = await stored(shop)
-    await writer.accept()
+    await writer.finalize()
     await writer.close(failed=True)
     task = shop.store.require(TASK)
     assert (task.complete, task.durable.count) == (False, 5)
@@ -224,14 +231,14 @@ async def test_a_piece_that_comes_during_a_sync_is_durable_after_the_next_one(
     def slow(*args: Any, **options: Any) -> None:
         monkeypatch.undo()
         mark(*args, **options)
-        assert writer.write(4, memoryview(CONTENT)[4 * PIECE :])
+        assert writer.verify_and_write(4, memoryview(CONTENT)[4 * PIECE :])
 
     shop = Shop(SimDisk(), PurePath("/home"))
     writer = await stored(shop, pieces=4)
     mark = shop.store.mark
     monkeypatch.setattr(shop.store, "mark", slow)
     for count in (4, 5):
-        await writer.mark()
+        await writer.checkpoint()
         assert shop.store.require(TASK).have.count == count
     await writer.close(failed=False)
 
@@ -267,7 +274,7 @@ async def test_resumed_pieces_are_hashed_before_the_last_one_comes() -> None:
     await (await stored(shop, pieces=4)).close(failed=False)
     writer = await stored(shop, pieces=5, check_digest=True)
     disk.fail("read")
-    await writer.accept()
+    await writer.finalize()
     assert shop.store.require(TASK).digest_checked
     await writer.close(failed=False)
 
@@ -277,7 +284,7 @@ async def test_the_end_of_a_failed_download_does_no_harm_to_what_has_taken_its_p
     failed = await stored(shop)
     shop.store.remove(TASK, "deleted")
     later = await stored(shop, generation=2)
-    await later.accept()
+    await later.finalize()
     await failed.close(failed=True)
     assert shop.store.require(TASK).complete
     await later.close(failed=False)
@@ -286,7 +293,7 @@ async def test_the_end_of_a_failed_download_does_no_harm_to_what_has_taken_its_p
 async def test_a_download_that_ends_before_it_is_durable_becomes_so() -> None:
     shop = Shop(SimDisk(), PurePath("/home"))
     writer = await stored(shop)
-    await writer.accept()
+    await writer.finalize()
     await writer.close(failed=False)
     assert shop.store.require(TASK).complete
     assert shop.store.require(TASK).settled
@@ -296,7 +303,7 @@ async def test_a_download_that_ends_before_it_is_durable_becomes_so() -> None:
 def test_an_early_piece_is_hashed_from_memory_and_more_of_them_are_read_back(
     monkeypatch: pytest.MonkeyPatch, order: tuple[int, ...], read_back: list[int]
 ) -> None:
-    monkeypatch.setattr(writer_module, "_KEPT_BYTES", PIECE)
+    monkeypatch.setattr(writer_module, "_REORDER_BUFFER_BYTES", PIECE)
     read: list[int] = []
 
     class File:
@@ -305,8 +312,8 @@ def test_an_early_piece_is_hashed_from_memory_and_more_of_them_are_read_back(
             buffer[:] = CONTENT[offset : offset + len(buffer)]
             return len(buffer)
 
-    whole = WholeDigest(manifest_for(CONTENT).manifest, cast(DiskFile, File()))
+    whole = OutOfOrderHasher(manifest_for(CONTENT).manifest, cast(DiskFile, File()))
     for index in order:
         whole.feed(index, memoryview(CONTENT)[index * PIECE : (index + 1) * PIECE])
-    whole.check()
+    whole.verify()
     assert read == read_back

@@ -15,10 +15,10 @@ from gossipcache.system.disk import OsDirHandle
 from gossipcache.system.filesystem import RenameMode
 from gossipcache.transfer.files import atomic_write as output_module
 from gossipcache.transfer.files.atomic_write import (
-    Output,
     OutputOptions,
-    check_is_no_folder,
-    write_into,
+    StagedOutput,
+    check_not_directory,
+    overwrite_in_place,
 )
 from sim.storage.directory import SimFolder
 from sim.storage.disk import SimDisk
@@ -31,10 +31,10 @@ class OutputFile:
 
     def __init__(self, shop: Shop, name: str, options: OutputOptions) -> None:
         target = shop.root / name
-        check_is_no_folder(shop.disk, target)
-        self._output = Output(shop.disk, target.parent, options, token="1234")
+        check_not_directory(shop.disk, target)
+        self._output = StagedOutput(shop.disk, target.parent, options, token="1234")
         try:
-            self._output.claim([((target.name,), "file")])
+            self._output.reserve([((target.name,), "file")])
             self._file = self._output.create((target.name,))
         except BaseException:
             self._output.close()
@@ -46,8 +46,8 @@ class OutputFile:
     def commit(self) -> None:
         self._file.close()
         with closing(self._output):
-            self._output.seal()
-            self._output.put()
+            self._output.apply_metadata()
+            self._output.commit()
 
     def abort(self) -> None:
         self._file.close()
@@ -215,13 +215,13 @@ def test_what_others_write_over_an_output_stays_when_the_output_is_taken_back(
         rename(folder, name, other, new, mode)
 
     options = OutputOptions(overwrite=True)
-    with closing(Output(os_shop.disk, os_shop.root, options, token="t")) as out:
-        out.claim([(("first",), "file"), (("second",), "file")])
+    with closing(StagedOutput(os_shop.disk, os_shop.root, options, token="t")) as out:
+        out.reserve([(("first",), "file"), (("second",), "file")])
         for name in ("first", "second"):
             out.create((name,)).close()
         monkeypatch.setattr(OsDirHandle, "rename", racing)
         with pytest.raises(OSError, match="error"):
-            out.put()
+            out.commit()
     assert first.read_bytes() == b"theirs"
     assert names(os_shop) == (["first"] if is_new else ["first", "second"])
 
@@ -232,12 +232,12 @@ def test_files_in_many_folders_are_replaced_at_once(os_shop: Shop) -> None:
     for path in paths:
         os_shop.write_source("/".join(path), b"old")
     options = OutputOptions(overwrite=True)
-    with closing(Output(os_shop.disk, os_shop.root, options, token="t")) as out:
-        out.claim([(path, "file") for path in paths])
+    with closing(StagedOutput(os_shop.disk, os_shop.root, options, token="t")) as out:
+        out.reserve([(path, "file") for path in paths])
         for path in paths:
             out.create(path).close()
-        out.seal()
-        out.put()
+        out.apply_metadata()
+        out.commit()
     assert {os_shop.read(os_shop.root.joinpath(*path)) for path in paths} == {b""}
 
 
@@ -274,8 +274,8 @@ def test_a_folder_of_another_user_with_the_number_of_the_hidden_one_is_not_used(
     for name in folders:
         (root / name).mkdir()
     options = OutputOptions()
-    with closing(Output(os_shop.disk, os_shop.root, options, token="t")) as out:
-        out.claim([((name, "file"), "file") for name in folders])
+    with closing(StagedOutput(os_shop.disk, os_shop.root, options, token="t")) as out:
+        out.reserve([((name, "file"), "file") for name in folders])
         os.chown(root / folders[0] / ".gossipcache-t.part", 12345, 12345)
         with pytest.raises(Conflict, match="another folder was put at"):
             out.create((folders[0], "file"))
@@ -287,10 +287,10 @@ def test_nothing_stays_of_a_tree_whatever_its_depth_and_modes(
 ) -> None:
     options = OutputOptions(umask=umask)
     deep = ("d",) * depth
-    with closing(Output(os_shop.disk, os_shop.root, options, token="t")) as out:
-        out.claim([((*deep, "file"), "file")])
+    with closing(StagedOutput(os_shop.disk, os_shop.root, options, token="t")) as out:
+        out.reserve([((*deep, "file"), "file")])
         out.create((*deep, "file")).close()
-        out.seal()
+        out.apply_metadata()
         assert names(os_shop) == [".gossipcache-t.part"]
     assert names(os_shop) == []
 
@@ -347,12 +347,12 @@ def test_a_mounted_file_is_written_to(
     mounted = Path(os_shop.write_source("/".join(parts), b"longer than the new content"))
     before = mounted.stat()
     options = OutputOptions(overwrite=True, sync=True)
-    with closing(Output(os_shop.disk, os_shop.root, options, token="t")) as out:
-        out.claim([(parts, "file")])
+    with closing(StagedOutput(os_shop.disk, os_shop.root, options, token="t")) as out:
+        out.reserve([(parts, "file")])
         with closing(out.create(parts)) as file:
             file.write_at(0, b"abcd")
-        out.seal()
-        out.put()
+        out.apply_metadata()
+        out.commit()
     assert mounted.read_bytes() == b"abcd"
     assert mounted.stat().st_ino == before.st_ino
     assert names(os_shop) == [parts[0]]
@@ -368,7 +368,7 @@ def test_a_mounted_file_stays_as_it_is_if_the_new_content_has_no_room() -> None:
         closing(disk.open(PurePath("/mounted"), "write")) as mounted,
         pytest.raises(NoSpace),
     ):
-        write_into(new, mounted, sync=False)
+        overwrite_in_place(new, mounted, sync=False)
     assert disk.get(PurePath("/mounted")) == b"old"
 
 
@@ -431,11 +431,13 @@ def test_a_large_folder_is_seldom_looked_through(
 
     # As if the folder was large. An empty one takes 4 KiB on ext4, and next to nothing on Btrfs.
     size = Path(os_shop.root).stat().st_size
-    monkeypatch.setattr(output_module, "_LISTED_BYTES", max(1, size // 40))
+    monkeypatch.setattr(output_module, "_ALWAYS_SCAN_DIR_BYTES", max(1, size // 40))
     monkeypatch.setattr(OsDirHandle, "list_names", note)
     for number in range(100):
-        with closing(Output(os_shop.disk, os_shop.root, OutputOptions(), token=f"{number}")) as out:
-            out.claim([(("new",), "file")])
+        with closing(
+            StagedOutput(os_shop.disk, os_shop.root, OutputOptions(), token=f"{number}")
+        ) as out:
+            out.reserve([(("new",), "file")])
     assert 0 < len(listed) < 20
 
 

@@ -14,8 +14,8 @@ from gossipcache.errors import IntegrityError, NoSpace, SourceChanged
 from gossipcache.model.config import StoreConfig
 from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.system.real_env import ThreadWorkerPool
-from gossipcache.transfer.files.chunks import LARGE_CHUNK_BYTES, SEVERAL_LANES_BYTES
-from gossipcache.transfer.files.ingest import StreamIngest
+from gossipcache.transfer.files.chunks import LARGE_CHUNK_BYTES, MIN_THREADED_BYTES
+from gossipcache.transfer.files.ingest import StreamIngester
 from sim.storage.disk import SimDisk
 from tests.fakes.manifests import PIECE, TASK, content_of, tree_of
 from tests.transfer.samples import Shop, ingest
@@ -44,7 +44,7 @@ def test_a_file_is_copied_and_hashed(shop: Shop, size: int, want_sha256: bool) -
 
 @pytest.mark.parametrize("want_sha256", [False, True])
 def test_a_large_file_is_read_by_several_threads(os_shop: Shop, want_sha256: bool) -> None:
-    content = content_of(SEVERAL_LANES_BYTES + 12_345)
+    content = content_of(MIN_THREADED_BYTES + 12_345)
     path = os_shop.write_source("large", content)
     staging = os_shop.store.stage()
     ingested = ingest(
@@ -63,7 +63,7 @@ def test_a_large_file_is_read_by_several_threads(os_shop: Shop, want_sha256: boo
 
 def test_a_stream_gives_what_a_file_gives(shop: Shop) -> None:
     content = content_of(5 * PIECE + 3)
-    stream = StreamIngest(shop.disk, shop.store.stage(), want_sha256=True, piece_size=PIECE)
+    stream = StreamIngester(shop.disk, shop.store.stage(), want_sha256=True, piece_size=PIECE)
     with closing(stream):
         for at in range(0, len(content), 777):
             stream.feed(content[at : at + 777])
@@ -77,7 +77,7 @@ def test_a_stream_gives_what_a_file_gives(shop: Shop) -> None:
 def test_a_stream_may_end_with_zeros(shop: Shop) -> None:
     """They are not written."""
     staging = shop.store.stage()
-    with closing(StreamIngest(shop.disk, staging, want_sha256=True, piece_size=PIECE)) as stream:
+    with closing(StreamIngester(shop.disk, staging, want_sha256=True, piece_size=PIECE)) as stream:
         for part in (b"x", bytes(5)):
             stream.feed(part)
         assert stream.finish().size == 6
@@ -87,10 +87,10 @@ def test_a_stream_may_end_with_zeros(shop: Shop) -> None:
 def test_a_disk_that_is_full_at_the_end_of_a_large_file_ends_the_import(
     os_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, write_at = os_shop.write_source("l", b"x" * (SEVERAL_LANES_BYTES + 1)), OsFile.write_at
+    path, write_at = os_shop.write_source("l", b"x" * (MIN_THREADED_BYTES + 1)), OsFile.write_at
 
     def write(file: OsFile, offset: int, data: bytes) -> None:
-        if offset == SEVERAL_LANES_BYTES:
+        if offset == MIN_THREADED_BYTES:
             raise NoSpace("the disk is full")
         write_at(file, offset, data)
 
@@ -109,7 +109,7 @@ def test_a_disk_that_is_full_at_the_end_of_a_large_file_ends_the_import(
 def test_a_stream_that_does_not_fit_is_refused(shop: Shop) -> None:
     shop.config = StoreConfig(quota_bytes=2500)
     shop.reopen()
-    stream = StreamIngest(shop.disk, shop.store.stage(), want_sha256=False, piece_size=PIECE)
+    stream = StreamIngester(shop.disk, shop.store.stage(), want_sha256=False, piece_size=PIECE)
     with closing(stream):
         stream.feed(bytes(2000))
         with pytest.raises(NoSpace):

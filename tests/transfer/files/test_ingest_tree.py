@@ -11,9 +11,9 @@ import pytest
 
 from gossipcache.errors import ProtocolError, SourceChanged, UsageError
 from gossipcache.transfer.files import ingest_tree as ingest_tree_module
-from gossipcache.transfer.files.atomic_write import Output, OutputOptions, hidden_name
-from gossipcache.transfer.files.ingest import Ingested
-from gossipcache.transfer.files.ingest_tree import TreeStream, find_tree, tree_parts
+from gossipcache.transfer.files.atomic_write import OutputOptions, StagedOutput, staging_dir_name
+from gossipcache.transfer.files.ingest import IngestResult
+from gossipcache.transfer.files.ingest_tree import TreeStreamIngester, scan_tree, serialize_tree
 from gossipcache.transfer.files.listing import decode_listing
 from tests.transfer.samples import Shop, ingest_tree
 
@@ -36,7 +36,7 @@ def folder(os_shop: Shop, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def take_in(
     shop: Shop, path: Path, *, follow_links: bool = False
-) -> tuple[Ingested, bytes, list[str]]:
+) -> tuple[IngestResult, bytes, list[str]]:
     """Also returns the stored content, and the paths that were left out."""
     staging = shop.store.stage()
     ingested, skipped = ingest_tree(
@@ -45,14 +45,14 @@ def take_in(
     return ingested, Path(staging.data).read_bytes(), skipped
 
 
-def names(ingested: Ingested, data: bytes) -> list[str]:
+def names(ingested: IngestResult, data: bytes) -> list[str]:
     """The paths in the listing at the head of `data`."""
     return [entry.path.decode() for entry in decode_listing(data[: ingested.listing_size]).entries]
 
 
 def parts_of(shop: Shop, path: Path) -> Iterator[bytes]:
-    found = find_tree(shop.disk, path, follow_links=False)
-    return tree_parts(shop.disk, path, found, follow_links=False)
+    found = scan_tree(shop.disk, path, follow_links=False)
+    return serialize_tree(shop.disk, path, found, follow_links=False)
 
 
 @pytest.mark.parametrize("part_bytes", [1, 7, 1000, 10**6])
@@ -60,7 +60,7 @@ def test_a_folder_may_come_in_parts_of_any_length(
     os_shop: Shop, folder: Path, part_bytes: int
 ) -> None:
     staging = os_shop.store.stage()
-    stream = TreeStream(os_shop.disk, staging, piece_size=PIECE)
+    stream = TreeStreamIngester(os_shop.disk, staging, piece_size=PIECE)
     sent = b"".join(parts_of(os_shop, folder))
     for at in range(0, len(sent), part_bytes):
         stream.feed(sent[at : at + part_bytes])
@@ -94,7 +94,7 @@ def test_a_home_is_not_imported_by_its_name(os_shop: Shop, folder: Path) -> None
 def test_a_folder_that_is_sent_in_part_or_with_more_is_refused(os_shop: Shop, folder: Path) -> None:
     sent = b"".join(parts_of(os_shop, folder))
     for wrong in (b"", sent[:5], sent[:50], sent[:-1], sent + b"x", b"\xff" * 100):
-        stream = TreeStream(os_shop.disk, os_shop.store.stage(), piece_size=PIECE)
+        stream = TreeStreamIngester(os_shop.disk, os_shop.store.stage(), piece_size=PIECE)
         with pytest.raises(ProtocolError):  # noqa: PT012 (some are refused only at the end)
             stream.feed(wrong)
             stream.finish()
@@ -115,11 +115,11 @@ def test_sockets_and_pipes_are_skipped_and_named(os_shop: Shop, folder: Path) ->
 
 def test_what_an_interrupted_export_has_left_is_skipped(os_shop: Shop, folder: Path) -> None:
     before, data, _ = take_in(os_shop, folder)
-    output = Output(os_shop.disk, folder, OutputOptions(), token="interrupted")
-    output.claim([(("model",), "file")])
+    output = StagedOutput(os_shop.disk, folder, OutputOptions(), token="interrupted")
+    output.reserve([(("model",), "file")])
     output.create(("model",)).close()
     after, same, skipped = take_in(os_shop, folder)
-    assert skipped == [str(folder / hidden_name("interrupted"))]
+    assert skipped == [str(folder / staging_dir_name("interrupted"))]
     assert (after.digest, same) == (before.digest, data)
     output.close()
 

@@ -11,14 +11,14 @@ from gossipcache.protocol.codec import decode, encode
 from gossipcache.transfer.files import listing as tree
 from gossipcache.transfer.files.listing import (
     MAX_ENTRIES,
+    DirectoryEntry,
     FileEntry,
-    FolderEntry,
-    LinkEntry,
     Listing,
+    SymlinkEntry,
     TreeEntry,
+    build_listing,
     decode_listing,
     encode_listing,
-    listing_of,
 )
 
 ZERO = bytes(32)
@@ -32,10 +32,10 @@ def test_a_listing_survives_the_wire() -> None:
     entries: list[TreeEntry] = [
         a_file(b"b/\xff not unicode"),
         FileEntry(b"a", 0, True, ZERO),
-        FolderEntry(b"b/empty"),
-        LinkEntry(b"b/link", b"../a"),
+        DirectoryEntry(b"b/empty"),
+        SymlinkEntry(b"b/link", b"../a"),
     ]
-    listing = listing_of(entries)
+    listing = build_listing(entries)
     assert decode_listing(encode_listing(listing)) == listing
     assert [entry.path for entry in listing.entries] == [
         b"a",
@@ -59,17 +59,19 @@ def test_any_set_of_paths_is_a_tree_or_refused(chosen: set[bytes]) -> None:
     entries = [a_file(path) for path in chosen]
     if clashing:
         with pytest.raises(ProtocolError):
-            listing_of(entries)
+            build_listing(entries)
     else:
-        assert decode_listing(encode_listing(listing_of(entries))) == listing_of(entries[::-1])
+        assert decode_listing(encode_listing(build_listing(entries))) == build_listing(
+            entries[::-1]
+        )
 
 
 @pytest.mark.parametrize(
     "path",
     [b"..", b"../x", b"a/../b", b"/etc/passwd", b"a//b", b"a/", b".", b"./a", b"a\0b", b"x" * 256],
 )
-@pytest.mark.parametrize("kind", [a_file, FolderEntry, lambda path: LinkEntry(path, b"x")])
-def test_a_path_that_is_not_plain_is_refused(path: bytes, kind: type[FolderEntry]) -> None:
+@pytest.mark.parametrize("kind", [a_file, DirectoryEntry, lambda path: SymlinkEntry(path, b"x")])
+def test_a_path_that_is_not_plain_is_refused(path: bytes, kind: type[DirectoryEntry]) -> None:
     with pytest.raises(ProtocolError):
         decode_listing(encode(Listing(1, (kind(path),))))
 
@@ -79,20 +81,20 @@ def test_a_path_that_is_not_plain_is_refused(path: bytes, kind: type[FolderEntry
 )
 def test_a_link_that_may_lead_out_is_refused(target: bytes) -> None:
     with pytest.raises(ProtocolError):
-        decode_listing(encode(Listing(1, (LinkEntry(b"link", target),))))
+        decode_listing(encode(Listing(1, (SymlinkEntry(b"link", target),))))
 
 
 @pytest.mark.parametrize("depth", [1, 2, 3])
 def test_a_link_climbs_as_high_as_the_tree_and_no_higher(depth: int) -> None:
     path = b"folder/" * depth + b"link"
-    listing_of([LinkEntry(path, b"../" * depth)])
+    build_listing([SymlinkEntry(path, b"../" * depth)])
     with pytest.raises(ProtocolError):
-        decode_listing(encode(Listing(1, (LinkEntry(path, b"../" * (depth + 1)),))))
+        decode_listing(encode(Listing(1, (SymlinkEntry(path, b"../" * (depth + 1)),))))
 
 
 @pytest.mark.parametrize("target", [b"x", b"../x", b"..", b"../.", b"./x/y", b"../other/x"])
 def test_a_link_that_stays_inside_is_kept(target: bytes) -> None:
-    listing = listing_of([LinkEntry(b"folder/link", target)])
+    listing = build_listing([SymlinkEntry(b"folder/link", target)])
     assert decode_listing(encode_listing(listing)) == listing
 
 
@@ -101,9 +103,9 @@ def test_a_link_that_stays_inside_is_kept(target: bytes) -> None:
     [
         (a_file(b"b"), a_file(b"a")),
         (a_file(b"a"), a_file(b"a")),
-        (a_file(b"a"), FolderEntry(b"a")),
-        (LinkEntry(b"a", b"."), a_file(b"a/b")),
-        (FolderEntry(b"a"), a_file(b"a/b")),
+        (a_file(b"a"), DirectoryEntry(b"a")),
+        (SymlinkEntry(b"a", b"."), a_file(b"a/b")),
+        (DirectoryEntry(b"a"), a_file(b"a/b")),
         (a_file(b"a"), a_file(b"a/b/c")),
     ],
 )
@@ -122,7 +124,7 @@ def test_bytes_that_are_no_listing_are_refused() -> None:
 
 @pytest.mark.parametrize("count", [0, 1, 23, 24, 255, 256, 1000, 1001, 2500])
 def test_any_number_of_entries_is_decoded(count: int) -> None:
-    listing = listing_of(a_file(b"%05d" % number, number) for number in range(count))
+    listing = build_listing(a_file(b"%05d" % number, number) for number in range(count))
     encoded = encode_listing(listing)
     assert decode_listing(encoded) == listing == decode(encoded, Listing, len(encoded))
     for wrong in (encoded[:-1], encoded + b"\0"):
@@ -132,7 +134,7 @@ def test_any_number_of_entries_is_decoded(count: int) -> None:
 
 @pytest.mark.parametrize("size", range(49))
 def test_a_listing_cut_off_is_refused(size: int) -> None:
-    encoded = encode_listing(listing_of([a_file(b"a"), LinkEntry(b"b", b"a")]))
+    encoded = encode_listing(build_listing([a_file(b"a"), SymlinkEntry(b"b", b"a")]))
     with pytest.raises(ProtocolError):
         decode_listing(encoded[:size])
 
@@ -157,13 +159,13 @@ def test_a_listing_cannot_unfold_to_many_times_its_size() -> None:
 def test_a_short_listing_cannot_make_any_number_of_folders(
     limit: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tree, "MAX_FOLDERS", limit)
+    monkeypatch.setattr(tree, "MAX_DIRECTORIES", limit)
     files = [a_file(path) for path in (b"a/b/1", b"a/b/2", b"a/c/1", b"a/c/d/3", b"e")]
     if limit == 4:
-        listing_of(files)
+        build_listing(files)
         return
     with pytest.raises(ProtocolError, match="more than 3 folders"):
-        listing_of(files)
+        build_listing(files)
 
 
 def test_a_listing_in_another_form_is_refused() -> None:

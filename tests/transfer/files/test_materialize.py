@@ -17,17 +17,17 @@ from gossipcache.errors import Conflict, GossipcacheError, IntegrityError
 from gossipcache.model.ids import TaskId
 from gossipcache.transfer.files import materialize
 from gossipcache.transfer.files.atomic_write import OutputOptions
-from gossipcache.transfer.files.ingest import Ingested
+from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.files.listing import (
+    DirectoryEntry,
     FileEntry,
-    FolderEntry,
-    LinkEntry,
+    SymlinkEntry,
     TreeEntry,
-    listing_of,
+    build_listing,
     read_listing,
 )
-from gossipcache.transfer.files.materialize import OpenContent, place
-from gossipcache.transfer.files.tar import Archive, ContentRange
+from gossipcache.transfer.files.materialize import ContentFile, place
+from gossipcache.transfer.files.tar import ContentRange, VirtualTar
 from gossipcache.transfer.store.scrub import check_whole
 from tests.fakes.manifests import PIECE, TASK, content_of, manifest_of, tree_of
 from tests.transfer.samples import Shop, ingest_tree, put_out
@@ -59,7 +59,7 @@ def seen(root: Path) -> dict[str, tuple[str, bytes | str, bool]]:
     return found
 
 
-def keep_tree(shop: Shop, path: PurePath) -> tuple[TaskId, Ingested]:
+def keep_tree(shop: Shop, path: PurePath) -> tuple[TaskId, IngestResult]:
     staging = shop.store.stage()
     ingested, _ = ingest_tree(shop.disk, staging, path, piece_size=PIECE)
     shop.store.adopt(staging, manifest_of(ingested), ingested.tree, published=True)
@@ -93,14 +93,16 @@ def test_a_tree_comes_back_as_it_was(os_shop: Shop, tree_path: Path) -> None:
 
 def test_a_large_folder_needs_its_room_once(os_shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the store is full, the content comes in a file beside the output."""
-    monkeypatch.setattr(materialize, "STEP_BYTES", 2**16)
+    monkeypatch.setattr(materialize, "COPY_STEP_BYTES", 2**16)
     path = Path(os_shop.root) / "folder"
     path.mkdir()
     (path / "file").write_bytes(b"x" * 2**20)
     task_id, ingested = keep_tree(os_shop, path)
     data, target = os_shop.store.data_path(task_id), Path(os_shop.root) / "out"
     with closing(os_shop.disk.open(data, "write")) as room:
-        content = OpenContent(room, ingested.size, ingested.listing_size, is_tree=True, is_own=True)
+        content = ContentFile(
+            room, ingested.size, ingested.listing_size, is_tree=True, is_temporary=True
+        )
         place(os_shop.disk, content, target, OutputOptions(), token="t")
     assert seen(target) == seen(path)
     assert os.stat(data).st_blocks * 512 < 2**18
@@ -307,12 +309,12 @@ def test_a_tar_is_the_same_everywhere_and_unpacks_to_the_tree(
     task_id, ingested = keep_tree(os_shop, tree_path)
     with closing(os_shop.store.open_data(os_shop.manifest(task_id))) as file:
         listing = read_listing(file, os_shop.store.require(task_id).signed.manifest)
-        tar_of = Archive(listing, ingested.listing_size)
+        tar_of = VirtualTar(listing, ingested.listing_size)
 
         def read(start: int, stop: int) -> bytes:
             return b"".join(
                 file.read_at(part.offset, part.size) if isinstance(part, ContentRange) else part
-                for part in tar_of.parts(start, stop)
+                for part in tar_of.iter_range(start, stop)
             )
 
         archive = read(0, tar_of.size)
@@ -334,16 +336,16 @@ def test_a_tar_ends_with_two_empty_blocks_in_a_whole_record(
     file_bytes: int, tar_bytes: int
 ) -> None:
     entry = FileEntry(b"file", file_bytes, executable=False, digest=bytes(32))
-    assert Archive(listing_of([entry]), listing_size=0).size == tar_bytes
+    assert VirtualTar(build_listing([entry]), listing_size=0).size == tar_bytes
 
 
 def test_a_file_is_found_by_its_path_and_through_links() -> None:
     file = FileEntry(b"data/v1/part", 7, executable=False, digest=bytes(32))
     links = {b"latest": b"data/v1", b"one": b"latest/part", b"loop": b"pool", b"pool": b"loop"}
-    entries: list[TreeEntry] = [file, FolderEntry(b"empty")]
-    entries += [LinkEntry(*link) for link in links.items()]
-    archive = Archive(listing_of(entries), listing_size=100)
+    entries: list[TreeEntry] = [file, DirectoryEntry(b"empty")]
+    entries += [SymlinkEntry(*link) for link in links.items()]
+    archive = VirtualTar(build_listing(entries), listing_size=100)
     for path in ("data/v1/part", "./data//v1/part", "latest/part", "one"):
-        assert archive.find(path) == ContentRange(100, 7, bytes(32))
+        assert archive.find_file(path) == ContentRange(100, 7, bytes(32))
     for path in ("", ".", "/data/v1/part", "../data", "data", "data/v1/part/x", "empty", "loop"):
-        assert archive.find(path) is None
+        assert archive.find_file(path) is None

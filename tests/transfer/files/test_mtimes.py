@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gossipcache.transfer.files.mtimes import MAX_TIMES_BYTES, pack_times, unpack_times
+from gossipcache.transfer.files.mtimes import MAX_PACKED_BYTES, pack_mtimes, unpack_mtimes
 
 SECOND = 10**9
 NOW = 1_700_000_000_123_456_789
@@ -21,21 +21,21 @@ NOW = 1_700_000_000_123_456_789
     ],
 )
 def test_times_come_back_as_they_were(times: list[int]) -> None:
-    packed = pack_times(times)
-    assert 0 < len(packed) <= MAX_TIMES_BYTES
-    assert unpack_times(packed, len(times)) == times
+    packed = pack_mtimes(times)
+    assert 0 < len(packed) <= MAX_PACKED_BYTES
+    assert unpack_mtimes(packed, len(times)) == times
 
 
 def test_the_times_of_many_files_are_rounded_or_left_out() -> None:
     times = [NOW + n * n * 1_000_003 for n in range(1000)]
-    found = unpack_times(pack_times(times), 1000)
+    found = unpack_mtimes(pack_mtimes(times), 1000)
     assert all(0 <= time - rounded < SECOND for time, rounded in zip(times, found, strict=True))
-    assert pack_times([n * n * SECOND for n in range(100_000)]) == b""
+    assert pack_mtimes([n * n * SECOND for n in range(100_000)]) == b""
 
 
 def test_times_that_the_system_cannot_set_are_left_out() -> None:
-    assert pack_times([2**63 - 1, -(2**63)])
-    assert pack_times([NOW, 2**63]) == pack_times([-(2**63) - 1]) == b""
+    assert pack_mtimes([2**63 - 1, -(2**63)])
+    assert pack_mtimes([NOW, 2**63]) == pack_mtimes([-(2**63) - 1]) == b""
 
 
 @pytest.mark.parametrize(
@@ -43,5 +43,5 @@ def test_times_that_the_system_cannot_set_are_left_out() -> None:
     [b"", b"\x00", b"\x09" + bytes(8), b"\x02\x7f" + bytes(7), bytes(9) + b"no zlib"],
 )
 def test_times_that_make_no_sense_are_not_known(packed: bytes) -> None:
-    assert unpack_times(packed, 1) in ([], [0])
-    assert unpack_times(pack_times([1, 2]), 3) == []
+    assert unpack_mtimes(packed, 1) in ([], [0])
+    assert unpack_mtimes(pack_mtimes([1, 2]), 3) == []

@@ -19,7 +19,7 @@ from gossipcache.errors import IntegrityError
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import TaskId
 from gossipcache.transfer.files.atomic_write import OutputOptions
-from gossipcache.transfer.files.materialize import OpenContent, place
+from gossipcache.transfer.files.materialize import ContentFile, place
 from gossipcache.transfer.store.index import COMING, coming_id
 from sim.storage.disk import DiskCrashed, SimDisk
 from sim.storage.inodes import Defect
@@ -75,7 +75,7 @@ def link(shop: Shop, task_id: TaskId, name: str) -> None:
     options = OutputOptions(overwrite=True)
     token = f"{next(TOKENS)}"  # A crash may have left an output.
     with closing(shop.share(task_id)) as file:
-        content = OpenContent(file, file.size())
+        content = ContentFile(file, file.size())
         assert place(shop.disk, content, HOME / name, options, token=token, link=True) == "link"
 
 

@@ -17,7 +17,7 @@ from tests.transfer.samples import Shop
 
 @pytest.fixture(autouse=True)
 def in_two_lanes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scrub, "SEVERAL_LANES_BYTES", 0)
+    monkeypatch.setattr(scrub, "MIN_THREADED_BYTES", 0)
 
 
 def check(shop: Shop, told: list[int]) -> None:

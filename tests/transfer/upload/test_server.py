@@ -33,13 +33,13 @@ from gossipcache.protocol.messages.transfer import (
 from gossipcache.protocol.signing import Identity
 from gossipcache.requests import LimitsChange
 from gossipcache.system.filesystem import DiskFile
-from gossipcache.transfer.files.ingest import Ingested
+from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.merkle import MAX_PAGE_BYTES, DigestTree
 from gossipcache.transfer.upload import server
-from gossipcache.transfer.upload.channel import IDLE_TIMEOUT_S
-from gossipcache.transfer.upload.server import OPEN_TIMEOUT_S, UNREADABLE_S
-from gossipcache.transfer.upload.slots import AT_ONCE
-from gossipcache.transfer.upload.super_seeding import FIRST_OFFERS
+from gossipcache.transfer.upload.channel import CHANNEL_IDLE_TIMEOUT_S
+from gossipcache.transfer.upload.server import DISK_ERROR_COOLDOWN_S, OPEN_TASK_TIMEOUT_S
+from gossipcache.transfer.upload.slots import TARGET_CONCURRENT_UPLOADS
+from gossipcache.transfer.upload.super_seeding import OFFER_BATCH_PIECES
 from sim.storage.disk import SimDisk
 from tests.fakes.channels import FakeChannel, PieceArrived, Wire, channel_pair
 from tests.fakes.links import Switchboard
@@ -137,7 +137,7 @@ async def test_a_child_may_ask_for_sixteen_pages_at_once(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     tree = DigestTree(bytes(MAX_PAGES_PER_REQUEST * MAX_PAGE_BYTES))
-    ingested = Ingested(tree.piece_count * PIECE, PIECE, tree, blake3="0" * 64)
+    ingested = IngestResult(tree.piece_count * PIECE, PIECE, tree, blake3="0" * 64)
     signed = manifest_of(ingested)
     parent.store.begin(signed, tree)
     request = DigestPageRequest(level=0, first=0, count=MAX_PAGES_PER_REQUEST)
@@ -174,12 +174,12 @@ async def test_a_partial_holder_tells_and_serves_what_it_gets_at_once(
     parent.shop.download(CONTENT, SIGNED, [0, 9])
     stored = parent.store.find(TASK)
     assert stored is not None
-    parent.downloader.arrivals.begin(TASK, stored.have)
+    parent.downloader.live_pieces.register(TASK, stored.have)
     async with serving(parent) as channel:
         assert await opened(channel, follow=True) == OpenTaskResponse(complete=False)
         have = await channel.receive()
         assert have == Have(first=0, bits=b"\x80\x40")
-        parent.downloader.arrivals.add(TASK, 4)
+        parent.downloader.live_pieces.add(TASK, 4)
         assert await channel.receive() == Have(first=0, bits=b"\x08")
         buffer = bytearray(PIECE)
         channel.expect_piece(1, memoryview(buffer))
@@ -195,8 +195,8 @@ async def test_a_child_that_waits_for_nothing_hears_of_each_piece_at_once(
     parent.store.begin(SIGNED, tree_of(CONTENT))
     stored = parent.store.find(TASK)
     assert stored is not None
-    arrivals = parent.downloader.arrivals
-    arrivals.begin(TASK, stored.have)
+    arrivals = parent.downloader.live_pieces
+    arrivals.register(TASK, stored.have)
     async with serving(parent) as channel:
         assert await opened(channel, follow=True) == OpenTaskResponse(complete=False)
         started = trio.current_time()
@@ -211,9 +211,9 @@ async def test_a_child_that_waits_for_a_piece_hears_of_several_others_together(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
-    arrivals = parent.downloader.arrivals
-    arrivals.begin(TASK, parent.store.require(TASK).have)
-    parent.limits.slots.total = 0  # so the request stays open
+    arrivals = parent.downloader.live_pieces
+    arrivals.register(TASK, parent.store.require(TASK).have)
+    parent.limits.slots.capacity = 0  # so the request stays open
     async with serving(parent) as channel:
         await opened(channel, follow=True)
         await channel.send(request(1, 0))
@@ -231,9 +231,9 @@ async def test_a_child_hears_of_new_pieces_as_soon_as_its_last_request_is_answer
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
-    arrivals = parent.downloader.arrivals
-    arrivals.begin(TASK, parent.store.require(TASK).have)
-    parent.limits.change(LimitsChange(max_uploads=0))
+    arrivals = parent.downloader.live_pieces
+    arrivals.register(TASK, parent.store.require(TASK).have)
+    parent.limits.update(LimitsChange(max_uploads=0))
     async with serving(parent) as channel:
         await opened(channel, follow=True)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
@@ -243,7 +243,7 @@ async def test_a_child_hears_of_new_pieces_as_soon_as_its_last_request_is_answer
         assert _pieces(await channel.receive()) == 1 << 3
         arrivals.add(TASK, 4)
         began_at = trio.current_time()
-        parent.limits.change(LimitsChange(max_uploads=1))
+        parent.limits.update(LimitsChange(max_uploads=1))
         assert await channel.receive() == PieceArrived(1, PIECE)
         assert _pieces(await channel.receive()) == 1 << 4
         assert trio.current_time() == began_at
@@ -263,18 +263,18 @@ async def test_a_piece_that_waited_in_the_queue_is_given_although_the_download_e
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
-    arrivals = parent.downloader.arrivals
-    arrivals.begin(TASK, parent.store.require(TASK).have)
+    arrivals = parent.downloader.live_pieces
+    arrivals.register(TASK, parent.store.require(TASK).have)
     arrivals.add(TASK, 4)
-    parent.limits.change(LimitsChange(max_uploads=0))
+    parent.limits.update(LimitsChange(max_uploads=0))
     async with serving(parent) as channel:
         await opened(channel)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 4))
         await wait_all_tasks_blocked()
         parent.shop.download(CONTENT, SIGNED, [4])
-        arrivals.end(TASK)
-        parent.limits.change(LimitsChange(max_uploads=1))
+        arrivals.unregister(TASK)
+        parent.limits.update(LimitsChange(max_uploads=1))
         assert await channel.receive() == PieceArrived(1, PIECE)
 
 
@@ -282,13 +282,13 @@ async def test_a_task_that_is_deleted_while_a_request_waits_is_refused(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
-    parent.limits.change(LimitsChange(max_uploads=0))
+    parent.limits.update(LimitsChange(max_uploads=0))
     async with serving(parent) as channel:
         await opened(channel)
         await channel.send(request(1, 4))
         await wait_all_tasks_blocked()
         parent.store.remove(TASK, "deleted")
-        parent.limits.change(LimitsChange(max_uploads=1))
+        parent.limits.update(LimitsChange(max_uploads=1))
         assert await channel.receive() == TaskRefused(code="not_found")
 
 
@@ -329,7 +329,9 @@ async def test_a_task_that_was_replaced_is_served_to_the_end(parent: SwarmNode) 
     async with serving(parent) as channel:
         await opened(channel)
         parent.shop.keep(content_of(5 * PIECE, seed=1), generation=2)
-        parent.downloader.arrivals.begin(TASK, PieceSet.empty(5))  # Even later content comes in.
+        parent.downloader.live_pieces.register(
+            TASK, PieceSet.empty(5)
+        )  # Even later content comes in.
         buffer = bytearray(PIECE)
         channel.expect_piece(1, memoryview(buffer))
         await channel.send(request(1, 4))
@@ -358,7 +360,7 @@ async def test_a_task_that_the_disk_cannot_read_is_refused_for_a_while(
         assert await is_cut_off(channel)
     assert parent.metrics.value("piece_read_errors") == 1
     for pause_s, answer in (
-        (UNREADABLE_S - 1, TaskRefused(code="unreadable")),
+        (DISK_ERROR_COOLDOWN_S - 1, TaskRefused(code="unreadable")),
         (1, OpenTaskResponse(complete=True)),
     ):
         await trio.sleep(pause_s)
@@ -472,7 +474,9 @@ async def test_too_many_requests_at_once_are_outside_the_protocol(
         assert parent.metrics.value("piece_protocol_errors") == 1
 
 
-@pytest.mark.parametrize(("opens", "limit_s"), [(False, OPEN_TIMEOUT_S), (True, IDLE_TIMEOUT_S)])
+@pytest.mark.parametrize(
+    ("opens", "limit_s"), [(False, OPEN_TASK_TIMEOUT_S), (True, CHANNEL_IDLE_TIMEOUT_S)]
+)
 async def test_an_idle_channel_is_closed(
     parent: SwarmNode, autojump_clock: MockClock, opens: bool, limit_s: float
 ) -> None:
@@ -492,13 +496,13 @@ async def test_each_request_begins_the_idle_time_anew(
     async with serving(parent) as channel:
         await opened(channel)
         for request_id in (1, 2, 3):
-            await trio.sleep(0.9 * IDLE_TIMEOUT_S)
+            await trio.sleep(0.9 * CHANNEL_IDLE_TIMEOUT_S)
             channel.expect_piece(request_id, memoryview(bytearray(PIECE)))
             await channel.send(request(request_id, 0))
             assert await channel.receive() == PieceArrived(request_id, PIECE)
         before = trio.current_time()
         assert await is_cut_off(channel)
-        assert trio.current_time() - before == pytest.approx(IDLE_TIMEOUT_S)
+        assert trio.current_time() - before == pytest.approx(CHANNEL_IDLE_TIMEOUT_S)
 
 
 async def test_a_child_that_waits_on_another_channel_is_not_idle(
@@ -514,7 +518,7 @@ async def test_a_child_that_waits_on_another_channel_is_not_idle(
             await busy.send(request(request_id, 0))
         for request_id in range(1, 20):
             assert await busy.receive() == PieceArrived(request_id, PIECE)
-        assert trio.current_time() - began > IDLE_TIMEOUT_S
+        assert trio.current_time() - began > CHANNEL_IDLE_TIMEOUT_S
         idle.expect_piece(1, memoryview(bytearray(PIECE)))
         await idle.send(request(1, 0))
         assert await idle.receive() == PieceArrived(1, PIECE)
@@ -524,21 +528,21 @@ async def test_a_child_that_waits_for_its_turn_is_not_idle(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
-    parent.limits.change(LimitsChange(max_uploads=0))
+    parent.limits.update(LimitsChange(max_uploads=0))
     async with serving(parent) as channel:
         await opened(channel)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 0))
-        with trio.move_on_after(IDLE_TIMEOUT_S + 10):
+        with trio.move_on_after(CHANNEL_IDLE_TIMEOUT_S + 10):
             await piece_from(channel)
-        parent.limits.change(LimitsChange(max_uploads=1))
+        parent.limits.update(LimitsChange(max_uploads=1))
         await piece_from(channel)
 
 
 async def test_a_slow_piece_is_not_idleness(parent: SwarmNode, autojump_clock: MockClock) -> None:
     parent.shop.keep(CONTENT)
     count = 20
-    async with serving(parent, Wire(piece_s=IDLE_TIMEOUT_S / (count - 1))) as channel:
+    async with serving(parent, Wire(piece_s=CHANNEL_IDLE_TIMEOUT_S / (count - 1))) as channel:
         await opened(channel)
         for request_id in range(1, count + 1):
             channel.expect_piece(request_id, memoryview(bytearray(PIECE)))
@@ -571,7 +575,7 @@ async def test_a_child_that_does_not_read_the_answer_holds_no_slot_and_no_channe
         wire.frozen = True
         await channel.send(question)
         await trio.sleep(parent.config.piece_timeout_s + 10)
-        assert not parent.limits.slots.serves(CHILD)
+        assert not parent.limits.slots.has_uploads_for(CHILD)
         with trio.fail_after(1):
             assert await is_cut_off(channel)
 
@@ -581,7 +585,7 @@ async def test_a_child_is_not_blamed_for_the_rate_limit_of_its_parent(
 ) -> None:
     parent.shop.keep(CONTENT)
     takes_s = 3 * parent.config.piece_timeout_s
-    parent.limits.change(LimitsChange(upload_rate=int(PIECE / takes_s)))
+    parent.limits.update(LimitsChange(upload_rate=int(PIECE / takes_s)))
     async with serving(parent) as channel:
         await opened(channel)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
@@ -595,25 +599,25 @@ async def test_a_higher_rate_limit_counts_for_the_piece_on_its_way(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
-    parent.limits.change(LimitsChange(upload_rate=1))
+    parent.limits.update(LimitsChange(upload_rate=1))
     async with serving(parent) as channel:
         await opened(channel)
         channel.expect_piece(1, memoryview(bytearray(PIECE)))
         await channel.send(request(1, 0))
         await trio.sleep(5.0)
-        parent.limits.change(LimitsChange(upload_rate=0))
+        parent.limits.update(LimitsChange(upload_rate=0))
         with trio.fail_after(1):
             assert await channel.receive() == PieceArrived(1, PIECE)
 
 
-@pytest.mark.parametrize(("limit", "at_once"), [(2, 2), (64, AT_ONCE)])
+@pytest.mark.parametrize(("limit", "at_once"), [(2, 2), (64, TARGET_CONCURRENT_UPLOADS)])
 async def test_uploads_beyond_the_limit_and_beyond_a_few_queue(
     nursery: trio.Nursery, autojump_clock: MockClock, limit: int, at_once: int
 ) -> None:
     parent = SwarmNode(Switchboard(nursery), "p")
     parent.shop.keep(CONTENT)
     wire = Wire(piece_s=1.0)
-    parent.limits.change(LimitsChange(max_uploads=limit))
+    parent.limits.update(LimitsChange(max_uploads=limit))
     done = []
 
     async def fetch(channel: FakeChannel) -> None:
@@ -650,13 +654,13 @@ async def test_pieces_do_not_look_slow_beside_many_small_answers(
     before = trio.current_time()
     await fetch()
     for _ in range(50):
-        async with parent.limits.slot(CHILD):
+        async with parent.limits.upload_slot(CHILD):
             await trio.sleep(0.001)
     before = trio.current_time()
     async with trio.open_nursery() as children:
-        for _ in range(AT_ONCE + 1):
+        for _ in range(TARGET_CONCURRENT_UPLOADS + 1):
             children.start_soon(fetch)
-    assert done == [1.0] + [1.0] * AT_ONCE + [2.0]
+    assert done == [1.0] + [1.0] * TARGET_CONCURRENT_UPLOADS + [2.0]
 
 
 async def test_children_take_turns_however_many_channels_they_open(
@@ -664,7 +668,7 @@ async def test_children_take_turns_however_many_channels_they_open(
 ) -> None:
     parent = SwarmNode(Switchboard(nursery), "p")
     parent.shop.keep(CONTENT)
-    parent.limits.change(LimitsChange(max_uploads=1))
+    parent.limits.update(LimitsChange(max_uploads=1))
     done: list[NodeId] = []
 
     async def fetch(child: NodeId) -> None:
@@ -690,7 +694,7 @@ async def test_a_child_is_told_every_two_seconds_that_its_request_is_still_queue
     parent: SwarmNode, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
-    parent.limits.change(LimitsChange(max_uploads=1))
+    parent.limits.update(LimitsChange(max_uploads=1))
     told_after: dict[str, list[tuple[float, bool]]] = {}
     wire = Wire(piece_s=4.5)
 
@@ -723,7 +727,7 @@ async def test_who_cancels_a_request_keeps_its_place_for_another(
     parent: SwarmNode, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
-    parent.limits.change(LimitsChange(max_uploads=1))
+    parent.limits.update(LimitsChange(max_uploads=1))
     arrived: list[str] = []
 
     async def fetch(name: str, *, changes: bool) -> None:
@@ -823,13 +827,13 @@ async def test_two_children_are_told_of_different_pieces_first(parent: SwarmNode
         await second.send(open_task(follow=True))
         assert await second.receive() == OpenTaskResponse(complete=True, super_seeding=True)
         heard = _pieces(await second.receive())
-        assert heard.bit_count() == told.bit_count() == FIRST_OFFERS
+        assert heard.bit_count() == told.bit_count() == OFFER_BATCH_PIECES
         assert not heard & told
         asked = [index for index in range(11) if heard >> index & 1]
         for request_id, index in enumerate(asked, start=1):
             await second.send(request(request_id, index))
             second.expect_piece(request_id, memoryview(bytearray(PIECE)))
-        messages = [await second.receive() for _ in range(FIRST_OFFERS + 1)]
+        messages = [await second.receive() for _ in range(OFFER_BATCH_PIECES + 1)]
         (news,) = [message for message in messages if isinstance(message, Have)]
         assert not _pieces(news) & heard
 
@@ -840,7 +844,7 @@ async def test_a_piece_that_was_lost_with_its_channel_is_offered_to_others(
 ) -> None:
     publisher = SwarmNode(Switchboard(nursery), "p", identity=PUBLISHER)
     publisher.shop.keep(CONTENT)
-    publisher.limits.change(LimitsChange(max_uploads=int(is_on_its_way)))
+    publisher.limits.update(LimitsChange(max_uploads=int(is_on_its_way)))
     async with serving(publisher) as first, serving(publisher, WIRE) as broken:
         await opened(first, follow=True)
         assert _pieces(await first.receive()) == 0b1111
@@ -868,14 +872,14 @@ async def test_who_comes_after_a_child_has_left_hears_of_what_the_others_have_no
                 assert _pieces(await other.receive()) == 0b11110000
 
 
-@pytest.mark.parametrize("pieces", [FIRST_OFFERS, FIRST_OFFERS + 1])
+@pytest.mark.parametrize("pieces", [OFFER_BATCH_PIECES, OFFER_BATCH_PIECES + 1])
 async def test_all_pieces_of_a_small_task_are_offered_to_each_child(
     parent: SwarmNode, pieces: int
 ) -> None:
     parent.shop.keep(content_of(pieces * PIECE))
     async with serving(parent) as channel:
         await channel.send(open_task(manifest_for(content_of(pieces * PIECE)), follow=True))
-        is_small = pieces == FIRST_OFFERS
+        is_small = pieces == OFFER_BATCH_PIECES
         assert await channel.receive() == OpenTaskResponse(
             complete=True, super_seeding=not is_small
         )
@@ -900,7 +904,7 @@ async def test_a_child_that_uses_up_what_it_was_told_of_hears_of_more_at_once(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
-    parent.limits.slots.total = 0
+    parent.limits.slots.capacity = 0
     async with serving(parent) as channel:
         await opened(channel, follow=True)
         told = _pieces(await channel.receive())
@@ -923,14 +927,14 @@ async def test_nothing_more_is_offered_of_a_deleted_task(
         await opened(channel, follow=True)
         assert _pieces(await channel.receive())
         parent.store.remove(TASK, "deleted")
-        with trio.move_on_after(IDLE_TIMEOUT_S / 2):
+        with trio.move_on_after(CHANNEL_IDLE_TIMEOUT_S / 2):
             raise AssertionError(await channel.receive())
 
 
 @pytest.mark.parametrize("ending", ["is answered", "is taken back", "is lost"])
 async def test_a_request_is_owed_only_until_it_ends(parent: SwarmNode, ending: str) -> None:
     parent.shop.keep(CONTENT)
-    parent.limits.slots.total = 1 if ending == "is answered" else 0
+    parent.limits.slots.capacity = 1 if ending == "is answered" else 0
     async with serving(parent) as following, serving(parent) as channel:
         await opened(following, follow=True)
         await opened(channel)
@@ -942,7 +946,10 @@ async def test_a_request_is_owed_only_until_it_ends(parent: SwarmNode, ending: s
             await channel.aclose()
         await wait_all_tasks_blocked()
         (offers,) = parent.server._offers.values()
-        assert (offers.core._settled, offers.core._children[CHILD].open_requests) == (1, 0)
+        assert (offers.core._finished_requests, offers.core._children[CHILD].open_requests) == (
+            1,
+            0,
+        )
 
 
 async def test_a_channel_that_breaks_leaves_nothing_open(parent: SwarmNode) -> None:
@@ -956,9 +963,9 @@ async def test_a_channel_that_breaks_leaves_nothing_open(parent: SwarmNode) -> N
             assert disk.open_files > open_before
             assert TASK in parent.store.files.in_use(), "it must not be evicted now"
         assert disk.open_files == open_before
-        assert not parent.server._served
+        assert not parent.server._channels
         assert not parent.server._offers
-        assert not parent.limits.slots.serves(CHILD)
+        assert not parent.limits.slots.has_uploads_for(CHILD)
         assert not parent.store.files.in_use()
 
 
@@ -970,7 +977,7 @@ async def test_a_publisher_offers_the_first_pieces_first_and_other_parents_do_no
     node.shop.keep(CONTENT)
     async with serving(node) as channel:
         await opened(channel, follow=True)
-        is_first = _pieces(await channel.receive()) == (1 << FIRST_OFFERS) - 1
+        is_first = _pieces(await channel.receive()) == (1 << OFFER_BATCH_PIECES) - 1
         assert is_first == (identity is PUBLISHER)
 
 

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from gossipcache.model.ids import NodeId
 from gossipcache.transfer.upload.slots import (
-    AT_ONCE,
-    MAX_PER_CHILD,
-    OVERTIME_FACTOR,
+    MAX_UPLOADS_PER_CHILD,
+    SLOW_UPLOAD_FACTOR,
+    TARGET_CONCURRENT_UPLOADS,
     UploadSlots,
 )
 
@@ -21,102 +21,102 @@ A, B, C, D, E = (NodeId(name * 16) for name in (b"a", b"b", b"c", b"d", b"e"))
 def test_as_many_as_there_are_slots_begin_and_the_next_when_one_ends() -> None:
     slots = UploadSlots[str](2)
     for upload, child in (("a1", A), ("b1", B), ("c1", C)):
-        slots.ask(child, upload)
+        slots.request(child, upload)
     assert slots.grant(0.0) == ["a1", "b1"]
     assert (slots.running, slots.waiting) == (2, 1)
-    slots.end(A, "a1")
+    slots.release(A, "a1")
     assert slots.grant(0.0) == ["c1"]
 
 
 def test_a_child_with_many_channels_gets_no_more_than_its_turn() -> None:
     slots, served = UploadSlots[str](1), ""
     for number in range(6):
-        slots.ask(A, f"a{number}")
-    slots.ask(B, "b0")
-    slots.ask(B, "b1")
+        slots.request(A, f"a{number}")
+    slots.request(B, "b0")
+    slots.request(B, "b1")
     while slots.waiting:
         (upload,) = slots.grant(0.0)
         served += upload[0]
-        slots.end(A if upload[0] == "a" else B, upload)
+        slots.release(A if upload[0] == "a" else B, upload)
     assert served == "ababaaaa"
 
 
 def test_the_child_with_the_fewest_uploads_under_way_is_next() -> None:
     slots = UploadSlots[str](3)
     for upload in ("a1", "a2", "a3", "a4"):
-        slots.ask(A, upload)
+        slots.request(A, upload)
     assert slots.grant(0.0) == ["a1", "a2", "a3"]
-    slots.ask(B, "b1")
-    slots.end(A, "a1")
+    slots.request(B, "b1")
+    slots.release(A, "a1")
     assert slots.grant(0.0) == ["b1"], "though a4 has waited longer"
 
 
 def test_a_slow_child_with_many_channels_leaves_slots_to_others() -> None:
-    slots = UploadSlots[str](2 * MAX_PER_CHILD)
-    for number in range(3 * MAX_PER_CHILD):
-        slots.ask(A, f"a{number}")
+    slots = UploadSlots[str](2 * MAX_UPLOADS_PER_CHILD)
+    for number in range(3 * MAX_UPLOADS_PER_CHILD):
+        slots.request(A, f"a{number}")
     granted = [upload for now in range(0, 1000, 10) for upload in slots.grant(float(now))]
-    assert len(granted) == MAX_PER_CHILD
-    slots.ask(B, "b1")
+    assert len(granted) == MAX_UPLOADS_PER_CHILD
+    slots.request(B, "b1")
     assert slots.grant(1000.0) == ["b1"]
 
 
 def test_a_child_whose_slow_uploads_are_usual_keeps_nobody_away() -> None:
     slots = UploadSlots[str](64)
-    for number in range(2 * AT_ONCE):
-        slots.ask(A, f"a{number}")
+    for number in range(2 * TARGET_CONCURRENT_UPLOADS):
+        slots.request(A, f"a{number}")
     slots.grant(0.0)
-    for number in range(AT_ONCE):
-        slots.sent(300.0)
-        slots.end(A, f"a{number}")
-    assert len(slots.grant(300.0)) == AT_ONCE
+    for number in range(TARGET_CONCURRENT_UPLOADS):
+        slots.record_duration(300.0)
+        slots.release(A, f"a{number}")
+    assert len(slots.grant(300.0)) == TARGET_CONCURRENT_UPLOADS
     for child, upload in ((B, "b1"), (B, "b2"), (C, "c1"), (D, "d1"), (E, "e1")):
-        slots.ask(child, upload)
+        slots.request(child, upload)
     assert slots.grant(301.0) == ["b1", "c1", "d1"], "pieces to four children are under way"
 
 
 def test_who_gives_up_waiting_is_forgotten() -> None:
     slots = UploadSlots[str](1)
-    slots.ask(A, "a1")
+    slots.request(A, "a1")
     slots.grant(0.0)
-    slots.ask(B, "b1")
-    slots.end(B, "b1")
-    slots.end(A, "a1")
+    slots.request(B, "b1")
+    slots.release(B, "b1")
+    slots.release(A, "a1")
     assert (slots.grant(0.0), slots.running, slots.waiting) == ([], 0, 0)
 
 
 def test_fewer_slots_stop_nothing_and_let_nothing_begin() -> None:
     slots = UploadSlots[str](2)
     for upload in ("a1", "a2", "a3"):
-        slots.ask(A, upload)
+        slots.request(A, upload)
     slots.grant(0.0)
-    slots.total = 1
-    slots.end(A, "a1")
+    slots.capacity = 1
+    slots.release(A, "a1")
     assert (slots.grant(0.0), slots.running) == ([], 1)
-    slots.total = 3
+    slots.capacity = 3
     assert slots.grant(0.0) == ["a3"]
 
 
 def test_few_uploads_share_the_link_however_many_slots_there_are() -> None:
     slots = UploadSlots[int](64)
-    for upload in range(2 * AT_ONCE):
-        slots.ask(A, upload)
-    assert slots.grant(0.0) == [*range(AT_ONCE)]
-    slots.end(A, 0)
-    assert slots.grant(0.5) == [AT_ONCE]
+    for upload in range(2 * TARGET_CONCURRENT_UPLOADS):
+        slots.request(A, upload)
+    assert slots.grant(0.0) == [*range(TARGET_CONCURRENT_UPLOADS)]
+    slots.release(A, 0)
+    assert slots.grant(0.5) == [TARGET_CONCURRENT_UPLOADS]
 
 
 def test_who_takes_several_times_as_long_as_is_usual_holds_up_nobody() -> None:
-    slots = UploadSlots[int](AT_ONCE + 1)
-    for upload in range(AT_ONCE + 4):
-        slots.ask(A, upload)
+    slots = UploadSlots[int](TARGET_CONCURRENT_UPLOADS + 1)
+    for upload in range(TARGET_CONCURRENT_UPLOADS + 4):
+        slots.request(A, upload)
     slots.grant(0.0)
-    slots.sent(0.1)
-    slots.end(A, 0)
-    assert slots.grant(0.1) == [AT_ONCE]
+    slots.record_duration(0.1)
+    slots.release(A, 0)
+    assert slots.grant(0.1) == [TARGET_CONCURRENT_UPLOADS]
     due = slots.next_timeout(0.1)
-    assert due == 0.1 * OVERTIME_FACTOR
-    assert slots.grant(due) == [AT_ONCE + 1]
+    assert due == 0.1 * SLOW_UPLOAD_FACTOR
+    assert slots.grant(due) == [TARGET_CONCURRENT_UPLOADS + 1]
     assert slots.next_timeout(due) is None, "no more than the limit"
 
 
@@ -141,13 +141,13 @@ class Hall:
         if name not in self._names(self.waiting + self.running):
             self._passed[upload] = Counter()
         self.waiting.append(upload)
-        self.slots.ask(child_of(upload), upload)
+        self.slots.request(child_of(upload), upload)
 
     def end(self, uploads: list[str], number: int) -> None:
         if uploads:
             upload = uploads.pop(number % len(uploads))
             self._passed.pop(upload, None)
-            self.slots.end(child_of(upload), upload)
+            self.slots.release(child_of(upload), upload)
 
     def grant(self) -> None:
         self._now += 0.01
@@ -186,16 +186,16 @@ def test_nobody_who_waits_for_a_first_piece_is_passed_by_another_twice(
 
 def test_a_slot_is_given_on_after_a_multiple_of_the_usual_time() -> None:
     slots = UploadSlots[str](1)
-    slots.ask(A, "a1")
+    slots.request(A, "a1")
     assert slots.grant(100.0) == ["a1"]
-    slots.sent(2.0)
-    slots.end(A, "a1")
-    slots.ask(A, "a2")
-    slots.ask(B, "b1")
+    slots.record_duration(2.0)
+    slots.release(A, "a1")
+    slots.request(A, "a2")
+    slots.request(B, "b1")
     assert slots.grant(102.0) == ["a2"]
     assert slots.next_timeout(102.0) is None, "the slot is not free"
-    slots.total = 2
+    slots.capacity = 2
     assert slots.grant(102.0) == ["b1"]
-    slots.ask(C, "c1")
-    slots.total = 3
-    assert slots.next_timeout(102.0) == 102.0 + OVERTIME_FACTOR * 2.0
+    slots.request(C, "c1")
+    slots.capacity = 3
+    assert slots.next_timeout(102.0) == 102.0 + SLOW_UPLOAD_FACTOR * 2.0
