@@ -30,9 +30,11 @@ daemon off; master_process off; pid {directory}/nginx.pid; error_log {directory}
 events {{}}
 http {{
   access_log off; sendfile on; tcp_nopush on;
-  client_body_temp_path {directory}/t1; proxy_temp_path {directory}/t2; fastcgi_temp_path {directory}/t3;
-  uwsgi_temp_path {directory}/t4; scgi_temp_path {directory}/t5;
-  ssl_protocols TLSv1.3; ssl_certificate {directory}/cert.pem; ssl_certificate_key {directory}/key.pem;
+  client_body_temp_path {directory}/t1; proxy_temp_path {directory}/t2;
+  fastcgi_temp_path {directory}/t3; uwsgi_temp_path {directory}/t4;
+  scgi_temp_path {directory}/t5;
+  ssl_protocols TLSv1.3;
+  ssl_certificate {directory}/cert.pem; ssl_certificate_key {directory}/key.pem;
   server {{ listen {http}; listen {https} ssl; root {root}; }}
 }}
 """
@@ -95,8 +97,7 @@ def start_gossipcache(
 
 
 def _warm_page_cache(directory: Path) -> None:
-    """Load all files below `directory` into the page cache, where the other tools' source is
-    too."""
+    """Read all files below `directory`, because the other tools also serve from memory."""
     for path in directory.rglob("*"):
         if path.is_file():
             with path.open("rb") as opened:

@@ -57,7 +57,7 @@ def measure_local(job: Job) -> Report:
                "times", at_most=1.5),
         Figure("import vs cp and sync", compute_speedup(samples, IMPORT, SYNCED_COPY), "times"),
         Figure("local export vs cp", compute_speedup(samples, EXPORT, COPY), "times"),
-        Figure("export --sync vs cp and sync", compute_speedup(samples, SYNCED, SYNCED_COPY), "times"),
+        Figure("synced export vs cp", compute_speedup(samples, SYNCED, SYNCED_COPY), "times"),
     ]  # fmt: skip
     return Report(figures, summarize_samples(samples, job.size_bytes))
 

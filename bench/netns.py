@@ -76,7 +76,8 @@ class Machine:
             [*self.enter, *command], env=self._build_environment(), timeout=timeout_s,
             stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False,
         )  # fmt: skip
-        message = f"{self.name}: {command} exited with {result.returncode}\n{result.stdout}{result.stderr}"
+        output = result.stdout + result.stderr
+        message = f"{self.name}: {command} exited with {result.returncode}\n{output}"
         assert exit_code in (None, result.returncode), message
         return result
 

@@ -15,3 +15,7 @@ def pytest_runtest_call() -> Generator[None, None, None]:
         return (yield)
     except NamespacesUnavailable as error:
         pytest.skip(str(error))
+
+
+# Fixtures create networks too.
+pytest_runtest_setup = pytest_runtest_call
