@@ -212,8 +212,7 @@ class ViewTracker:
         self._wait(f"{sorted(wanted)} to listen", lambda: wanted <= set(self.addresses))
 
     def wait_until_converged(self, *groups: Sequence[str]) -> None:
-        """Block until each node sees exactly its group as alive; raise `RuntimeError` on
-        timeout."""
+        """Block until each node sees exactly its group as alive, or raise on timeout."""
         self._wait("convergence", lambda: all(self._is_converged(set(group)) for group in groups))
 
     def last_change_s(self, viewers: Iterable[str], members: Sequence[str]) -> float:

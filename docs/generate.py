@@ -40,7 +40,7 @@ def protocol() -> str:
         for found in pkgutil.iter_modules(gossipcache.protocol.messages.__path__)
     ]
     sections = [section for module in modules for section in _module(module)]
-    return (DOCS / "protocol-head.md").read_text() + "\n" + "\n".join(sections)
+    return (DOCS / "_templates/protocol-head.md").read_text() + "\n" + "\n".join(sections)
 
 
 def metrics() -> str:
@@ -50,7 +50,7 @@ def metrics() -> str:
         f"| `{metric.full_name}` | {metric.kind} | {', '.join(metric.labels)} | {metric.help} |"
         for metric in METRICS
     ]
-    return (DOCS / "metrics-head.md").read_text() + "\n" + "\n".join(lines) + "\n"
+    return (DOCS / "_templates/metrics-head.md").read_text() + "\n" + "\n".join(lines) + "\n"
 
 
 def _module(module: ModuleType) -> list[str]:
@@ -212,7 +212,7 @@ def main() -> None:
         "errors": messages,
     }
     for name, make in documents.items():
-        target, made = DOCS / f"{name}.md", make()
+        target, made = DOCS / "reference" / f"{name}.md", make()
         if "--check" not in sys.argv:
             target.write_text(made)
         elif target.read_text() != made:

@@ -36,7 +36,7 @@ class LocalNode(Cache):
         self.home = home
         """Its folder, for `AsyncCache(node.home)`."""
         self.client = self._client
-        """Calls what `Cache` does not have; see docs/control.md."""
+        """Calls what `Cache` does not have; see docs/reference/control-api.md."""
         self._flags = dict(flags)
         self._process: subprocess.Popen[bytes] | None = None
         self._parent_socket: socket.socket | None = None

@@ -2,7 +2,7 @@
 
 The simulator runs clusters of production nodes in one process, on a virtual clock, network and
 disk. It injects faults and checks invariants. A seed determines the whole run, so every failure
-can be replayed. See docs/simulator.md, or run `python -m sim --help`.
+can be replayed. See docs/how-to/simulator.md, or run `python -m sim --help`.
 
 Each package imports only from the packages listed below it:
 

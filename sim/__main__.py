@@ -29,7 +29,7 @@ COMMANDS = (
 
 @click.group()
 def main() -> None:
-    """Runs clusters of real nodes on virtual time, from a seed; see docs/simulator.md."""
+    """Runs clusters of real nodes on virtual time, from a seed; see docs/how-to/simulator.md."""
 
 
 for command in COMMANDS:

@@ -41,7 +41,7 @@ def test_the_documentation_says_what_to_do_about_each_alert() -> None:
     assert alerts
     links = re.findall(r"runbook: docs/operating\.md#(\w+)", RULES.read_text())
     assert links == [alert.lower() for alert in alerts]
-    text = (ROOT / "docs" / "operating.md").read_text()
+    text = (ROOT / "docs/how-to/operate-cluster.md").read_text()
     assert re.findall(r"^### (Gossipcache\w+)$", text, re.MULTILINE) == alerts
 
 

@@ -54,7 +54,7 @@ def test_the_commands_in_the_documents_exist_with_their_options() -> None:
 
 
 def test_the_limits_named_are_settings() -> None:
-    text = (ROOT / "docs" / "limits.md").read_text()
+    text = (ROOT / "docs/how-to/limit-resources.md").read_text()
     named = set(re.findall(r"^\| `(.+?)` \|", text, re.MULTILINE))
     known = {setting.key for setting in load_settings({}, {}, "", "")}
     assert named

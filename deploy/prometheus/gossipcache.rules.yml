@@ -1,4 +1,4 @@
-# Alerts for a gossipcache cluster. docs/operating.md says what to do about each.
+# Alerts for a gossipcache cluster. docs/how-to/operate-cluster.md says what to do about each.
 groups:
   - name: gossipcache
     rules:
@@ -8,7 +8,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          runbook: docs/operating.md#gossipcachenodedown
+          runbook: docs/how-to/operate-cluster.md#gossipcachenodedown
 
       - alert: GossipcacheClusterSplit
         expr: |
@@ -18,7 +18,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "some nodes see {{ $value }} members fewer than others"
-          runbook: docs/operating.md#gossipcacheclustersplit
+          runbook: docs/how-to/operate-cluster.md#gossipcacheclustersplit
 
       - alert: GossipcacheCopiesMissing
         expr: sum by (job) (gossipcache_tasks_short_of_copies) > 0
@@ -26,14 +26,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} tasks have fewer copies than wanted"
-          runbook: docs/operating.md#gossipcachecopiesmissing
+          runbook: docs/how-to/operate-cluster.md#gossipcachecopiesmissing
 
       - alert: GossipcacheNoSpace
         expr: increase(gossipcache_requests_without_room_total[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} had no room for an import or export"
-          runbook: docs/operating.md#gossipcachenospace
+          runbook: docs/how-to/operate-cluster.md#gossipcachenospace
 
       - alert: GossipcacheDiskFull
         expr: gossipcache_disk_free_bytes < 1e9
@@ -41,28 +41,28 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B free on the disk of its store"
-          runbook: docs/operating.md#gossipcachediskfull
+          runbook: docs/how-to/operate-cluster.md#gossipcachediskfull
 
       - alert: GossipcacheContentUnavailable
         expr: increase(gossipcache_requests_without_content_total[15m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot get content that the cluster knows"
-          runbook: docs/operating.md#gossipcachecontentunavailable
+          runbook: docs/how-to/operate-cluster.md#gossipcachecontentunavailable
 
       - alert: GossipcacheDiskDamaged
         expr: increase(gossipcache_pieces_rotten_total[1d]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has read back pieces that were bad"
-          runbook: docs/operating.md#gossipcachediskdamaged
+          runbook: docs/how-to/operate-cluster.md#gossipcachediskdamaged
 
       - alert: GossipcacheRecordsNotStored
         expr: increase(gossipcache_record_journal_failures_total[15m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "the disk of {{ $labels.instance }} refuses records"
-          runbook: docs/operating.md#gossipcacherecordsnotstored
+          runbook: docs/how-to/operate-cluster.md#gossipcacherecordsnotstored
 
       - alert: GossipcacheSlowNode
         expr: |
@@ -73,18 +73,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} wakes up {{ $value | humanizeDuration }} late"
-          runbook: docs/operating.md#gossipcacheslownode
+          runbook: docs/how-to/operate-cluster.md#gossipcacheslownode
 
       - alert: GossipcacheRestarts
         expr: changes(process_start_time_seconds{job="gossipcache"}[1h]) > 3
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has started {{ $value }} times within an hour"
-          runbook: docs/operating.md#gossipcacherestarts
+          runbook: docs/how-to/operate-cluster.md#gossipcacherestarts
 
       - alert: GossipcacheBug
         expr: increase(gossipcache_background_bugs_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} met a bug, and goes on"
-          runbook: docs/operating.md#gossipcachebug
+          runbook: docs/how-to/operate-cluster.md#gossipcachebug

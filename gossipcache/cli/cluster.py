@@ -413,7 +413,7 @@ def _own_home(options: GlobalOptions, command: str) -> Home:
             raise NotPermitted(
                 "you use the node of this machine, and it joins a cluster only while its service is"
                 " stopped",
-                "as its administrator see docs/machine.md; for a node of your own run `gossipcache"
+                "as its administrator see docs/how-to/system-wide-node.md; for a node of your own run `gossipcache"
                 f" --home DIR {command}`",
             )
     return click.get_current_context().with_resource(options.lock_home(Home.lock_enrollment))

@@ -127,7 +127,7 @@ def _change_setting(options: GlobalOptions, key: str, value: str | None) -> None
     elif client.is_listening() and client.is_to_machine:
         options.warn(
             f"this changed {home.config_path}, but your commands use the system-wide node,"
-            " which has its own home; see docs/machine.md"
+            " which has its own home; see docs/how-to/system-wide-node.md"
         )
 
 

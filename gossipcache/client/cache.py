@@ -276,7 +276,7 @@ class Cache:
         The file is in `~/.cache/gossipcache`, or in `files` of the home if you chose one. The path
         is valid while the node stores this content, and for an hour afterwards. It expires earlier
         after `delete` or `gc`, once `get` has returned two newer versions, or if the outputs exceed
-        the node's quota; docs/python.md has the exact rules. You may delete it at any time.
+        the node's quota; docs/how-to/python.md has the exact rules. You may delete it at any time.
 
         Raises `TaskNotFound`, `NodeUnreachable` if no node that has the content can be reached,
         `IntegrityError`, `NoSpace`, `TimedOut`.

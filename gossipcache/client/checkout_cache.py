@@ -7,7 +7,7 @@ TASK_ID/DIGEST-SIZE/.mtime     the output's modification time when it was create
 TASK_ID/DIGEST-SIZE/.orphaned  its mtime is when we noticed that the store lacks the content
 ```
 
-docs/python.md says how long an output stays. Outputs are removed by their owner's processes,
+docs/how-to/python.md says how long an output stays. Outputs are removed by their owner's processes,
 because a system-wide node runs as another user.
 """
 

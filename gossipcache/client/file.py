@@ -38,7 +38,7 @@ def read_range(
     digest: str | None = None,
 ) -> ContentInfo:
     """Hands the bytes from `start` to before `stop` to `write`, part by part. `query`: see
-    docs/control.md. Raises `Conflict` if the content of the task does not have this `digest`."""
+    docs/reference/control-api.md. Raises `Conflict` if the content of the task does not have this `digest`."""
     path = task_path(cid, "content")
     with client.stream_content(path, query=query, start=start, stop=stop, digest=digest) as content:
         for part in content:

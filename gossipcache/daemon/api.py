@@ -214,7 +214,9 @@ class ControlApi:
         if methods is None and request.path[:2] == ("v1", "tasks"):
             methods = self._of_task.get(request.path[3:])
         if methods is None:
-            raise TaskNotFound(f"no such path: /{'/'.join(request.path)}", "see docs/control.md")
+            raise TaskNotFound(
+                f"no such path: /{'/'.join(request.path)}", "see docs/reference/control-api.md"
+            )
         if request.method not in methods:
             raise UsageError(
                 f"{request.method} is not possible here", f"use {' or '.join(methods)}"

@@ -141,7 +141,9 @@ class ControlServer:
                 check_host(exchange.request, address)
             check_same_origin(exchange.request, allow_links=True)
             if exchange.request.path not in PUBLIC_PATHS:
-                raise TaskNotFound("only /metrics and /health are here", "see docs/metrics.md")
+                raise TaskNotFound(
+                    "only /metrics and /health are here", "see docs/reference/metrics.md"
+                )
             await self.api.handle(exchange)
 
         async with trio.open_nursery() as nursery:

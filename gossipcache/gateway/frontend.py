@@ -47,7 +47,7 @@ from gossipcache.httpd.server import Exchange, Headers, HttpRequest, status_for_
 from gossipcache.node.node import Node
 
 READING = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND"))
-PATHS_HINT = "use /cache/PATH for files; docs/gateways.md has the address for each tool"
+PATHS_HINT = "use /cache/PATH for files; docs/how-to/gateways.md has the address for each tool"
 CHALLENGE = ("www-authenticate", 'Basic realm="gossipcache"')
 
 

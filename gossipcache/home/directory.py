@@ -48,7 +48,7 @@ HOME_VERSION = 1
 SEED_BYTES = 32
 CONTROL_SOCKET = "control.sock"
 SYSTEM_SOCKET = Path("/run/gossipcache/control.sock")
-"""The socket of the node that serves all users of this machine; see docs/machine.md."""
+"""The socket of the node that serves all users of this machine; see docs/how-to/system-wide-node.md."""
 MAX_SOCKET_PATH_BYTES = 100
 _PER_HOST_PREFIX = "host-"
 NODE_LOCK_TIMEOUT_S = 0.2

@@ -188,7 +188,7 @@ def check_exposure(settings: Settings, *, in_cluster: bool) -> None:
     if settings["gateway.tokens"] is None:
         raise NotPermitted(
             f"everybody who can reach --gateway {gateway} could read and write",
-            "give --gateway-tokens FILE; docs/gateways.md says what is in it",
+            "give --gateway-tokens FILE; docs/how-to/gateways.md says what is in it",
         )
     if settings["gateway.cert"] is None and not settings["insecure_plaintext"]:
         raise NotPermitted(

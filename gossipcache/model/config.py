@@ -142,7 +142,7 @@ class StoreConfig:
 
 @dataclass(frozen=True, slots=True)
 class GatewayConfig:
-    """The gateway for foreign tools, as `docs/gateways.md` describes it."""
+    """The gateway for foreign tools, as `docs/how-to/gateways.md` describes it."""
 
     listen: Address | None = None
     """None: there is no gateway."""

@@ -1,6 +1,6 @@
 """What a node measures: the description of each metric, and the values.
 
-`METRICS` is the only list. The page for Prometheus (`daemon/prometheus.py`), `docs/metrics.md`
+`METRICS` is the only list. The page for Prometheus (`daemon/prometheus.py`), `docs/reference/metrics.md`
 and the tests read it.
 """
 

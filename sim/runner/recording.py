@@ -67,7 +67,7 @@ def read_recording(path: Path) -> Recording:
         raise UsageError(f"cannot read {path} ({error.strerror})", "name a recorded run") from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise UsageError(
-            f"{path} is not a recorded run ({error})", "see docs/simulator.md for the format"
+            f"{path} is not a recorded run ({error})", "see docs/how-to/simulator.md for the format"
         ) from error
 
 

@@ -1,6 +1,6 @@
 """Failures that other systems met in the field, on bare nodes: members that are not believed.
 
-Each scenario is named after the system and its issue; `docs/simulator.md` lists them all.
+Each scenario is named after the system and its issue; `docs/how-to/simulator.md` lists them all.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Failures that other systems met in the field, on whole nodes: keys, clusters, and members that
 live but do not work.
 
-Each scenario is named after the system and its issue; `docs/simulator.md` lists them all.
+Each scenario is named after the system and its issue; `docs/how-to/simulator.md` lists them all.
 """
 
 from __future__ import annotations

@@ -398,7 +398,7 @@ def test_stat_loads_nothing_heavy(fake: Served) -> None:
 
 
 def test_the_reference_is_up_to_date() -> None:
-    path = Path(__file__).parents[2] / "docs" / "cli.md"
+    path = Path(__file__).parents[2] / "docs/reference/cli.md"
     assert path.read_text() == render_reference(), (
-        "run: python -m gossipcache.cli.reference > docs/cli.md"
+        "run: python -m gossipcache.cli.reference > docs/reference/cli.md"
     )

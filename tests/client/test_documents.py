@@ -15,7 +15,9 @@ import gossipcache
 from gossipcache import AsyncCache, Cache
 
 ROOT = Path(__file__).parents[2]
-PROGRAMS = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "python.md").read_text(), re.DOTALL)
+PROGRAMS = re.findall(
+    r"```python\n(.*?)```", (ROOT / "docs/how-to/python.md").read_text(), re.DOTALL
+)
 *STEPS, TESTS = PROGRAMS
 
 

@@ -1,4 +1,4 @@
-"""The programs in docs/guides/weights.md, with real nodes and real safetensors files."""
+"""The programs in docs/how-to/distribute-weights.md, with real nodes and real safetensors files."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 from tests.e2e.cluster import Node, cluster_in, wait_until
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs" / "guides" / "weights.md").read_text()
+GUIDE = (ROOT / "docs/how-to/distribute-weights.md").read_text()
 TRAINER, WORKER = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
 
 

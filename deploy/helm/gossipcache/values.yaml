@@ -1,6 +1,6 @@
 # The image that deploy/container/Containerfile makes.
 image: gossipcache:latest
-# A secret whose key `code` has the output of `gossipcache cluster invite`; see docs/kubernetes.md.
+# A secret whose key `code` has the output of `gossipcache cluster invite`; see docs/how-to/kubernetes.md.
 inviteSecret: gossipcache-invite
 port: 7101
 # What the cache may take of each machine's disk.
@@ -10,7 +10,7 @@ zone: ""
 # On each machine: the cache, and the socket by which other pods use it.
 dataFolder: /var/lib/gossipcache
 socketFolder: /run/gossipcache
-# For Prometheus; see docs/kubernetes.md.
+# For Prometheus; see docs/how-to/kubernetes.md.
 metrics:
   enabled: false
   port: 7812

@@ -1,4 +1,4 @@
-// Calls the node. The paths are those of the control API (docs/control.md).
+// Calls the node. The paths are those of the control API (docs/reference/control-api.md).
 
 const TOKEN = "gossipcache-token";
 

@@ -127,7 +127,7 @@ async def why_absent(services: NodeContext, query: TaskQuery) -> GossipcacheErro
             query,
             "this node is alone and does not have it",
             "run `gossipcache cluster init` on the machine that has it, and here the line that it"
-            " prints; docs/machine.md tells how all users of one machine share a node",
+            " prints; docs/how-to/system-wide-node.md tells how all users of one machine share a node",
         )
     return not_found_error(query, "nobody in the cluster knows it", advice)
 
