@@ -36,9 +36,9 @@ from gossipcache.model.ids import Address, parse_address
 from gossipcache.node.node import Node
 from gossipcache.protocol.signing import SEED_BYTES, Identity
 from gossipcache.system.real_env import create_real_env
-from sim.cluster.security import Authority, PlainSecurity
+from sim.cluster.security import PlainSecurity, SimAuthority
 
-AUTHORITY = Authority(random.Random(1))
+AUTHORITY = SimAuthority(random.Random(1))
 POLL_INTERVAL_S = 0.1
 CONVERGENCE_TIMEOUT_S = 120.0
 CRASH_CLUSTER_SIZE = 100
@@ -291,7 +291,7 @@ async def _run_node(directory: Path, ip: str, name: str, join: tuple[Address, ..
     # Skip encryption, because a hundred nodes share this machine's CPUs.
     config = NodeConfig(home=home, name=name, listen=Address(ip, 0), join=join)
     identity = Identity(os.urandom(SEED_BYTES))
-    credentials = AUTHORITY.credentials(identity)
+    credentials = AUTHORITY.issue_credentials(identity)
     node = Node(create_real_env(), config, identity, credentials, PlainSecurity)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.run)

@@ -436,7 +436,7 @@ class Home:
             )
 
     def read_running_node(self) -> RunningNode | None:
-        """What the last node noted. It may have ended (see `is_held`)."""
+        """What the last node noted. It may have ended (see `is_suspended`)."""
         record = _read_json_object(self._running_path)
         try:
             return RunningNode(*(record[item.name] for item in fields(RunningNode)))

@@ -17,11 +17,11 @@ from dataclasses import dataclass
 
 import trio
 
-from sim.cluster.cluster import PIECE_BYTES, World
-from sim.cluster.security import signatures_checked_once
+from sim.cluster.cluster import PIECE_BYTES, SimCluster
+from sim.cluster.security import cache_signature_checks
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
-from sim.kernel.entropy import Streams
+from sim.kernel.entropy import RandomStreams
 from sim.kernel.trace import Trace
 from sim.network.impairment import Impairment
 
@@ -83,9 +83,9 @@ def churn(nodes: int) -> Iterator[Stretch]:
     """Nodes with nothing but membership, of which one dies every five seconds and comes back 20 s
     later, while 1.5 % of all packets are lost."""
 
-    async def live(world: World) -> None:
-        rng = world.streams.named("scenario")
-        name = rng.choice(world.up())
+    async def live(world: SimCluster) -> None:
+        rng = world.streams.get("scenario")
+        name = rng.choice(world.running_names())
         await world.kill(name)
         world.spawn(_return, world, name)
         await trio.sleep(_DEATH_INTERVAL_S)
@@ -93,18 +93,18 @@ def churn(nodes: int) -> Iterator[Stretch]:
     return _lived(nodes, live, loss=_CHURN_LOSS, members_only=True)
 
 
-async def _return(world: World, name: str) -> None:
+async def _return(world: SimCluster, name: str) -> None:
     await trio.sleep(_DOWN_S)
     await world.start(name)
 
 
-async def _rest(_world: World) -> None:
+async def _rest(_world: SimCluster) -> None:
     await trio.sleep(1.0)
 
 
 def _lived(
     nodes: int,
-    live: Callable[[World], Awaitable[None]] = _rest,
+    live: Callable[[SimCluster], Awaitable[None]] = _rest,
     *,
     loss: float = 0.0,
     light: bool = False,
@@ -113,20 +113,22 @@ def _lived(
     """Repeats `live` in a cluster that has long been there."""
     stretches: list[Stretch] = []
 
-    async def main(clock: SimClock, streams: Streams) -> None:
+    async def main(clock: SimClock, streams: RandomStreams) -> None:
         async with trio.open_nursery() as nursery:
             trace = Trace(clock)
-            world = World(clock, streams, trace, nursery, light=light, members_only=members_only)
-            await world.grow(nodes, schedulers=None if members_only else SCHEDULERS)
-            world.fabric.impair(Impairment(loss=loss))
+            world = SimCluster(
+                clock, streams, trace, nursery, light=light, members_only=members_only
+            )
+            await world.add_converged_nodes(nodes, schedulers=None if members_only else SCHEDULERS)
+            world.fabric.add_impairment(Impairment(loss=loss))
             await trio.sleep(_SETTLING_S)
             for _ in range(_STRETCHES):
                 started, cpu_s = clock.now, time.process_time()
                 await live(world)
                 stretches.append(Stretch(clock.now - started, time.process_time() - cpu_s))
-            world.end()
+            world.shutdown()
 
-    with signatures_checked_once():
+    with cache_signature_checks():
         engine.run(main, seed=SEED)
     yield from stretches
 
@@ -135,9 +137,9 @@ def pieces(nodes: int) -> Iterator[Stretch]:
     """Whole nodes export what one has: pieces of 64 KiB over websockets."""
     stretches: list[Stretch] = []
 
-    async def main(clock: SimClock, streams: Streams) -> None:
+    async def main(clock: SimClock, streams: RandomStreams) -> None:
         async with trio.open_nursery() as nursery:
-            world = World(clock, streams, Trace(clock), nursery)
+            world = SimCluster(clock, streams, Trace(clock), nursery)
             await world.start_cluster(nodes)
             await world.import_content("n0", "content", _PIECES * PIECE_BYTES)
             for number in range(1, nodes):
@@ -145,7 +147,7 @@ def pieces(nodes: int) -> Iterator[Stretch]:
                 await world.export(f"n{number}", "content")
                 used_s = time.process_time() - cpu_s
                 stretches.append(Stretch(clock.now - started, used_s, _PIECES))
-            world.end()
+            world.shutdown()
 
     engine.run(main, seed=SEED)
     yield from stretches

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import click
 
-from sim.harness.registry import Report
+from sim.harness.registry import RunReport
 from sim.runner.recording import again, drawn, record, smaller
 
 
-def keep(report: Report, folder: Path) -> None:
+def keep(report: RunReport, folder: Path) -> None:
     """Records a run that failed, and says how to play it again and how to look into it."""
     if report.violations:
         path = record(report, folder)
@@ -21,7 +21,7 @@ def keep(report: Report, folder: Path) -> None:
         click.echo(f"look at it: {drawn(path)}", err=True)
 
 
-def print_report(report: Report, as_json: bool) -> None:
+def print_report(report: RunReport, as_json: bool) -> None:
     """Shows a run; with `as_json` as one JSON object."""
     if as_json:
         click.echo(json.dumps(asdict(report)))

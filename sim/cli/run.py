@@ -13,7 +13,7 @@ import click
 from sim.cli.options import failures_option, json_option, nodes_option, told
 from sim.cli.output import keep, print_report
 from sim.harness.registry import Scenario
-from sim.harness.registry import run as run_scenario
+from sim.harness.registry import run_scenario as run_scenario
 from sim.runner.discovery import find, scenarios
 from sim.runner.recording import read_recording
 from sim.runner.recording import replay as replay_recording
@@ -28,14 +28,14 @@ def list_scenarios(words: tuple[str, ...], as_json: bool) -> None:
     found = [each for each in scenarios().values() if _has(each, words)]
     if as_json:
         listed = [
-            {"name": e.name, "nodes": e.nodes, "summary": e.summary, "theme": e.theme}
+            {"name": e.name, "nodes": e.nodes, "summary": e.summary, "theme": e.topic}
             for e in found
         ]
         click.echo(json.dumps({"scenarios": listed}))
         return
     by_theme: dict[str, list[Scenario]] = {}
     for each in found:
-        by_theme.setdefault(each.theme, []).append(each)
+        by_theme.setdefault(each.topic, []).append(each)
     for theme, those in sorted(by_theme.items()):
         click.secho(theme, bold=True)
         width = max(len(each.name) for each in those)
@@ -49,7 +49,7 @@ def list_scenarios(words: tuple[str, ...], as_json: bool) -> None:
 
 
 def _has(each: Scenario, words: tuple[str, ...]) -> bool:
-    text = f"{each.name} {each.summary} {each.theme}".lower()
+    text = f"{each.name} {each.summary} {each.topic}".lower()
     return all(word.lower() in text for word in words)
 
 

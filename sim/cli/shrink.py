@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from sim.cli.options import json_option, told
-from sim.cluster.event_log import Chronicle
+from sim.cluster.event_log import EventLog
 from sim.runner.recording import again, drawn, read_recording, replay, write
 from sim.runner.report.document import page
 from sim.runner.shrinking.search import Budget, Shrunk
@@ -71,7 +71,7 @@ def report(file: Path, output: Path | None) -> None:
     logging.basicConfig(level=logging.CRITICAL)
     with told():
         recording = read_recording(file)
-        chronicle = Chronicle()
+        chronicle = EventLog()
         played = replay(recording, chronicle)
     path = output or file.with_suffix(".html")
     path.write_text(page(played, chronicle, file))

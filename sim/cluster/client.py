@@ -28,10 +28,10 @@ from gossipcache.transfer.files.ingest_tree import scan_tree, serialize_tree
 from gossipcache.transfer.files.materialize import open_scratch_output, place
 from gossipcache.transfer.files.mtimes import pack_mtimes
 
-Tell = Callable[[int, BatchItemResult], None]
+OutcomeCallback = Callable[[int, BatchItemResult], None]
 
 
-class CalledNode(Node):
+class SimNode(Node):
     """A node with callers that see the same disk."""
 
     async def import_file(
@@ -46,13 +46,13 @@ class CalledNode(Node):
             return await super().import_file(request, source, progress=progress)
         disk, run = self.services.env.disk, self.services.env.workers.run
         assert request.path is not None
-        path, stamp = await run(partial(resolve_and_stat, disk, request.path))
-        if stamp is None:
+        path, stat = await run(partial(resolve_and_stat, disk, request.path))
+        if stat is None:
             raise UsageError(f"{path} does not exist", "check the path")
-        if stamp.kind != "directory":
+        if stat.kind != "directory":
             file = await run(partial(open_source, disk, path))
             with closing(file):
-                request = _with_attributes(request, stamp)
+                request = _add_file_metadata(request, stat)
                 return await super().import_file(request, file, progress=progress)
         follow_links = request.follow_links
         found = await run(partial(scan_tree, disk, path, follow_links=follow_links))
@@ -70,7 +70,7 @@ class CalledNode(Node):
     async def import_files(
         self,
         requests: Sequence[ImportRequest],
-        on_outcome: Tell,
+        on_outcome: OutcomeCallback,
         contents: Sequence[bytes] | None = None,
     ) -> None:
         """Without `contents`: imports the files at the requests' paths, the small ones together."""
@@ -78,46 +78,46 @@ class CalledNode(Node):
             await super().import_files(requests, on_outcome, contents)
             return
         disk = self.services.env.disk
-        small = await self.services.env.workers.run(lambda: _small_files(disk, requests))
-        numbers = list(small)
+        small = await self.services.env.workers.run(lambda: _read_small_files(disk, requests))
+        indexes = list(small)
         await super().import_files(
-            [small[number][0] for number in numbers],
-            lambda at, outcome: on_outcome(numbers[at], outcome),
-            [small[number][1] for number in numbers],
+            [small[index][0] for index in indexes],
+            lambda position, outcome: on_outcome(indexes[position], outcome),
+            [small[index][1] for index in indexes],
         )
 
-        async def import_alone(number: int) -> None:
-            on_outcome(number, await result_or_error(lambda: self.import_file(requests[number])))
+        async def import_single(index: int) -> None:
+            on_outcome(index, await result_or_error(lambda: self.import_file(requests[index])))
 
-        others = [number for number in range(len(requests)) if number not in small]
-        await for_each_concurrent(others, import_alone, limit=SINGLES_AT_ONCE)
+        others = [index for index in range(len(requests)) if index not in small]
+        await for_each_concurrent(others, import_single, limit=SINGLES_AT_ONCE)
 
     async def export(
         self, request: ExportRequest, *, progress: ProgressCallback | None = None
     ) -> ExportResult:
         """Writes a task to the request's path."""
         started, run = trio.current_time(), self.services.env.workers.run
-        wanted = _fetch_of(request)
+        fetch_request = _to_fetch_request(request)
         try:
-            provided = await self.open_export(wanted, progress=progress)
+            handle = await self.open_export(fetch_request, progress=progress)
         except NoSpace:  # of the node's store
             token = self.services.env.entropy(8).hex()
-            beside = await run(
+            staging = await run(
                 lambda: open_scratch_output(self.services.env.disk, request.path, token)
             )
             try:
-                room = await run(beside.create_scratch_file)
-                provided = await self.open_export(wanted, room, progress=progress)
-                return await self._place(request, provided, started)
+                spare_file = await run(staging.create_scratch_file)
+                handle = await self.open_export(fetch_request, spare_file, progress=progress)
+                return await self._materialize(request, handle, started)
             finally:
                 with trio.CancelScope(shield=True):
-                    await run(beside.close)
-        return await self._place(request, provided, started)
+                    await run(staging.close)
+        return await self._materialize(request, handle, started)
 
-    async def _place(
-        self, request: ExportRequest, provided: Provided, started: float
+    async def _materialize(
+        self, request: ExportRequest, handle: Provided, started: float
     ) -> ExportResult:
-        content, told = provided.content, provided.result
+        content, result = handle.content, handle.result
         token = self.services.env.entropy(8).hex()
 
         def work(progress: Callable[[int], None]) -> str:
@@ -128,68 +128,68 @@ class CalledNode(Node):
                     request.path,
                     OutputOptions.from_request(request),
                     token=token,
-                    link=told.may_link,
+                    link=result.may_link,
                     progress=progress,
                 )
 
         method = await self.services.run_abandonable(work)
-        return told.to_export_result(str(request.path), trio.current_time() - started, method)
+        return result.to_export_result(str(request.path), trio.current_time() - started, method)
 
-    async def export_files(self, requests: Sequence[ExportRequest], tell: Tell) -> None:
+    async def export_files(
+        self, requests: Sequence[ExportRequest], on_outcome: OutcomeCallback
+    ) -> None:
         """Writes many tasks to the requests' paths, the small ones together."""
         started = trio.current_time()
         small = await self.export_inline(
-            [(number, _fetch_of(request)) for number, request in enumerate(requests)]
+            [(index, _to_fetch_request(request)) for index, request in enumerate(requests)]
         )
         targets = {
-            number: SmallFile(
+            index: SmallFile(
                 data,
-                requests[number].path,
-                OutputOptions.from_request(requests[number]),
-                executable=told.executable,
-                times=told.times,
+                requests[index].path,
+                OutputOptions.from_request(requests[index]),
+                executable=result.executable,
+                times=result.times,
             )
-            for number, (data, told) in small.items()
+            for index, (data, result) in small.items()
         }
         token = self.services.env.entropy(8).hex()
         failed = await self.services.env.workers.run(
             lambda: write_small_files(self.services.env.disk, targets, token)
         )
-        for number, (_, told) in small.items():
-            path, seconds = str(requests[number].path), trio.current_time() - started
-            tell(number, failed.get(number) or told.to_export_result(path, seconds))
+        for index, (_, result) in small.items():
+            path, seconds = str(requests[index].path), trio.current_time() - started
+            on_outcome(index, failed.get(index) or result.to_export_result(path, seconds))
 
-        async def export_alone(number: int) -> None:
-            tell(number, await result_or_error(lambda: self.export(requests[number])))
+        async def export_single(index: int) -> None:
+            on_outcome(index, await result_or_error(lambda: self.export(requests[index])))
 
-        others = [number for number in range(len(requests)) if number not in small]
-        await for_each_concurrent(others, export_alone, limit=SINGLES_AT_ONCE)
+        others = [index for index in range(len(requests)) if index not in small]
+        await for_each_concurrent(others, export_single, limit=SINGLES_AT_ONCE)
 
 
-def _fetch_of(request: ExportRequest) -> FetchRequest:
+def _to_fetch_request(request: ExportRequest) -> FetchRequest:
     """What the node has to do for an export."""
     return FetchRequest(
         request.task, request.local, request.link, request.umask, request.timeout_s, request.sync
     )
 
 
-def _with_attributes(request: ImportRequest, stamp: FileStat) -> ImportRequest:
+def _add_file_metadata(request: ImportRequest, stat: FileStat) -> ImportRequest:
     """The request with what is kept of a file besides its content."""
-    return request._replace(
-        executable=bool(stamp.mode & 0o100), times=pack_mtimes([stamp.mtime_ns])
-    )
+    return request._replace(executable=bool(stat.mode & 0o100), times=pack_mtimes([stat.mtime_ns]))
 
 
-def _small_files(
+def _read_small_files(
     disk: Disk, requests: Sequence[ImportRequest]
 ) -> dict[int, tuple[ImportRequest, bytes]]:
     """The contents of the small files, by the numbers of their requests."""
     found = {}
-    for number, request in enumerate(requests):
+    for index, request in enumerate(requests):
         assert request.path is not None
-        path, stamp = resolve_and_stat(disk, request.path)
-        if stamp is not None and stamp.kind == "file" and stamp.size <= MAX_BATCHED_FILE_BYTES:
+        path, stat = resolve_and_stat(disk, request.path)
+        if stat is not None and stat.kind == "file" and stat.size <= MAX_BATCHED_FILE_BYTES:
             with closing(open_source(disk, path)) as file:
-                data = file.read_at(0, stamp.size)
-            found[number] = _with_attributes(request, stamp), data
+                data = file.read_at(0, stat.size)
+            found[index] = _add_file_metadata(request, stat), data
     return found

@@ -23,36 +23,36 @@ from gossipcache.model.results import (
     StatResult,
 )
 from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
-from sim.cluster.client import CalledNode
-from sim.cluster.error_log import told
-from sim.cluster.event_log import Verb
-from sim.cluster.fleet import HOME, PIECE_BYTES, PORT, Machines, Wrong
-from sim.cluster.invariants.oracle import Output, Task, Tree, put_tree
-from sim.cluster.machine import DATA
+from sim.cluster.client import SimNode
+from sim.cluster.error_log import format_error
+from sim.cluster.event_log import OperationEvent
+from sim.cluster.fleet import HOME, PIECE_BYTES, PORT, Fleet, Violation
+from sim.cluster.invariants.oracle import ExportOutput, TaskKey, Tree, write_tree
+from sim.cluster.machine import DATA_DIR
 
-__all__ = ["EXPORT_TIMEOUT_S", "HOME", "PIECE_BYTES", "PORT", "World", "Wrong"]
+__all__ = ["EXPORT_TIMEOUT_S", "HOME", "PIECE_BYTES", "PORT", "SimCluster", "Violation"]
 
 R = TypeVar("R")
 
 EXPORT_TIMEOUT_S = 120.0
 
 
-class World(Machines):
+class SimCluster(Fleet):
     """Machines on one network, on one clock, from one seed, and the verbs on their nodes."""
 
     _exports = 0
     _imports = 0
 
-    async def start_cluster(self, count: int, **changes: object) -> None:
+    async def start_cluster(self, count: int, **overrides: object) -> None:
         """`count` machines whose nodes run, all see each other and keep records; `changes` go
         to the `NodeConfig` of each."""
         for _ in range(count):
-            self.add_machine(**changes)  # type: ignore[arg-type]
+            self.add_machine(**overrides)  # type: ignore[arg-type]
         await self.start_all(self.machines)
-        await self.wait_views(count)
-        await self.wait_until(
+        await self.wait_converged(count)
+        await self.expect_eventually(
             "all keep records",
-            lambda: all(self._schedulers_on(name) == count for name in self.up()),
+            lambda: all(self._count_schedulers(name) == count for name in self.running_names()),
             within_s=60.0,
         )
 
@@ -62,23 +62,23 @@ class World(Machines):
             for name in names:
                 nursery.start_soon(self.start, name)
 
-    async def grow(
+    async def add_converged_nodes(
         self,
         count: int,
         *,
         schedulers: int | None = None,
         zones: Sequence[str] = ("",),
-        **changes: object,
+        **overrides: object,
     ) -> None:
         """`count` more machines whose nodes run and know each other, as if the cluster had long
         been there. Only the first `schedulers` of them keep records; None: all. They stand in
         `zones` in turn. `changes` go to the `NodeConfig` of each."""
-        kept = count if schedulers is None else schedulers
+        scheduler_count = count if schedulers is None else schedulers
         added = [
             self.add_machine(
-                roles=ALL_ROLES if number < kept else frozenset(("peer",)),
+                roles=ALL_ROLES if number < scheduler_count else frozenset(("peer",)),
                 zone=zones[number % len(zones)],
-                **changes,  # type: ignore[arg-type]
+                **overrides,  # type: ignore[arg-type]
             )
             for number in range(count)
         ]
@@ -94,25 +94,25 @@ class World(Machines):
             machine.config = replace(machine.config, join=join)
 
     @property
-    def contents(self) -> dict[Task, bytes]:
+    def contents(self) -> dict[TaskKey, bytes]:
         """What every task that was imported reads as."""
-        return self.witness.model.contents
+        return self.oracle.model.contents
 
     # Verbs.
 
-    async def _verb(
-        self, name: str, verb: str, cid: str, work: Callable[[CalledNode], Awaitable[R]]
+    async def _run_operation(
+        self, name: str, operation: str, cid: str, work: Callable[[SimNode], Awaitable[R]]
     ) -> R:
         started, failure = self.clock.now, ""
         try:
-            return await self.on(name, work)
+            return await self.run_on(name, work)
         except BaseException as error:
-            failure = told(error)
+            failure = format_error(error)
             raise
         finally:
-            if self.chronicle is not None:
-                done = Verb(name, verb, cid, started, self.clock.now, failure)
-                self.chronicle.worked(done)
+            if self.event_log is not None:
+                record = OperationEvent(name, operation, cid, started, self.clock.now, failure)
+                self.event_log.record_operation(record)
 
     async def import_content(
         self,
@@ -126,49 +126,55 @@ class World(Machines):
     ) -> ImportResult:
         """Imports `size` random bytes (or `content`) as `cid`, the same at each call, and
         remembers them."""
-        content = self._content(cid, tag, size) if content is None else content
+        content = self._generate_content(cid, tag, size) if content is None else content
         self._imports += 1
         path = self.machines[name].put_file(f"import-{self._imports}", content)
         request = ImportRequest(path=path, cid=cid, tag=tag, **options)  # type: ignore[arg-type]
-        self.witness.expect((cid, tag), content)
-        result = await self._verb(name, "import", cid, lambda node: node.import_file(request))
-        self.witness.acknowledge((cid, tag))
+        self.oracle.begin_import((cid, tag), content)
+        result = await self._run_operation(
+            name, "import", cid, lambda node: node.import_file(request)
+        )
+        self.oracle.acknowledge_import((cid, tag))
         return result
 
     async def import_stream(
         self, name: str, cid: str, size: int, *, chunk_bytes: int, interval_s: float
     ) -> ImportResult:
         """The same from a stream, whose chunks come slowly."""
-        content = self._content(cid, "", size)
+        content = self._generate_content(cid, "", size)
 
         async def chunks() -> AsyncGenerator[bytes, None]:
             for offset in range(0, size, chunk_bytes):
                 yield content[offset : offset + chunk_bytes]
                 await trio.sleep(interval_s)
 
-        async def work(node: CalledNode) -> ImportResult:
+        async def work(node: SimNode) -> ImportResult:
             async with aclosing(chunks()) as stream:
                 return await node.import_file(ImportRequest(path=None, cid=cid), stream)
 
-        self.witness.expect((cid, ""), content)
-        result = await self._verb(name, "import", cid, work)
-        self.witness.acknowledge((cid, ""))
+        self.oracle.begin_import((cid, ""), content)
+        result = await self._run_operation(name, "import", cid, work)
+        self.oracle.acknowledge_import((cid, ""))
         return result
 
     async def import_tree(self, name: str, cid: str, tree: Tree) -> ImportResult:
         """Imports a folder that holds `tree`."""
-        path = DATA / "import-tree"
-        put_tree(self.machines[name].disk, path, tree)
+        path = DATA_DIR / "import-tree"
+        write_tree(self.machines[name].disk, path, tree)
         request = ImportRequest(path=path, cid=cid)
-        result = await self._verb(name, "import", cid, lambda node: node.import_file(request))
-        self.witness.expect_tree((cid, ""), tree, *await self.on(name, partial(_read_tree, cid)))
-        self.witness.acknowledge((cid, ""))
+        result = await self._run_operation(
+            name, "import", cid, lambda node: node.import_file(request)
+        )
+        self.oracle.record_tree_import(
+            (cid, ""), tree, *await self.run_on(name, partial(_read_tree, cid))
+        )
+        self.oracle.acknowledge_import((cid, ""))
         return result
 
     async def stat(self, name: str, cid: str, *, timeout_s: float = 10.0) -> StatResult:
         """`stat` on a node."""
         query = TaskQuery(cid)
-        return await self._verb(
+        return await self._run_operation(
             name, "stat", cid, lambda node: node.stat(query, timeout_s=timeout_s)
         )
 
@@ -184,23 +190,25 @@ class World(Machines):
         """`export` on a node: its output is what was imported, or if it fails not there. With
         `sync` the node is a holder whom the replicas may count on."""
         self._exports += 1
-        path = DATA / f"export-{self._exports}"
+        path = DATA_DIR / f"export-{self._exports}"
         machine = self.machines[name]
-        with machine.disk.unhindered():
-            machine.disk.make_dirs(DATA)
+        with machine.disk.suspend_faults():
+            machine.disk.make_dirs(DATA_DIR)
         request = ExportRequest(task=TaskQuery(cid), path=path, timeout_s=timeout_s, sync=sync)
-        with self.witness.output(name, path, (cid, "")) as output:
+        with self.oracle.track_output(name, path, (cid, "")) as output:
             try:
-                result = await self._verb(
+                result = await self._run_operation(
                     name, "export", cid, lambda node: node.export(request, progress=progress)
                 )
             except GossipcacheError:
-                if self.witness.is_whole(output, machine.disk):
-                    self.report(f"the export of {cid} on {name} failed and left its output")
+                if self.oracle.verify_output(output, machine.disk):
+                    self.report_violation(
+                        f"the export of {cid} on {name} failed and left its output"
+                    )
                 raise
-            if not self.witness.is_whole(output, machine.disk):
-                self.report(f"the export of {cid} on {name} left no output")
-        with machine.disk.unhindered():
+            if not self.oracle.verify_output(output, machine.disk):
+                self.report_violation(f"the export of {cid} on {name} left no output")
+        with machine.disk.suspend_faults():
             machine.disk.remove(path)
         return result
 
@@ -211,145 +219,164 @@ class World(Machines):
         came of each before the request ended, or the node."""
         requests: list[ImportRequest] = []
         for cid in cids:
-            content = self._content(cid, "", size)
+            content = self._generate_content(cid, "", size)
             self._imports += 1
             path = self.machines[name].put_file(f"import-{self._imports}", content)
-            self.witness.expect((cid, ""), content)
+            self.oracle.begin_import((cid, ""), content)
             requests.append(ImportRequest(path=path, cid=cid))
-        ended: dict[str, BatchItemResult] = {}
+        outcomes: dict[str, BatchItemResult] = {}
 
-        def tell(number: int, outcome: BatchItemResult) -> None:
-            ended[cids[number]] = outcome
+        def on_outcome(number: int, outcome: BatchItemResult) -> None:
+            outcomes[cids[number]] = outcome
             if not isinstance(outcome, GossipcacheError):
-                self.witness.acknowledge((cids[number], ""))
+                self.oracle.acknowledge_import((cids[number], ""))
 
-        what = f"{len(cids)} tasks"
-        await self._verb(name, "import", what, lambda node: node.import_files(requests, tell))
-        return ended
+        description = f"{len(cids)} tasks"
+        await self._run_operation(
+            name, "import", description, lambda node: node.import_files(requests, on_outcome)
+        )
+        return outcomes
 
     async def export_many(self, name: str, cids: Sequence[str]) -> dict[str, BatchItemResult]:
         """Exports tasks by one request: each output is what was imported, or not there."""
         machine = self.machines[name]
-        with machine.disk.unhindered():
-            machine.disk.make_dirs(DATA)
-        ended: dict[str, BatchItemResult] = {}
+        with machine.disk.suspend_faults():
+            machine.disk.make_dirs(DATA_DIR)
+        outcomes: dict[str, BatchItemResult] = {}
         requests: list[ExportRequest] = []
         with ExitStack() as stack:
-            outputs: list[Output] = []
+            outputs: list[ExportOutput] = []
             for cid in cids:
                 self._exports += 1
-                path = DATA / f"export-{self._exports}"
+                path = DATA_DIR / f"export-{self._exports}"
                 requests.append(ExportRequest(task=TaskQuery(cid), path=path))
-                outputs.append(stack.enter_context(self.witness.output(name, path, (cid, ""))))
+                outputs.append(stack.enter_context(self.oracle.track_output(name, path, (cid, ""))))
 
-            def tell(number: int, outcome: BatchItemResult) -> None:
-                ended[cids[number]] = outcome
-                is_whole = self.witness.is_whole(outputs[number], machine.disk)
+            def on_outcome(number: int, outcome: BatchItemResult) -> None:
+                outcomes[cids[number]] = outcome
+                is_whole = self.oracle.verify_output(outputs[number], machine.disk)
                 if is_whole == isinstance(outcome, GossipcacheError):
-                    self.report(f"the export of {cids[number]} on {name} and its output differ")
+                    self.report_violation(
+                        f"the export of {cids[number]} on {name} and its output differ"
+                    )
 
-            what = f"{len(cids)} tasks"
-            await self._verb(name, "export", what, lambda node: node.export_files(requests, tell))
-        with machine.disk.unhindered():
+            description = f"{len(cids)} tasks"
+            await self._run_operation(
+                name, "export", description, lambda node: node.export_files(requests, on_outcome)
+            )
+        with machine.disk.suspend_faults():
             for request in requests:
                 machine.disk.remove(request.path)
-        return ended
+        return outcomes
 
     async def delete(self, name: str, cid: str, **options: object) -> DeleteResult:
         """`delete` on a node."""
         request = DeleteRequest(task=TaskQuery(cid), **options)  # type: ignore[arg-type]
         if request.local:
-            return await self._verb(name, "drop", cid, lambda node: node.delete(request))
-        self.witness.deleting((cid, ""))
-        result = await self._verb(name, "delete", cid, lambda node: node.delete(request))
+            return await self._run_operation(name, "drop", cid, lambda node: node.delete(request))
+        self.oracle.begin_delete((cid, ""))
+        result = await self._run_operation(name, "delete", cid, lambda node: node.delete(request))
         keys = Counter(machine.identity.node_id.hex() for machine in self.machines.values())
         # Of two machines with one key nobody knows which one has confirmed.
         confirmed = {self.name_of(node) for node in result.confirmed if keys[node] == 1}
-        self.witness.deleted((cid, ""), confirmed)
+        self.oracle.acknowledge_delete((cid, ""), confirmed)
         return result
 
-    def _content(self, cid: str, tag: str, size: int) -> bytes:
-        return self.streams.fresh(f"content/{cid}/{tag}").randbytes(size)
+    def _generate_content(self, cid: str, tag: str, size: int) -> bytes:
+        return self.streams.create(f"content/{cid}/{tag}").randbytes(size)
 
-    async def owner_of(self, name: str, cid: str) -> tuple[str, list[str], list[str]]:
+    async def locate_record(self, name: str, cid: str) -> tuple[str, list[str], list[str]]:
         """The machines of a task's owner and replicas, on one node's view, and all others that
         run."""
 
-        async def ask(node: CalledNode) -> tuple[str, list[str], list[str]]:
+        async def query_ring(node: SimNode) -> tuple[str, list[str], list[str]]:
             found = node.ring(TaskQuery(cid))
             if found.owner is None:
                 raise NotReady("this node knows no scheduler")
             owner, *replicas = map(self.name_of, (found.owner, *found.replicas))
-            others = [each for each in self.up() if each not in (owner, *replicas)]
+            others = [other for other in self.running_names() if other not in (owner, *replicas)]
             return owner, replicas, others
 
-        return await self.on(name, ask)
+        return await self.run_on(name, query_ring)
 
-    def alive_on(self, name: str) -> set[str]:
+    def alive_members(self, name: str) -> set[str]:
         """The machines that a node sees alive."""
         members = self.node(name).services.membership.members()
-        return {self.name_of(each.node_id.hex()) for each in members if each.state == "alive"}
+        return {self.name_of(other.node_id.hex()) for other in members if other.state == "alive"}
 
-    def views_agree(self) -> bool:
+    def has_converged(self) -> bool:
         """Whether all running nodes see exactly each other, and alike. Suspects count as alive."""
-        up = self.up()
+        up = self.running_names()
         if not all(self.machines[name].has_started for name in up):
             return False
         views = [self.node(name).services.membership for name in up]
         if len({view.digest for view in views}) > 1:
             return False
-        live = [one.node_id.hex() for one in views[0].members() if one.is_live]
+        live = [member.node_id.hex() for member in views[0].members() if member.is_live]
         return sorted(map(self.name_of, live)) == sorted(up)
 
-    def missed_by(self, name: str) -> list[str]:
+    def nodes_not_seeing(self, name: str) -> list[str]:
         """The running nodes in whose view a machine's node is neither alive nor suspect."""
         node = self.machines[name].identity.node_id
         return [
             viewer
-            for viewer in self.up()
+            for viewer in self.running_names()
             if viewer != name and not self.node(viewer).services.membership.is_alive(node)
         ]
 
-    def counted(self, metric: str) -> float:
+    def sum_metric(self, metric: str) -> float:
         """The sum of a counter over all running nodes."""
-        return sum(self.node(name).metrics.value(metric) for name in self.up())
+        return sum(self.node(name).metrics.value(metric) for name in self.running_names())
 
-    def _schedulers_on(self, name: str) -> int:
+    def _count_schedulers(self, name: str) -> int:
         return len(self.node(name).services.membership.ring().members)
 
-    async def until(
-        self, what: str, holds: Callable[[], bool], within_s: float, step_s: float = 0.05
+    async def wait_for(
+        self,
+        description: str,
+        predicate: Callable[[], bool],
+        within_s: float,
+        poll_interval_s: float = 0.05,
     ) -> float:
         """Waits until `holds()`, and returns how long that took. Raises `AssertionError` if it does
         not in time."""
         started = self.clock.now
-        while not holds():
-            assert self.clock.now - started <= within_s, f"not within {within_s:g} s: {what}"
-            await trio.sleep(step_s)
+        while not predicate():
+            assert self.clock.now - started <= within_s, f"not within {within_s:g} s: {description}"
+            await trio.sleep(poll_interval_s)
         return round(self.clock.now - started, 3)
 
-    async def wait_until(
-        self, what: str, holds: Callable[[], bool], within_s: float, step_s: float = 0.1
+    async def expect_eventually(
+        self,
+        description: str,
+        predicate: Callable[[], bool],
+        within_s: float,
+        poll_interval_s: float = 0.1,
     ) -> bool:
         """The same, but reports a violation and goes on; notes the time as a metric."""
         try:
-            self.metrics[f"{what} after s"] = await self.until(what, holds, within_s, step_s)
-        except AssertionError as late:
-            self.report(str(late))
+            self.metrics[f"{description} after s"] = await self.wait_for(
+                description, predicate, within_s, poll_interval_s
+            )
+        except AssertionError as timeout:
+            self.report_violation(str(timeout))
             return False
         return True
 
-    async def wait_views(self, count: int, within_s: float = 60.0) -> bool:
+    async def wait_converged(self, count: int, within_s: float = 60.0) -> bool:
         """Waits until every running node sees exactly the running nodes alive."""
-        assert len(self.up()) == count, f"{self.up()} run, not {count}"
-        return await self.wait_until(
+        assert len(self.running_names()) == count, f"{self.running_names()} run, not {count}"
+        return await self.expect_eventually(
             "all views agree",
-            lambda: all(self.alive_on(name) == set(self.up()) for name in self.up()),
+            lambda: all(
+                self.alive_members(name) == set(self.running_names())
+                for name in self.running_names()
+            ),
             within_s,
         )
 
 
-async def _read_tree(cid: str, node: CalledNode) -> tuple[bytes, bytes]:
+async def _read_tree(cid: str, node: SimNode) -> tuple[bytes, bytes]:
     """The tar of a tree, and what its pieces are cut from."""
     async with node.open_reader(TaskQuery(cid), local=True) as reader:
         tar = b"".join([chunk async for chunk in reader.iter_chunks()])

@@ -10,10 +10,10 @@ from contextlib import contextmanager
 import trio
 
 from gossipcache.errors import NoSpace
-from sim.kernel.process import PROCESS
+from sim.kernel.process import CURRENT_PROCESS
 
 LOGGER = "gossipcache"
-ALLOWED: tuple[tuple[str, str], ...] = (
+EXPECTED_ERRORS: tuple[tuple[str, str], ...] = (
     (r"OSError: \[Errno (5|30|28)\]", "a disk that fails, is read-only or full"),
     (r"NoSpace", "a disk that is full"),
     (r"DiskCrashed", "a process that dies in the midst of its work"),
@@ -21,7 +21,7 @@ ALLOWED: tuple[tuple[str, str], ...] = (
 """Exceptions (as a pattern) that a node may meet in a handler, and of what they come."""
 
 
-class ErrorLog(logging.Handler):
+class ErrorLogHandler(logging.Handler):
     """Reports each error that a simulated node logs, unless it is on the list."""
 
     def __init__(self, report: Callable[[str], None]) -> None:
@@ -30,21 +30,21 @@ class ErrorLog(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Judges one record."""
-        process = PROCESS.get()
+        process = CURRENT_PROCESS.get()
         if process is None:
             return
         error = record.exc_info[1] if record.exc_info else None
-        what = record.getMessage()
+        message = record.getMessage()
         if error is not None:
-            what += f": {type(error).__name__}: {error}"
-        if not any(re.search(pattern, what) for pattern, _ in ALLOWED):
-            self._report(f"{process.name} logged an error: {what}")
+            message += f": {type(error).__name__}: {error}"
+        if not any(re.search(pattern, message) for pattern, _ in EXPECTED_ERRORS):
+            self._report(f"{process.name} logged an error: {message}")
 
 
 @contextmanager
-def errors_reported(report: Callable[[str], None]) -> Iterator[None]:
+def report_logged_errors(report: Callable[[str], None]) -> Iterator[None]:
     """Meanwhile all that nodes log as errors is judged, whatever the level of logging."""
-    logger, handler = logging.getLogger(LOGGER), ErrorLog(report)
+    logger, handler = logging.getLogger(LOGGER), ErrorLogHandler(report)
     level, propagate = logger.level, logger.propagate
     if logger.getEffectiveLevel() > logging.ERROR:
         logger.setLevel(logging.ERROR)
@@ -58,15 +58,15 @@ def errors_reported(report: Callable[[str], None]) -> Iterator[None]:
         logger.propagate = propagate
 
 
-def is_of_the_disk(error: BaseException) -> bool:
+def is_disk_failure(error: BaseException) -> bool:
     """Whether nothing but the system's errors made a node end: it may, when its disk fails."""
     if isinstance(error, BaseExceptionGroup):
-        return all(is_of_the_disk(each) for each in error.exceptions)
+        return all(is_disk_failure(child) for child in error.exceptions)
     return isinstance(error, OSError | NoSpace | trio.Cancelled)
 
 
-def told(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     """An exception, with those inside a group."""
     if isinstance(error, BaseExceptionGroup):
-        return "; ".join(told(each) for each in error.exceptions)
+        return "; ".join(format_error(child) for child in error.exceptions)
     return f"{type(error).__name__}: {error}"

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 
-class Message(NamedTuple):
+class MessageEvent(NamedTuple):
     """Something that one node sent to another, and that arrived."""
 
     sent_s: float
@@ -28,7 +28,7 @@ class Message(NamedTuple):
     """Whether it says nothing new: a probe that carries no gossip, an empty answer."""
 
 
-class View(NamedTuple):
+class ViewEvent(NamedTuple):
     """From now on `viewer` sees `member` in `state`."""
 
     at_s: float
@@ -37,7 +37,7 @@ class View(NamedTuple):
     state: str
 
 
-class Life(NamedTuple):
+class ProcessEvent(NamedTuple):
     """A node's process started or ended."""
 
     at_s: float
@@ -45,11 +45,11 @@ class Life(NamedTuple):
     is_up: bool
 
 
-class Verb(NamedTuple):
+class OperationEvent(NamedTuple):
     """What a user asked of a node, and what came of it ("" if all was well)."""
 
     node: str
-    verb: str
+    operation: str
     cid: str
     started_s: float
     ended_s: float
@@ -57,32 +57,32 @@ class Verb(NamedTuple):
 
 
 @dataclass(slots=True)
-class Chronicle:
+class EventLog:
     """All of a run, each list in the order in which it was told."""
 
-    messages: list[Message] = field(default_factory=list)
-    views: list[View] = field(default_factory=list)
-    lives: list[Life] = field(default_factory=list)
-    verbs: list[Verb] = field(default_factory=list)
-    _seen: dict[tuple[str, str], str] = field(default_factory=dict)
+    messages: list[MessageEvent] = field(default_factory=list)
+    views: list[ViewEvent] = field(default_factory=list)
+    processes: list[ProcessEvent] = field(default_factory=list)
+    operations: list[OperationEvent] = field(default_factory=list)
+    _last_state: dict[tuple[str, str], str] = field(default_factory=dict)
 
-    def carried(self, message: Message) -> None:
+    def record_message(self, message: MessageEvent) -> None:
         """A message arrived."""
         self.messages.append(message)
 
-    def viewed(self, at_s: float, viewer: str, member: str, state: str) -> None:
+    def record_view(self, at_s: float, viewer: str, member: str, state: str) -> None:
         """How a node sees a member now; told again and again, kept where it changed."""
-        if viewer != member and self._seen.get((viewer, member)) != state:
-            self._seen[viewer, member] = state
-            self.views.append(View(at_s, viewer, member, state))
+        if viewer != member and self._last_state.get((viewer, member)) != state:
+            self._last_state[viewer, member] = state
+            self.views.append(ViewEvent(at_s, viewer, member, state))
 
-    def lived(self, at_s: float, node: str, *, is_up: bool) -> None:
+    def record_process(self, at_s: float, node: str, *, is_up: bool) -> None:
         """A node's process started, knowing nothing, or ended."""
-        self.lives.append(Life(at_s, node, is_up))
+        self.processes.append(ProcessEvent(at_s, node, is_up))
         if is_up:
-            for viewer, member in [pair for pair in self._seen if pair[0] == node]:
-                del self._seen[viewer, member]
+            for viewer, member in [pair for pair in self._last_state if pair[0] == node]:
+                del self._last_state[viewer, member]
 
-    def worked(self, verb: Verb) -> None:
+    def record_operation(self, operation: OperationEvent) -> None:
         """A verb ended, well or not."""
-        self.verbs.append(verb)
+        self.operations.append(operation)

@@ -21,27 +21,27 @@ from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
 from sim.cluster.security import PlainSecurity
-from sim.network.pipe import SEGMENT_BYTES, Heavy
+from sim.network.pipe import SEGMENT_BYTES, WeightedSegment
 from sim.network.stream import SimStream
 
-QUANTUM_BYTES = 2**20
+WEIGHTED_SEGMENT_BYTES = 2**20
 """Of a piece whose bytes stand for more: the size on the wire of what is sent at once."""
 
 
-class Word(bytes):
+class ControlFrame(bytes):
     """What the two ends say to each other, and nobody above them hears."""
 
 
-_PING, _PONG = Word(b"ping"), Word(b"pong")
+_PING, _PONG = ControlFrame(b"ping"), ControlFrame(b"pong")
 
 
-class Goodbye(Word):
+class CloseFrame(ControlFrame):
     """Ends a connection in order."""
 
     code = 0
 
 
-class Part(Heavy):
+class PieceFragment(WeightedSegment):
     """Bytes of a piece."""
 
     request_id = 0
@@ -50,16 +50,16 @@ class Part(Heavy):
 
 
 @dataclass(slots=True)
-class _Incoming:
+class _IncomingPiece:
     """The piece that is being received."""
 
     request_id: int
-    wanted: tuple[memoryview, PieceCallback] | None
+    destination: tuple[memoryview, PieceCallback] | None
     """None: nobody waits for it any more."""
     received_bytes: int = 0
 
 
-class WholeMessages(WebSocketStream):
+class MessageStream(WebSocketStream):
     """Carries messages and pieces over a simulated stream, without frames."""
 
     received_bytes = 0
@@ -77,7 +77,7 @@ class WholeMessages(WebSocketStream):
         self.failure: ProtocolError | None = None
         self.ended = trio.Event()
         self.is_client = dialled
-        self.closed: Goodbye | None = None
+        self.closed: CloseFrame | None = None
         """How the other side ended the connection, if in order."""
         self._metrics = metrics
         self._segments = stream
@@ -86,7 +86,7 @@ class WholeMessages(WebSocketStream):
         self._pong = trio.Event()
         self._expected: dict[int, tuple[memoryview, PieceCallback]] = {}
         self._cancelled: OrderedDict[int, int] = OrderedDict()
-        self._piece: _Incoming | None = None
+        self._piece: _IncomingPiece | None = None
 
     async def open(self, _nursery: trio.Nursery, _opening: trio.CancelScope) -> Any:
         """Gives this object, which also does the work of the websocket library."""
@@ -106,19 +106,19 @@ class WholeMessages(WebSocketStream):
     async def send_messages(self, messages: Sequence[bytes], _masks: Sequence[bytes]) -> None:
         """Sends messages, after those posted."""
         self._unsent += messages
-        while not self._send_unsent():
-            await self._segments.wait_room()
+        while not self._flush():
+            await self._segments.wait_writable()
 
     def send_nowait(self, messages: Sequence[bytes], _masks: Sequence[bytes]) -> bool:
         """Sends messages without waiting; False if some of them wait for room, or if the connection
         has ended. The next `send_messages` then raises."""
         self._unsent += messages
         try:
-            return self._send_unsent()
+            return self._flush()
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             return False
 
-    def _send_unsent(self) -> bool:
+    def _flush(self) -> bool:
         """Sends what there is room for; whether that was all."""
         if self.ended.is_set():
             raise trio.ClosedResourceError("the connection is closed")
@@ -134,24 +134,24 @@ class WholeMessages(WebSocketStream):
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 break
             self.received_bytes += len(segment)
-            if isinstance(segment, Part):
-                self._take_part(segment)
-            elif segment and not isinstance(segment, Word):
+            if isinstance(segment, PieceFragment):
+                self._receive_fragment(segment)
+            elif segment and not isinstance(segment, ControlFrame):
                 return segment
             elif segment is _PING:
                 self.send_nowait((_PONG,), ())
             elif segment is _PONG:
                 self._pong.set()
             else:
-                self.closed = segment if isinstance(segment, Goodbye) else None
+                self.closed = segment if isinstance(segment, CloseFrame) else None
                 break
         self.ended.set()
         raise trio.EndOfChannel
 
-    def _take_part(self, part: Part) -> None:
+    def _receive_fragment(self, part: PieceFragment) -> None:
         self._metrics.count("piece_arrived_bytes", len(part))
         try:
-            piece = self._piece or _Incoming(
+            piece = self._piece or _IncomingPiece(
                 part.request_id, self._pop_expected(part.request_id, part.piece_bytes)
             )
         except FrameError as error:
@@ -159,16 +159,16 @@ class WholeMessages(WebSocketStream):
             self.ended.set()
             return
         start, piece.received_bytes = piece.received_bytes, piece.received_bytes + len(part)
-        if piece.wanted is not None:
-            piece.wanted[0][start : piece.received_bytes] = part
+        if piece.destination is not None:
+            piece.destination[0][start : piece.received_bytes] = part
         self._piece = None if piece.received_bytes == part.piece_bytes else piece
-        if self._piece is None and piece.wanted is not None:
-            piece.wanted[1]()
+        if self._piece is None and piece.destination is not None:
+            piece.destination[1]()
 
     def cancel_piece(self, request_id: int) -> None:
         """Withdraws `expect`."""
         if self._piece is not None and self._piece.request_id == request_id:
-            self._piece.wanted = None
+            self._piece.destination = None
         else:
             super().cancel_piece(request_id)
 
@@ -176,7 +176,7 @@ class WholeMessages(WebSocketStream):
         """Withdraws every `expect`."""
         self._expected.clear()
         if self._piece is not None:
-            self._piece.wanted = None
+            self._piece.destination = None
 
     async def send_piece(
         self,
@@ -188,21 +188,21 @@ class WholeMessages(WebSocketStream):
     ) -> None:
         """Sends a piece in parts."""
         weight = self._segments.piece_weight
-        step = SEGMENT_BYTES if weight == 1 else max(1, QUANTUM_BYTES // weight)
+        step = SEGMENT_BYTES if weight == 1 else max(1, WEIGHTED_SEGMENT_BYTES // weight)
         for start in range(offset, offset + count, step):
             size = min(step, offset + count - start)
             if throttle is not None:
                 await throttle(size)
-            part = Part(self._segments.read_file(file, start, size))
+            part = PieceFragment(self._segments.read_file(file, start, size))
             part.request_id, part.piece_bytes, part.size = request_id, count, size * weight
             await self.send_messages((part,), ())
 
     async def send_close(self, code: int) -> None:
         """Ends the connection in order."""
         if not self.ended.is_set():
-            goodbye = Goodbye(b"goodbye")
-            goodbye.code = code
-            await self.send_messages((goodbye,), ())
+            close_frame = CloseFrame(b"goodbye")
+            close_frame.code = code
+            await self.send_messages((close_frame,), ())
             self.ended.set()
 
     async def aclose(self) -> None:
@@ -214,4 +214,4 @@ class WholeMessages(WebSocketStream):
 class LightSecurity(PlainSecurity):
     """The trust of `PlainSecurity`, over connections that hand messages over."""
 
-    stream_class: type[WebSocketStream] = WholeMessages
+    stream_class: type[WebSocketStream] = MessageStream

@@ -21,19 +21,19 @@ from gossipcache.node.wiring import NodeServices, SecurityFactory
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.env import Env, SerialWorker
 from gossipcache.transfer.files.chunks import inline_worker
-from sim.cluster.client import CalledNode
+from sim.cluster.client import SimNode
 from sim.cluster.light_transport import LightSecurity
-from sim.cluster.membership_node import MembersOnly
+from sim.cluster.membership_node import MembershipOnlyServices
 from sim.cluster.security import PlainSecurity
 from sim.kernel.clock import SimClock
 from sim.kernel.entropy import CURRENT_STREAM, WALL_EPOCH_S
-from sim.kernel.process import PROCESS, Process
+from sim.kernel.process import CURRENT_PROCESS, SimProcess
 from sim.network.fabric import SimHost
 from sim.storage.disk import SimDisk
 
 R = TypeVar("R")
 
-DATA = PurePath("/data")
+DATA_DIR = PurePath("/data")
 """Where users keep their files on every machine."""
 
 
@@ -68,27 +68,27 @@ class SimWorkers:
         return inline_worker()
 
 
-class Incarnation:
+class NodeInstance:
     """One process of a node, from its start to its death."""
 
-    def __init__(self, name: str, host: SimHost, disk: SimDisk, node: CalledNode) -> None:
+    def __init__(self, name: str, host: SimHost, disk: SimDisk, node: SimNode) -> None:
         self.host = host
         self.disk = disk
         self.node = node
-        self.process = Process(name)
+        self.process = SimProcess(name)
         self.started = trio.Event()
         """Set when its start came to an end, also by its death."""
-        self.ended = trio.Event()
-        self.is_ending = False
+        self.exited = trio.Event()
+        self.is_stopping = False
         """Whether the scenario ends the node. An error of the node is then no finding."""
         self.has_served = False
         """Whether its start succeeded: from then on no fault of a disk may end it."""
-        self.liars: list[ChannelHandler] = []
+        self.byzantine_handlers: list[ChannelHandler] = []
         """A lying node gives false pieces by these handlers."""
         self._nursery: trio.Nursery | None = None
-        self._calls: dict[_Call, None] = {}
+        self._calls: dict[_PendingCall, None] = {}
 
-    async def live(self, on_failure: Callable[[BaseException], None]) -> None:
+    async def run(self, on_failure: Callable[[BaseException], None]) -> None:
         """Runs the node until it ends; `on_failure` is told if it does so by itself."""
         try:
             async with trio.open_nursery() as nursery:
@@ -98,21 +98,21 @@ class Incarnation:
                 self.started.set()
         except BaseException as error:
             # Swallowed whatever it is: this is where a process ends.
-            if not self.is_ending:
+            if not self.is_stopping:
                 on_failure(error)
         finally:
-            self.is_ending = True
+            self.is_stopping = True
             self.fail_calls()
             self.started.set()
-            self.ended.set()
+            self.exited.set()
 
-    async def call(self, work: Callable[[CalledNode], Awaitable[R]]) -> R:
+    async def call(self, work: Callable[[SimNode], Awaitable[R]]) -> R:
         """Runs `work` as a task of this process. Raises `NodeKilled` if it dies meanwhile."""
-        if self._nursery is None or self.is_ending:
+        if self._nursery is None or self.is_stopping:
             raise NodeKilled(f"{self.process.name} is not running")
-        call = _Call()
+        call = _PendingCall()
         self._calls[call] = None
-        with self.context():
+        with self.process_context():
             self._nursery.start_soon(call.perform, work, self.node)
         try:
             await call.done.wait()
@@ -121,24 +121,24 @@ class Incarnation:
             raise
         finally:
             self._calls.pop(call, None)
-        if isinstance(call.result, outcome.Error) and self._has_broken_off:
+        if isinstance(call.result, outcome.Error) and self._is_cancelled:
             raise NodeKilled(f"{self.process.name} ended") from call.result.error
         result: R = call.result.unwrap()
         return result
 
     @property
-    def _has_broken_off(self) -> bool:
+    def _is_cancelled(self) -> bool:
         """Whether the node ended, so that what its verbs raise says no more than that."""
         return self._nursery is None or self._nursery.cancel_scope.cancel_called
 
-    def context(self) -> _InProcess:
+    def process_context(self) -> _ProcessContext:
         """A context in which tasks that are started belong to this process."""
-        return _InProcess(self.process)
+        return _ProcessContext(self.process)
 
-    def freeze(self, *, silent: bool) -> None:
+    def kill(self, *, silent: bool) -> None:
         """The process is dead from this instant: nothing it does reaches anything."""
-        self.is_ending = True
-        self.process.hold()
+        self.is_stopping = True
+        self.process.suspend()
         self.host.kill(silent=silent)
         self.fail_calls()
         self.started.set()  # Somebody may still wait for it.
@@ -150,31 +150,31 @@ class Incarnation:
 
     def cancel(self) -> None:
         """Ends the node's tasks: SIGTERM, or the burial of what a kill left."""
-        self.is_ending = True
+        self.is_stopping = True
         if self._nursery is not None:
             self._nursery.cancel_scope.cancel()
 
 
-class _InProcess:
-    def __init__(self, process: Process) -> None:
+class _ProcessContext:
+    def __init__(self, process: SimProcess) -> None:
         self._process = process
 
     def __enter__(self) -> None:
-        self._token = PROCESS.set(self._process)
+        self._token = CURRENT_PROCESS.set(self._process)
         self._stream_token = CURRENT_STREAM.set(self._process.entropy)
 
     def __exit__(self, *_: object) -> None:
-        PROCESS.reset(self._token)
+        CURRENT_PROCESS.reset(self._token)
         CURRENT_STREAM.reset(self._stream_token)
 
 
-class _Call:
+class _PendingCall:
     def __init__(self) -> None:
         self.done = trio.Event()
         self.scope = trio.CancelScope()
         self.result: outcome.Outcome[Any] = outcome.Error(NodeKilled("unanswered"))
 
-    async def perform(self, work: Callable[[CalledNode], Awaitable[Any]], node: CalledNode) -> None:
+    async def perform(self, work: Callable[[SimNode], Awaitable[Any]], node: SimNode) -> None:
         with self.scope:
             try:
                 self.result = outcome.Value(await work(node))
@@ -189,14 +189,14 @@ class _Call:
 
 
 @dataclass(eq=False)
-class Deviation:
+class ClockError:
     """Why a wall clock is wrong: it was put `ahead_s` ahead at `since_s`, and has gained `rate`
     seconds a second since then."""
 
     since_s: float
     ahead_s: float = 0.0
     rate: float = 0.0
-    bit: int = 0
+    hits: int = 0
     """How often somebody read the clock meanwhile."""
 
 
@@ -207,20 +207,20 @@ class WallClock:
     clock: SimClock
     ahead_s: float = 0.0
     """As its user has set it."""
-    deviations: list[Deviation] = field(default_factory=list)
+    errors: list[ClockError] = field(default_factory=list)
 
     def read(self) -> float:
         """Seconds since 1970, by this clock."""
         now = self.clock.now
-        read = WALL_EPOCH_S + now + self.ahead_s
-        for each in self.deviations:
-            each.bit += 1
-            read += each.ahead_s + each.rate * (now - each.since_s)
-        return read
+        reading = WALL_EPOCH_S + now + self.ahead_s
+        for error in self.errors:
+            error.hits += 1
+            reading += error.ahead_s + error.rate * (now - error.since_s)
+        return reading
 
 
 @dataclass(eq=False)
-class Machine:
+class SimMachine:
     """What a node needs to run again: its key, its address, its disk."""
 
     name: str
@@ -229,56 +229,56 @@ class Machine:
     identity: Identity
     credentials: Credentials
     rng: random.Random
-    wall: WallClock
+    wall_clock: WallClock
     disk: SimDisk = field(default_factory=SimDisk)
-    life: Incarnation | None = None
-    make_security: SecurityFactory | None = None
+    instance: NodeInstance | None = None
+    security_factory: SecurityFactory | None = None
     """Makes what encrypts its node's messages. None: the same as for all."""
     is_light: bool = False
     """Whether its connections hand messages over, without encryption and frames."""
     members_only: bool = False
     """Whether its node runs nothing but membership."""
-    steps_s: list[float] = field(default_factory=list)
+    step_delays_s: list[float] = field(default_factory=list)
     """Why its processor is slow: so much longer does each step of a task take."""
     outages: int = 0
     """So many faults keep its node from running for now."""
-    is_visitor: bool = False
+    is_temporary: bool = False
     """Whether it is here for a while only, by a fault, and need not be up at the end."""
 
     @property
     def is_up(self) -> bool:
         """Whether its node runs (paused ones do)."""
-        return self.life is not None and not self.life.is_ending
+        return self.instance is not None and not self.instance.is_ending
 
     @property
     def has_started(self) -> bool:
         """Whether its node runs and serves."""
-        return self.is_up and self.life is not None and self.life.has_served
+        return self.is_up and self.instance is not None and self.instance.has_served
 
-    def boot(self, host: SimHost) -> Incarnation:
+    def boot(self, host: SimHost) -> NodeInstance:
         """A new process of the node, not yet running."""
         stream = random.Random(self.rng.getrandbits(128))
         env = Env(
             network=host,
             disk=self.disk,
             workers=SimWorkers(self.disk),
-            wall_time=self.wall.read,
+            wall_time=self.wall_clock.read,
             entropy=stream.randbytes,
             rng=random.Random(stream.getrandbits(128)),
         )
-        security = self.make_security or (LightSecurity if self.is_light else PlainSecurity)
-        credentials = self._present_credentials()
-        services = MembersOnly if self.members_only else NodeServices
-        node = CalledNode(env, self.config, self.identity, credentials, security, services)
-        self.life = Incarnation(self.name, host, self.disk, node)
-        self.life.process.entropy = stream
-        self.set_pace()
-        return self.life
+        security = self.security_factory or (LightSecurity if self.is_light else PlainSecurity)
+        credentials = self._load_credentials()
+        services = MembershipOnlyServices if self.members_only else NodeServices
+        node = SimNode(env, self.config, self.identity, credentials, security, services)
+        self.instance = NodeInstance(self.name, host, self.disk, node)
+        self.instance.process.entropy = stream
+        self.apply_cpu_slowdown()
+        return self.instance
 
-    def set_pace(self) -> None:
+    def apply_cpu_slowdown(self) -> None:
         """Lets the node's process run as fast as the processor is now."""
-        if self.life is not None:
-            self.life.process.slow_down(self.wall.clock, sum(self.steps_s))
+        if self.instance is not None:
+            self.instance.process.slow_down(self.wall_clock.clock, sum(self.step_delays_s))
 
     @property
     def security(self) -> PlainSecurity:
@@ -290,7 +290,7 @@ class Machine:
         """The cluster that it belongs to."""
         return ClusterIdentity(self.credentials.cluster_id, self.credentials.root_key)
 
-    def _present_credentials(self) -> Credentials:
+    def _load_credentials(self) -> Credentials:
         """As its node left them on the disk."""
         path = self.config.home / CREDENTIALS_FILE_NAME
         content = self.get_file(path)
@@ -298,8 +298,8 @@ class Machine:
 
     def put_file(self, name: str, content: bytes) -> PurePath:
         """A user's file on this machine, durable."""
-        self.disk.put(DATA / name, content)
-        return DATA / name
+        self.disk.put(DATA_DIR / name, content)
+        return DATA_DIR / name
 
     def get_file(self, path: PurePath) -> bytes | None:
         """The content of a user's file, or None if it is not there."""

@@ -9,7 +9,7 @@ from gossipcache.node.wiring import NodeServices
 from gossipcache.system.env import BoundPort
 
 
-class MembersOnly(NodeServices):
+class MembershipOnlyServices(NodeServices):
     """Runs the membership of a node and its connections, and no other service."""
 
     async def run(

@@ -36,20 +36,20 @@ from gossipcache.protocol.policy import (
 from gossipcache.protocol.signing import SEED_BYTES, Identity, PublicKey
 from gossipcache.system.env import ByteStream, Env
 
-_REMEMBERED_SIGNATURES = 1 << 16
-OVERHEAD_BYTES = 72
+_SIGNATURE_CACHE_SIZE = 1 << 16
+DATAGRAM_OVERHEAD_BYTES = 72
 """As long as what `gossipcache.net.datagram_crypto` adds."""
 
 
 @contextmanager
-def signatures_checked_once() -> Iterator[None]:
+def cache_signature_checks() -> Iterator[None]:
     """What one node has found to be a valid signature, no other one computes again."""
-    check = lru_cache(maxsize=_REMEMBERED_SIGNATURES)(identity._verify_signature)
+    check = lru_cache(maxsize=_SIGNATURE_CACHE_SIZE)(identity._verify_signature)
     with mock.patch.object(identity, "_verify_signature", check):
         yield
 
 
-class Authority:
+class SimAuthority:
     """The root key and the signing key of a simulated cluster."""
 
     def __init__(self, rng: Random, write: WritePolicy = "anyone") -> None:
@@ -61,7 +61,7 @@ class Authority:
         )
         self._policy = sign_policy(initial_policy(cluster_id, write), self._signing_key)
 
-    def credentials(
+    def issue_credentials(
         self,
         node: Identity,
         roles: Iterable[Role] | None = ALL_ROLES,
@@ -79,7 +79,7 @@ class Authority:
         )  # fmt: skip
 
 
-class _Card(MapRecord, frozen=True, kw_only=True):
+class _Hello(MapRecord, frozen=True, kw_only=True):
     key: PublicKey
     admission: bytes
     purpose: ConnectionPurpose
@@ -102,25 +102,25 @@ class PlainSecurity:
 
     async def connect(self, raw: ByteStream, purpose: ConnectionPurpose) -> SecureSession:
         """Shows this node's admission, and reads the other one's."""
-        await self._show(raw, purpose)
-        return self._secured(raw, await _read(raw))
+        await self._send_hello(raw, purpose)
+        return self._authenticate(raw, await _receive_hello(raw))
 
     async def accept(self, raw: ByteStream) -> SecureSession:
         """The same for the other side."""
-        card = await _read(raw)
-        await self._show(raw, card.purpose)
-        return self._secured(raw, card)
+        hello = await _receive_hello(raw)
+        await self._send_hello(raw, hello.purpose)
+        return self._authenticate(raw, hello)
 
-    async def _show(self, raw: ByteStream, purpose: ConnectionPurpose) -> None:
-        data = encode(_Card(key=self._key, admission=self._admission, purpose=purpose))
+    async def _send_hello(self, raw: ByteStream, purpose: ConnectionPurpose) -> None:
+        data = encode(_Hello(key=self._key, admission=self._admission, purpose=purpose))
         await raw.send_all(len(data).to_bytes(2) + data)
 
-    def _secured(self, raw: ByteStream, card: _Card) -> SecureSession:
+    def _authenticate(self, raw: ByteStream, hello: _Hello) -> SecureSession:
         try:
-            admitted = self._trust.verify_claims(derive_node_id(card.key), card.admission)
+            admitted = self._trust.verify_claims(derive_node_id(hello.key), hello.admission)
         except NotPermitted as error:
             raise ClusterMismatch(f"{raw.remote} shows no certificate of this cluster") from error
-        return SecureSession(raw, card.purpose, card.key, admitted)
+        return SecureSession(raw, hello.purpose, hello.key, admitted)
 
     def update_credentials(self, credentials: Credentials) -> None:
         """Shows another admission from now on."""
@@ -128,22 +128,22 @@ class PlainSecurity:
 
     def encrypt_datagram(self, data: bytes, receiver: PublicKey) -> bytes:
         """Names sender and receiver."""
-        return (self._key + receiver).ljust(OVERHEAD_BYTES, b".") + data
+        return (self._key + receiver).ljust(DATAGRAM_OVERHEAD_BYTES, b".") + data
 
     def decrypt_datagram(self, datagram: bytes) -> tuple[PublicKey, bytes]:
         """Raises `IntegrityError` if this node is not the receiver."""
         if datagram[32:64] != self._key:
             raise IntegrityError("a datagram for another node")
-        return datagram[:32], datagram[OVERHEAD_BYTES:]
+        return datagram[:32], datagram[DATAGRAM_OVERHEAD_BYTES:]
 
 
-async def _read(raw: ByteStream) -> _Card:
-    data, wanted = b"", 2
-    while len(data) < wanted:
-        more = await raw.receive_some(wanted - len(data))
-        if not more:
+async def _receive_hello(raw: ByteStream) -> _Hello:
+    data, expected_bytes = b"", 2
+    while len(data) < expected_bytes:
+        chunk = await raw.receive_some(expected_bytes - len(data))
+        if not chunk:
             raise trio.BrokenResourceError("the other side closed the connection")
-        data += more
+        data += chunk
         if len(data) == 2:
-            wanted += int.from_bytes(data)
-    return decode(data[2:], _Card)
+            expected_bytes += int.from_bytes(data)
+    return decode(data[2:], _Hello)

@@ -26,75 +26,77 @@ from gossipcache.protocol.messages.membership import (
     Ping,
 )
 from gossipcache.protocol.signing import Signed
-from sim.cluster.event_log import Chronicle, Message
-from sim.cluster.light_transport import Part, Word
-from sim.cluster.security import OVERHEAD_BYTES
+from sim.cluster.event_log import EventLog, MessageEvent
+from sim.cluster.light_transport import ControlFrame, PieceFragment
+from sim.cluster.security import DATAGRAM_OVERHEAD_BYTES
 
 _DATAGRAM: Any = Datagram | DialBackDatagram
-_HEAD_END = b"\r\n\r\n"
+_HTTP_HEAD_END = b"\r\n\r\n"
 """What ends the HTTP head that opens a websocket."""
-_BINARY = 2
-_ROUTINE = ("link-ping", "link-pong", "heartbeat", "heartbeat_reply", "request_piece")
+_OPCODE_BINARY = 2
+_ROUTINE_KINDS = ("link-ping", "link-pong", "heartbeat", "heartbeat_reply", "request_piece")
 
 
 class Wiretap:
     """Tells a chronicle what travels between whole nodes."""
 
     def __init__(
-        self, chronicle: Chronicle, name_of: Callable[[str], str], *, is_light: bool = False
+        self, event_log: EventLog, name_of: Callable[[str], str], *, is_light: bool = False
     ) -> None:
         """`name_of` gives the machine of a node's id in hex or of an address's host. On light
         connections each segment is a message."""
         self._is_light = is_light
-        self._chronicle = chronicle
+        self._event_log = event_log
         self._name_of = name_of
-        self._streams: dict[str, _Frames] = {}
+        self._streams: dict[str, _FrameParser] = {}
 
     def arrived(self, kind: str, where: str, data: bytes, sent_s: float, now: float) -> None:
         """A datagram or a segment of a stream arrived; `where` is `source>target`."""
         source, _, target = where.partition(">")
         if kind == "datagram":
-            messages = iter([self._datagram(data)])
+            messages = iter([self._describe_datagram(data)])
         elif self._is_light:
-            messages = iter([_whole(data)])
+            messages = iter([_describe_segment(data)])
         else:
-            messages = self._streams.setdefault(where, _Frames()).feed(data)
+            messages = self._streams.setdefault(where, _FrameParser()).feed(data)
         names = [self._name_of(address.rpartition(":")[0]) for address in (source, target)]
-        for what, size, detail, is_routine in messages:
-            self._chronicle.carried(
-                Message(sent_s, now, names[0], names[1], what, size, detail, is_routine)
+        for message_kind, size, detail, is_routine in messages:
+            self._event_log.record_message(
+                MessageEvent(
+                    sent_s, now, names[0], names[1], message_kind, size, detail, is_routine
+                )
             )
 
-    def _datagram(self, data: bytes) -> tuple[str, int, str, bool]:
+    def _describe_datagram(self, data: bytes) -> tuple[str, int, str, bool]:
         try:
-            message = decode(data[OVERHEAD_BYTES:], _DATAGRAM)
+            message = decode(data[DATAGRAM_OVERHEAD_BYTES:], _DATAGRAM)
         except ProtocolError:
             return "unreadable datagram", len(data), "", False
         if not isinstance(message, Gossip):
-            return _in_words(message), len(data), "", True
-        kind, detail, is_routine = told(message, lambda node: self._name_of(node.hex()))
+            return _format_kind(message), len(data), "", True
+        kind, detail, is_routine = describe_gossip(message, lambda node: self._name_of(node.hex()))
         return kind, len(data), detail, is_routine
 
 
-def told(message: Gossip, name_of: Callable[[NodeId], str]) -> tuple[str, str, bool]:
+def describe_gossip(message: Gossip, name_of: Callable[[NodeId], str]) -> tuple[str, str, bool]:
     """A datagram in words: its kind, what it says, and whether that is nothing new."""
-    kind = _in_words(message)
-    news = [_told(record) for record in message.records]
-    news += [
-        f"{name_of(NodeId(each.subject))} {each.verdict}, says {name_of(NodeId(each.accuser))}"
-        for each in message.accusations
+    kind = _format_kind(message)
+    updates = [_describe_record(record) for record in message.records]
+    updates += [
+        f"{name_of(NodeId(accusation.subject))} {accusation.verdict}, says {name_of(NodeId(accusation.accuser))}"
+        for accusation in message.accusations
     ]
     about = [f"of {name_of(NodeId(message.target))}"] if isinstance(message, IndirectPing) else []
-    is_routine = isinstance(message, Ping | Ack) and not news
-    return kind, ", ".join([*about, *news]), is_routine
+    is_routine = isinstance(message, Ping | Ack) and not updates
+    return kind, ", ".join([*about, *updates]), is_routine
 
 
-def _in_words(message: Gossip) -> str:
+def _format_kind(message: Gossip) -> str:
     """`IndirectPing` as "ping request"."""
     return re.sub(r"\B([A-Z])", r" \1", type(message).__name__).lower()
 
 
-def _told(record: Signed) -> str:
+def _describe_record(record: Signed) -> str:
     try:
         member = decode(record.payload, MemberRecord)
     except ProtocolError:
@@ -102,7 +104,7 @@ def _told(record: Signed) -> str:
     return f"{member.name} {member.phase} at {member.incarnation & 0xFFFFFFFF}"
 
 
-class _Frames:
+class _FrameParser:
     """The messages in one direction of a websocket connection (RFC 6455)."""
 
     def __init__(self) -> None:
@@ -113,16 +115,16 @@ class _Frames:
         """What was completed by `data`: kind, size, detail, whether it is routine."""
         self._buffer += data
         if not self._is_open:
-            end = self._buffer.find(_HEAD_END)
+            end = self._buffer.find(_HTTP_HEAD_END)
             if end < 0:
                 return
-            yield "websocket opening", end + len(_HEAD_END), "", False
-            del self._buffer[: end + len(_HEAD_END)]
+            yield "websocket opening", end + len(_HTTP_HEAD_END), "", False
+            del self._buffer[: end + len(_HTTP_HEAD_END)]
             self._is_open = True
         while (frame := self._next_frame()) is not None:
             opcode, payload = frame
-            if opcode == _BINARY:
-                yield _message(payload)
+            if opcode == _OPCODE_BINARY:
+                yield _describe_message(payload)
 
     def _next_frame(self) -> tuple[int, bytes] | None:
         buffer = self._buffer
@@ -142,17 +144,17 @@ class _Frames:
         return opcode, payload
 
 
-def _whole(segment: bytes) -> tuple[str, int, str, bool]:
-    if isinstance(segment, Part):
+def _describe_segment(segment: bytes) -> tuple[str, int, str, bool]:
+    if isinstance(segment, PieceFragment):
         return "piece", len(segment), "", True
-    if isinstance(segment, Word):
+    if isinstance(segment, ControlFrame):
         return segment.decode(), len(segment), "", True
     if segment[:1] in (b"\0", b""):  # a length, which no message begins with
         return "greeting", len(segment), "", True
-    return _message(segment)
+    return _describe_message(segment)
 
 
-def _message(payload: bytes) -> tuple[str, int, str, bool]:
+def _describe_message(payload: bytes) -> tuple[str, int, str, bool]:
     if is_piece_message(payload):
         return "piece", len(payload), "", True
     try:
@@ -164,4 +166,4 @@ def _message(payload: bytes) -> tuple[str, int, str, bool]:
     envelope, body = value.get("t", "message"), value.get("body")
     kind = str(body.get("t", envelope)) if isinstance(body, dict) else str(envelope)
     detail = str(envelope) if isinstance(body, dict) else str(value.get("message", ""))
-    return kind, len(payload), detail, kind in _ROUTINE
+    return kind, len(payload), detail, kind in _ROUTINE_KINDS

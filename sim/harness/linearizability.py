@@ -11,7 +11,7 @@ from gossipcache.model.ids import TaskId
 
 
 @dataclass(frozen=True)
-class Seen:
+class HistoryEntry:
     """What a client learned: the version of a record, its write, and the write before."""
 
     begin: float
@@ -22,12 +22,12 @@ class Seen:
     version: int
     """0: there is no record."""
     write: bytes
-    before: bytes
+    previous_write: bytes
     """Empty if it is not known."""
     is_deletion: bool = False
 
 
-def check(history: list[Seen], *, may_be_deleted: bool = False) -> str | None:
+def check_linearizable(history: list[HistoryEntry], *, may_be_deleted: bool = False) -> str | None:
     """What is wrong with what the clients saw of one record, or None. `may_be_deleted`: some
     deletions got no answer.
 
@@ -35,26 +35,29 @@ def check(history: list[Seen], *, may_be_deleted: bool = False) -> str | None:
     chain, in which nobody goes back in time.
     """
     writes: dict[int, bytes] = {}
-    deleted = {one.version for one in history if one.is_deletion}
+    deleted = {entry.version for entry in history if entry.is_deletion}
     versions: dict[bytes, int] = {}
     successors: dict[bytes, bytes] = {}
-    ended = sorted(history, key=lambda one: one.end)
-    floor, at = 0, 0
-    for one in sorted(history, key=lambda one: one.begin):
-        while at < len(ended) and ended[at].end < one.begin:
-            floor, at = max(floor, ended[at].version), at + 1
-        if not one.version and (floor in deleted or may_be_deleted):
+    ended = sorted(history, key=lambda entry: entry.end)
+    floor, cursor = 0, 0
+    for entry in sorted(history, key=lambda entry: entry.begin):
+        while cursor < len(ended) and ended[cursor].end < entry.begin:
+            floor, cursor = max(floor, ended[cursor].version), cursor + 1
+        if not entry.version and (floor in deleted or may_be_deleted):
             continue  # The record was deleted and forgotten.
-        if writes.setdefault(one.version, one.write) != one.write:
-            return f"two writes have version {one.version}"
-        if versions.setdefault(one.write, one.version) != one.version:
-            return f"the write {one.write.hex()} took effect twice"
-        if one.before and successors.setdefault(one.before, one.write) != one.write:
-            return f"two writes replaced {one.before.hex()}"
-        if one.version < floor + one.is_write:
-            kind = "write" if one.is_write else "read"
+        if writes.setdefault(entry.version, entry.write) != entry.write:
+            return f"two writes have version {entry.version}"
+        if versions.setdefault(entry.write, entry.version) != entry.version:
+            return f"the write {entry.write.hex()} took effect twice"
+        if (
+            entry.previous_write
+            and successors.setdefault(entry.previous_write, entry.write) != entry.write
+        ):
+            return f"two writes replaced {entry.previous_write.hex()}"
+        if entry.version < floor + entry.is_write:
+            kind = "write" if entry.is_write else "read"
             return (
-                f"the {kind} of {one.client} from {one.begin:.2f} to {one.end:.2f} gave version "
-                f"{one.version}, but {floor} was known before"
+                f"the {kind} of {entry.client} from {entry.begin:.2f} to {entry.end:.2f} gave version "
+                f"{entry.version}, but {floor} was known before"
             )
     return None

@@ -15,15 +15,15 @@ from dataclasses import dataclass, field
 from typing import Any, TextIO
 
 from gossipcache.errors import UsageError
-from sim.cluster.error_log import told
-from sim.cluster.event_log import Chronicle
+from sim.cluster.error_log import format_error
+from sim.cluster.event_log import EventLog
 from sim.faults import AnyFault
 
 DEFAULT_LIMIT_S = 900.0
 
 
 @dataclass(slots=True)
-class Report:
+class RunReport:
     """A run: the last line of `--json`. Fields are only ever added."""
 
     scenario: str
@@ -40,35 +40,35 @@ class Report:
     schedule: list[Any] = field(default_factory=list)
 
 
-Plan = Sequence[AnyFault | None]
+FaultPlan = Sequence[AnyFault | None]
 """The faults of a run in the order in which the scenario asks for them. One that is None, and
 all that the scenario asks for beyond the last, are left out."""
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class StopCondition:
     """Where a run that is only played for one violation may end."""
 
-    at: Callable[[str], bool] = lambda violation: False
+    on_violation: Callable[[str], bool] = lambda violation: False
     """Told each violation, without its instant; the run ends when this is true."""
     after_s: float = math.inf
     """Virtual seconds after which it ends in any case, as at the scenario's own limit."""
 
 
-WHOLE = Cut()
+RUN_TO_COMPLETION = StopCondition()
 """Not cut short."""
 
 
 @dataclass(slots=True)
-class Drive:
+class RunContext:
     """One run to be driven: its report to fill, where to log events, the faults to play instead
     of the scenario's own (None: as the scenario says), and where to stop."""
 
-    report: Report
+    report: RunReport
     log: TextIO | None = None
-    plan: Plan | None = None
-    cut: Cut = WHOLE
-    chronicle: Chronicle | None = None
+    plan: FaultPlan | None = None
+    stop: StopCondition = RUN_TO_COMPLETION
+    event_log: EventLog | None = None
     """Told what happens, if a report is made of the run."""
 
 
@@ -79,9 +79,9 @@ class Scenario:
     name: str
     summary: str
     nodes: int
-    drive: Callable[[Drive], None]
+    execute: Callable[[RunContext], None]
     """Plays the story and fills the report in."""
-    theme: str = ""
+    topic: str = ""
     """What the scenarios of its module have in common."""
 
 
@@ -89,41 +89,43 @@ _log = logging.getLogger(__name__)
 SCENARIOS: dict[str, Scenario] = {}
 
 
-def register(name: str, nodes: int, story: str | None, drive: Callable[[Drive], None]) -> Scenario:
+def register(
+    name: str, nodes: int, docstring: str | None, execute: Callable[[RunContext], None]
+) -> Scenario:
     """Adds a scenario. The first line of its `story` is the summary. Call this from the decorator
     of its function. Raises `ValueError` if there is one of that name."""
     if name in SCENARIOS:
         raise ValueError(f"two scenarios are called {name!r}")
-    summary = (story or "").strip().splitlines()[0]
+    summary = (docstring or "").strip().splitlines()[0]
     module = sys._getframe(2).f_globals  # where the decorator is used
-    theme = " ".join((module["__doc__"] or "").split()).partition(". ")[0].removesuffix(".")
-    SCENARIOS[name] = Scenario(name, summary, nodes, drive, theme)
+    topic = " ".join((module["__doc__"] or "").split()).partition(". ")[0].removesuffix(".")
+    SCENARIOS[name] = Scenario(name, summary, nodes, execute, topic)
     return SCENARIOS[name]
 
 
-def run(
-    played: Scenario,
+def run_scenario(
+    scenario: Scenario,
     seed: int,
     nodes: int | None = None,
     log: TextIO | None = None,
-    plan: Plan | None = None,
-    cut: Cut = WHOLE,
-    chronicle: Chronicle | None = None,
-) -> Report:
+    plan: FaultPlan | None = None,
+    stop: StopCondition = RUN_TO_COMPLETION,
+    event_log: EventLog | None = None,
+) -> RunReport:
     """Runs a scenario from a seed; with a `plan` on its faults instead of the scenario's own.
 
     An exception that ends the run is one more violation; its traceback is logged. Raises
     `UsageError` if the plan has faults that the driver does not know.
     """
-    report = Report(played.name, seed, nodes or played.nodes)
+    report = RunReport(scenario.name, seed, nodes or scenario.nodes)
     started = time.perf_counter()
     try:
-        played.drive(Drive(report, log, plan, cut, chronicle))
+        scenario.execute(RunContext(report, log, plan, stop, event_log))
     except UsageError:
         raise
     except Exception as error:
-        _log.exception("the run of %s from seed %d broke off", played.name, seed)
-        report.violations.append(f"the run broke off: {told(error)}")
+        _log.exception("the run of %s from seed %d broke off", scenario.name, seed)
+        report.violations.append(f"the run broke off: {format_error(error)}")
     finally:
         gc.collect()  # a dead cluster is full of cycles, and slows down all that runs after it
     report.wall_s = round(time.perf_counter() - started, 3)

@@ -11,33 +11,33 @@ import msgspec
 import trio
 
 from gossipcache.errors import GossipcacheError
-from sim.cluster.cluster import World
-from sim.cluster.error_log import errors_reported, told
+from sim.cluster.cluster import SimCluster
+from sim.cluster.error_log import format_error, report_logged_errors
 from sim.cluster.invariants import final_checks
-from sim.cluster.invariants.monitor import watch
+from sim.cluster.invariants.monitor import monitor_invariants
 from sim.cluster.machine import NodeKilled
-from sim.cluster.security import signatures_checked_once
+from sim.cluster.security import cache_signature_checks
 from sim.faults import AnyFault
 from sim.faults.injection.injector import Injector
-from sim.harness.registry import DEFAULT_LIMIT_S, Cut, Drive, Report, register
+from sim.harness.registry import DEFAULT_LIMIT_S, RunContext, RunReport, StopCondition, register
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
-from sim.kernel.entropy import Streams
+from sim.kernel.entropy import RandomStreams
 from sim.kernel.leak_guard import LeakGuard
 from sim.kernel.trace import Trace
 from sim.network.fabric import LinkProfile
 
 
 @dataclass(frozen=True, slots=True)
-class Stage:
+class ScenarioContext:
     """What a scenario plays on: the world, its faults, and the number of nodes asked for."""
 
-    world: World
+    cluster: SimCluster
     faults: Injector
     nodes: int
 
 
-Body = Callable[[Stage], Awaitable[None]]
+ScenarioBody = Callable[[ScenarioContext], Awaitable[None]]
 
 
 def scenario(
@@ -48,24 +48,24 @@ def scenario(
     light: bool = False,
     members_only: bool = False,
     profile: LinkProfile | None = None,
-) -> Callable[[Body], Body]:
+) -> Callable[[ScenarioBody], ScenarioBody]:
     """Registers the function below it; its docstring's first line is the summary. A run is cut
-    off after `limit_s` virtual seconds. `light` and `members_only`: see `Machines`. `profile`:
+    off after `limit_s` virtual seconds. `light` and `members_only`: see `Fleet`. `profile`:
     what links are like."""
 
-    def drive(asked: Drive, body: Body) -> None:
-        play(body, asked, limit_s, light=light, members_only=members_only, profile=profile)
+    def execute(run: RunContext, body: ScenarioBody) -> None:
+        run_body(body, run, limit_s, light=light, members_only=members_only, profile=profile)
 
-    def wrapped(body: Body) -> Body:
-        register(name, nodes, body.__doc__, partial(drive, body=body))
+    def decorate(body: ScenarioBody) -> ScenarioBody:
+        register(name, nodes, body.__doc__, partial(execute, body=body))
         return body
 
-    return wrapped
+    return decorate
 
 
-def play(
-    body: Body,
-    drive: Drive,
+def run_body(
+    body: ScenarioBody,
+    run: RunContext,
     limit_s: float = DEFAULT_LIMIT_S,
     *,
     light: bool = False,
@@ -73,67 +73,69 @@ def play(
     profile: LinkProfile | None = None,
 ) -> None:
     """Plays `body` in a world of its own and fills in the report."""
-    report, guard = drive.report, LeakGuard()
+    report, guard = run.report, LeakGuard()
 
-    async def main(clock: SimClock, streams: Streams) -> None:
-        trace = Trace(clock, drive.log)
+    async def main(clock: SimClock, streams: RandomStreams) -> None:
+        trace = Trace(clock, run.log)
         async with trio.open_nursery() as nursery:
-            world = World(
+            cluster = SimCluster(
                 clock,
                 streams,
                 trace,
                 nursery,
                 profile,
-                drive.chronicle,
+                run.event_log,
                 light=light,
                 members_only=members_only,
             )
-            injector = Injector(world, drive.plan)
-            guard.on_leak = world.report
+            injector = Injector(cluster, run.plan)
+            guard.on_leak = cluster.report_violation
             try:
-                with errors_reported(world.report):
-                    await _play(body, Stage(world, injector, report.nodes), drive.cut)
+                with report_logged_errors(cluster.report_violation):
+                    await _run_and_check(
+                        body, ScenarioContext(cluster, injector, report.nodes), run.stop
+                    )
             finally:
-                _fill(report, world, injector, trace)
+                _fill_report(report, cluster, injector, trace)
 
-    limit_s = min(limit_s, drive.cut.after_s)
+    limit_s = min(limit_s, run.stop.after_s)
     try:
         # Only so many rings need it. Else each node makes its own, so that they are compared.
-        with signatures_checked_once():
+        with cache_signature_checks():
             engine.run(main, seed=report.seed, limit_s=limit_s, guard=guard)
-    except engine.WorldStopped as stopped:
+    except engine.SimulationAborted as stopped:
         report.violations.append(str(stopped))
 
 
-async def _play(body: Body, stage: Stage, cut: Cut) -> None:
+async def _run_and_check(body: ScenarioBody, ctx: ScenarioContext, stop: StopCondition) -> None:
     try:
         async with trio.open_nursery() as nursery:
 
-            def look(violation: str) -> None:
-                if cut.at(violation):
+            def on_violation(violation: str) -> None:
+                if stop.on_violation(violation):
                     nursery.cancel_scope.cancel()
 
-            stage.world.on_wrong = look
-            nursery.start_soon(watch, stage.world)
-            await body(stage)
-            await final_checks.at_the_end(stage.world)
+            ctx.cluster.on_wrong = on_violation
+            nursery.start_soon(monitor_invariants, ctx.cluster)
+            await body(ctx)
+            await final_checks.check_final_state(ctx.cluster)
             nursery.cancel_scope.cancel()
     except* (AssertionError, GossipcacheError, NodeKilled) as stopped:
-        stage.world.report(f"the scenario stopped: {told(stopped)}")
+        ctx.cluster.report_violation(f"the scenario stopped: {format_error(stopped)}")
 
 
-def _fill(report: Report, world: World, injector: Injector, trace: Trace) -> None:
+def _fill_report(report: RunReport, cluster: SimCluster, injector: Injector, trace: Trace) -> None:
     counts = injector.counts()
-    report.virtual_s = round(world.clock.now, 6)
+    report.virtual_s = round(cluster.clock.now, 6)
     report.events = trace.events
-    report.digest = world.end()
-    report.violations += [str(each) for each in world.wrong]
+    report.digest = cluster.shutdown()
+    report.violations += [str(violation) for violation in cluster.wrong]
     report.faults = {kind: asdict(count) for kind, count in counts.items()}
     report.vacuous = any(count.bit < count.armed for count in counts.values())
-    report.metrics = dict(sorted(world.metrics.items()))
-    report.schedule = _plain(injector.schedule())
+    report.metrics = dict(sorted(cluster.metrics.items()))
+    report.schedule = _to_builtins(injector.schedule())
 
 
-def _plain(schedule: list[AnyFault | None]) -> list[Any]:
+def _to_builtins(schedule: list[AnyFault | None]) -> list[Any]:
     plain: list[Any] = msgspec.to_builtins(schedule)
     return plain

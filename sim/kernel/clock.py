@@ -17,7 +17,7 @@ import trio
 from sim.kernel.event_heap import EventHeap, Timer
 
 
-class Runner(Protocol):
+class TrioRunner(Protocol):
     """What the clock looks at in Trio's run loop; `sim.kernel.engine` asserts that it is there."""
 
     runq: Any
@@ -32,13 +32,15 @@ class SimClock(trio.abc.Clock):
         self._limit_s = limit_s
         self._now = 0.0
         self._heap = EventHeap()
-        self._runner: Runner | None = None
+        self._runner: TrioRunner | None = None
         self._root: trio.CancelScope | None = None
         self._on_stop: Callable[[], None] = lambda: None
         self.stopped_by: str | None = None
         """Why the run was cut short: "deadlock" or "time limit"; None if it was not."""
 
-    def attach(self, runner: Runner, root: trio.CancelScope, on_stop: Callable[[], None]) -> None:
+    def attach(
+        self, runner: TrioRunner, root: trio.CancelScope, on_stop: Callable[[], None]
+    ) -> None:
         """Begins to step the world. At a deadlock or the time limit `on_stop` is called and
         `root` cancelled."""
         self._on_stop = on_stop
@@ -50,14 +52,14 @@ class SimClock(trio.abc.Clock):
         self._heap.clear()
         self._runner = None
 
-    def call_at(self, when: float, work: Callable[..., None], *args: Any) -> Timer:
+    def call_at(self, when: float, callback: Callable[..., None], *args: Any) -> Timer:
         """Calls `work` at virtual time `when`, outside any task; events of one instant in the
         order in which they were made."""
-        return self._heap.timer(max(when, self._now), work, *args)
+        return self._heap.push_timer(max(when, self._now), callback, *args)
 
-    def call_later(self, delay_s: float, work: Callable[..., None], *args: Any) -> Timer:
+    def call_later(self, delay_s: float, callback: Callable[..., None], *args: Any) -> Timer:
         """Calls `work` in `delay_s` seconds."""
-        return self.call_at(self._now + delay_s, work, *args)
+        return self.call_at(self._now + delay_s, callback, *args)
 
     @property
     def now(self) -> float:
@@ -82,15 +84,15 @@ class SimClock(trio.abc.Clock):
         if runner.entry_queue.size():
             return 0.0
         while self._heap.has_event(deadline):
-            when, work, args = self._heap.pop()
-            if self._passes_limit(when):
+            when, callback, args = self._heap.pop()
+            if self._stop_if_past_limit(when):
                 return 0.0
             self._now = when
-            work(*args)
+            callback(*args)
             if runner.runq:
                 return 0.0
         if deadline < math.inf:
-            if not self._passes_limit(deadline):
+            if not self._stop_if_past_limit(deadline):
                 self._now = max(self._now, deadline)
             return 0.0
         if runner.waiting_for_idle:
@@ -98,7 +100,7 @@ class SimClock(trio.abc.Clock):
         self._stop("deadlock")
         return 0.0
 
-    def _passes_limit(self, when: float) -> bool:
+    def _stop_if_past_limit(self, when: float) -> bool:
         if when <= self._limit_s:
             return False
         self._limit_s = math.inf

@@ -30,20 +30,20 @@ WALL_EPOCH_S = 1_800_000_000.0
 """The wall clock at virtual time 0."""
 
 
-class Streams:
+class RandomStreams:
     """The named random streams of one seed."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
         self._streams: dict[str, random.Random] = {}
 
-    def named(self, name: str) -> random.Random:
+    def get(self, name: str) -> random.Random:
         """The stream `name`; the same object at each call."""
         if name not in self._streams:
-            self._streams[name] = self.fresh(name)
+            self._streams[name] = self.create(name)
         return self._streams[name]
 
-    def fresh(self, name: str) -> random.Random:
+    def create(self, name: str) -> random.Random:
         """The stream `name` from its beginning."""
         digest = hashlib.blake2b(f"{self.seed}/{name}".encode(), digest_size=32).digest()
         return random.Random(int.from_bytes(digest, "big"))
@@ -54,10 +54,12 @@ CURRENT_STREAM: ContextVar[random.Random | None] = ContextVar("current_stream", 
 
 
 @contextmanager
-def controlled(streams: Streams, clock: SimClock, guard: LeakGuard) -> Iterator[None]:
+def patch_nondeterminism(
+    streams: RandomStreams, clock: SimClock, guard: LeakGuard
+) -> Iterator[None]:
     """Replaces the sources of nondeterminism while the world runs; project code in a node may
     not even ask for them."""
-    fallback = streams.named("world/urandom")
+    fallback = streams.get("world/urandom")
 
     def urandom(count: int) -> bytes:
         guard.check("os.urandom")
@@ -77,7 +79,7 @@ def controlled(streams: Streams, clock: SimClock, guard: LeakGuard) -> Iterator[
         return work(*args)
 
     state = random.getstate()
-    random.seed(streams.named("world/global").getrandbits(64))
+    random.seed(streams.get("world/global").getrandbits(64))
     was_collecting = gc.isenabled()
     gc.disable()  # a finaliser that runs at another point of the run could schedule a task
     try:
@@ -87,7 +89,7 @@ def controlled(streams: Streams, clock: SimClock, guard: LeakGuard) -> Iterator[
             mock.patch.object(time, "time", wall_time),
             mock.patch.object(time, "time_ns", wall_time_ns),
             mock.patch.object(trio.to_thread, "run_sync", inline),
-            guard.watching(),
+            guard.patch_forbidden_calls(),
         ):
             yield
     finally:

@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Callable
 from typing import Any
 
-Work = Callable[..., None]
+Callback = Callable[..., None]
 _SLOTS_PER_S = 128.0
 """A power of two, so that slots begin at exact instants."""
 
@@ -14,27 +14,27 @@ _SLOTS_PER_S = 128.0
 class Timer:
     """An event that can be called off."""
 
-    __slots__ = ("_args", "_work", "when")
+    __slots__ = ("_args", "_callback", "when")
 
-    def __init__(self, when: float, work: Work, args: tuple[Any, ...]) -> None:
+    def __init__(self, when: float, callback: Callback, args: tuple[Any, ...]) -> None:
         self.when = when
-        self._work: Work | None = work
+        self._callback: Callback | None = callback
         self._args = args
 
     @property
     def is_pending(self) -> bool:
         """Whether the event is still to happen."""
-        return self._work is not None
+        return self._callback is not None
 
     def cancel(self) -> None:
         """The event will not happen."""
-        self._work = None
+        self._callback = None
 
     def fire(self) -> None:
         """Lets the event happen, unless it was cancelled."""
-        work, self._work = self._work, None
-        if work is not None:
-            work(*self._args)
+        callback, self._callback = self._callback, None
+        if callback is not None:
+            callback(*self._args)
 
 
 class EventHeap:
@@ -46,29 +46,29 @@ class EventHeap:
     """
 
     def __init__(self) -> None:
-        self.events: list[tuple[float, int, Work, tuple[Any, ...]]] = []
+        self.events: list[tuple[float, int, Callback, tuple[Any, ...]]] = []
         """The heap of the present slot, by (instant, order)."""
-        self._made = 0
-        self._until = 0.0
-        self._later: dict[int, list[tuple[float, int, Work, tuple[Any, ...]]]] = {}
+        self._sequence = 0
+        self._slot_end = 0.0
+        self._future_slots: dict[int, list[tuple[float, int, Callback, tuple[Any, ...]]]] = {}
         self._slots: list[int] = []
 
-    def push(self, when: float, work: Work, *args: Any) -> None:
+    def push(self, when: float, callback: Callback, *args: Any) -> None:
         """`work(*args)` happens at `when`."""
-        self._made = made = self._made + 1
-        if when < self._until:
-            heapq.heappush(self.events, (when, made, work, args))
+        self._sequence = sequence = self._sequence + 1
+        if when < self._slot_end:
+            heapq.heappush(self.events, (when, sequence, callback, args))
             return
         slot = int(when * _SLOTS_PER_S)
-        later = self._later.get(slot)
+        later = self._future_slots.get(slot)
         if later is None:
-            later = self._later[slot] = []
+            later = self._future_slots[slot] = []
             heapq.heappush(self._slots, slot)
-        later.append((when, made, work, args))
+        later.append((when, sequence, callback, args))
 
-    def timer(self, when: float, work: Work, *args: Any) -> Timer:
+    def push_timer(self, when: float, callback: Callback, *args: Any) -> Timer:
         """The same, but it can be cancelled."""
-        timer = Timer(when, work, args)
+        timer = Timer(when, callback, args)
         self.push(when, timer.fire)
         return timer
 
@@ -79,18 +79,18 @@ class EventHeap:
                 return False
             slot = heapq.heappop(self._slots)
             # In place, so that whoever looks at the list sees the next slot in it.
-            self.events.extend(self._later.pop(slot))
+            self.events.extend(self._future_slots.pop(slot))
             heapq.heapify(self.events)
-            self._until = (slot + 1) / _SLOTS_PER_S
+            self._slot_end = (slot + 1) / _SLOTS_PER_S
         return self.events[0][0] <= until
 
-    def pop(self) -> tuple[float, Work, tuple[Any, ...]]:
+    def pop(self) -> tuple[float, Callback, tuple[Any, ...]]:
         """Takes the next event off: its instant, the work and its arguments."""
-        when, _, work, args = heapq.heappop(self.events)
-        return when, work, args
+        when, _, callback, args = heapq.heappop(self.events)
+        return when, callback, args
 
     def clear(self) -> None:
         """Nothing happens any more."""
         self.events.clear()
-        self._later.clear()
+        self._future_slots.clear()
         self._slots.clear()

@@ -29,13 +29,13 @@ from unittest import mock
 
 import trio
 
-from sim.kernel.process import PROCESS
+from sim.kernel.process import CURRENT_PROCESS
 
 PROJECT = "gossipcache"
-_SERVED = frozenset({"logging"})
+_EXEMPT_MODULES = frozenset({"logging"})
 """Modules of the standard library that work on their own account, whoever calls them."""
-_OURS = frozenset({"sim.kernel.leak_guard", "sim.kernel.entropy"})
-_REFUSED: tuple[tuple[Any, str, str], ...] = (
+_WRAPPER_MODULES = frozenset({"sim.kernel.leak_guard", "sim.kernel.entropy"})
+_FORBIDDEN_CALLS: tuple[tuple[Any, str, str], ...] = (
     *((time, name, f"time.{name}") for name in ("monotonic", "monotonic_ns", "perf_counter")),
     *((time, name, f"time.{name}") for name in ("perf_counter_ns", "process_time", "sleep")),
     *((random, name, f"random.{name}") for name in ("random", "randint", "randrange", "choice")),
@@ -50,7 +50,7 @@ _REFUSED: tuple[tuple[Any, str, str], ...] = (
 """What is forbidden to project code and left as it is for all others."""
 
 
-class LeakedReality(AssertionError):
+class NondeterminismLeak(AssertionError):
     """Simulated code reached for the real world."""
 
 
@@ -61,34 +61,34 @@ class LeakGuard:
         self.leaks: list[str] = []
         self.on_leak: Callable[[str], None] = lambda leak: None
 
-    def check(self, what: str) -> None:
-        """Raises `LeakedReality` if project code in a simulated node wants `what`."""
-        process = PROCESS.get()
-        asker = None if process is None else _asker()
-        if process is not None and asker is not None:
-            leak = f"{asker} on {process.name} reached for {what}"
+    def check(self, resource: str) -> None:
+        """Raises `NondeterminismLeak` if project code in a simulated node wants `what`."""
+        process = CURRENT_PROCESS.get()
+        caller = None if process is None else _find_project_caller()
+        if process is not None and caller is not None:
+            leak = f"{caller} on {process.name} reached for {resource}"
             self.leaks.append(leak)
             self.on_leak(leak)
-            raise LeakedReality(leak)
+            raise NondeterminismLeak(leak)
 
     @contextmanager
-    def watching(self) -> Iterator[None]:
+    def patch_forbidden_calls(self) -> Iterator[None]:
         """While inside, what is refused is checked; `entropy` asks for what it serves."""
         with ExitStack() as stack:
-            for owner, name, what in _REFUSED:
-                checked = self._checked(getattr(owner, name), what)
+            for owner, name, resource in _FORBIDDEN_CALLS:
+                checked = self._wrap(getattr(owner, name), resource)
                 stack.enter_context(mock.patch.object(owner, name, checked))
             yield
 
-    def _checked(self, real: Callable[..., Any], what: str) -> Callable[..., Any]:
+    def _wrap(self, real: Callable[..., Any], resource: str) -> Callable[..., Any]:
         def checked(*args: Any, **options: Any) -> Any:
-            self.check(what)
+            self.check(resource)
             return real(*args, **options)
 
         return checked
 
 
-def _asker() -> str | None:
+def _find_project_caller() -> str | None:
     """The module and line of project code that asks; None if somebody else does."""
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
@@ -96,20 +96,22 @@ def _asker() -> str | None:
         top = module.partition(".")[0]
         if top == PROJECT:
             return f"{module}:{frame.f_lineno}"
-        is_between = module in _OURS or top == "trio" or top in sys.stdlib_module_names
-        if top in _SERVED or not is_between:
+        is_intermediate = (
+            module in _WRAPPER_MODULES or top == "trio" or top in sys.stdlib_module_names
+        )
+        if top in _EXEMPT_MODULES or not is_intermediate:
             return None
         frame = frame.f_back
     return None
 
 
-class NoSockets(trio.abc.SocketFactory):
+class ForbiddenSocketFactory(trio.abc.SocketFactory):
     """Refuses to make a socket, whoever asks."""
 
     def __init__(self, guard: LeakGuard) -> None:
         self._guard = guard
 
     def socket(self, *_: object, **__: object) -> trio.socket.SocketType:
-        """Raises `LeakedReality`."""
+        """Raises `NondeterminismLeak`."""
         self._guard.check("a real socket")
-        raise LeakedReality("simulated code opened a real socket")
+        raise NondeterminismLeak("simulated code opened a real socket")

@@ -11,10 +11,10 @@ from typing import Protocol, TextIO
 from sim.kernel.clock import SimClock
 
 
-class Tap(Protocol):
+class TrafficObserver(Protocol):
     """Somebody who listens on the wires; no run depends on it."""
 
-    def arrived(self, kind: str, where: str, data: bytes, sent_s: float, now: float) -> None:
+    def on_delivery(self, kind: str, where: str, data: bytes, sent_s: float, now: float) -> None:
         """`data` arrived, which left at `sent_s`; `where` is `source>target`."""
 
 
@@ -25,16 +25,16 @@ class Trace:
     def __init__(self, clock: SimClock, log: TextIO | None = None) -> None:
         self._clock = clock
         self._log = log
-        self.tap: Tap | None = None
+        self.tap: TrafficObserver | None = None
         self._state = hashlib.blake2b(digest_size=16)
         self._closed = False
         self.events = 0
 
-    def carried(self, kind: str, where: str, data: bytes, sent_s: float) -> None:
+    def record_delivery(self, kind: str, where: str, data: bytes, sent_s: float) -> None:
         """Adds the arrival of `data`, which left at `sent_s`."""
         self.record(kind, where, data)
         if self.tap is not None and not self._closed:
-            self.tap.arrived(kind, where, data, sent_s, self._clock.now)
+            self.tap.on_delivery(kind, where, data, sent_s, self._clock.now)
 
     def record(self, kind: str, where: str, data: bytes = b"") -> None:
         """Adds one event: what happened, where, and the bytes."""

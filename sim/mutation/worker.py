@@ -89,12 +89,14 @@ def main() -> None:
 
 
 def _play(scenario: str, seed: int, shrink_s: float) -> Outcome:
-    from sim.harness.registry import Cut, run
+    from sim.harness.registry import StopCondition, run_scenario
     from sim.runner.discovery import find  # with them comes the code with the bug
 
     started = time.process_time()
     try:
-        wrong = run(find(scenario), seed, cut=Cut(at=lambda _: True)).violations
+        wrong = run_scenario(
+            find(scenario), seed, stop=StopCondition(on_violation=lambda _: True)
+        ).violations
     except Exception as error:
         wrong = [f"{type(error).__name__}: {error}"]
     violation = wrong[0].split(" s: ", 1)[-1] if wrong else None

@@ -22,7 +22,7 @@ _OVERHEAD_BYTES = 28
 _INBOX_SIZE = 4096
 
 
-class SimDatagrams(DatagramSocket):
+class SimDatagramSocket(DatagramSocket):
     """`gossipcache.system.env.DatagramSocket` of a simulated host."""
 
     def __init__(self, host: SimHost, address: Address) -> None:
@@ -43,14 +43,14 @@ class SimDatagrams(DatagramSocket):
         size = len(data) + _OVERHEAD_BYTES
         packet = Packet(self._host.ip, address.host, size, "datagram")
         fabric = self._fabric
-        if fabric.is_cut(packet):
+        if fabric.is_blocked(packet):
             return
-        for echo_s in (0.0, *fabric.echoes(packet)):
+        for echo_s in (0.0, *fabric.duplicate_delays(packet)):
             lost = fabric.is_lost(packet)
-            arrives = fabric.arrival(self._host, packet) + echo_s
+            arrives = fabric.reserve_transmission(self._host, packet) + echo_s
             if not lost:
-                arrived = fabric.spoils(packet, bytes(data))
-                fabric.clock.call_at(arrives, self._arrive, arrived, address, fabric.clock.now)
+                arrived = fabric.maybe_corrupt(packet, bytes(data))
+                fabric.clock.call_at(arrives, self._deliver, arrived, address, fabric.clock.now)
 
     async def receive(self) -> tuple[bytes, Address]:
         """The next datagram and its source. Raises `DatagramRefused`."""
@@ -60,7 +60,7 @@ class SimDatagrams(DatagramSocket):
             if self._closed:
                 raise trio.ClosedResourceError("this socket is closed")
             self._receiver = trio.lowlevel.current_task()
-            await trio.lowlevel.wait_task_rescheduled(self._give_up)
+            await trio.lowlevel.wait_task_rescheduled(self._abort_receive)
         arrived = self._arrived.popleft()
         if isinstance(arrived, DatagramRefused):
             raise arrived
@@ -89,20 +89,20 @@ class SimDatagrams(DatagramSocket):
         if receiver is not None:
             trio.lowlevel.reschedule(receiver)
 
-    def _give_up(self, _raise_cancel: object) -> trio.lowlevel.Abort:
+    def _abort_receive(self, _raise_cancel: object) -> trio.lowlevel.Abort:
         self._receiver = None
         return trio.lowlevel.Abort.SUCCEEDED
 
-    def _arrive(self, data: bytes, address: Address, sent_s: float) -> None:
-        target = self._fabric.reachable(address.host)
+    def _deliver(self, data: bytes, address: Address, sent_s: float) -> None:
+        target = self._fabric.find_reachable_host(address.host)
         if target is None:
             return
-        self._fabric.trace.carried("datagram", self._label(address), data, sent_s)
+        self._fabric.trace.record_delivery("datagram", self._label(address), data, sent_s)
         port = target.ports.get(address.port)
         if port is None:
             target.missed += 1
-            refuse = partial(self._refuse, address)
-            self._fabric.control(target, self._host.ip, refuse, "datagram")
+            refuse = partial(self._on_port_unreachable, address)
+            self._fabric.send_control_packet(target, self._host.ip, refuse, "datagram")
             return
         if not port.inbox.offer((data, self._address)):
             self._fabric.trace.record("overflow", str(address))
@@ -113,5 +113,5 @@ class SimDatagrams(DatagramSocket):
             label = self._labels[address] = f"{self._address}>{address}"
         return label
 
-    def _refuse(self, address: Address) -> None:
+    def _on_port_unreachable(self, address: Address) -> None:
         self.offer(DatagramRefused(address))

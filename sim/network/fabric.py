@@ -24,15 +24,15 @@ from gossipcache.model.ids import Address
 from gossipcache.system.env import ByteStream, DatagramSocket
 from gossipcache.system.filesystem import DiskFile
 from sim.kernel.clock import SimClock
-from sim.kernel.entropy import Streams
+from sim.kernel.entropy import RandomStreams
 from sim.kernel.trace import Trace
-from sim.network.datagrams import SimDatagrams
-from sim.network.impairment import Carrier, Draw, Impairment, Packet
+from sim.network.datagrams import SimDatagramSocket
+from sim.network.impairment import Carrier, Impairment, Packet, Sampler
 from sim.network.pipe import SEGMENT_BYTES, Pipe
 from sim.network.stream import SimStream
 
-_CONTROL_BYTES = 64
-_LARGE_BYTES = 2**17
+_CONTROL_PACKET_BYTES = 64
+_BULK_PACKET_BYTES = 2**17
 """A larger packet stands for many, between which others pass."""
 _BACKLOG = 1024
 _FIRST_EPHEMERAL_PORT = 32_768
@@ -59,14 +59,14 @@ class Fabric:
     def __init__(
         self,
         clock: SimClock,
-        streams: Streams,
+        streams: RandomStreams,
         trace: Trace,
         profile: LinkProfile | None = None,
         *,
-        has_many: bool = False,
+        rng_per_host: bool = False,
     ) -> None:
         """`has_many` hosts: chance has one stream for each of them, not for each two."""
-        self._has_many = has_many
+        self._rng_per_host = rng_per_host
         self.clock = clock
         self.trace = trace
         self.profile = profile or LinkProfile()
@@ -78,108 +78,112 @@ class Fabric:
         """How many datagrams were ever sent."""
         self._impairments: list[Impairment] = []
         self._stalled: dict[Pipe, None] = {}
-        self._links: dict[tuple[str, str], random.Random] = {}
+        self._link_rngs: dict[tuple[str, str], random.Random] = {}
 
-    def host(self, ip: str) -> SimHost:
+    def add_host(self, ip: str) -> SimHost:
         """A new host (or a new life of one) at `ip`."""
         host = SimHost(self, ip)
         self.hosts[ip] = host
         self.retry_stalled()
         return host
 
-    def impair(self, impairment: Impairment) -> None:
+    def add_impairment(self, impairment: Impairment) -> None:
         """Applies an impairment from now on."""
         self._impairments.append(impairment)
 
-    def repair(self, impairment: Impairment) -> None:
+    def remove_impairment(self, impairment: Impairment) -> None:
         """Ends an impairment; held segments are sent again."""
         self._impairments.remove(impairment)
         self.retry_stalled()
 
     def readdress(self, old: str, new: str) -> None:
         """A host moves from one address to another. Its impairments go with it."""
-        for each in self._impairments:
-            if each.sources is not None and old in each.sources:
-                each.sources |= {new}
-            if each.targets is not None and old in each.targets:
-                each.targets |= {new}
+        for impairment in self._impairments:
+            if impairment.sources is not None and old in impairment.sources:
+                impairment.sources |= {new}
+            if impairment.targets is not None and old in impairment.targets:
+                impairment.targets |= {new}
 
-    def drops_dial(self, source: str, target: str) -> bool:
+    def should_drop_syn(self, source: str, target: str) -> bool:
         """Whether a dial finds the backlog of its target full."""
-        full = [each for each in self._impairments if each.full_backlog]
-        met = [each for each in full if each.covers(source, target)]
-        for each in met:
-            each.bit += 1
-        return bool(met)
+        full = [impairment for impairment in self._impairments if impairment.full_backlog]
+        matching = [impairment for impairment in full if impairment.covers(source, target)]
+        for impairment in matching:
+            impairment.hits += 1
+        return bool(matching)
 
-    def breaks(self, source: str, target: str) -> bool:
+    def should_reset(self, source: str, target: str) -> bool:
         """Whether the connection breaks in the midst of this message."""
-        for each in self._impairments:
-            if each.resets and each.covers(source, target):
-                each.resets -= 1
-                each.bit += 1
+        for impairment in self._impairments:
+            if impairment.resets and impairment.covers(source, target):
+                impairment.resets -= 1
+                impairment.hits += 1
                 return True
         return False
 
-    def is_cut(self, packet: Packet) -> bool:
+    def is_blocked(self, packet: Packet) -> bool:
         """Whether nothing like `packet` passes at the moment."""
-        for each in self._impairments:
-            if each.meets(packet) and each.cuts(packet):
-                each.bit += 1
+        for impairment in self._impairments:
+            if impairment.applies_to(packet) and impairment.blocks(packet):
+                impairment.hits += 1
                 return True
         return False
 
-    def carries(self, one: str, other: str) -> bool:
+    def is_connected(self, one: str, other: str) -> bool:
         """Whether full segments pass between two hosts at the moment, in both directions."""
         segments = [Packet(*way, SEGMENT_BYTES, "stream") for way in ((one, other), (other, one))]
         return not any(
-            each.meets(segment) and each.cuts(segment)
-            for each in self._impairments
+            impairment.applies_to(segment) and impairment.blocks(segment)
+            for impairment in self._impairments
             for segment in segments
         )
 
     def is_lost(self, packet: Packet) -> bool:
         """Whether this segment or datagram is lost by chance. Asked once of each."""
-        for each in self._impairments:
-            if each.meets(packet) and each.loses(packet, self._draw(packet), self.clock.now):
-                each.bit += 1
+        for impairment in self._impairments:
+            if impairment.applies_to(packet) and impairment.should_drop(
+                packet, self._sampler(packet), self.clock.now
+            ):
+                impairment.hits += 1
                 return True
         return False
 
-    def echoes(self, packet: Packet) -> list[float]:
+    def duplicate_delays(self, packet: Packet) -> list[float]:
         """How much later than this datagram further copies of it arrive."""
         found: list[float] = []
-        for each in self._impairments:
-            risky = each.duplication > 0.0 and each.meets(packet)
-            if risky and self._draw(packet)() < each.duplication:
-                each.bit += 1
-                found.append(each.echo_s)
+        for impairment in self._impairments:
+            applies = impairment.duplication > 0.0 and impairment.applies_to(packet)
+            if applies and self._sampler(packet)() < impairment.duplication:
+                impairment.hits += 1
+                found.append(impairment.duplicate_delay_s)
         return found
 
-    def spoils(self, packet: Packet, data: bytes) -> bytes:
+    def maybe_corrupt(self, packet: Packet, data: bytes) -> bytes:
         """`data` of this datagram as it arrives, perhaps with a bit flipped."""
-        for each in self._impairments:
-            risky = each.corruption > 0.0 and each.meets(packet)
-            if risky and data and self._draw(packet)() < each.corruption:
-                each.bit += 1
-                at = int(self._draw(packet)() * len(data))
+        for impairment in self._impairments:
+            applies = impairment.corruption > 0.0 and impairment.applies_to(packet)
+            if applies and data and self._sampler(packet)() < impairment.corruption:
+                impairment.hits += 1
+                at = int(self._sampler(packet)() * len(data))
                 data = data[:at] + bytes((data[at] ^ 1,)) + data[at + 1 :]
         return data
 
-    def arrival(self, source: SimHost, packet: Packet) -> float:
+    def reserve_transmission(self, source: SimHost, packet: Packet) -> float:
         """When what is sent now arrives; books the uplink and the downlink."""
-        draw = self._draw(packet)
+        draw = self._sampler(packet)
         source.sent_bytes[packet.carrier] += packet.size
         self.sent_bytes += packet.size
         self.datagrams += packet.carrier == "datagram"
-        lane = packet.size > _LARGE_BYTES
+        lane = packet.size > _BULK_PACKET_BYTES
         sent_at = max(self.clock.now, source.uplink_free_at[lane])
         sent_at += packet.size / source.up_bytes_per_s
         source.uplink_free_at[lane] = sent_at
         delay_s = self.profile.latency_s
-        for each in self._impairments:
-            if each.meets(packet) and (late_s := each.delays_s(packet, draw, self.clock.now)):
-                each.bit += 1
+        for impairment in self._impairments:
+            if impairment.applies_to(packet) and (
+                late_s := impairment.sample_delay_s(packet, draw, self.clock.now)
+            ):
+                impairment.hits += 1
                 delay_s += late_s
         delay_s += self.profile.jitter_s * draw()
         arrives = sent_at + delay_s
@@ -193,7 +197,7 @@ class Fabric:
             arrives = max(arrives, busy_until + self.profile.latency_s)
         return arrives
 
-    def control(
+    def send_control_packet(
         self,
         source: SimHost,
         target_ip: str,
@@ -201,11 +205,11 @@ class Fabric:
         carrier: Carrier = "stream",
     ) -> None:
         """Sends a packet without payload (SYN, RST, ICMP); a cut swallows it."""
-        packet = Packet(source.ip, target_ip, _CONTROL_BYTES, carrier)
-        if not self.is_cut(packet) and not self.is_lost(packet):
-            self.clock.call_at(self.arrival(source, packet), work)
+        packet = Packet(source.ip, target_ip, _CONTROL_PACKET_BYTES, carrier)
+        if not self.is_blocked(packet) and not self.is_lost(packet):
+            self.clock.call_at(self.reserve_transmission(source, packet), work)
 
-    def reachable(self, ip: str) -> SimHost | None:
+    def find_reachable_host(self, ip: str) -> SimHost | None:
         """The host whose kernel answers at `ip`; None if the machine is off."""
         host = self.hosts.get(ip)
         if host is not None and host.is_silent:
@@ -213,7 +217,7 @@ class Fabric:
             return None
         return host
 
-    def stall(self, pipe: Pipe) -> None:
+    def mark_stalled(self, pipe: Pipe) -> None:
         """`pipe` has segments that cannot arrive for now."""
         self._stalled[pipe] = None
 
@@ -222,19 +226,19 @@ class Fabric:
         pipes, self._stalled = list(self._stalled), {}
         for pipe in pipes:
             delay_s = self.profile.retransmission_s
-            delay_s *= 1 + 4 * self._link(pipe.source.ip, pipe.target_ip).random()
+            delay_s *= 1 + 4 * self._link_rng(pipe.source.ip, pipe.target_ip).random()
             self.clock.call_later(delay_s, pipe.retry)
 
-    def _draw(self, packet: Packet) -> Draw:
-        return self._link(packet.source, packet.target).random
+    def _sampler(self, packet: Packet) -> Sampler:
+        return self._link_rng(packet.source, packet.target).random
 
-    def _link(self, source: str, target: str) -> random.Random:
-        if self._has_many:
+    def _link_rng(self, source: str, target: str) -> random.Random:
+        if self._rng_per_host:
             target = "all"
-        found = self._links.get((source, target))
+        found = self._link_rngs.get((source, target))
         if found is None:
-            found = self._streams.named(f"link/{source}/{target}")
-            self._links[source, target] = found
+            found = self._streams.get(f"link/{source}/{target}")
+            self._link_rngs[source, target] = found
         return found
 
 
@@ -251,12 +255,12 @@ class SimHost:
         """When the last packet will have been sent, and the last one that stands for many."""
         self.downlink_free_at = [0.0, 0.0]
         self.is_dead = False
-        self.is_silent = False
-        self.missed = 0
+        self.is_powered_off = False
+        self.missed_packets = 0
         """What was sent to it in vain after its death: lost, refused or reset."""
         self.on_serve: Callable[[DiskFile, int, bytes], None] = lambda file, offset, data: None
         """Sees (file, offset, bytes) of what leaves straight from a file."""
-        self.lies: list[Callable[[bytes], bytes]] = []
+        self.tamperers: list[Callable[[bytes], bytes]] = []
         """What a liar makes of these bytes, one lie after the other."""
         self.sent_bytes: dict[Carrier, int] = {"datagram": 0, "stream": 0}
         """All that it ever sent, headers included."""
@@ -266,9 +270,9 @@ class SimHost:
         """The process dies. With `silent` the machine is off and nothing answers; else its
         kernel closes the streams (a reset where data was unread) and refuses new ones."""
         self.is_dead = True
-        self.is_silent = silent
+        self.is_powered_off = silent
         for stream in list(self.streams):
-            stream.die(silent=silent)
+            stream.on_process_killed(silent=silent)
         self.ports.clear()
 
     def check_alive(self) -> None:
@@ -284,7 +288,7 @@ class SimHost:
             raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
         if address.port in self.ports:
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
-        port = SimPort(self, Address(self.ip, address.port or self.take_port()))
+        port = SimPort(self, Address(self.ip, address.port or self.allocate_port()))
         self.ports[port.address.port] = port
         return port
 
@@ -292,8 +296,8 @@ class SimHost:
         """Connects; refused where no process listens, timed out where nothing answers."""
         await trio.lowlevel.checkpoint()
         self.check_alive()
-        local = Address(self.ip, self.take_port())
-        attempt = _Attempt(self, local, address)
+        local = Address(self.ip, self.allocate_port())
+        attempt = _ConnectAttempt(self, local, address)
         try:
             for wait_s in _SYN_RETRY_S:
                 attempt.send_syn()
@@ -310,7 +314,7 @@ class SimHost:
         await trio.lowlevel.checkpoint()
         return [address]
 
-    def take_port(self) -> int:
+    def allocate_port(self) -> int:
         """A free ephemeral port number."""
         while True:
             self._next_port += 1
@@ -320,7 +324,7 @@ class SimHost:
                 return self._next_port
 
 
-class _Attempt:
+class _ConnectAttempt:
     """One dial: SYN, and what comes back."""
 
     def __init__(self, source: SimHost, local: Address, remote: Address) -> None:
@@ -329,10 +333,10 @@ class _Attempt:
         self._local = local
         self._remote = remote
         self._stream: SimStream | None = None
-        self.answered = trio.Event()
+        self.responded = trio.Event()
 
     def send_syn(self) -> None:
-        self._fabric.control(self._source, self._remote.host, self._syn_arrives)
+        self._fabric.send_control_packet(self._source, self._remote.host, self._on_syn)
 
     def outcome(self) -> SimStream:
         if self._source.is_dead:
@@ -347,23 +351,27 @@ class _Attempt:
         if self._stream is not None:
             self._stream.abort()
 
-    def _syn_arrives(self) -> None:
-        target = self._fabric.reachable(self._remote.host)
-        if target is None or self.answered.is_set() or self._stream is not None:
+    def _on_syn(self) -> None:
+        target = self._fabric.find_reachable_host(self._remote.host)
+        if target is None or self.responded.is_set() or self._stream is not None:
             return
         port = target.ports.get(self._remote.port)
         if port is None:
             target.missed += 1
-            self._fabric.control(target, self._source.ip, self.answered.set)
+            self._fabric.send_control_packet(target, self._source.ip, self.responded.set)
             return
-        back = Packet(target.ip, self._source.ip, _CONTROL_BYTES, "stream")
-        is_full = self._fabric.drops_dial(self._source.ip, target.ip) or not port.has_room
-        if not is_full and not self._fabric.is_cut(back):
+        back = Packet(target.ip, self._source.ip, _CONTROL_PACKET_BYTES, "stream")
+        is_full = (
+            self._fabric.should_drop_syn(self._source.ip, target.ip) or not port.has_backlog_space
+        )
+        if not is_full and not self._fabric.is_blocked(back):
             self._stream, accepted = SimStream.pair(
                 self._fabric, self._source, self._local, target, self._remote
             )
             port.offer(accepted)
-            self._fabric.clock.call_at(self._fabric.arrival(target, back), self.answered.set)
+            self._fabric.clock.call_at(
+                self._fabric.reserve_transmission(target, back), self.responded.set
+            )
 
 
 class SimPort:
@@ -373,11 +381,11 @@ class SimPort:
         self._host = host
         self.address = address
         self._offered, self._accepted = trio.open_memory_channel[SimStream](_BACKLOG)
-        self.inbox = SimDatagrams(host, address)
+        self.inbox = SimDatagramSocket(host, address)
         self.datagrams: DatagramSocket = self.inbox
 
     @property
-    def has_room(self) -> bool:
+    def has_backlog_space(self) -> bool:
         """Whether the backlog takes one more stream."""
         return self._offered.statistics().current_buffer_used < _BACKLOG
 

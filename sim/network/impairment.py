@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 Carrier = Literal["datagram", "stream"]
-Draw = Callable[[], float]
+Sampler = Callable[[], float]
 """A random number from 0 to 1, of the link's own stream."""
 
 
@@ -26,7 +26,7 @@ class Packet(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Burst:
+class BurstLossModel:
     """Loss by the model of Gilbert (1960) and Elliott (1963): a link is good or bad; a packet
     makes it bad with `enter`, good with `exit`, and is lost with `loss` while it is bad."""
 
@@ -45,10 +45,10 @@ class Impairment:
     delay_s: float = 0.0
     duplication: float = 0.0
     carrier: Carrier | None = None
-    burst: Burst | None = None
+    burst: BurstLossModel | None = None
     jitter_s: float = 0.0
     """Up to this much more delay for each packet."""
-    echo_s: float = 0.0
+    duplicate_delay_s: float = 0.0
     """How much later the second copy of a duplicated datagram comes."""
     corruption: float = 0.0
     """The share of datagrams that arrive with a bit flipped."""
@@ -65,11 +65,11 @@ class Impairment:
     """Whether dials are not answered."""
     resets: int = 0
     """So many connections break in the midst of their next message."""
-    is_cut: bool = True
+    is_active: bool = True
     """Whether a `loss` of 1.0 stands at the moment (a flapping one comes and goes)."""
-    bit: int = 0
+    hits: int = 0
     """How many segments and datagrams it changed."""
-    _bad: dict[tuple[str, str], bool] = field(default_factory=dict)
+    _in_bad_state: dict[tuple[str, str], bool] = field(default_factory=dict)
     _free_at: dict[Carrier, float] = field(default_factory=dict)
 
     def covers(self, source: str, target: str) -> bool:
@@ -78,25 +78,25 @@ class Impairment:
             self.targets is None or target in self.targets
         )
 
-    def meets(self, packet: Packet) -> bool:
+    def applies_to(self, packet: Packet) -> bool:
         """Whether it applies to this packet."""
         return self.carrier in (None, packet.carrier) and self.covers(packet.source, packet.target)
 
-    def cuts(self, packet: Packet) -> bool:
+    def blocks(self, packet: Packet) -> bool:
         """Whether such a packet never passes while this stands, however often it is sent."""
         if self.loss >= 1.0:
-            return self.is_cut
+            return self.is_active
         return 0 < self.mtu_bytes < packet.size
 
-    def loses(self, packet: Packet, draw: Draw, now: float) -> bool:
+    def should_drop(self, packet: Packet, draw: Sampler, now: float) -> bool:
         """Whether this one is lost by chance, or for want of room in a queue."""
         if 0.0 < self.loss < 1.0 and draw() < self.loss:
             return True
         if self.queue_s is not None and packet.carrier == "datagram":
             return self._free_at.get("datagram", 0.0) - now > self.queue_s
-        return self.burst is not None and self._loses_in_burst(self.burst, packet, draw)
+        return self.burst is not None and self._should_drop_in_burst(self.burst, packet, draw)
 
-    def delays_s(self, packet: Packet, draw: Draw, now: float) -> float:
+    def sample_delay_s(self, packet: Packet, draw: Sampler, now: float) -> float:
         """How much later it arrives; books its place in the queue."""
         delay_s = self.delay_s
         if self.jitter_s and (self.reordering >= 1.0 or draw() < self.reordering):
@@ -108,8 +108,8 @@ class Impairment:
             delay_s += self._free_at[lane] - now
         return delay_s
 
-    def _loses_in_burst(self, burst: Burst, packet: Packet, draw: Draw) -> bool:
-        bad = self._bad.get(packet.link, False)
+    def _should_drop_in_burst(self, burst: BurstLossModel, packet: Packet, draw: Sampler) -> bool:
+        bad = self._in_bad_state.get(packet.link, False)
         bad = draw() >= burst.exit if bad else draw() < burst.enter
-        self._bad[packet.link] = bad
+        self._in_bad_state[packet.link] = bad
         return bad and draw() < burst.loss

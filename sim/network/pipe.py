@@ -19,15 +19,15 @@ WINDOW_BYTES = 1 << 20
 """The most that is sent and not yet read: the two kernels' buffers together."""
 
 
-class Heavy(bytes):
+class WeightedSegment(bytes):
     """Takes as long as more bytes than it has."""
 
     size = 0
 
 
-def size_of(segment: bytes) -> int:
+def wire_size(segment: bytes) -> int:
     """The bytes that a segment takes on the wire, without headers."""
-    return segment.size if isinstance(segment, Heavy) else len(segment)
+    return segment.size if isinstance(segment, WeightedSegment) else len(segment)
 
 
 class Pipe:
@@ -46,13 +46,13 @@ class Pipe:
         self._last_arrival = 0.0
         self._ended = False
         self.is_reset = False
-        self.is_abandoned = False
+        self.is_reader_closed = False
         """The receiving end is closed: what still arrives is answered by a reset."""
-        self.is_left = False
+        self.is_writer_closed = False
         """The sending end is closed; what was sent still arrives."""
-        self.is_forgotten = False
+        self.is_blackholed = False
         """Something on the path dropped the connection: nothing passes, nobody is told."""
-        self.swallowed = 0
+        self.blackholed_segments = 0
         """How many segments were lost for that."""
         self.on_reset_needed: Callable[[], None] = self.reset
         self._readable = trio.lowlevel.ParkingLot()
@@ -65,16 +65,18 @@ class Pipe:
 
     async def wait_writable(self) -> None:
         """Returns when the window has room, or there is no use in waiting."""
-        while self._outstanding_bytes >= WINDOW_BYTES and not (self.is_reset or self.is_left):
+        while self._outstanding_bytes >= WINDOW_BYTES and not (
+            self.is_reset or self.is_writer_closed
+        ):
             await self._writable.park()
 
-    def room_bytes(self) -> int:
+    def free_window_bytes(self) -> int:
         """How much the window takes now."""
         return WINDOW_BYTES - self._outstanding_bytes
 
     def push(self, data: bytes) -> None:
         """Sends one segment."""
-        self._outstanding_bytes += size_of(data)
+        self._outstanding_bytes += wire_size(data)
         self._transmit(data)
 
     def push_end(self) -> None:
@@ -83,14 +85,14 @@ class Pipe:
 
     def push_reset(self, work: Callable[[], None]) -> None:
         """Sends a reset behind the bytes on their way; `work` runs where it arrives."""
-        packet = self._packet(b"")
-        if not self.is_forgotten and not self._fabric.is_cut(packet):
-            arrives = self._fabric.arrival(self.source, packet)
+        packet = self._make_packet(b"")
+        if not self.is_blackholed and not self._fabric.is_blocked(packet):
+            arrives = self._fabric.reserve_transmission(self.source, packet)
             self._fabric.clock.call_at(max(arrives, self._last_arrival), work)
 
     async def wait_readable(self) -> None:
         """Returns when there is something to `pull`, or there is no use in waiting."""
-        while not (self._arrived or self._ended or self.is_reset or self.is_abandoned):
+        while not (self._arrived or self._ended or self.is_reset or self.is_reader_closed):
             await self._readable.park()
 
     def pull(self, count: int) -> bytes:
@@ -117,7 +119,7 @@ class Pipe:
             return b""
         segment = self._arrived.popleft()
         assert isinstance(segment, bytes)
-        self._outstanding_bytes -= size_of(segment)
+        self._outstanding_bytes -= wire_size(segment)
         self._writable.unpark_all()
         return segment
 
@@ -135,41 +137,41 @@ class Pipe:
         """Sends the stalled segments again."""
         segments, self._stalled = self._stalled, deque()
         for segment in segments:
-            self._arrive(segment)
+            self._on_arrival(segment)
 
     def _transmit(self, segment: bytes | None) -> None:
         self._sent_s.append(self._fabric.clock.now)
-        packet = self._packet(segment)
+        packet = self._make_packet(segment)
         lost = self._fabric.is_lost(packet)
-        arrives = self._fabric.arrival(self.source, packet)
+        arrives = self._fabric.reserve_transmission(self.source, packet)
         if lost:
             arrives += self._fabric.profile.retransmission_s
         self._last_arrival = max(arrives, self._last_arrival)
-        self._fabric.clock.call_at(self._last_arrival, self._arrive, segment)
+        self._fabric.clock.call_at(self._last_arrival, self._on_arrival, segment)
 
-    def _arrive(self, segment: bytes | None) -> None:
+    def _on_arrival(self, segment: bytes | None) -> None:
         if self.is_reset:
             return
-        if self.is_forgotten:
-            self.swallowed += 1
+        if self.is_blackholed:
+            self.blackholed_segments += 1
             return
-        host = self._fabric.reachable(self.target_ip)
-        if self._stalled or host is None or self._fabric.is_cut(self._packet(segment)):
+        host = self._fabric.find_reachable_host(self.target_ip)
+        if self._stalled or host is None or self._fabric.is_blocked(self._make_packet(segment)):
             self._stalled.append(segment)
-            self._fabric.stall(self)
-        elif self.is_abandoned or host is not self._target or host.is_dead:
+            self._fabric.mark_stalled(self)
+        elif self.is_reader_closed or host is not self._target or host.is_dead:
             host.missed += 1
-            self._fabric.control(host, self.source.ip, self.on_reset_needed)
+            self._fabric.send_control_packet(host, self.source.ip, self.on_reset_needed)
         else:
             self._deliver(segment)
 
-    def _packet(self, segment: bytes | None) -> Packet:
-        size = size_of(segment or b"") + _HEADER_BYTES
+    def _make_packet(self, segment: bytes | None) -> Packet:
+        size = wire_size(segment or b"") + _HEADER_BYTES
         return Packet(self.source.ip, self.target_ip, size, "stream")
 
     def _deliver(self, segment: bytes | None) -> None:
         kind, sent_s = "stream" if segment else "end", self._sent_s.popleft()
-        self._fabric.trace.carried(kind, self._label, segment or b"", sent_s)
+        self._fabric.trace.record_delivery(kind, self._label, segment or b"", sent_s)
         if segment is None:
             self._ended = True
         else:

@@ -36,7 +36,7 @@ class SimStream(ByteStream):
         self._ended = False
         self._sending = ConflictDetector("sending to this stream")
         self._receiving = ConflictDetector("receiving from this stream")
-        outbound.on_reset_needed = self._reset_arrives
+        outbound.on_reset_needed = self._on_reset
         host.streams[self] = None
 
     @classmethod
@@ -44,9 +44,9 @@ class SimStream(ByteStream):
         cls, fabric: Fabric, source: SimHost, local: Address, target: SimHost, remote: Address
     ) -> tuple[SimStream, SimStream]:
         """The two ends of a new connection, the dialling one first."""
-        there = Pipe(fabric, source, target, f"{local}>{remote}")
+        forward = Pipe(fabric, source, target, f"{local}>{remote}")
         back = Pipe(fabric, target, source, f"{remote}>{local}")
-        return cls(source, local, remote, there, back), cls(target, remote, local, back, there)
+        return cls(source, local, remote, forward, back), cls(target, remote, local, back, forward)
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Sends all of `data`."""
@@ -84,7 +84,7 @@ class SimStream(ByteStream):
             self._check_open()
             data = self._inbound.pull(limit)
             if not data:
-                self._check_unbroken()
+                self._check_not_reset()
             return data
 
     @property
@@ -98,19 +98,19 @@ class SimStream(ByteStream):
         if len(data) < count:
             raise OSError(errno.EIO, f"the file ends {count - len(data)} bytes early")
         self._host.on_serve(file, offset, data)
-        for lie in self._host.lies:
-            data = lie(data)
+        for tamper in self._host.lies:
+            data = tamper(data)
         return data
 
     def send_segment(self, segment: bytes) -> bool:
         """Sends `segment` as it is, of any size, without waiting; False if the window is full."""
         self._check_sendable()
-        if self._outbound.room_bytes() <= 0:
+        if self._outbound.free_window_bytes() <= 0:
             return False
         self._outbound.push(segment)
         return True
 
-    async def wait_room(self) -> None:
+    async def wait_writable(self) -> None:
         """Returns when the window may have room for a segment. Several tasks may wait."""
         await self._outbound.wait_writable()
 
@@ -120,7 +120,7 @@ class SimStream(ByteStream):
         self._check_open()
         segment = self._inbound.pull_segment()
         if not segment:
-            self._check_unbroken()
+            self._check_not_reset()
         return segment
 
     async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
@@ -157,9 +157,9 @@ class SimStream(ByteStream):
         self._host.streams.pop(self, None)
         self._inbound.is_abandoned = True
         self._ended = True
-        self._outbound.push_reset(self._reset_arrives)
+        self._outbound.push_reset(self._on_reset)
 
-    def die(self, *, silent: bool) -> None:
+    def on_process_killed(self, *, silent: bool) -> None:
         """Its process was killed: the kernel hangs up, or nothing ever comes again."""
         if silent:
             self._host.streams.pop(self, None)
@@ -180,20 +180,20 @@ class SimStream(ByteStream):
         while view:
             await self._outbound.wait_writable()
             self._check_sendable()
-            if len(view) > 1 and self._host.fabric.breaks(self._host.ip, self.remote.host):
-                self._reset_behind(bytes(view[: len(view) // 2]))
-            size = min(SEGMENT_BYTES, self._outbound.room_bytes(), len(view))
+            if len(view) > 1 and self._host.fabric.should_reset(self._host.ip, self.remote.host):
+                self._send_then_reset(bytes(view[: len(view) // 2]))
+            size = min(SEGMENT_BYTES, self._outbound.free_window_bytes(), len(view))
             self._outbound.push(bytes(view[:size]))
             view = view[size:]
 
-    def _reset_behind(self, data: bytes) -> None:
+    def _send_then_reset(self, data: bytes) -> None:
         """The connection breaks in the midst of a message; only `data` of it gets through."""
         self._outbound.push(data)
         self._ended = True
-        self._outbound.push_reset(self._reset_arrives)
+        self._outbound.push_reset(self._on_reset)
         raise trio.BrokenResourceError("the simulated connection was reset")
 
-    def forget(self) -> Callable[[], int]:
+    def blackhole(self) -> Callable[[], int]:
         """A firewall on the path forgets the connection; gives how many segments it dropped."""
         pipes = self._outbound, self._inbound
         for pipe in pipes:
@@ -201,11 +201,11 @@ class SimStream(ByteStream):
         return lambda: sum(pipe.swallowed for pipe in pipes)
 
     @property
-    def is_forgotten(self) -> bool:
+    def is_blackholed(self) -> bool:
         """Whether `forget` was called at one of its ends."""
         return self._outbound.is_forgotten
 
-    def _reset_arrives(self) -> None:
+    def _on_reset(self) -> None:
         self._outbound.reset()
         self._inbound.reset()
 
@@ -221,7 +221,7 @@ class SimStream(ByteStream):
             raise trio.BrokenResourceError("the simulated connection was reset")
         self._host.check_alive()
 
-    def _check_unbroken(self) -> None:
+    def _check_not_reset(self) -> None:
         if self._inbound.is_reset:
             raise trio.BrokenResourceError("the simulated connection was reset")
         self._host.check_alive()

@@ -17,9 +17,9 @@ from typing import Annotated, Literal
 import msgspec
 
 from gossipcache.errors import UsageError
-from sim.cluster.event_log import Chronicle
+from sim.cluster.event_log import EventLog
 from sim.faults import AnyFault
-from sim.harness.registry import Report, run
+from sim.harness.registry import RunReport, run_scenario
 from sim.runner.discovery import find
 
 FOLDER = "sim-failures"
@@ -38,7 +38,7 @@ class Recording(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     faults: list[AnyFault | None] | None = None
 
 
-def record(report: Report, folder: Path) -> Path:
+def record(report: RunReport, folder: Path) -> Path:
     """Writes a run's file into `folder`."""
     recording = Recording(
         scenario=report.scenario,
@@ -71,14 +71,14 @@ def read_recording(path: Path) -> Recording:
         ) from error
 
 
-def replay(recording: Recording, chronicle: Chronicle | None = None) -> Report:
+def replay(recording: Recording, chronicle: EventLog | None = None) -> RunReport:
     """Plays a run again on the faults of its file."""
-    return run(
+    return run_scenario(
         find(recording.scenario),
         recording.seed,
         recording.nodes,
         plan=recording.faults,
-        chronicle=chronicle,
+        event_log=chronicle,
     )
 
 

@@ -8,7 +8,7 @@ import statistics
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from sim.harness.registry import Report, run
+from sim.harness.registry import RunReport, run_scenario
 from sim.runner.discovery import find
 
 RUNS_PER_PROCESS = 50
@@ -39,7 +39,7 @@ class Summary:
     metrics: dict[str, list[float]] = field(default_factory=dict)
     """All values of each metric."""
 
-    def add(self, report: Report) -> None:
+    def add(self, report: RunReport) -> None:
         """Counts a run in."""
         self.runs += 1
         if report.violations:
@@ -59,7 +59,7 @@ class Summary:
         }
 
 
-def play_all(runs: Iterable[Run], jobs: int) -> Iterator[Report]:
+def play_all(runs: Iterable[Run], jobs: int) -> Iterator[RunReport]:
     """The reports of `runs`, in their order, from `jobs` processes."""
     # Spawned, not forked: each process begins like `python -m sim run`.
     context = multiprocessing.get_context("spawn")
@@ -71,5 +71,5 @@ def _hush() -> None:
     logging.basicConfig(level=logging.CRITICAL)
 
 
-def _play(each: Run) -> Report:
-    return run(find(each.scenario), each.seed, each.nodes)
+def _play(each: Run) -> RunReport:
+    return run_scenario(find(each.scenario), each.seed, each.nodes)

@@ -16,10 +16,10 @@ import trio
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.results import ExportResult
 from gossipcache.transfer.download import runner
-from sim.cluster.cluster import World
+from sim.cluster.cluster import SimCluster
 from sim.cluster.machine import NodeKilled
 from sim.faults import Kill
-from sim.harness.scenario import Stage, scenario
+from sim.harness.scenario import ScenarioContext, scenario
 from sim.network.fabric import LinkProfile
 
 CID = "broadcast"
@@ -58,34 +58,34 @@ def bound_s(pieces: int, nodes: int, rate_bytes_s: float = RATE_BYTES_S) -> floa
 
 
 @scenario("broadcast", nodes=1000, light=True, profile=GIGABIT)
-async def broadcast(stage: Stage) -> None:
+async def broadcast(stage: ScenarioContext) -> None:
     """One seed brings 1 GiB to all others over equal links of a gigabit a second."""
     await _Broadcast(stage).play()
 
 
 @scenario("broadcast-slow", nodes=1000, light=True, profile=GIGABIT)
-async def broadcast_slow(stage: Stage) -> None:
+async def broadcast_slow(stage: ScenarioContext) -> None:
     """The same while every tenth node has a tenth of the rate, up and down.
 
     A slow node needs at least ten times as long as the others. It must not delay them, and should
     need little more time than its own link does.
     """
     names = [f"n{number}" for number in range(1, stage.nodes)]
-    chosen = stage.world.streams.named("scenario").sample(names, round(SLOW_SHARE * stage.nodes))
+    chosen = stage.cluster.streams.get("scenario").sample(names, round(SLOW_SHARE * stage.nodes))
     played = _Broadcast(stage, rates=dict.fromkeys(chosen, SLOW_BYTES_S))
     await played.play()
     played.measure_apart(chosen)
 
 
 @scenario("broadcast-crashes", nodes=1000, light=True, profile=GIGABIT)
-async def broadcast_crashes(stage: Stage) -> None:
+async def broadcast_crashes(stage: ScenarioContext) -> None:
     """The same while every fifth node, but not the seed, is killed at some time during it."""
     played = _Broadcast(stage)
     await played.play(during=played.deaths(CRASH_SHARE))
 
 
 @scenario("broadcast-zones", nodes=60, light=True, profile=GIGABIT)
-async def broadcast_zones(stage: Stage) -> None:
+async def broadcast_zones(stage: ScenarioContext) -> None:
     """The same to five zones: what crosses into each of the four that the seed is not in."""
     played = _Broadcast(stage, zones=ZONES)
     await played.play()
@@ -93,7 +93,7 @@ async def broadcast_zones(stage: Stage) -> None:
 
 
 @scenario("broadcast-zones-crashes", nodes=60, light=True, profile=GIGABIT)
-async def broadcast_zones_crashes(stage: Stage) -> None:
+async def broadcast_zones_crashes(stage: ScenarioContext) -> None:
     """The same while every tenth node is killed at some time during it: each fetches a share from
     other zones, which others then take over."""
     played = _Broadcast(stage, zones=ZONES)
@@ -102,7 +102,7 @@ async def broadcast_zones_crashes(stage: Stage) -> None:
 
 
 @scenario("broadcast-zone-dies", nodes=60, light=True, profile=GIGABIT)
-async def broadcast_zone_dies(stage: Stage) -> None:
+async def broadcast_zone_dies(stage: ScenarioContext) -> None:
     """The same while all nodes of a zone without the seed are killed when half of the time is
     over."""
     played = _Broadcast(stage, zones=ZONES)
@@ -111,7 +111,7 @@ async def broadcast_zone_dies(stage: Stage) -> None:
 
 
 @scenario("broadcast-crowd", nodes=9, light=True, profile=GIGABIT)
-async def broadcast_crowd(stage: Stage) -> None:
+async def broadcast_crowd(stage: ScenarioContext) -> None:
     """A few nodes begin one after the other, as programs start, and the seed's link is the widest:
     it is the fastest parent, and yet sends little more than one copy."""
     rates = {f"n{number}": CROWD_RATE_BYTES_S for number in range(stage.nodes)}
@@ -120,24 +120,24 @@ async def broadcast_crowd(stage: Stage) -> None:
     await played.play(stagger_s=CROWD_STAGGER_S)
     copies = played.copies_of(SEED)
     if copies > MAX_COPIES_OF_CROWD:
-        stage.world.report(f"the seed sent {copies:.2f} copies")
+        stage.cluster.report_violation(f"the seed sent {copies:.2f} copies")
 
 
 @scenario("broadcast-owner-dies", nodes=100, light=True, profile=GIGABIT)
-async def broadcast_owner_dies(stage: Stage) -> None:
+async def broadcast_owner_dies(stage: ScenarioContext) -> None:
     """The owner of the task dies amid it: the next replica goes on, and nobody begins anew or
     fetches a piece twice."""
     played = _Broadcast(stage)
     await played.play(during=played.lose_owner)
-    repeated = stage.world.metrics["wasted %"]
+    repeated = stage.cluster.metrics["wasted %"]
     if repeated > MAX_REPEATED_PERCENT:
-        stage.world.report(f"{repeated:.2f} % of all was fetched twice")
+        stage.cluster.report_violation(f"{repeated:.2f} % of all was fetched twice")
 
 
 class _Broadcast:
     def __init__(
         self,
-        stage: Stage,
+        stage: ScenarioContext,
         *,
         rates: Mapping[str, float] | None = None,
         zones: Sequence[str] = ("",),
@@ -145,7 +145,7 @@ class _Broadcast:
     ) -> None:
         """`rates`: of the links that have others than `RATE_BYTES_S`."""
         self._stage = stage
-        self._world = stage.world
+        self._world = stage.cluster
         self._rates = rates or {}
         self._zones = zones
         self._size = pieces * PIECE_BYTES
@@ -163,7 +163,7 @@ class _Broadcast:
     ) -> None:
         """All fetch at once, or one after the other. `during`: what else happens then."""
         world = self._world
-        await world.grow(
+        await world.add_converged_nodes(
             self._stage.nodes,
             schedulers=min(SCHEDULERS, self._stage.nodes),
             zones=self._zones,
@@ -194,7 +194,7 @@ class _Broadcast:
         """Kills so many of the nodes, each at any time of the bound."""
 
         async def strike() -> None:
-            rng = self._world.streams.named("scenario")
+            rng = self._world.streams.get("scenario")
             victims = rng.sample(self._children, round(share * self._stage.nodes))
             for after_s, name in sorted((rng.uniform(0, self._bound_s), name) for name in victims):
                 await trio.sleep_until(self._began + after_s)
@@ -205,7 +205,7 @@ class _Broadcast:
     async def lose_owner(self) -> None:
         """Kills the owner when half of the bound is over."""
         await trio.sleep(self._bound_s / 2)
-        owner, *_ = await self._world.owner_of(SEED, CID)
+        owner, *_ = await self._world.locate_record(SEED, CID)
         if owner != SEED:  # without the seed nothing is left to show
             await self._stage.faults.inject(Kill(node=owner))
 
@@ -237,7 +237,9 @@ class _Broadcast:
         copies = {zone: came[zone] / self._size for zone in ZONES}
         for zone, count in copies.items():
             if count > MAX_COPIES_INTO_ZONE:
-                self._world.report(f"{count:.2f} copies came into zone {zone} from others")
+                self._world.report_violation(
+                    f"{count:.2f} copies came into zone {zone} from others"
+                )
         self._world.metrics |= {
             "copies into a zone at most": round(max(copies.values()), 3),
             "copies over borders": round(sum(copies.values()), 3),
@@ -264,7 +266,7 @@ class _Broadcast:
         }
 
 
-def set_rates(world: World, rates: Mapping[str, float]) -> None:
+def set_rates(world: SimCluster, rates: Mapping[str, float]) -> None:
     """Gives the links of machines other rates, up and down, in bytes a second."""
     for name, rate in rates.items():
         host = world.fabric.hosts[world.machines[name].ip]

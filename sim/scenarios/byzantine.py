@@ -13,10 +13,10 @@ from gossipcache.model.config import Role
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.messages.schedule import AnnounceBatch, AnnounceRequest, AnnounceResponse
 from gossipcache.schedule.signing import sign_announcement
-from sim.cluster.client import CalledNode
-from sim.cluster.cluster import PIECE_BYTES, World
+from sim.cluster.client import SimNode
+from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.invariants import final_checks
-from sim.cluster.machine import Machine
+from sim.cluster.machine import SimMachine
 from sim.faults import (
     AnyFault,
     BadSignature,
@@ -31,7 +31,7 @@ from sim.faults import (
     Restart,
     RivalManifest,
 )
-from sim.harness.scenario import Stage, scenario
+from sim.harness.scenario import ScenarioContext, scenario
 from sim.scenarios.helpers.member_views import never_dead
 
 CID = "index.db"
@@ -42,26 +42,26 @@ MAX_QUEUED_S = 260.0
 
 
 @scenario("lying-parent", nodes=6)
-async def lying_parent(stage: Stage) -> None:
+async def lying_parent(stage: ScenarioContext) -> None:
     """One of two parents serves wrong bytes: it is dropped, and no wrong byte comes through."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
     await world.import_content("n0", CID, SIZE)
     await world.export("n1", CID)
     await stage.faults.inject(LyingParent(node="n1", for_s=300.0))
     for child in ("n2", "n3"):
         result = await world.export(child, CID)
-        final_checks.each_byte_once(world, result, SIZE)
+        final_checks.check_no_duplicate_fetch(world, result, SIZE)
         honest = {"n0", *(("n2",) if child == "n3" else ())}
-        final_checks.only_from(world, result, honest)
+        final_checks.check_sources(world, result, honest)
         world.metrics["bad pieces"] = world.node(child).metrics.value("pieces_bad")
 
 
 @scenario("endless-promise", nodes=6)
-async def endless_promise(stage: Stage) -> None:
+async def endless_promise(stage: ScenarioContext) -> None:
     """A parent promises every piece and gives none: where another one has them nobody waits for it,
     and where none has it is given up, until there is one."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
     await world.import_content("n0", CID, SIZE)
     await world.export("n1", CID)
@@ -70,13 +70,13 @@ async def endless_promise(stage: Stage) -> None:
     await world.export("n2", CID)
     world.metrics["beside an honest one s"] = round(world.clock.now - started, 3)
     if world.clock.now - started > MAX_BESIDE_S:
-        world.report("a child that has an honest parent waited for the liar")
+        world.report_violation("a child that has an honest parent waited for the liar")
     for name in ("n0", "n2"):
         await stage.faults.inject(Kill(node=name))
     child = world.node("n3")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(partial(world.export, "n3", CID, timeout_s=2 * MAX_QUEUED_S))
-        await world.wait_until(
+        await world.expect_eventually(
             "the liar is given up",
             lambda: child.metrics.value("parents_dropped") > 0,
             MAX_QUEUED_S,
@@ -85,15 +85,17 @@ async def endless_promise(stage: Stage) -> None:
 
 
 @scenario("malicious-member")
-async def malicious_member(stage: Stage) -> None:
+async def malicious_member(stage: ScenarioContext) -> None:
     """An admitted member tries all it can: nobody loses anything."""
-    world = stage.world
-    rng = world.streams.named("malice")
+    world = stage.cluster
+    rng = world.streams.get("malice")
     roles: tuple[Role, ...] = rng.choice((("peer",), ("peer", "scheduler")))
     *honest, liar = await _start_strict(world, stage.nodes, roles)
     schedulers = [*honest, *([liar] if "scheduler" in roles else [])]
     on_ring = {machine.identity.node_id for machine in schedulers}
-    await world.wait_until("admissions make the ring", lambda: _rings(world) == [on_ring], 30.0)
+    await world.expect_eventually(
+        "admissions make the ring", lambda: _rings(world) == [on_ring], 30.0
+    )
     await world.import_content(honest[0].name, CID, SIZE)
     names = [machine.name for machine in honest]
     attacks: list[AnyFault] = [
@@ -114,14 +116,16 @@ async def malicious_member(stage: Stage) -> None:
             await stage.faults.inject(attack)
             await trio.sleep(rng.uniform(0.0, 2.0))
     if _rings(world) != [on_ring]:
-        world.report("a key that is no scheduler stands on a ring, or a scheduler does not")
+        world.report_violation(
+            "a key that is no scheduler stands on a ring, or a scheduler does not"
+        )
     found = await world.stat(names[-1], CID)
     if world.name_of(found.publisher) != names[0]:
-        world.report(f"the task's publisher is {found.publisher} now")
+        world.report_violation(f"the task's publisher is {found.publisher} now")
     await world.export(names[-1], CID)
 
 
-async def _start_strict(world: World, count: int, roles: tuple[Role, ...]) -> list[Machine]:
+async def _start_strict(world: SimCluster, count: int, roles: tuple[Role, ...]) -> list[SimMachine]:
     """Machines whose nodes run and see each other, where only publishers delete. The last one was
     admitted with `roles`."""
     machines = [world.add_machine() for _ in range(count - 1)]
@@ -129,20 +133,23 @@ async def _start_strict(world: World, count: int, roles: tuple[Role, ...]) -> li
     async with trio.open_nursery() as nursery:
         for machine in machines:
             nursery.start_soon(world.start, machine.name)
-    await world.wait_views(count)
-    await world.on(machines[0].name, lambda node: node.change_cluster_policy(write="publisher"))
-    await world.wait_until(
+    await world.wait_converged(count)
+    await world.run_on(machines[0].name, lambda node: node.change_cluster_policy(write="publisher"))
+    await world.expect_eventually(
         "all know the policy",
-        lambda: {world.node(name).cluster_policy().write for name in world.up()} == {"publisher"},
+        lambda: (
+            {world.node(name).cluster_policy().write for name in world.running_names()}
+            == {"publisher"}
+        ),
         within_s=30.0,
     )
     return machines
 
 
-def _rings(world: World) -> list[set[NodeId]]:
+def _rings(world: SimCluster) -> list[set[NodeId]]:
     """The different rings that nodes see."""
     rings: list[set[NodeId]] = []
-    for name in world.up():
+    for name in world.running_names():
         members = set(world.node(name).services.membership.ring().members)
         if members not in rings:
             rings.append(members)
@@ -150,9 +157,9 @@ def _rings(world: World) -> list[set[NodeId]]:
 
 
 @scenario("false-accuser")
-async def false_accuser(stage: Stage) -> None:
+async def false_accuser(stage: ScenarioContext) -> None:
     """A member calls another dead, alone and with false witnesses: nobody believes it."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
     victim, liar, *others = world.machines
     async with never_dead(world, victim, others):
@@ -163,21 +170,21 @@ async def false_accuser(stage: Stage) -> None:
 
 
 @scenario("forged-records")
-async def forged_records(stage: Stage) -> None:
+async def forged_records(stage: ScenarioContext) -> None:
     """A member makes up a record of another, with another address: nobody takes it."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
     victim, liar, *others = world.machines
     await stage.faults.inject(BadSignature(node=liar, victim=victim))
     await trio.sleep(1.0)
     await world.import_content(victim, CID, SIZE)
-    final_checks.only_from(world, await world.export(others[0], CID), (victim,))
+    final_checks.check_sources(world, await world.export(others[0], CID), (victim,))
 
 
 @scenario("forged-announcements")
-async def forged_announcements(stage: Stage) -> None:
+async def forged_announcements(stage: ScenarioContext) -> None:
     """A member sends unsigned, altered, relayed and misdirected announcements: all are rejected."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
     holder, attacker, replica, reader, *_ = world.machines.values()
     await world.import_content(holder.name, CID, SIZE)
@@ -196,7 +203,7 @@ async def forged_announcements(stage: Stage) -> None:
         "for another cluster": sign(withdraw_all, attacker.identity, cluster_id=bytes(8)),
     }
 
-    async def is_accepted(request: AnnounceRequest, node: CalledNode) -> bool:
+    async def is_accepted(request: AnnounceRequest, node: SimNode) -> bool:
         try:
             await node.services.transport.request(
                 replica.identity.node_id, request, AnnounceResponse, 5.0
@@ -206,8 +213,8 @@ async def forged_announcements(stage: Stage) -> None:
         return True
 
     for kind, request in forgeries.items():
-        if await world.on(attacker.name, partial(is_accepted, request)):
-            world.report(f"{replica.name} accepted an announcement that was {kind}")
-    if not await world.on(attacker.name, partial(is_accepted, AnnounceRequest(signed=valid))):
-        world.report(f"{replica.name} rejected a valid announcement")
-    final_checks.only_from(world, await world.export(reader.name, CID), (holder.name,))
+        if await world.run_on(attacker.name, partial(is_accepted, request)):
+            world.report_violation(f"{replica.name} accepted an announcement that was {kind}")
+    if not await world.run_on(attacker.name, partial(is_accepted, AnnounceRequest(signed=valid))):
+        world.report_violation(f"{replica.name} rejected a valid announcement")
+    final_checks.check_sources(world, await world.export(reader.name, CID), (holder.name,))

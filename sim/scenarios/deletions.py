@@ -11,10 +11,10 @@ import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound
 from gossipcache.model.ids import TaskId, derive_task_id
-from sim.cluster.cluster import World
+from sim.cluster.cluster import SimCluster
 from sim.cluster.machine import NodeKilled
 from sim.faults import AnyFault, Kill, OldSnapshot, Partition, Pause, Restart
-from sim.harness.scenario import Stage, scenario
+from sim.harness.scenario import ScenarioContext, scenario
 
 SIZE = 2000
 KINDS = ("spared", "cut off", "paused", "away", "wiped", "wiped", "set back")
@@ -30,7 +30,7 @@ KNOWN_S = 8.0
 class _Storm:
     """The random choices of one seed, and their results."""
 
-    stage: Stage
+    stage: ScenarioContext
     rng: random.Random
     cid: str
     content: bytes
@@ -45,8 +45,8 @@ class _Storm:
     """Whether the last import since then has succeeded, on a node that no fault strikes."""
 
     @property
-    def world(self) -> World:
-        return self.stage.world
+    def world(self) -> SimCluster:
+        return self.stage.cluster
 
     @property
     def task_id(self) -> TaskId:
@@ -63,10 +63,10 @@ class _Storm:
 
 
 @scenario("delete-storm", limit_s=300.0)
-async def delete_storm(stage: Stage) -> None:
+async def delete_storm(stage: ScenarioContext) -> None:
     """A task is deleted while nodes are cut off, wiped or set back: it never comes back."""
-    world = stage.world
-    rng = world.streams.named("scenario")
+    world = stage.cluster
+    rng = world.streams.get("scenario")
     await world.start_cluster(stage.nodes)
     storm = await _drawn(stage, rng)
     names = [*storm.steady, *storm.struck]
@@ -82,7 +82,7 @@ async def delete_storm(stage: Stage) -> None:
         await _delete_and_import_anew(storm)
         await trio.sleep_until(_starts_at(world) + STORM_S)
         probing.cancel()
-    await world.wait_views(stage.nodes)
+    await world.wait_converged(stage.nodes)
     await trio.sleep(KNOWN_S)
     for name in names:
         await _is_true_on(storm, name)
@@ -90,19 +90,19 @@ async def delete_storm(stage: Stage) -> None:
     world.metrics["steady nodes"] = len(storm.steady)
 
 
-async def _drawn(stage: Stage, rng: random.Random) -> _Storm:
+async def _drawn(stage: ScenarioContext, rng: random.Random) -> _Storm:
     """Half of the tasks are named by their content; half of the storms strike just the replicas."""
     content = rng.randbytes(SIZE)
     cid = rng.choice(("report", f"sha256:{hashlib.sha256(content).hexdigest()}"))
-    names = sorted(stage.world.machines)
-    owner, replicas, _ = await stage.world.owner_of(names[0], cid)
+    names = sorted(stage.cluster.machines)
+    owner, replicas, _ = await stage.cluster.locate_record(names[0], cid)
     rng.shuffle(names)
     struck = rng.choice(([owner, *replicas], names[2:]))
     steady = [name for name in names if name not in struck]
     return _Storm(stage, rng, cid, content, steady, struck)
 
 
-def _starts_at(world: World) -> float:
+def _starts_at(world: SimCluster) -> float:
     return world.metrics.setdefault("storm from s", round(world.clock.now, 3))
 
 
@@ -205,11 +205,13 @@ async def _not_found_on(storm: _Storm, name: str) -> None:
     if not dead or storm.has_old_disk():
         return
     with suppress(GossipcacheError, NodeKilled):
-        found = await storm.world.on(
+        found = await storm.world.run_on(
             name, lambda node: node.services.records.read(storm.task_id, timeout_s=0.5)
         )
         if found is not None and found.manifest is not None and found.generation <= dead:
-            storm.world.report(f"{name} finds generation {found.generation}, deleted: {dead}")
+            storm.world.report_violation(
+                f"{name} finds generation {found.generation}, deleted: {dead}"
+            )
 
 
 async def _is_true_on(storm: _Storm, name: str) -> None:
@@ -217,15 +219,17 @@ async def _is_true_on(storm: _Storm, name: str) -> None:
     world = storm.world
     stored = world.node(name).services.store.find(storm.task_id)
     if stored is not None and stored.generation <= storm.dead_generation:
-        world.report(f"{name} still holds generation {stored.generation}")
+        world.report_violation(f"{name} still holds generation {stored.generation}")
     try:
         await world.stat(name, storm.cid)
     except (TaskNotFound, NodeUnreachable) as error:
         if storm.is_kept:
-            world.report(f"{name} does not find what was imported after the deletion: {error}")
+            world.report_violation(
+                f"{name} does not find what was imported after the deletion: {error}"
+            )
         return
     record = world.node(name).services.records.local(storm.task_id)
     if record is not None and record.generation <= storm.dead_generation:
-        world.report(f"{name} finds generation {record.generation} after all")
+        world.report_violation(f"{name} finds generation {record.generation} after all")
     elif storm.is_deleted:
-        world.report(f"{name} finds the deleted task after all")
+        world.report_violation(f"{name} finds the deleted task after all")

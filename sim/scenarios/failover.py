@@ -11,9 +11,9 @@ import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound, TimedOut
 from gossipcache.model.ids import derive_task_id
-from sim.cluster.cluster import World
+from sim.cluster.cluster import SimCluster
 from sim.faults import AnyFault, Kill, Pause
-from sim.harness.scenario import Stage, scenario
+from sim.harness.scenario import ScenarioContext, scenario
 
 SIZE = 2000
 COPIES = 3
@@ -31,7 +31,7 @@ TASKS = 24
 class _Load:
     """Calls of all users while a replica is struck, and how long each took."""
 
-    world: World
+    world: SimCluster
     names: list[str]
     fresh: list[str]
     """cids that nobody imported yet; the victim owns them all."""
@@ -43,7 +43,7 @@ class _Load:
 
     async def use(self, name: str) -> None:
         """One user at a node: import, stat and export in turn, until the time is over."""
-        rng = self.world.streams.named(f"user/{name}")
+        rng = self.world.streams.get(f"user/{name}")
         ends_at = self.world.clock.now + LOAD_S
         for turn in count():
             await trio.sleep(rng.uniform(0.5, 1.5) * INTERVAL_S)
@@ -68,7 +68,7 @@ class _Load:
             await call[kind]()
         except GossipcacheError as error:
             self.failed += 1
-            self.world.report(f"{kind} of {cid} on {name} failed: {error}")
+            self.world.report_violation(f"{kind} of {cid} on {name} failed: {error}")
             return
         self.took_s.setdefault(kind, []).append((started, self.world.clock.now - started))
         if kind != "stat":
@@ -92,27 +92,29 @@ class _Load:
             value = ranked[min(len(ranked) - 1, int(share * len(ranked)))]
             world.metrics[f"{name} added s"] = round(value, 4)
         if world.metrics["p95 added s"] > bound_s:
-            world.report(f"p95 of the added time is {world.metrics['p95 added s']} s")
+            world.report_violation(f"p95 of the added time is {world.metrics['p95 added s']} s")
 
 
 @scenario("owner-killed-under-load", nodes=6)
-async def owner_killed_under_load(stage: Stage) -> None:
+async def owner_killed_under_load(stage: ScenarioContext) -> None:
     """The owner of all tasks in use is killed: no stat, import or export fails or takes long."""
     await _under_load(stage, lambda victim: Kill(node=victim), ADDED_BOUND_S)
 
 
 @scenario("owner-hangs-under-load", nodes=6)
-async def owner_hangs_under_load(stage: Stage) -> None:
+async def owner_hangs_under_load(stage: ScenarioContext) -> None:
     """The owner of all tasks in use stops answering, but its host does not refuse: others step in
     within a second."""
     await _under_load(stage, lambda victim: Pause(node=victim, for_s=LOAD_S), HANGING_BOUND_S)
 
 
-async def _under_load(stage: Stage, strike: Callable[[str], AnyFault], bound_s: float) -> None:
-    world = stage.world
+async def _under_load(
+    stage: ScenarioContext, strike: Callable[[str], AnyFault], bound_s: float
+) -> None:
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
     names = sorted(world.machines)
-    victim = world.streams.named("scenario").choice(names)
+    victim = world.streams.get("scenario").choice(names)
     load = _Load(world, names, await _owned_by(world, victim, 20 * stage.nodes))
     names.remove(victim)
     for name in names:
@@ -127,12 +129,12 @@ async def _under_load(stage: Stage, strike: Callable[[str], AnyFault], bound_s: 
 
 
 @scenario("two-replicas-killed", nodes=6)
-async def two_replicas_killed(stage: Stage) -> None:
+async def two_replicas_killed(stage: ScenarioContext) -> None:
     """Any two replicas are killed at once: every record has three copies within ten seconds."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
     names = sorted(world.machines)
-    world.streams.named("scenario").shuffle(names)
+    world.streams.get("scenario").shuffle(names)
     killed, others = names[:2], names[2:]
     cids = [f"task-{number}" for number in range(TASKS)]
     for number, cid in enumerate(cids):
@@ -142,12 +144,12 @@ async def two_replicas_killed(stage: Stage) -> None:
 
 
 @scenario("all-replicas-killed", nodes=7)
-async def all_replicas_killed(stage: Stage) -> None:
+async def all_replicas_killed(stage: ScenarioContext) -> None:
     """All replicas of a task are killed at once: its holder gives the record back; until then
     nobody says that there is no such task."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
-    owner, replicas, others = await world.owner_of("n0", "report")
+    owner, replicas, others = await world.locate_record("n0", "report")
     await world.import_content(others[0], "report", SIZE)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_never_absent, world, others[1])
@@ -156,45 +158,46 @@ async def all_replicas_killed(stage: Stage) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def _never_absent(world: World, name: str) -> None:
+async def _never_absent(world: SimCluster, name: str) -> None:
     while True:
         try:
             await world.stat(name, "report", timeout_s=2.0)
         except TimedOut:
             world.metrics["told to retry"] = world.metrics.get("told to retry", 0) + 1
         except (TaskNotFound, NodeUnreachable) as error:
-            world.report(f"{name} was told that there is no such task: {error}")
+            world.report_violation(f"{name} was told that there is no such task: {error}")
         await trio.sleep(0.2)
 
 
 async def _three_copies_again(
-    stage: Stage, killed: list[str], cids: list[str], within_s: float
+    stage: ScenarioContext, killed: list[str], cids: list[str], within_s: float
 ) -> None:
-    world = stage.world
+    world = stage.cluster
     for name in killed:
         await stage.faults.inject(Kill(node=name))
 
     def copies(cid: str) -> int:
         records = [
-            world.node(name).services.records.local(derive_task_id(cid, "")) for name in world.up()
+            world.node(name).services.records.local(derive_task_id(cid, ""))
+            for name in world.running_names()
         ]
         return sum(record is not None and record.manifest is not None for record in records)
 
     fewest = min(copies(cid) for cid in cids)
     world.metrics["fewest copies after the kill"] = fewest
-    await world.wait_until(
+    await world.expect_eventually(
         "all have three copies",
         lambda: all(copies(cid) >= COPIES for cid in cids),
         within_s,
     )
 
 
-async def _owned_by(world: World, victim: str, wanted: int) -> list[str]:
+async def _owned_by(world: SimCluster, victim: str, wanted: int) -> list[str]:
     """cids whose owner is the victim."""
     found: list[str] = []
     for number in count():
         cid = f"task-{number}"
-        if (await world.owner_of(victim, cid))[0] == victim:
+        if (await world.locate_record(victim, cid))[0] == victim:
             found.append(cid)
         if len(found) == wanted:
             return found

@@ -8,7 +8,7 @@ from collections.abc import Callable, Container
 import trio
 
 from gossipcache.dht.membership.member import Member
-from sim.cluster.cluster import World
+from sim.cluster.cluster import SimCluster
 from sim.faults import (
     AnyFault,
     Delay,
@@ -18,7 +18,7 @@ from sim.faults import (
     PowerLoss,
     Restart,
 )
-from sim.harness.scenario import Stage, scenario
+from sim.harness.scenario import ScenarioContext, scenario
 
 HOUR_S = 3600.0
 TRIALS = 20
@@ -29,25 +29,25 @@ REST_S = 10.0
 
 
 @scenario("crash-noticed", nodes=100, limit_s=4 * HOUR_S, members_only=True)
-async def crash_noticed(stage: Stage) -> None:
+async def crash_noticed(stage: ScenarioContext) -> None:
     """Processes are killed one by one: how long until all others hold each for dead."""
     took = await _noticed(stage, lambda name: Kill(node=name))
-    _hold(stage.world, took, median_s=2.5, longest_s=4.0)
+    _hold(stage.cluster, took, median_s=2.5, longest_s=4.0)
 
 
 @scenario("silence-noticed", nodes=100, members_only=True)
-async def silence_noticed(stage: Stage) -> None:
+async def silence_noticed(stage: ScenarioContext) -> None:
     """Machines go off one by one, without a word: how long until all others miss each."""
     took = await _noticed(stage, lambda name: PowerLoss(node=name))
     within_s = 6.0 if stage.nodes <= 10 else 9.0
-    _hold(stage.world, took, median_s=within_s, longest_s=10.0)
+    _hold(stage.cluster, took, median_s=within_s, longest_s=10.0)
 
 
 @scenario("heavy-loss", nodes=10, limit_s=4 * HOUR_S, members_only=True)
-async def heavy_loss(stage: Stage) -> None:
+async def heavy_loss(stage: ScenarioContext) -> None:
     """A quarter of all datagrams is lost, no link helps out: nobody is taken for dead."""
-    world = stage.world
-    await world.grow(stage.nodes)
+    world = stage.cluster
+    await world.add_converged_nodes(stage.nodes)
     await trio.sleep(5)
     deaths = _deaths(world, set())
     # Ten hours of nodes; the tests play a few nodes for minutes.
@@ -58,20 +58,20 @@ async def heavy_loss(stage: Stage) -> None:
     world.metrics["node-hours"] = round(stage.nodes * for_s / HOUR_S, 2)
     world.metrics["false deaths"] = len(deaths)
     if deaths:
-        world.report(f"{len(deaths)} false deaths, the first: {deaths[0]}")
+        world.report_violation(f"{len(deaths)} false deaths, the first: {deaths[0]}")
 
 
 @scenario("stalled-nodes", nodes=64, members_only=True)
-async def stalled_nodes(stage: Stage) -> None:
+async def stalled_nodes(stage: ScenarioContext) -> None:
     """The messages of some nodes stall half of the time: they blame hardly any healthy node.
 
     As in the experiments of the Lifeguard paper, packets are held up and timers go on. A process
     that is stopped as a whole does not blame anybody here: all of it runs in one event loop.
     """
-    world = stage.world
-    await world.grow(stage.nodes)
+    world = stage.cluster
+    await world.add_converged_nodes(stage.nodes)
     await trio.sleep(5)
-    stalled = world.streams.named("scenario").sample(world.up(), max(1, stage.nodes // 16))
+    stalled = world.streams.get("scenario").sample(world.running_names(), max(1, stage.nodes // 16))
     deaths = _deaths(world, set(stalled))
     stalls_s = {name: 3.0 + 2.0 * (place % 4) for place, name in enumerate(stalled)}
     next_at = dict.fromkeys(stalled, world.clock.now)
@@ -83,17 +83,19 @@ async def stalled_nodes(stage: Stage) -> None:
         await trio.sleep(1)
     world.metrics["false deaths"] = len(deaths)
     if len(deaths) > MAX_FALSE_DEATHS:
-        world.report(f"{len(deaths)} healthy nodes were called dead, the first: {deaths[0]}")
+        world.report_violation(
+            f"{len(deaths)} healthy nodes were called dead, the first: {deaths[0]}"
+        )
 
 
 @scenario("bad-links", nodes=1000, members_only=True)
-async def bad_links(stage: Stage) -> None:
+async def bad_links(stage: ScenarioContext) -> None:
     """A few bad links, lossy or one-way and flapping: no healthy node is called dead."""
-    world, for_s = stage.world, 600.0
-    await world.grow(stage.nodes)
+    world, for_s = stage.cluster, 600.0
+    await world.add_converged_nodes(stage.nodes)
     await trio.sleep(5)
-    names = world.up()
-    bad = world.streams.named("scenario").sample(names, max(2, stage.nodes // 100))
+    names = world.running_names()
+    bad = world.streams.get("scenario").sample(names, max(2, stage.nodes // 100))
     deaths = _deaths(world, set(bad), blind=set(bad))
     lossy, deaf, mute = bad[::2], bad[1::4], bad[3::4]
     await stage.faults.inject(Loss(probability=0.8, for_s=for_s, nodes=tuple(lossy)))
@@ -109,38 +111,38 @@ async def bad_links(stage: Stage) -> None:
     await trio.sleep(for_s)
     world.metrics["healthy evicted"] = len(deaths)
     if deaths:
-        world.report(f"{len(deaths)} healthy nodes were evicted, the first: {deaths[0]}")
+        world.report_violation(f"{len(deaths)} healthy nodes were evicted, the first: {deaths[0]}")
 
 
-async def _noticed(stage: Stage, strike: Callable[[str], AnyFault]) -> list[float]:
+async def _noticed(stage: ScenarioContext, strike: Callable[[str], AnyFault]) -> list[float]:
     """For each trial, how long until all running nodes missed the victim."""
-    world, rng = stage.world, stage.world.streams.named("scenario")
-    await world.grow(stage.nodes)
+    world, rng = stage.cluster, stage.cluster.streams.get("scenario")
+    await world.add_converged_nodes(stage.nodes)
     await trio.sleep(5)
     took: list[float] = []
     for _ in range(TRIALS if stage.nodes >= 10 else TRIALS // 4):
-        victim = rng.choice(world.up())
+        victim = rng.choice(world.running_names())
         await trio.sleep(rng.uniform(0, 2))
         deaths = _deaths(world, {victim})
         await stage.faults.inject(strike(victim))
-        everybody = len(world.up())
+        everybody = len(world.running_names())
         took.append(
-            await world.until(
+            await world.wait_for(
                 f"all miss {victim}",
-                lambda name=victim, count=everybody: len(world.missed_by(name)) == count,  # type: ignore[misc]
+                lambda name=victim, count=everybody: len(world.nodes_not_seeing(name)) == count,  # type: ignore[misc]
                 60.0,
             )
         )
         if deaths:
-            world.report(f"with {victim} others were called dead, the first: {deaths[0]}")
+            world.report_violation(f"with {victim} others were called dead, the first: {deaths[0]}")
         await stage.faults.inject(Restart(node=victim))
-        await world.until("one view again", world.views_agree, 60.0)
+        await world.wait_for("one view again", world.has_converged, 60.0)
         await trio.sleep(REST_S)
     return took
 
 
 def _hold(
-    world: World, took: list[float], *, median_s: float, longest_s: float | None = None
+    world: SimCluster, took: list[float], *, median_s: float, longest_s: float | None = None
 ) -> None:
     """Notes the times, and whether they are within the limits."""
     median, longest = statistics.median(took), max(took)
@@ -148,12 +150,12 @@ def _hold(
     world.metrics["noticed by all p50 s"] = round(median, 2)
     world.metrics["noticed by all max s"] = round(longest, 2)
     if median > median_s:
-        world.report(f"half took longer than {median:.2f} s, not within {median_s:g} s")
+        world.report_violation(f"half took longer than {median:.2f} s, not within {median_s:g} s")
     if longest_s is not None and longest > longest_s:
-        world.report(f"one took {longest:.2f} s, not within {longest_s:g} s")
+        world.report_violation(f"one took {longest:.2f} s, not within {longest_s:g} s")
 
 
-def _deaths(world: World, sick: set[str], blind: Container[str] = ()) -> list[str]:
+def _deaths(world: SimCluster, sick: set[str], blind: Container[str] = ()) -> list[str]:
     """A list that grows with each death of a node that is not `sick`, in whosever view but
     those of the `blind`."""
     found: list[str] = []

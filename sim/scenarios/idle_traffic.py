@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import trio
 
-from sim.cluster.cluster import World
+from sim.cluster.cluster import SimCluster
 from sim.faults import Kill
-from sim.harness.scenario import Stage, scenario
+from sim.harness.scenario import ScenarioContext, scenario
 from sim.network.impairment import Carrier
 
 IDLE_BYTES_PER_S = 400.0
@@ -21,9 +21,9 @@ REST_S = 130.0
 
 
 @scenario("idle-traffic", nodes=10)
-async def idle_traffic(stage: Stage) -> None:
+async def idle_traffic(stage: ScenarioContext) -> None:
     """Idle nodes send little, however many they are; a join and a death cost each a little."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
     await trio.sleep(REST_S)
     sent = await _sent_within(world, IDLE_WINDOW_S)
@@ -31,28 +31,28 @@ async def idle_traffic(stage: Stage) -> None:
     for carrier, rate in rates.items():
         world.metrics[f"idle {carrier} bytes a node and second"] = round(rate, 1)
     if sum(rates.values()) > IDLE_BYTES_PER_S:
-        world.report(f"an idle node sends {sum(rates.values()):.0f} bytes a second")
+        world.report_violation(f"an idle node sends {sum(rates.values()):.0f} bytes a second")
     newcomer = world.add_machine()
     await world.start(newcomer.name)
     await _bounded(world, "join")
-    await world.wait_views(stage.nodes + 1)
+    await world.wait_converged(stage.nodes + 1)
     await trio.sleep(REST_S)
     await stage.faults.inject(Kill(node="n1"))
     await _bounded(world, "death")
-    await world.wait_views(stage.nodes)
+    await world.wait_converged(stage.nodes)
 
 
-async def _bounded(world: World, event: str) -> None:
+async def _bounded(world: SimCluster, event: str) -> None:
     sent = await _sent_within(world, CHURN_WINDOW_S)
     for carrier, count in sent.items():
         world.metrics[f"{event} {carrier} bytes a node"] = round(count)
-    if sum(sent.values()) > CHURN_BYTES * len(world.up()):
-        world.report(f"after a {event} a node sends {sum(sent.values()):.0f} bytes")
+    if sum(sent.values()) > CHURN_BYTES * len(world.running_names()):
+        world.report_violation(f"after a {event} a node sends {sum(sent.values()):.0f} bytes")
 
 
-async def _sent_within(world: World, window_s: float) -> dict[Carrier, float]:
+async def _sent_within(world: SimCluster, window_s: float) -> dict[Carrier, float]:
     """What the nodes that are up send from now on, a node."""
-    names = world.up()
+    names = world.running_names()
     before = {name: _sent(world, name) for name in names}
     await trio.sleep(window_s)
     carriers: tuple[Carrier, ...] = ("datagram", "stream")
@@ -63,5 +63,5 @@ async def _sent_within(world: World, window_s: float) -> dict[Carrier, float]:
     }
 
 
-def _sent(world: World, name: str) -> dict[Carrier, int]:
+def _sent(world: SimCluster, name: str) -> dict[Carrier, int]:
     return dict(world.fabric.hosts[world.machines[name].ip].sent_bytes)

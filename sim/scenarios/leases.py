@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from sim.faults import Kill, PowerLoss, Restart
-from sim.harness.scenario import Stage, scenario
+from sim.harness.scenario import ScenarioContext, scenario
 
 SCHEDULERS_SHARE = 40
 """One of so many nodes is a scheduler."""
@@ -13,18 +13,18 @@ QUIET_S = 20.0
 
 
 @scenario("peers-with-leases", nodes=400, light=True, members_only=True)
-async def peers_with_leases(stage: Stage) -> None:
+async def peers_with_leases(stage: ScenarioContext) -> None:
     """Peers send little, and all know within seconds which of them died or came back."""
-    world = stage.world
+    world = stage.cluster
     schedulers = max(5, stage.nodes // SCHEDULERS_SHARE)
-    await world.grow(stage.nodes, schedulers=schedulers)
+    await world.add_converged_nodes(stage.nodes, schedulers=schedulers)
     names = list(world.machines)
     await trio.sleep(QUIET_S)
     for role, group in (("scheduler", names[:schedulers]), ("peer", names[schedulers:])):
         sent = sum(sum(_sent(stage, name)) for name in group)
         world.metrics[f"idle bytes a {role} and second"] = round(sent / QUIET_S / len(group))
-    if not world.views_agree():
-        world.report("somebody lost sight of somebody in a quiet cluster")
+    if not world.has_converged():
+        world.report_violation("somebody lost sight of somebody in a quiet cluster")
     for what, fault, limit_s in (
         ("killed", Kill(node=names[-1]), 5.0),
         ("silent", PowerLoss(node=names[-2]), 10.0),
@@ -32,9 +32,11 @@ async def peers_with_leases(stage: Stage) -> None:
         ("scheduler killed", Kill(node=names[0]), 10.0),
     ):
         await stage.faults.inject(fault)
-        await world.wait_until(f"{what}, and all know", world.views_agree, within_s=limit_s)
+        await world.expect_eventually(
+            f"{what}, and all know", world.has_converged, within_s=limit_s
+        )
 
 
-def _sent(stage: Stage, name: str) -> list[int]:
-    world = stage.world
+def _sent(stage: ScenarioContext, name: str) -> list[int]:
+    world = stage.cluster
     return list(world.fabric.hosts[world.machines[name].ip].sent_bytes.values())

@@ -12,12 +12,12 @@ from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import Manifest, SignedManifest, sign_manifest
-from sim.cluster.client import CalledNode
-from sim.cluster.cluster import World
+from sim.cluster.client import SimNode
+from sim.cluster.cluster import SimCluster
 from sim.cluster.machine import NodeKilled
 from sim.faults import AnyFault, Kill, Loss, Partition, Pause, PowerLoss, Restart
-from sim.harness.linearizability import Seen, check
-from sim.harness.scenario import Stage, scenario
+from sim.harness.linearizability import HistoryEntry, check_linearizable
+from sim.harness.scenario import ScenarioContext, scenario
 
 CIDS = ("first", "second")
 LASTS_S = 40.0
@@ -27,31 +27,31 @@ TIMEOUT_S = 8.0
 
 
 @scenario("record-histories", nodes=5)
-async def record_histories(stage: Stage) -> None:
+async def record_histories(stage: ScenarioContext) -> None:
     """Clients change and read records while schedulers die and return: nobody goes back in time."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
-    history: list[Seen] = []
+    history: list[HistoryEntry] = []
     async with trio.open_nursery() as nursery:
         for number, name in enumerate(world.machines):
-            rng = world.streams.named(f"client/{name}")
+            rng = world.streams.get(f"client/{name}")
             nursery.start_soon(_use, world, name, rng, number % 2 == 0, history)
-        await _trouble(stage, world.streams.named("scenario"))
+        await _trouble(stage, world.streams.get("scenario"))
         nursery.cancel_scope.cancel()
     world.metrics["answers"] = len(history)
     for cid in CIDS:
         key = derive_task_id(cid, "")
-        if failure := check([one for one in history if one.key == key]):
-            world.report(f"{cid!r}: {failure}")
+        if failure := check_linearizable([one for one in history if one.key == key]):
+            world.report_violation(f"{cid!r}: {failure}")
 
 
-async def _trouble(stage: Stage, rng: random.Random) -> None:
+async def _trouble(stage: ScenarioContext, rng: random.Random) -> None:
     """One fault after the other, each of one machine."""
-    world = stage.world
+    world = stage.cluster
     end = world.clock.now + LASTS_S
     while world.clock.now < end:
         await trio.sleep(rng.uniform(1.0, 4.0))
-        name = rng.choice(sorted(world.up()))
+        name = rng.choice(sorted(world.running_names()))
         fault: AnyFault = rng.choice(
             (
                 Kill(node=name),
@@ -65,11 +65,11 @@ async def _trouble(stage: Stage, rng: random.Random) -> None:
         await trio.sleep(rng.choice((0.5, 10.0)))
         if isinstance(fault, Kill | PowerLoss):
             await stage.faults.inject(Restart(node=name))
-            await world.wait_views(stage.nodes, 30.0)
+            await world.wait_converged(stage.nodes, 30.0)
 
 
 async def _use(
-    world: World, name: str, rng: random.Random, writes: bool, history: list[Seen]
+    world: SimCluster, name: str, rng: random.Random, writes: bool, history: list[HistoryEntry]
 ) -> None:
     """One client on the node `name`."""
     while True:
@@ -78,16 +78,16 @@ async def _use(
         content = rng.randbytes(8).hex()
         with suppress(GossipcacheError, NodeKilled, KeyError, AssertionError):
             if writes:
-                await world.on(name, partial(_write, cid=cid, content=content))
+                await world.run_on(name, partial(_write, cid=cid, content=content))
             end = world.clock.now
-            record = await world.on(name, partial(_read, cid=cid))
+            record = await world.run_on(name, partial(_read, cid=cid))
             if not writes:
                 end = world.clock.now
             seen = _seen(record, f"blake3:{content:0>64}" if writes else None)
             if seen is not None:
                 version, digest, before = seen
                 key = derive_task_id(cid, "")
-                history.append(Seen(begin, end, writes, name, key, version, digest, before))
+                history.append(HistoryEntry(begin, end, writes, name, key, version, digest, before))
 
 
 def _seen(record: TaskRecord | None, mine: str | None) -> tuple[int, bytes, bytes] | None:
@@ -102,11 +102,11 @@ def _seen(record: TaskRecord | None, mine: str | None) -> tuple[int, bytes, byte
     return record.history[at].version, digests[at].encode(), before.encode()
 
 
-async def _read(node: CalledNode, cid: str) -> TaskRecord | None:
+async def _read(node: SimNode, cid: str) -> TaskRecord | None:
     return await node.services.records.read(derive_task_id(cid, ""), timeout_s=TIMEOUT_S)
 
 
-async def _write(node: CalledNode, cid: str, content: str) -> None:
+async def _write(node: SimNode, cid: str, content: str) -> None:
     services = node.services
 
     def sign(version: int) -> SignedManifest:

@@ -8,25 +8,25 @@ import random
 import trio
 
 from sim.faults import AnyFault, Delay, Duplication, Kill, Leave, Loss, Partition, Pause, PowerLoss
-from sim.harness.scenario import Stage, scenario
+from sim.harness.scenario import ScenarioContext, scenario
 
 STRIKES = 12
 
 
 @scenario("weather", nodes=10, members_only=True)
-async def weather(stage: Stage) -> None:
+async def weather(stage: ScenarioContext) -> None:
     """A dozen faults that the seed draws strike ten nodes; then all heals, and all see all."""
-    world = stage.world
-    await world.grow(stage.nodes)
+    world = stage.cluster
+    await world.add_converged_nodes(stage.nodes)
     await trio.sleep(2)
-    rng = world.streams.named("scenario")
+    rng = world.streams.get("scenario")
     for _ in range(STRIKES):
         await trio.sleep(rng.uniform(0.2, 6.0))
-        await stage.faults.inject(_drawn(rng, world.up(), stage.nodes))
+        await stage.faults.inject(_drawn(rng, world.running_names(), stage.nodes))
     await trio.sleep(45)  # longer than any of them lasts
-    for name in [name for name in world.machines if name not in world.up()]:
+    for name in [name for name in world.machines if name not in world.running_names()]:
         await world.start(name)
-    world.metrics["one view after s"] = await world.until("one view", world.views_agree, 60.0)
+    world.metrics["one view after s"] = await world.wait_for("one view", world.has_converged, 60.0)
 
 
 def _drawn(rng: random.Random, up: list[str], nodes: int) -> AnyFault:

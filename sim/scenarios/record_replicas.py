@@ -11,7 +11,7 @@ from gossipcache.errors import Conflict, NotReady, TaskNotFound, TimedOut
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.requests import ImportRequest
-from sim.cluster.cluster import PIECE_BYTES, World
+from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.invariants import final_checks
 from sim.faults import (
     DatagramsBlocked,
@@ -22,7 +22,7 @@ from sim.faults import (
     PowerLoss,
     Restart,
 )
-from sim.harness.scenario import Stage, scenario
+from sim.harness.scenario import ScenarioContext, scenario
 
 CID = "ledger.db"
 SIZE = 12 * PIECE_BYTES + 1
@@ -39,90 +39,94 @@ _CIDS = tuple(f"name-{number}" for number in range(200))
 
 
 @scenario("replicas-die", nodes=7)
-async def replicas_die(stage: Stage) -> None:
+async def replicas_die(stage: ScenarioContext) -> None:
     """All three replicas of a task die at once: the holder rebuilds the record at others."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
-    owner, replicas, (holder, child, *_) = await world.owner_of("n0", CID)
+    owner, replicas, (holder, child, *_) = await world.locate_record("n0", CID)
     await world.import_content(holder, CID, SIZE)
     for replica in (owner, *replicas):
         await stage.faults.inject(Kill(node=replica))
     task_id = derive_task_id(CID, "")
-    await world.wait_until(
+    await world.expect_eventually(
         "the record is back",
-        lambda: any(world.node(name).services.records.local(task_id) for name in world.up()),
+        lambda: any(
+            world.node(name).services.records.local(task_id) for name in world.running_names()
+        ),
         within_s=RESTORED_S,
     )
-    final_checks.each_byte_once(world, await world.export(child, CID), SIZE)
+    final_checks.check_no_duplicate_fetch(world, await world.export(child, CID), SIZE)
 
 
 @scenario("asked-while-recovering", nodes=7)
-async def asked_while_recovering(stage: Stage) -> None:
+async def asked_while_recovering(stage: ScenarioContext) -> None:
     """All three replicas of a name that nobody used die: a stat of it says so within its time."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
-    owner, replicas, (asker, *_) = await world.owner_of("n0", CID)
+    owner, replicas, (asker, *_) = await world.locate_record("n0", CID)
     for replica in (owner, *replicas):
         await stage.faults.inject(Kill(node=replica))
     started = world.clock.now
     try:
         await world.stat(asker, CID)
-        world.report("a task was found that nobody imported")
+        world.report_violation("a task was found that nobody imported")
     except TaskNotFound:
         world.metrics["stat while recovering s"] = round(world.clock.now - started, 3)
     except TimedOut as error:
-        world.report(f"a stat ended without an answer: {error.message}")
+        world.report_violation(f"a stat ended without an answer: {error.message}")
 
 
 @scenario("import-cut-off")
-async def import_cut_off(stage: Stage) -> None:
+async def import_cut_off(stage: ScenarioContext) -> None:
     """Owner and importer are cut off when a write begins: it waits for a second replica."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
-    owner, replicas, (importer, *_) = await world.owner_of("n0", CID)
+    owner, replicas, (importer, *_) = await world.locate_record("n0", CID)
     await stage.faults.inject(Partition(island=(owner, importer), for_s=2.0))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_is_not_shown, world, importer)
         result = await world.import_content(importer, CID, SIZE)
         nursery.cancel_scope.cancel()
     if result.record_copies < WRITE_QUORUM:
-        world.report(f"an import was acknowledged with {result.record_copies} copy of its record")
+        world.report_violation(
+            f"an import was acknowledged with {result.record_copies} copy of its record"
+        )
     await trio.sleep(5.0)
     await world.export(replicas[-1], CID)
 
 
-async def _is_not_shown(world: World, name: str) -> None:
+async def _is_not_shown(world: SimCluster, name: str) -> None:
     """No task that stands in the store already, and whose record does not, is shown."""
     node = world.node(name)
     while True:
         shown = {task.task_id for task in node.list_tasks()}
         for stored in node.services.store.tasks(unpublished=True):
             if not stored.published and stored.task_id.hex() in shown:
-                world.report(f"{name} shows a task whose record does not stand yet")
+                world.report_violation(f"{name} shows a task whose record does not stand yet")
                 return
         await trio.sleep(0.0005)
 
 
 @scenario("old-view")
-async def old_view(stage: Stage) -> None:
+async def old_view(stage: ScenarioContext) -> None:
     """A node has not heard that three new replicas took a task over: it is sent on to them."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
     joining = [world.add_machine().name for _ in range(3)]
     ids = {name: machine.identity.node_id for name, machine in world.machines.items()}
-    before, after = Ring(ids[name] for name in world.up()), Ring(ids.values())
+    before, after = Ring(ids[name] for name in world.running_names()), Ring(ids.values())
     cid = next(
         cid
         for cid in (f"table-{number}" for number in range(5000))
         if not {*_replicas(before, cid)} & {*_replicas(after, cid)}
     )
-    reader = next(n for n in world.up() if ids[n] not in _replicas(before, cid))
+    reader = next(n for n in world.running_names() if ids[n] not in _replicas(before, cid))
     await world.import_content("n0", cid, SMALL)
     await stage.faults.inject(DatagramsBlocked(node=reader, for_s=20.0))
     for name in joining:
         await world.start(name)
     old = [world.name_of(node.hex()) for node in _replicas(before, cid)]
-    await world.wait_until(
+    await world.expect_eventually(
         "the new replicas took over",
         lambda: all(_standing(world, name, cid) is None for name in old),
         within_s=20.0,
@@ -134,33 +138,33 @@ async def old_view(stage: Stage) -> None:
     took_s = world.clock.now - started
     world.metrics["stat by an old view s"] = round(took_s, 3)
     if took_s > 0.5:
-        world.report(f"a stat by an old view took {took_s:.1f} s")
+        world.report_violation(f"a stat by an old view took {took_s:.1f} s")
 
 
 @scenario("replica-away")
-async def replica_away(stage: Stage) -> None:
+async def replica_away(stage: ScenarioContext) -> None:
     """A replica stops while a task is deleted: it hears of that as soon as it goes on."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
-    _, replicas, (importer, *_) = await world.owner_of("n0", CID)
+    _, replicas, (importer, *_) = await world.locate_record("n0", CID)
     await world.import_content(importer, CID, SIZE)
     struck = await stage.faults.inject(Pause(node=replicas[-1], for_s=2.0))
     await world.delete(importer, CID)
     await trio.sleep_until(struck + 2.0)
-    await world.wait_until(
+    await world.expect_eventually(
         "all replicas know of the deletion", lambda: _is_kept(world, CID), within_s=2.5
     )
 
 
 @scenario("differing-views", nodes=7)
-async def differing_views(stage: Stage) -> None:
+async def differing_views(stage: ScenarioContext) -> None:
     """A peer is cut off while two schedulers join, until two others die: it asks by a ring
     that lacks the ones and has the others, and finds every record."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
     asker, dying = world.add_machine(roles=frozenset({"peer"})).name, ["n1", "n2"]
     await world.start(asker)
-    await world.wait_views(stage.nodes + 1)
+    await world.wait_converged(stage.nodes + 1)
     cids = [f"shard-{number}" for number in range(24)]
     for cid in cids:
         await world.import_content("n3", cid, SMALL)
@@ -168,8 +172,8 @@ async def differing_views(stage: Stage) -> None:
     struck = await stage.faults.inject(Partition(island=(asker,), for_s=AWAY_S))
     for name in newcomers:
         await world.start(name)
-    others = [name for name in world.up() if name != asker]
-    await world.wait_until(
+    others = [name for name in world.running_names() if name != asker]
+    await world.expect_eventually(
         "the newcomers keep records",
         lambda: all(len(world.node(n).ring(None).schedulers) == stage.nodes + 2 for n in others),
         within_s=AWAY_S,
@@ -183,24 +187,24 @@ async def differing_views(stage: Stage) -> None:
         await _is_served(world, asker, cid)
 
 
-async def _is_served(world: World, asker: str, cid: str) -> None:
+async def _is_served(world: SimCluster, asker: str, cid: str) -> None:
     started = world.clock.now
     try:
-        found = await world.on(
+        found = await world.run_on(
             asker, lambda node: node.services.records.read(derive_task_id(cid, ""), timeout_s=5.0)
         )
     except TimedOut:
         found = None
     if found is None or found.manifest is None:
-        world.report(f"{asker} was not told what {cid!r} is")
+        world.report_violation(f"{asker} was not told what {cid!r} is")
     took_s = round(world.clock.now - started, 3)
     world.metrics["slowest s"] = max(took_s, world.metrics.get("slowest s", 0))
 
 
 @scenario("wiped-replica", nodes=6)
-async def wiped_replica(stage: Stage) -> None:
+async def wiped_replica(stage: ScenarioContext) -> None:
     """A replica comes back without its disk, and the holder is dead: others give it its records."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
     cids = [f"shard-{number}" for number in range(16)]
     for cid in cids:
@@ -209,10 +213,10 @@ async def wiped_replica(stage: Stage) -> None:
         await world.delete("n0", cid)
     for name in ("n0", "n1"):
         await stage.faults.inject(Kill(node=name))
-    await world.wait_views(stage.nodes - 2)
+    await world.wait_converged(stage.nodes - 2)
     await stage.faults.inject(Restart(node="n1", wiped=True))
-    await world.wait_views(stage.nodes - 1)
-    await world.wait_until(
+    await world.wait_converged(stage.nodes - 1)
+    await world.expect_eventually(
         "all replicas hold the same",
         lambda: all(_is_kept(world, cid) for cid in cids),
         within_s=30.0,
@@ -220,21 +224,21 @@ async def wiped_replica(stage: Stage) -> None:
 
 
 @scenario("replicas-power-loss")
-async def replicas_power_loss(stage: Stage) -> None:
+async def replicas_power_loss(stage: ScenarioContext) -> None:
     """All replicas lose power when an import has returned: each copy of its record is durable."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
-    owner, replicas, (holder, *_) = await world.owner_of("n0", CID)
+    owner, replicas, (holder, *_) = await world.locate_record("n0", CID)
     imported = await world.import_content(holder, CID, SIZE)
     await stage.faults.inject(Kill(node=holder))  # it would bring lost copies back
-    replicas = world.up()
+    replicas = world.running_names()
     for name in replicas:
         await stage.faults.inject(PowerLoss(node=name))
     async with trio.open_nursery() as nursery:
         for name in replicas:
             nursery.start_soon(stage.faults.inject, Restart(node=name))
-    await world.wait_views(len(replicas))
-    await world.wait_until(
+    await world.wait_converged(len(replicas))
+    await world.expect_eventually(
         "all acknowledged copies are back",
         lambda: (
             sum(_standing(world, name, CID) is not None for name in (owner, *replicas))
@@ -243,19 +247,19 @@ async def replicas_power_loss(stage: Stage) -> None:
         within_s=5.0,
     )
     await stage.faults.inject(Restart(node=holder))
-    await world.wait_views(stage.nodes)
+    await world.wait_converged(stage.nodes)
     await world.export(owner, CID)
 
 
 @scenario("rival-imports")
-async def rival_imports(stage: Stage) -> None:
+async def rival_imports(stage: ScenarioContext) -> None:
     """Two nodes have different replicas write different content under one name: one wins."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
     owner, cut_off, near, *_ = world.machines
-    cids = [cid for cid in _CIDS if (await world.owner_of(owner, cid))[0] == owner][:RIVALS]
+    cids = [cid for cid in _CIDS if (await world.locate_record(owner, cid))[0] == owner][:RIVALS]
     await stage.faults.inject(PartialPartition(one=cut_off, other=owner, for_s=20.0))
-    rng = world.streams.named("scenario")
+    rng = world.streams.get("scenario")
     async with trio.open_nursery() as nursery:
         for cid in cids:
             nursery.start_soon(_rivals_import, world, cid, cut_off, near, rng.random())
@@ -264,14 +268,16 @@ async def rival_imports(stage: Stage) -> None:
         for name in (cut_off, near):
             stored = world.node(name).services.store.find(derive_task_id(cid, ""))
             if stored is not None and stored.published:
-                world.witness.expect((cid, ""), _said_by(name, cid))
+                world.witness.begin_import((cid, ""), _said_by(name, cid))
 
 
 def _said_by(name: str, cid: str) -> bytes:
     return f"{cid} by {name}".encode()
 
 
-async def _rivals_import(world: World, cid: str, cut_off: str, near: str, moment: float) -> None:
+async def _rivals_import(
+    world: SimCluster, cid: str, cut_off: str, near: str, moment: float
+) -> None:
     """`cut_off` turns to the second replica when it has waited for the owner: just then comes
     `near`, whose write the owner takes."""
     done: list[str] = []
@@ -280,21 +286,23 @@ async def _rivals_import(world: World, cid: str, cut_off: str, near: str, moment
         await trio.sleep(delay_s)
         path = world.machines[name].put_file(f"{cid}.rival", _said_by(name, cid))
         with suppress(Conflict, NotReady, TimedOut):
-            await world.on(name, lambda node: node.import_file(ImportRequest(path=path, cid=cid)))
+            await world.run_on(
+                name, lambda node: node.import_file(ImportRequest(path=path, cid=cid))
+            )
             done.append(name)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(rival, cut_off, 0.0)
         nursery.start_soon(rival, near, OWNER_WAIT_S - 0.03 + 0.05 * moment)
     if len(done) > 1:
-        world.report(f"{done} were both told that theirs stands")
+        world.report_violation(f"{done} were both told that theirs stands")
 
 
 def _replicas(ring: Ring, cid: str) -> tuple[NodeId, ...]:
     return ring.replicas(derive_task_id(cid, ""), 3)
 
 
-def _standing(world: World, name: str, cid: str) -> bytes | None:
+def _standing(world: SimCluster, name: str, cid: str) -> bytes | None:
     """What a node keeps of a task: a name for its value."""
     held = world.node(name).services.records.local(derive_task_id(cid, ""))
     if held is None:
@@ -305,9 +313,9 @@ def _standing(world: World, name: str, cid: str) -> bytes | None:
     return b"" if stated is None else stated.payload
 
 
-def _is_kept(world: World, cid: str) -> bool:
+def _is_kept(world: SimCluster, cid: str) -> bool:
     """Whether all replicas of a task hold the same of it."""
-    ring = world.node(world.up()[-1]).services.membership.ring()
+    ring = world.node(world.running_names()[-1]).services.membership.ring()
     names = [world.name_of(node.hex()) for node in _replicas(ring, cid)]
     held = [_standing(world, name, cid) for name in names]
     return None not in held and len(set(held)) == 1

@@ -8,7 +8,7 @@ from gossipcache.errors import GossipcacheError, TaskNotFound
 from gossipcache.model.results import ExportResult
 from sim.cluster.machine import NodeKilled
 from sim.faults import Kill, LyingParent, Restart
-from sim.harness.scenario import Stage, scenario
+from sim.harness.scenario import ScenarioContext, scenario
 
 FILES = 60
 SIZE = 3000
@@ -20,12 +20,12 @@ HEARD_S = 20.0
 
 
 @scenario("batch-replica-dies", nodes=5)
-async def batch_replica_dies(stage: Stage) -> None:
+async def batch_replica_dies(stage: ScenarioContext) -> None:
     """A replica dies within a batch of imports, and comes back: every task of it can be had."""
-    world = stage.world
-    rng = world.streams.named("scenario")
+    world = stage.cluster
+    rng = world.streams.get("scenario")
     await world.start_cluster(stage.nodes)
-    importer, dying, child = rng.sample(world.up(), 3)
+    importer, dying, child = rng.sample(world.running_names(), 3)
 
     async def kill() -> None:
         await trio.sleep(rng.uniform(0.0, BATCH_S))
@@ -36,25 +36,25 @@ async def batch_replica_dies(stage: Stage) -> None:
         imported = await world.import_many(importer, CIDS, SIZE)
     failed = [cid for cid, outcome in imported.items() if isinstance(outcome, GossipcacheError)]
     if failed or len(imported) < FILES:
-        world.report(
+        world.report_violation(
             f"{FILES - len(imported) + len(failed)} imports failed with one replica of five"
         )
     exported = await world.export_many(child, CIDS)
     if not all(isinstance(outcome, ExportResult) for outcome in exported.values()):
-        world.report("not all can be exported while the replica is dead")
+        world.report_violation("not all can be exported while the replica is dead")
     await stage.faults.inject(Restart(node=dying))
-    await world.wait_views(stage.nodes)
+    await world.wait_converged(stage.nodes)
     for cid in rng.sample(CIDS, 10):
         await world.stat(dying, cid)
 
 
 @scenario("batch-importer-dies", nodes=5)
-async def batch_importer_dies(stage: Stage) -> None:
+async def batch_importer_dies(stage: ScenarioContext) -> None:
     """The importer of a batch dies midway: after a restart, all acknowledged files are there."""
-    world = stage.world
-    rng = world.streams.named("scenario")
+    world = stage.cluster
+    rng = world.streams.get("scenario")
     await world.start_cluster(stage.nodes)
-    importer, child = rng.sample(world.up(), 2)
+    importer, child = rng.sample(world.running_names(), 2)
 
     async def import_all() -> None:
         try:
@@ -67,14 +67,14 @@ async def batch_importer_dies(stage: Stage) -> None:
         await trio.sleep(rng.uniform(0.0, BATCH_S))
         await stage.faults.inject(Kill(node=importer))
     await stage.faults.inject(Restart(node=importer))
-    await world.wait_views(stage.nodes)
+    await world.wait_converged(stage.nodes)
     await world.export_many(child, CIDS)
 
 
 @scenario("lying-content", nodes=6)
-async def lying_content(stage: Stage) -> None:
+async def lying_content(stage: ScenarioContext) -> None:
     """One of two holders answers with wrong content: nothing of it is kept, all come right."""
-    world = stage.world
+    world = stage.cluster
     await world.start_cluster(stage.nodes)
     await world.import_many("n0", CIDS, SIZE)
     await world.export_many("n1", CIDS)
@@ -85,20 +85,20 @@ async def lying_content(stage: Stage) -> None:
         exported = await world.export_many(child, CIDS)
         for cid, outcome in exported.items():
             if not isinstance(outcome, ExportResult):
-                world.report(f"{cid} does not come to {child}: {outcome}")
+                world.report_violation(f"{cid} does not come to {child}: {outcome}")
             elif any(source.name == "n1" for source in outcome.sources):
-                world.report(f"{child} took {cid} from a liar")
+                world.report_violation(f"{child} took {cid} from a liar")
         bad += world.node(child).metrics.value("contents_bad")
     world.metrics["bad contents"] = bad
 
 
 @scenario("small-delete-race", nodes=5)
-async def small_delete_race(stage: Stage) -> None:
+async def small_delete_race(stage: ScenarioContext) -> None:
     """Small tasks are deleted while others export them and a replica dies: they stay gone."""
-    world = stage.world
-    rng = world.streams.named("scenario")
+    world = stage.cluster
+    rng = world.streams.get("scenario")
     await world.start_cluster(stage.nodes)
-    importer, deleter, dying, *children = rng.sample(world.up(), stage.nodes)
+    importer, deleter, dying, *children = rng.sample(world.running_names(), stage.nodes)
     await world.import_many(importer, CIDS, SIZE)
     doomed = rng.sample(CIDS, 20)
 
@@ -117,12 +117,12 @@ async def small_delete_race(stage: Stage) -> None:
         for child in children:
             nursery.start_soon(world.export_many, child, CIDS)
     await stage.faults.inject(Restart(node=dying))
-    await world.wait_views(stage.nodes)
+    await world.wait_converged(stage.nodes)
     await trio.sleep(HEARD_S)
     for cid in doomed:
-        for name in world.up():
+        for name in world.running_names():
             try:
                 await world.stat(name, cid)
             except TaskNotFound:
                 continue
-            world.report(f"{cid} was deleted, and {name} finds it")
+            world.report_violation(f"{cid} was deleted, and {name} finds it")

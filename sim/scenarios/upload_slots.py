@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from gossipcache.model.config import TransferConfig
-from sim.harness.scenario import Stage, scenario
+from sim.harness.scenario import ScenarioContext, scenario
 from sim.network.fabric import LinkProfile
 from sim.scenarios.broadcast import RATE_BYTES_S, SCHEDULERS, SEED, SETTLE_S
 
@@ -27,25 +27,25 @@ MAX_WASTED_PERCENT = 3.0
 
 
 @scenario("broadcast-one-slot", nodes=60, light=True, profile=GIGABIT)
-async def broadcast_one_slot(stage: Stage) -> None:
+async def broadcast_one_slot(stage: ScenarioContext) -> None:
     """All fetch one file from a seed with a single upload slot and a slow link: everybody gets it,
     and no parent is given up because it is busy."""
     await _wait_in_line(stage, ["file"], PIECES, FILE_SLACK)
 
 
 @scenario("tasks-one-slot", nodes=40, light=True, profile=GIGABIT)
-async def tasks_one_slot(stage: Stage) -> None:
+async def tasks_one_slot(stage: ScenarioContext) -> None:
     """Each fetches a file of its own from one holder of all, so that nobody helps another: each
     waits in line, many times as long as a parent may be silent, and nobody fails."""
     cids = [f"file {number}" for number in range(1, stage.nodes)]
     await _wait_in_line(stage, cids, OWN_PIECES, FILES_SLACK)
 
 
-async def _wait_in_line(stage: Stage, cids: list[str], pieces: int, slack: float) -> None:
+async def _wait_in_line(stage: ScenarioContext, cids: list[str], pieces: int, slack: float) -> None:
     """The seed holds all of `cids`, and each child fetches the one whose turn it is."""
-    world, size = stage.world, pieces * PIECE_BYTES
+    world, size = stage.cluster, pieces * PIECE_BYTES
     schedulers = min(SCHEDULERS, stage.nodes)
-    await world.grow(stage.nodes, schedulers=schedulers, transfer=ONE_SLOT)
+    await world.add_converged_nodes(stage.nodes, schedulers=schedulers, transfer=ONE_SLOT)
     await trio.sleep(SETTLE_S)
     for cid in cids:
         await world.import_content(SEED, cid, size)
@@ -60,12 +60,12 @@ async def _wait_in_line(stage: Stage, cids: list[str], pieces: int, slack: float
     async with trio.open_nursery() as nursery:
         for number, name in enumerate(children):
             nursery.start_soon(fetch, number, name)
-    if dropped := world.counted("parents_dropped"):
-        world.report(f"{dropped:.0f} parents were given up")
-    arrived = world.counted("piece_arrived_bytes")
+    if dropped := world.sum_metric("parents_dropped"):
+        world.report_violation(f"{dropped:.0f} parents were given up")
+    arrived = world.sum_metric("piece_arrived_bytes")
     wasted = 100 * (arrived / (len(children) * size) - 1)
     if wasted > MAX_WASTED_PERCENT:
-        world.report(f"{wasted:.2f} % of all came in twice")
+        world.report_violation(f"{wasted:.2f} % of all came in twice")
     sent = world.node(SEED).metrics.value("piece_sent_bytes")
     world.metrics |= {
         "last s": round(world.clock.now - began, 3),

@@ -10,22 +10,22 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from sim.storage.inodes import SECTOR_BYTES, Defect, FileInode, FolderInode, files_in
+from sim.storage.inodes import SECTOR_BYTES, Defect, DirInode, FileInode, find_files
 
 _SHIFT_BYTES = 8 * SECTOR_BYTES
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class TornWrite(Defect):
+class TornWriteDefect(Defect):
     """The machine loses power when half of the write's sectors are there."""
 
     lose_power: Callable[[], None]
 
-    def takes(self, root: FolderInode, inode: FileInode, offset: int, data: bytes) -> bool:
+    def intercept_write(self, root: DirInode, inode: FileInode, offset: int, data: bytes) -> bool:
         """Whether the write has more than a sector to be torn at."""
-        if self.bit or len(data) <= SECTOR_BYTES:
+        if self.hits or len(data) <= SECTOR_BYTES:
             return False
-        self.bit += 1
+        self.hits += 1
         sectors = len(data) // SECTOR_BYTES
         inode.write(offset, data[: max(1, sectors // 2) * SECTOR_BYTES])
         inode.sync()
@@ -34,47 +34,47 @@ class TornWrite(Defect):
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class LostWrite(Defect):
+class LostWriteDefect(Defect):
     """The write is acknowledged and does not happen."""
 
     min_bytes: int
 
-    def takes(self, root: FolderInode, inode: FileInode, offset: int, data: bytes) -> bool:
+    def intercept_write(self, root: DirInode, inode: FileInode, offset: int, data: bytes) -> bool:
         """Whether the write is large enough."""
-        if self.bit or len(data) < self.min_bytes:
+        if self.hits or len(data) < self.min_bytes:
             return False
-        self.bit += 1
+        self.hits += 1
         inode.write_to_cache(offset, data)
         return True
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class MisdirectedWrite(Defect):
+class MisdirectedWriteDefect(Defect):
     """The write lands a few sectors off in the same file, or in an older file if it has no room."""
 
     min_bytes: int
 
-    def takes(self, root: FolderInode, inode: FileInode, offset: int, data: bytes) -> bool:
+    def intercept_write(self, root: DirInode, inode: FileInode, offset: int, data: bytes) -> bool:
         """Whether the write is large enough, and there is another place for it."""
-        if self.bit or len(data) < self.min_bytes:
+        if self.hits or len(data) < self.min_bytes:
             return False
-        place = _other_place(root, inode, offset, len(data))
-        if place is None:
+        location = _find_wrong_location(root, inode, offset, len(data))
+        if location is None:
             return False
-        self.bit += 1
-        other, at = place
-        other.write_behind_cache(at, data)
+        self.hits += 1
+        other, at = location
+        other.write_bypassing_cache(at, data)
         inode.write_to_cache(offset, data)
         return True
 
 
-def _other_place(
-    root: FolderInode, inode: FileInode, offset: int, count: int
+def _find_wrong_location(
+    root: DirInode, inode: FileInode, offset: int, count: int
 ) -> tuple[FileInode, int] | None:
     for at in (offset + _SHIFT_BYTES, offset - _SHIFT_BYTES):
         if at >= 0 and at + count <= len(inode.data):
             return inode, at
-    for number, other in sorted(files_in(root).items(), reverse=True):
+    for number, other in sorted(find_files(root).items(), reverse=True):
         if number < inode.number and len(other.data) >= count:
             return other, 0
     return None

@@ -21,18 +21,18 @@ from typing import Literal
 from gossipcache.errors import NoSpace
 from gossipcache.system.filesystem import DiskFile, FileStat, OpenMode
 from sim.storage import paths as tree
-from sim.storage.directory import SimFolder
-from sim.storage.fault_state import DEFAULT_CAPACITY_BYTES, DiskCondition
+from sim.storage.directory import SimDirHandle
+from sim.storage.fault_state import DEFAULT_CAPACITY_BYTES, DiskFaultState
 from sim.storage.file import SimFile
 from sim.storage.inodes import (
-    FIRST_INSTANT_NS,
+    INITIAL_TIME_NS,
     Defect,
+    DirInode,
     DiskTiming,
     FileInode,
-    FolderInode,
     Inode,
-    LinkInode,
     Medium,
+    SymlinkInode,
     lose_unsynced,
     used_bytes,
 )
@@ -40,14 +40,14 @@ from sim.storage.inodes import (
 __all__ = ["DiskCrashed", "SimDisk", "SimFile"]
 
 FILE_MODE = 0o600
-FOLDER_MODE = 0o700
+DIR_MODE = 0o700
 
 
 class DiskCrashed(BaseException):
     """The process that uses this disk is dead. No `except Exception` outlives a `kill -9`."""
 
 
-class SimDisk(DiskCondition):
+class SimDisk(DiskFaultState):
     """One process's view of a medium."""
 
     def __init__(
@@ -57,7 +57,7 @@ class SimDisk(DiskCondition):
         *,
         medium: Medium | None = None,
     ) -> None:
-        root = FolderInode(1, FOLDER_MODE, FIRST_INSTANT_NS, FIRST_INSTANT_NS)
+        root = DirInode(1, DIR_MODE, INITIAL_TIME_NS, INITIAL_TIME_NS)
         super().__init__(medium or Medium(root, capacity_bytes, timing or DiskTiming()))
         self.open_files = 0
         self.operations = 0
@@ -76,14 +76,14 @@ class SimDisk(DiskCondition):
         """
         self._dead = True
         survivor = SimDisk(medium=self.medium)
-        survivor.bites = self.bites
+        survivor.bites = self.fault_hits
         if power_loss:
             survivor.lose_unsynced(rng)
         return survivor
 
     def lose_unsynced(self, rng: random.Random | None = None) -> None:
         """Loses what is not synced: all of it, or with `rng` some."""
-        self.bite("power_loss", lose_unsynced(self.medium.root, rng))
+        self.record_hit("power_loss", lose_unsynced(self.medium.root, rng))
         self.used_bytes = used_bytes(self.medium.root)
 
     def crash_at(self, operation: int) -> None:
@@ -104,24 +104,24 @@ class SimDisk(DiskCondition):
 
     def put(self, path: PurePath, content: bytes) -> None:
         """Makes a file at `path` that has always been there: all of it is durable."""
-        with self.unhindered():
+        with self.suspend_faults():
             self.make_dirs(path.parent)
             self.remove(path)
             file = self.open(path, "create")
             file.write_at(0, content)
             file.sync()
             file.close()
-            for folder in path.parents:
-                self.sync_dir(folder)
+            for directory in path.parents:
+                self.sync_dir(directory)
 
     def get(self, path: PurePath) -> bytes | None:
         """The content of the file at `path`, or None if there is none."""
-        with self.unhindered():
-            stamp = self.stat(path)
-            if stamp is None:
+        with self.suspend_faults():
+            stat = self.stat(path)
+            if stat is None:
                 return None
             file = self.open(path, "read")
-            content = file.read_at(0, stamp.size)
+            content = file.read_at(0, stat.size)
             file.close()
             return content
 
@@ -130,17 +130,17 @@ class SimDisk(DiskCondition):
     def read(self, inode: FileInode, offset: int, count: int) -> bytes:
         """The bytes of a file."""
         self._charge("read", count)
-        if inode.is_rotten(offset, count):
-            self.bite("rot")
+        if inode.is_corrupt(offset, count):
+            self.record_hit("rot")
         return bytes(inode.data[offset : offset + count])
 
     def write(self, inode: FileInode, path: PurePath, offset: int, data: bytes) -> None:
         """Writes bytes of a file."""
-        self._changing("write", inode.number, offset, data)
+        self._begin_mutation("write", inode.number, offset, data)
         self._reserve(path, max(0, offset + len(data) - len(inode.data)), inode)
         root = self.medium.root
-        if any(each.takes(root, inode, offset, data) for each in self.medium.defects):
-            self.bite("diverted")
+        if any(defect.intercept_write(root, inode, offset, data) for defect in self.medium.defects):
+            self.record_hit("diverted")
         else:
             inode.write(offset, data)
         self.check_alive()  # a machine that lost power in this write
@@ -148,22 +148,22 @@ class SimDisk(DiskCondition):
 
     def resize(self, inode: FileInode, path: PurePath, size: int) -> None:
         """Sets a file's length."""
-        self._changing("resize", inode.number, size)
+        self._begin_mutation("resize", inode.number, size)
         self._reserve(path, size - len(inode.data), inode)
         inode.resize(size)
         self._touch(inode)
 
     def punch(self, inode: FileInode, offset: int, count: int) -> None:
         """Gives back the room of some bytes of a file."""
-        self._changing("punch", inode.number, offset)
-        before = inode.room
+        self._begin_mutation("punch", inode.number, offset)
+        before = inode.allocated_bytes
         inode.punch(offset, count)
-        self.used_bytes -= before - inode.room if inode.names else 0
+        self.used_bytes -= before - inode.allocated_bytes if inode.link_count else 0
 
-    def sync(self, inode: FileInode | FolderInode) -> None:
+    def sync(self, inode: FileInode | DirInode) -> None:
         """Makes the changes of one file or folder durable."""
         try:
-            self._changing("sync", inode.number)
+            self._begin_mutation("sync", inode.number)
         except OSError:
             if isinstance(inode, FileInode):
                 inode.fail_sync()
@@ -171,7 +171,7 @@ class SimDisk(DiskCondition):
         self._cost_s += self.medium.timing.sync_s
         for defect in self.medium.defects:
             self._cost_s += defect.sync_delay_s
-            defect.bit += defect.sync_delay_s > 0.0
+            defect.hits += defect.sync_delay_s > 0.0
         inode.sync()
 
     # `gossipcache.system.filesystem.Disk`.
@@ -180,43 +180,43 @@ class SimDisk(DiskCondition):
         """Opens a regular file; never follows a link in the last part."""
         self.check_alive()
         if mode != "create":
-            self._miss(path)
-        folder, name = self._parent(path)
-        return self.open_in(folder, name, path, mode)
+            self._count_vanished_access(path)
+        directory, name = self._parent(path)
+        return self.open_in(directory, name, path, mode)
 
-    def open_in(self, folder: FolderInode, name: str, path: PurePath, mode: OpenMode) -> SimFile:
+    def open_in(self, directory: DirInode, name: str, path: PurePath, mode: OpenMode) -> SimFile:
         """Opens a regular file of a folder."""
         if mode != "create":
             return SimFile(
-                self, tree.as_file(folder.entries.get(name), path), path, mode == "write"
+                self, tree.require_file(directory.entries.get(name), path), path, mode == "write"
             )
-        if name in folder.entries:
+        if name in directory.entries:
             raise tree.os_error(errno.EEXIST, path)
-        self._changing("create", folder.number, 0, name.encode())
+        self._begin_mutation("create", directory.number, 0, name.encode())
         number, now_ns = self._new_inode()
         inode = FileInode(number, FILE_MODE, now_ns, now_ns)
-        self._enter(folder, name, inode)
+        self._add_entry(directory, name, inode)
         return SimFile(self, inode, path, True)
 
-    def open_dir(self, path: PurePath) -> SimFolder:
+    def open_dir(self, path: PurePath) -> SimDirHandle:
         """Opens the folder that `path` leads to; links are followed."""
-        return SimFolder(self, self._folder(path), path)
+        return SimDirHandle(self, self._lookup_dir(path), path)
 
     def stat(self, path: PurePath) -> FileStat | None:
         """The stamp of `path` itself, or None."""
         self.check_alive()
         try:
-            return self.stamp_of(self._lookup(path))
+            return self.stat_inode(self._lookup(path))
         except (FileNotFoundError, NotADirectoryError):
             return None
 
-    def stamp_of(self, inode: Inode) -> FileStat:
+    def stat_inode(self, inode: Inode) -> FileStat:
         """The stamp of a file, folder or link."""
         kind: Literal["file", "directory", "link"] = "directory"
         size, links = 0, 1
         if isinstance(inode, FileInode):
-            kind, size, links = "file", len(inode.data), inode.names
-        elif isinstance(inode, LinkInode):
+            kind, size, links = "file", len(inode.data), inode.link_count
+        elif isinstance(inode, SymlinkInode):
             kind, size = "link", len(inode.target.encode())
         return FileStat(
             kind,
@@ -235,25 +235,25 @@ class SimDisk(DiskCondition):
         if path == path.parent:
             return
         try:
-            folder, name = self._parent(path)
+            directory, name = self._parent(path)
         except FileNotFoundError:
             self.make_dirs(path.parent)
-            folder, name = self._parent(path)
-        if name in folder.entries:
-            self._folder(path)
+            directory, name = self._parent(path)
+        if name in directory.entries:
+            self._lookup_dir(path)
             return
-        self.make_folder_in(folder, name)
+        self.mkdir_in(directory, name)
 
-    def make_folder_in(self, folder: FolderInode, name: str) -> None:
+    def mkdir_in(self, directory: DirInode, name: str) -> None:
         """Makes a folder in another one."""
-        self._changing("make_folder", folder.number, 0, name.encode())
+        self._begin_mutation("make_folder", directory.number, 0, name.encode())
         number, now_ns = self._new_inode()
-        self._enter(folder, name, FolderInode(number, FOLDER_MODE, now_ns, now_ns))
+        self._add_entry(directory, name, DirInode(number, DIR_MODE, now_ns, now_ns))
 
     def list_dir(self, path: PurePath) -> list[str]:
         """The names in `path`, sorted."""
         self.check_alive()
-        return sorted(self._folder(path).entries)
+        return sorted(self._lookup_dir(path).entries)
 
     def rename(self, old: PurePath, new: PurePath) -> None:
         """Atomically puts `old` in the place of `new`."""
@@ -262,54 +262,54 @@ class SimDisk(DiskCondition):
 
     def rename_in(
         self,
-        folder: FolderInode,
+        directory: DirInode,
         name: str,
-        other: FolderInode,
+        other: DirInode,
         new: str,
         path: PurePath,
         *,
         swap: bool = False,
     ) -> None:
         """Atomically moves `name` of a folder to `new` in another one, or swaps the two."""
-        moved, replaced = folder.entries[name], other.entries.get(new)
+        moved, replaced = directory.entries[name], other.entries.get(new)
         if replaced is moved:
             return
         if swap:
-            self._changing("exchange", moved.number, 0, str(path).encode())
-            self._move(folder, (name, replaced), other, (new, moved))
+            self._begin_mutation("exchange", moved.number, 0, str(path).encode())
+            self._move_entry(directory, (name, replaced), other, (new, moved))
             return
         tree.check_replaceable(moved, replaced, path)
-        self._changing("rename", moved.number, 0, str(path).encode())
-        self._move(folder, (name, None), other, (new, moved))
-        self._forget(replaced)
+        self._begin_mutation("rename", moved.number, 0, str(path).encode())
+        self._move_entry(directory, (name, None), other, (new, moved))
+        self._drop_link(replaced)
         moved.ctime_ns = self._now_ns()
 
     def link(self, existing: DiskFile, new: PurePath) -> None:
         """Another name for an open file."""
         self.link_in(existing, *self._parent(new), new)
 
-    def link_in(self, existing: DiskFile, folder: FolderInode, name: str, path: PurePath) -> None:
+    def link_in(self, existing: DiskFile, directory: DirInode, name: str, path: PurePath) -> None:
         """Another name for an open file, in an open folder."""
         assert isinstance(existing, SimFile)
         inode = existing.inode
-        if not inode.names:
+        if not inode.link_count:
             raise tree.os_error(errno.ENOENT, path)
-        if name in folder.entries:
+        if name in directory.entries:
             raise tree.os_error(errno.EEXIST, path)
-        self._changing("link", inode.number, folder.number, name.encode())
-        self._enter(folder, name, inode)
+        self._begin_mutation("link", inode.number, directory.number, name.encode())
+        self._add_entry(directory, name, inode)
         inode.ctime_ns = self._now_ns()
 
-    def symlink_in(self, target: str, folder: FolderInode, name: str) -> None:
+    def symlink_in(self, target: str, directory: DirInode, name: str) -> None:
         """Makes a symbolic link whose text is `target`."""
-        self._changing("symlink", folder.number, 0, f"{name}\0{target}".encode())
+        self._begin_mutation("symlink", directory.number, 0, f"{name}\0{target}".encode())
         number, now_ns = self._new_inode()
-        self._enter(folder, name, LinkInode(number, 0o777, now_ns, now_ns, target))
+        self._add_entry(directory, name, SymlinkInode(number, 0o777, now_ns, now_ns, target))
 
     def read_symlink(self, path: PurePath) -> str:
         """The text of a symbolic link."""
         inode = self._lookup(path)
-        if not isinstance(inode, LinkInode):
+        if not isinstance(inode, SymlinkInode):
             raise tree.os_error(errno.EINVAL, path)
         return inode.target
 
@@ -317,33 +317,33 @@ class SimDisk(DiskCondition):
         """A copy made at once, as by reflink."""
         return self.clone_in(source, *self._parent(new), new)
 
-    def clone_in(self, source: DiskFile, folder: FolderInode, name: str, path: PurePath) -> bool:
+    def clone_in(self, source: DiskFile, directory: DirInode, name: str, path: PurePath) -> bool:
         """A copy made at once, in an open folder."""
         if not isinstance(source, SimFile):
             return False
         origin = source.inode
-        self.open_in(folder, name, path, "create").close()
-        copy = tree.as_file(folder.entries[name], path)
-        self._changing("write", copy.number, 0, bytes(origin.data))
+        self.open_in(directory, name, path, "create").close()
+        copy = tree.require_file(directory.entries[name], path)
+        self._begin_mutation("write", copy.number, 0, bytes(origin.data))
         self._reserve(path, len(origin.data), copy)
         copy.write(0, bytes(origin.data))  # no bytes move: no bad write can hit them
-        copy.rotten = list(origin.rotten)
+        copy.corrupt_ranges = list(origin.corrupt_ranges)
         self._touch(copy)
         return True
 
     def set_mode(self, path: PurePath, mode: int) -> None:
         """chmod(2)."""
-        self.set_mode_of(self._lookup(path), mode)
+        self.set_inode_mode(self._lookup(path), mode)
 
-    def set_mode_of(self, inode: Inode, mode: int) -> None:
+    def set_inode_mode(self, inode: Inode, mode: int) -> None:
         """Sets the mode of a file or folder."""
-        self._changing("set_mode", inode.number, mode)
+        self._begin_mutation("set_mode", inode.number, mode)
         inode.mode = mode
         inode.ctime_ns = self._now_ns()
 
-    def set_mtime_of(self, inode: Inode, mtime_ns: int) -> None:
+    def set_inode_mtime(self, inode: Inode, mtime_ns: int) -> None:
         """Sets when a file was changed last."""
-        self._changing("set_mtime", inode.number, mtime_ns)
+        self._begin_mutation("set_mtime", inode.number, mtime_ns)
         inode.mtime_ns = mtime_ns
         inode.ctime_ns = self._now_ns()
 
@@ -354,83 +354,83 @@ class SimDisk(DiskCondition):
             inode = self._lookup(path)
         except (FileNotFoundError, NotADirectoryError):
             return
-        if isinstance(inode, FolderInode):
+        if isinstance(inode, DirInode):
             for name in sorted(inode.entries):
                 self.remove(path / name)
         self.remove_in(*self._parent(path))
 
-    def remove_in(self, folder: FolderInode, name: str) -> None:
+    def remove_in(self, directory: DirInode, name: str) -> None:
         """Removes a file, a link or an empty folder."""
-        inode = folder.entries[name]
-        self._changing("remove", inode.number, 0, name.encode())
-        folder.change((name, None))
-        self._touch(folder)
-        self._forget(inode)
+        inode = directory.entries[name]
+        self._begin_mutation("remove", inode.number, 0, name.encode())
+        directory.update_entries((name, None))
+        self._touch(directory)
+        self._drop_link(inode)
 
     def sync_dir(self, path: PurePath) -> None:
         """Returns when the names in `path` are durable."""
-        self.sync(self._folder(path))
+        self.sync(self._lookup_dir(path))
 
     def sync_all(self, paths: Iterable[PurePath]) -> None:
         """Makes what stands at these paths durable, one after the other."""
         for path in paths:
             inode = self._lookup(path)
-            assert isinstance(inode, FileInode | FolderInode)
+            assert isinstance(inode, FileInode | DirInode)
             self.sync(inode)
 
     def room(self, path: PurePath) -> int:
         """What a file takes of the medium, in bytes."""
-        return self._file(path).room
+        return self._lookup_file(path).allocated_bytes
 
     def free_bytes(self, path: PurePath) -> int:
         """Room left, in bytes."""
-        self._folder(path)
+        self._lookup_dir(path)
         return max(0, self._capacity_bytes - self.used_bytes)
 
     def total_bytes(self, path: PurePath) -> int:
         """Return the size of the file system."""
-        self._folder(path)
+        self._lookup_dir(path)
         return self._capacity_bytes
 
     @property
     def _capacity_bytes(self) -> int:
-        limits = (each.capacity_bytes for each in self.medium.defects)
+        limits = (defect.capacity_bytes for defect in self.medium.defects)
         return int(min(self.medium.capacity_bytes, *limits, math.inf))
 
     def _lookup(self, path: PurePath) -> Inode:
         self.check_alive()
-        self._miss(path)
+        self._count_vanished_access(path)
         return tree.lookup(self.medium.root, path)
 
-    def _parent(self, path: PurePath) -> tuple[FolderInode, str]:
+    def _parent(self, path: PurePath) -> tuple[DirInode, str]:
         self.check_alive()
-        return tree.parent(self.medium.root, path)
+        return tree.lookup_parent(self.medium.root, path)
 
-    def _miss(self, path: PurePath) -> None:
+    def _count_vanished_access(self, path: PurePath) -> None:
         """Counts a look for a file that has vanished."""
         if path in self.medium.vanished:
-            self.bite("vanished")
+            self.record_hit("vanished")
 
-    def _file(self, path: PurePath) -> FileInode:
+    def _lookup_file(self, path: PurePath) -> FileInode:
         self.check_alive()
-        self._miss(path)
-        return tree.file_at(self.medium.root, path)
+        self._count_vanished_access(path)
+        return tree.lookup_file(self.medium.root, path)
 
-    def _folder(self, path: PurePath) -> FolderInode:
+    def _lookup_dir(self, path: PurePath) -> DirInode:
         self.check_alive()
-        return tree.folder_at(self.medium.root, path)
+        return tree.lookup_dir(self.medium.root, path)
 
     # Accounts.
 
-    def _changing(self, kind: str, inode: int, offset: int = 0, data: bytes = b"") -> None:
+    def _begin_mutation(self, kind: str, inode: int, offset: int = 0, data: bytes = b"") -> None:
         self.check_alive()
         self.operations += 1
         if self._crash_at is not None and self.operations >= self._crash_at:
             self._dead = True
             self.check_alive()
         self._charge(kind, len(data))
-        if self._meets(lambda defect: defect.read_only):
-            self.bite("read_only")
+        if self._hit_defects(lambda defect: defect.read_only):
+            self.record_hit("read_only")
             raise OSError(errno.EROFS, os.strerror(errno.EROFS))
         if self.medium.observer is not None:
             self.medium.observer(kind, inode, offset, data)
@@ -439,56 +439,61 @@ class SimDisk(DiskCondition):
         timing = self.medium.timing
         self._cost_s += timing.operation_s + count / timing.bytes_per_s
         for defect in self.medium.defects:
-            if defect.fails == kind and defect.bit < defect.count:
-                defect.bit += 1
-                self.bite(f"{kind}_error")
+            if defect.failing_operation == kind and defect.hits < defect.count:
+                defect.hits += 1
+                self.record_hit(f"{kind}_error")
                 if defect.code == errno.ENOSPC:
                     raise NoSpace("the simulated disk says that it is full")
                 raise OSError(defect.code, os.strerror(defect.code))
 
-    def _meets(self, stands: Callable[[Defect], bool]) -> bool:
+    def _hit_defects(self, predicate: Callable[[Defect], bool]) -> bool:
         """Whether an operation meets defects for which `stands` is true. It counts for each."""
-        met = [defect for defect in self.medium.defects if stands(defect)]
-        for defect in met:
-            defect.bit += 1
-        return bool(met)
+        matching = [defect for defect in self.medium.defects if predicate(defect)]
+        for defect in matching:
+            defect.hits += 1
+        return bool(matching)
 
     def _reserve(self, path: PurePath, growth: int, inode: FileInode) -> None:
         needed, own = self.used_bytes + growth, self.medium.capacity_bytes
-        if growth > 0 and (self._meets(lambda each: needed > each.capacity_bytes) or needed > own):
-            self.bite("no_space")
+        if growth > 0 and (
+            self._hit_defects(lambda defect: needed > defect.capacity_bytes) or needed > own
+        ):
+            self.record_hit("no_space")
             raise NoSpace(f"no room to write {path} (the simulated disk is full)")
-        if inode.names:
+        if inode.link_count:
             self.used_bytes += growth
 
-    def _enter(self, folder: FolderInode, name: str, inode: Inode) -> None:
+    def _add_entry(self, directory: DirInode, name: str, inode: Inode) -> None:
         if isinstance(inode, FileInode):
-            inode.names += 1
-        folder.change((name, inode))
-        self.medium.names_made += 1
-        self._touch(folder)
+            inode.link_count += 1
+        directory.update_entries((name, inode))
+        self.medium.entries_created += 1
+        self._touch(directory)
 
-    def _move(
+    def _move_entry(
         self,
-        one: FolderInode,
-        in_one: tuple[str, Inode | None],
-        other: FolderInode,
-        in_other: tuple[str, Inode | None],
+        source: DirInode,
+        source_entry: tuple[str, Inode | None],
+        target: DirInode,
+        target_entry: tuple[str, Inode | None],
     ) -> None:
-        if one is other:
-            one.change(in_one, in_other)
+        if source is target:
+            source.update_entries(source_entry, target_entry)
         else:
-            gone, come = one.change(in_one), other.change(in_other)
-            gone.twin, come.twin = (other, come), (one, gone)
-        self.medium.names_made += 1
-        self._touch(one)
-        self._touch(other)
+            removal, addition = (
+                source.update_entries(source_entry),
+                target.update_entries(target_entry),
+            )
+            removal.counterpart, addition.counterpart = (target, addition), (source, removal)
+        self.medium.entries_created += 1
+        self._touch(source)
+        self._touch(target)
 
-    def _forget(self, inode: Inode | None) -> None:
+    def _drop_link(self, inode: Inode | None) -> None:
         if isinstance(inode, FileInode):
-            inode.names -= 1
-            if inode.names == 0:
-                self.used_bytes -= inode.room
+            inode.link_count -= 1
+            if inode.link_count == 0:
+                self.used_bytes -= inode.allocated_bytes
 
     def _new_inode(self) -> tuple[int, int]:
         self.medium.next_inode += 1

@@ -28,7 +28,7 @@ class SimFile:
 
     def read_at(self, offset: int, count: int) -> bytes:
         """Up to `count` bytes from `offset`; fewer only at the end of the file."""
-        self._check()
+        self._check_open()
         return self._disk.read(self.inode, offset, count)
 
     def read_into(self, offset: int, buffer: memoryview) -> int:
@@ -39,7 +39,7 @@ class SimFile:
 
     def write_at(self, offset: int, data: Buffer) -> None:
         """Writes all of `data` at `offset`. Raises `NoSpace`."""
-        self._check(write=True)
+        self._check_open(write=True)
         self._disk.write(self.inode, self.path, offset, bytes(data))
 
     def copy_from(self, source: DiskFile, start: int, count: int, at: int) -> None:
@@ -54,33 +54,33 @@ class SimFile:
 
     def truncate(self, size: int) -> None:
         """Makes the file exactly `size` bytes long."""
-        self._check(write=True)
+        self._check_open(write=True)
         self._disk.resize(self.inode, self.path, size)
 
     def punch_hole(self, offset: int, count: int) -> bool:
         """Gives back the room of these bytes, which read as zeros then."""
-        self._check(write=True)
+        self._check_open(write=True)
         self._disk.punch(self.inode, offset, count)
         return True
 
     def size(self) -> int:
         """The file's length in bytes."""
-        self._check()
+        self._check_open()
         return len(self.inode.data)
 
     def stat(self) -> FileStat:
         """As `Disk.stat`."""
-        self._check()
-        return self._disk.stamp_of(self.inode)
+        self._check_open()
+        return self._disk.stat_inode(self.inode)
 
     def sync(self) -> None:
         """Returns when all writes are durable."""
-        self._check()
+        self._check_open()
         self._disk.sync(self.inode)
 
-    def is_rotten(self, offset: int, count: int) -> bool:
+    def is_corrupt(self, offset: int, count: int) -> bool:
         """Whether one of `count` bytes from `offset` decayed on the medium."""
-        return self.inode.is_rotten(offset, count)
+        return self.inode.is_corrupt(offset, count)
 
     def fileno(self) -> None:
         """There is no descriptor."""
@@ -91,7 +91,7 @@ class SimFile:
             self._closed = True
             self._disk.open_files -= 1
 
-    def _check(self, *, write: bool = False) -> None:
+    def _check_open(self, *, write: bool = False) -> None:
         self._disk.check_alive()
         if self._closed or (write and not self._writable):
             raise OSError(errno.EBADF, os.strerror(errno.EBADF), str(self.path))

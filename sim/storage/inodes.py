@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import PurePath
 
 SECTOR_BYTES = 512
-FIRST_INSTANT_NS = 1_700_000_000 * 10**9
+INITIAL_TIME_NS = 1_700_000_000 * 10**9
 
 WriteObserver = Callable[[str, int, int, bytes], None]
 """Called with (kind of change, inode number, offset, bytes) for each change of the medium."""
@@ -57,8 +57,8 @@ class FileInode(Inode):
     data: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
     pending: list[PendingWrite | PendingResize] = field(default_factory=list)
-    names: int = 0
-    rotten: list[range] = field(default_factory=list)
+    link_count: int = 0
+    corrupt_ranges: list[range] = field(default_factory=list)
     """Offsets whose bytes are not what was written there, and were not overwritten since."""
     holes: list[range] = field(default_factory=list)
     """Whose room was given back."""
@@ -66,22 +66,24 @@ class FileInode(Inode):
     def write(self, offset: int, data: bytes) -> None:
         """Puts `data` at `offset`."""
         if self.holes:
-            self.holes = _without(self.holes, range(offset, offset + len(data)))
+            self.holes = _subtract_range(self.holes, range(offset, offset + len(data)))
         change = PendingWrite(offset, data)
         _apply(self.data, change)
         self.pending.append(change)
-        if self.rotten:
-            self.rotten = _without(self.rotten, range(offset, offset + len(data)))
+        if self.corrupt_ranges:
+            self.corrupt_ranges = _subtract_range(
+                self.corrupt_ranges, range(offset, offset + len(data))
+            )
 
     def punch(self, offset: int, count: int) -> None:
         """Zeros these bytes and frees their room."""
-        gone = range(offset, min(offset + count, len(self.data)))
-        self.write(offset, bytes(len(gone)))
-        if gone:
-            self.holes = [*_without(self.holes, gone), gone]
+        removed = range(offset, min(offset + count, len(self.data)))
+        self.write(offset, bytes(len(removed)))
+        if removed:
+            self.holes = [*_subtract_range(self.holes, removed), removed]
 
     @property
-    def room(self) -> int:
+    def allocated_bytes(self) -> int:
         """What it takes of the medium."""
         return len(self.data) - sum(map(len, self.holes))
 
@@ -91,30 +93,32 @@ class FileInode(Inode):
         if end > len(self.data):
             self.resize(end)  # The length is metadata, and the medium gets that.
         _apply(self.data, PendingWrite(offset, data))
-        self.rot(range(offset, end))
+        self.mark_corrupt(range(offset, end))
 
-    def write_behind_cache(self, offset: int, data: bytes) -> None:
+    def write_bypassing_cache(self, offset: int, data: bytes) -> None:
         """Puts `data` at `offset` of the medium. It is not read before the page cache is gone."""
         end = min(offset + len(data), len(self.durable))
         if offset < end:
             self.durable[offset:end] = data[: end - offset]
-        self.rot(range(offset, offset + len(data)))
+        self.mark_corrupt(range(offset, offset + len(data)))
 
     def drop_cache(self) -> None:
         """From now on, what went astray is read as it is on the medium. Unsynced files stay in the
         cache."""
-        for place in [] if self.pending else self.rotten:
-            found = self.durable[place.start : place.stop]
-            self.data[place.start : place.stop] = found.ljust(len(place), b"\0")
+        for span in [] if self.pending else self.corrupt_ranges:
+            found = self.durable[span.start : span.stop]
+            self.data[span.start : span.stop] = found.ljust(len(span), b"\0")
 
-    def rot(self, place: range) -> None:
+    def mark_corrupt(self, span: range) -> None:
         """The bytes at `place` are no longer what was written there."""
-        if place:
-            self.rotten.append(place)
+        if span:
+            self.corrupt_ranges.append(span)
 
-    def is_rotten(self, offset: int, count: int) -> bool:
+    def is_corrupt(self, offset: int, count: int) -> bool:
         """Whether one of `count` bytes from `offset` is not what was written there."""
-        return any(each.start < offset + count and offset < each.stop for each in self.rotten)
+        return any(
+            item.start < offset + count and offset < item.stop for item in self.corrupt_ranges
+        )
 
     def resize(self, size: int) -> None:
         """Cuts or zero-fills to `size` bytes."""
@@ -139,7 +143,7 @@ class FileInode(Inode):
             if rng is None or rng.random() < 0.5:
                 lost += 1
             else:
-                _apply(self.durable, _torn(change, rng))
+                _apply(self.durable, _maybe_tear(change, rng))
         if lost:
             self.holes.clear()
         self.pending.clear()
@@ -148,33 +152,33 @@ class FileInode(Inode):
 
 
 @dataclass(slots=True, eq=False)
-class LinkInode(Inode):
+class SymlinkInode(Inode):
     """A symbolic link; durable with its name."""
 
     target: str = ""
 
 
 @dataclass(slots=True, eq=False)
-class PendingNames:
+class PendingDirChange:
     """Names set or (None) removed in a folder at once, not synced."""
 
     names: tuple[tuple[str, Inode | None], ...]
-    twin: tuple[FolderInode, PendingNames] | None = None
+    counterpart: tuple[DirInode, PendingDirChange] | None = None
     """What the same rename changes in the other folder."""
 
 
 @dataclass(slots=True, eq=False)
-class FolderInode(Inode):
+class DirInode(Inode):
     """A folder: names, and the changes to them that are not synced."""
 
     entries: dict[str, Inode] = field(default_factory=dict)
     durable: dict[str, Inode] = field(default_factory=dict)
-    pending: list[PendingNames] = field(default_factory=list)
+    pending: list[PendingDirChange] = field(default_factory=list)
 
-    def change(self, *names: tuple[str, Inode | None]) -> PendingNames:
+    def update_entries(self, *names: tuple[str, Inode | None]) -> PendingDirChange:
         """Sets or removes names, atomically."""
-        _set_names(self.entries, names)
-        change = PendingNames(names)
+        _set_entries(self.entries, names)
+        change = PendingDirChange(names)
         self.pending.append(change)
         return change
 
@@ -186,12 +190,12 @@ class FolderInode(Inode):
         """Makes the first `count` pending changes durable, and the other halves of renames."""
         done, self.pending = self.pending[:count], self.pending[count:]
         for change in done:
-            _set_names(self.durable, change.names)
+            _set_entries(self.durable, change.names)
         for change in done:
-            if change.twin is not None:
-                folder, twin = change.twin
-                if twin in folder.pending:
-                    folder.commit(folder.pending.index(twin) + 1)
+            if change.counterpart is not None:
+                directory, twin = change.counterpart
+                if twin in directory.pending:
+                    directory.commit(directory.pending.index(twin) + 1)
 
     def lose_unsynced(self) -> int:
         """Power loss in this folder alone; the number of changes lost."""
@@ -219,15 +223,15 @@ class Defect:
     sync_delay_s: float = 0.0
     """Each sync takes so much longer."""
     read_only: bool = False
-    fails: str = ""
+    failing_operation: str = ""
     """The next `count` operations of this kind (read, write, sync, rename, …) fail with `code`.
     ENOSPC is raised as `NoSpace`, as by any `Disk`."""
     code: int = errno.EIO
     count: int = 0
-    bit: int = 0
+    hits: int = 0
     """How many operations met it."""
 
-    def takes(self, root: FolderInode, inode: FileInode, offset: int, data: bytes) -> bool:
+    def intercept_write(self, root: DirInode, inode: FileInode, offset: int, data: bytes) -> bool:
         """Whether something else happened instead of this write, on the disk with this `root`."""
         return False
 
@@ -236,86 +240,86 @@ class Defect:
 class Medium:
     """What outlives the process: the tree, its size limit, and what is wrong with the disk."""
 
-    root: FolderInode
+    root: DirInode
     capacity_bytes: int
     timing: DiskTiming
     next_inode: int = 2
-    now_ns: int = FIRST_INSTANT_NS
+    now_ns: int = INITIAL_TIME_NS
     observer: WriteObserver | None = None
     defects: list[Defect] = field(default_factory=list)
     vanished: dict[PurePath, None] = field(default_factory=dict)
     """Files that are gone without anybody having removed them."""
-    names_made: int = 0
+    entries_created: int = 0
     """How often something came to stand under a name."""
 
     def drop_cache(self) -> None:
         """The machine needs the memory of its page cache."""
-        for file in files_in(self.root).values():
+        for file in find_files(self.root).values():
             file.drop_cache()
 
-    def image(self) -> Medium:
+    def snapshot(self) -> Medium:
         """What is durable now, to be written to the same disk later."""
         root = copy.deepcopy(self.root)
         lose_unsynced(root, None)
-        return replace(self, root=root, vanished={}, names_made=0)
+        return replace(self, root=root, vanished={}, entries_created=0)
 
 
-def lose_unsynced(root: FolderInode, rng: random.Random | None) -> int:
+def lose_unsynced(root: DirInode, rng: random.Random | None) -> int:
     """Power loss of the tree under `root`; the number of changes lost."""
     if rng is not None:
-        for folder in _folders(root):
-            folder.commit(rng.randint(0, len(folder.pending)))
+        for directory in _walk_dirs(root):
+            directory.commit(rng.randint(0, len(directory.pending)))
     lost = 0
     seen: set[int] = set()
-    waiting: list[FolderInode] = [root]
+    waiting: list[DirInode] = [root]
     while waiting:
-        folder = waiting.pop()
-        lost += folder.lose_unsynced()
-        for _, inode in sorted(folder.entries.items()):
+        directory = waiting.pop()
+        lost += directory.lose_unsynced()
+        for _, inode in sorted(directory.entries.items()):
             if inode.number in seen:
                 continue
             seen.add(inode.number)
-            if isinstance(inode, FolderInode):
+            if isinstance(inode, DirInode):
                 waiting.append(inode)
             elif isinstance(inode, FileInode):
                 lost += inode.lose_unsynced(rng)
-    _count_names(root)
+    _recount_links(root)
     return lost
 
 
-def used_bytes(root: FolderInode) -> int:
+def used_bytes(root: DirInode) -> int:
     """Bytes of all files under `root`, hard links counted once."""
-    return sum(inode.room for inode in files_in(root).values())
+    return sum(inode.allocated_bytes for inode in find_files(root).values())
 
 
-def _count_names(root: FolderInode) -> None:
-    files = files_in(root)
+def _recount_links(root: DirInode) -> None:
+    files = find_files(root)
     for file in files.values():
-        file.names = 0
-    for folder in _folders(root):
-        for inode in folder.entries.values():
+        file.link_count = 0
+    for directory in _walk_dirs(root):
+        for inode in directory.entries.values():
             if isinstance(inode, FileInode):
-                inode.names += 1
+                inode.link_count += 1
 
 
-def _folders(root: FolderInode) -> list[FolderInode]:
+def _walk_dirs(root: DirInode) -> list[DirInode]:
     found = [root]
-    for folder in found:  # grows while it is walked
-        found.extend(each for each in folder.entries.values() if isinstance(each, FolderInode))
+    for directory in found:  # grows while it is walked
+        found.extend(item for item in directory.entries.values() if isinstance(item, DirInode))
     return found
 
 
-def files_in(root: FolderInode) -> dict[int, FileInode]:
+def find_files(root: DirInode) -> dict[int, FileInode]:
     """All files under `root` by inode number."""
     return {
         inode.number: inode
-        for folder in _folders(root)
-        for inode in folder.entries.values()
+        for directory in _walk_dirs(root)
+        for inode in directory.entries.values()
         if isinstance(inode, FileInode)
     }
 
 
-def _set_names(entries: dict[str, Inode], names: tuple[tuple[str, Inode | None], ...]) -> None:
+def _set_entries(entries: dict[str, Inode], names: tuple[tuple[str, Inode | None], ...]) -> None:
     for name, inode in names:
         if inode is None:
             entries.pop(name, None)
@@ -333,19 +337,21 @@ def _apply(content: bytearray, change: PendingWrite | PendingResize) -> None:
         content[change.offset : change.offset + len(change.data)] = change.data
 
 
-def _without(places: list[range], gone: range) -> list[range]:
+def _subtract_range(spans: list[range], removed: range) -> list[range]:
     """`places` less what lies in `gone`."""
     left: list[range] = []
-    for each in places:
+    for item in spans:
         parts = (
-            range(each.start, min(each.stop, gone.start)),
-            range(max(each.start, gone.stop), each.stop),
+            range(item.start, min(item.stop, removed.start)),
+            range(max(item.start, removed.stop), item.stop),
         )
         left += [part for part in parts if part]
     return left
 
 
-def _torn(change: PendingWrite | PendingResize, rng: random.Random) -> PendingWrite | PendingResize:
+def _maybe_tear(
+    change: PendingWrite | PendingResize, rng: random.Random
+) -> PendingWrite | PendingResize:
     """A write may reach the medium only up to some sector."""
     if isinstance(change, PendingResize) or rng.random() < 0.5:
         return change

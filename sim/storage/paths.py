@@ -6,76 +6,76 @@ import errno
 import os
 from pathlib import PurePath
 
-from sim.storage.inodes import FileInode, FolderInode, Inode, LinkInode
+from sim.storage.inodes import DirInode, FileInode, Inode, SymlinkInode
 
 _MAX_LINKS_FOLLOWED = 16
 
 
-def lookup(root: FolderInode, path: PurePath) -> Inode:
+def lookup(root: DirInode, path: PurePath) -> Inode:
     """What stands at `path`; a link in its last part is not followed."""
     if path == path.parent:
         return root
-    folder, name = parent(root, path)
-    if name not in folder.entries:
+    directory, name = lookup_parent(root, path)
+    if name not in directory.entries:
         raise os_error(errno.ENOENT, path)
-    return folder.entries[name]
+    return directory.entries[name]
 
 
-def parent(root: FolderInode, path: PurePath, followed: int = 0) -> tuple[FolderInode, str]:
+def lookup_parent(root: DirInode, path: PurePath, followed: int = 0) -> tuple[DirInode, str]:
     """The folder that holds, or would hold, `path`, and the name in it; follows links."""
     inode: Inode = root
     parts = path.parts
     for depth in range(1, len(parts) - 1):
         part = parts[depth]
-        if not isinstance(inode, FolderInode):
+        if not isinstance(inode, DirInode):
             raise os_error(errno.ENOTDIR, path)
         if part not in inode.entries:
             raise os_error(errno.ENOENT, path)
         inode = inode.entries[part]
-        if isinstance(inode, LinkInode):
+        if isinstance(inode, SymlinkInode):
             if followed >= _MAX_LINKS_FOLLOWED:
                 raise os_error(errno.ELOOP, path)
             target = PurePath(os.path.normpath(PurePath(*parts[:depth]) / inode.target))
-            inode, _ = parent(root, target / "-", followed + 1)
-    if not isinstance(inode, FolderInode):
+            inode, _ = lookup_parent(root, target / "-", followed + 1)
+    if not isinstance(inode, DirInode):
         raise os_error(errno.ENOTDIR, path)
     return inode, path.name
 
 
-def file_at(root: FolderInode, path: PurePath) -> FileInode:
+def lookup_file(root: DirInode, path: PurePath) -> FileInode:
     """The regular file at `path`."""
-    return as_file(lookup(root, path), path)
+    return require_file(lookup(root, path), path)
 
 
-def as_file(inode: Inode | None, path: PurePath) -> FileInode:
+def require_file(inode: Inode | None, path: PurePath) -> FileInode:
     """`inode`, found at `path`, if it is a regular file."""
     if inode is None:
         raise os_error(errno.ENOENT, path)
-    if isinstance(inode, LinkInode):
+    if isinstance(inode, SymlinkInode):
         raise os_error(errno.ELOOP, path)
     if not isinstance(inode, FileInode):
         raise os_error(errno.EISDIR, path)
     return inode
 
 
-def folder_at(root: FolderInode, path: PurePath) -> FolderInode:
+def lookup_dir(root: DirInode, path: PurePath) -> DirInode:
     """The folder at `path`; a link to one is followed."""
     inode = lookup(root, path)
-    if isinstance(inode, LinkInode):
-        inode, _ = parent(root, path / "-")
-    if not isinstance(inode, FolderInode):
+    if isinstance(inode, SymlinkInode):
+        inode, _ = lookup_parent(root, path / "-")
+    if not isinstance(inode, DirInode):
         raise os_error(errno.ENOTDIR, path)
     return inode
 
 
 def check_replaceable(moved: Inode, replaced: Inode | None, path: PurePath) -> None:
     """Raises what rename(2) does if `moved` cannot take the place of `replaced` at `path`."""
-    if isinstance(replaced, FolderInode):
-        if not isinstance(moved, FolderInode):
+    if isinstance(replaced, DirInode):
+        if not isinstance(moved, DirInode):
             raise os_error(errno.EISDIR, path)
         if replaced.entries:
             raise os_error(errno.ENOTEMPTY, path)
-    elif replaced is not None and isinstance(moved, FolderInode):
+    elif replaced is not None and isinstance(moved, DirInode):
         raise os_error(errno.ENOTDIR, path)
 
 

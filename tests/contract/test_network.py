@@ -21,7 +21,7 @@ from gossipcache.system.filesystem import Disk
 from gossipcache.system.sockets import LOW_WATERMARK_TIMEOUT_S, TrioNetwork
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
-from sim.kernel.entropy import Streams
+from sim.kernel.entropy import RandomStreams
 from sim.kernel.trace import Trace
 from sim.network.fabric import Fabric
 from sim.storage.disk import SimDisk
@@ -63,10 +63,12 @@ def on_both(body: Callable[[Two], Awaitable[None]]) -> Callable[[str], None]:
         with tempfile.TemporaryDirectory() as home, trio.fail_after(20):
             await body(Two(TrioNetwork(), TrioNetwork(), address, address, OsDisk(), Path(home)))
 
-    async def simulated(clock: SimClock, streams: Streams) -> None:
+    async def simulated(clock: SimClock, streams: RandomStreams) -> None:
         fabric = Fabric(clock, streams, Trace(clock))
         a, b = Address("10.0.0.1", 0), Address("10.0.0.2", 0)
-        await body(Two(fabric.host(a.host), fabric.host(b.host), a, b, SimDisk(), PurePath("/")))
+        await body(
+            Two(fabric.add_host(a.host), fabric.add_host(b.host), a, b, SimDisk(), PurePath("/"))
+        )
 
     @pytest.mark.parametrize("kind", ["127.0.0.1", "::1", "simulated"])
     def test(kind: str) -> None:

@@ -10,18 +10,18 @@ import trio
 from gossipcache.model.config import WritePolicy
 from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
 from gossipcache.system.concurrency import only_error
-from sim.cluster.cluster import PIECE_BYTES, World
-from sim.cluster.machine import DATA
-from sim.cluster.security import Authority
+from sim.cluster.cluster import PIECE_BYTES, SimCluster
+from sim.cluster.machine import DATA_DIR
+from sim.cluster.security import SimAuthority
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
-from sim.kernel.entropy import Streams
+from sim.kernel.entropy import RandomStreams
 from sim.kernel.trace import Trace
 
 __all__ = [
-    "DATA",
+    "DATA_DIR",
     "PIECE_BYTES",
-    "World",
+    "SimCluster",
     "exporting",
     "forget",
     "importing",
@@ -33,7 +33,7 @@ __all__ = [
 
 
 def in_cluster(
-    test: Callable[[World], Awaitable[None]],
+    test: Callable[[SimCluster], Awaitable[None]],
     nodes: int = 3,
     write: WritePolicy = "anyone",
     **changes: object,
@@ -43,15 +43,15 @@ def in_cluster(
     `write` says who may delete. `changes` go to the configuration of every node.
     """
 
-    async def main(clock: SimClock, streams: Streams) -> None:
+    async def main(clock: SimClock, streams: RandomStreams) -> None:
         async with trio.open_nursery() as nursery:
-            world = World(clock, streams, Trace(clock), nursery)
-            world.authority = Authority(streams.named("cluster"), write)
+            world = SimCluster(clock, streams, Trace(clock), nursery)
+            world.authority = SimAuthority(streams.get("cluster"), write)
             try:
                 await world.start_cluster(nodes, **changes)
                 await test(world)
             finally:
-                world.end()
+                world.shutdown()
             assert not world.wrong, world.wrong
 
     try:
@@ -72,7 +72,7 @@ def importing(path: PurePath, cid: str | None, **options: object) -> ImportReque
 
 def exporting(cid: str, name: str, **options: object) -> ExportRequest:
     """The export of `cid` to the file `name` in the machine's data folder."""
-    return ExportRequest(task=TaskQuery(cid), path=DATA / name, **options)  # type: ignore[arg-type]
+    return ExportRequest(task=TaskQuery(cid), path=DATA_DIR / name, **options)  # type: ignore[arg-type]
 
 
 def forget(cid: str, **options: object) -> DeleteRequest:
@@ -80,11 +80,11 @@ def forget(cid: str, **options: object) -> DeleteRequest:
     return DeleteRequest(task=TaskQuery(cid), **options)  # type: ignore[arg-type]
 
 
-def read(world: World, machine: str, name: str) -> bytes | None:
+def read(world: SimCluster, machine: str, name: str) -> bytes | None:
     """The file `name` in a machine's data folder."""
-    return world.machines[machine].get_file(DATA / name)
+    return world.machines[machine].get_file(DATA_DIR / name)
 
 
-def node_id(world: World, machine: str) -> str:
+def node_id(world: SimCluster, machine: str) -> str:
     """The id, in hex, of a machine's node."""
     return world.machines[machine].identity.node_id.hex()

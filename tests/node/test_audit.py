@@ -8,18 +8,18 @@ from functools import partial
 import pytest
 
 from gossipcache.requests import PushRequest
-from sim.cluster.client import CalledNode
-from tests.node.harness import World, forget, importing, in_cluster, query
+from sim.cluster.client import SimNode
+from tests.node.harness import SimCluster, forget, importing, in_cluster, query
 
 
 def test_a_line_for_each_import_replacement_push_and_deletion(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for content in (b"one", b"one", b"three"):
             path = world.machines["n0"].put_file("in", content)
             request = importing(path, "k", replace=True)
-            await world.on("n0", partial(CalledNode.import_file, request=request))
+            await world.run_on("n0", partial(SimNode.import_file, request=request))
         await world.node("n1").push(PushRequest(query("k"), ("n2", "zone=")))
         await world.node("n2").delete(forget("k", local=True))
         await world.node("n1").delete(forget("k"))
@@ -49,11 +49,11 @@ def test_a_line_for_each_import_replacement_push_and_deletion(
 
 
 def test_each_file_of_a_batch_has_its_line(caplog: pytest.LogCaptureFixture) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]
         paths = [machine.put_file(f"in{number}", bytes(number)) for number in range(1, 4)]
         requests = [importing(path, path.name) for path in paths]
-        await world.on("n0", lambda node: node.import_files(requests, lambda *_: None))
+        await world.run_on("n0", lambda node: node.import_files(requests, lambda *_: None))
 
     caplog.set_level(logging.INFO, "gossipcache.audit")
     in_cluster(test)

@@ -13,13 +13,21 @@ import trio
 from gossipcache.errors import TaskNotFound
 from gossipcache.model.config import ALL_ROLES, Role, StoreConfig
 from gossipcache.model.results import BatchItemResult, ImportResult
-from sim.cluster.client import CalledNode
-from sim.cluster.security import Authority
+from sim.cluster.client import SimNode
+from sim.cluster.security import SimAuthority
 from sim.faults import Isolation
 from sim.faults.injection.injector import Injector
 from tests.node.commands.test_drain import add_peer, drain
 from tests.node.content.test_eviction import held
-from tests.node.harness import PIECE_BYTES, World, exporting, importing, in_cluster, query, read
+from tests.node.harness import (
+    PIECE_BYTES,
+    SimCluster,
+    exporting,
+    importing,
+    in_cluster,
+    query,
+    read,
+)
 
 SIZE = 3 * PIECE_BYTES
 DAY_S = 24 * 3600.0
@@ -30,13 +38,13 @@ either_direction = pytest.mark.parametrize("skew_s", [MONTH_S, -MONTH_S])
 either_role = pytest.mark.parametrize("role", ["peer", "scheduler"])
 
 
-def run_with_node(role: str, test: Callable[[World, str], Awaitable[None]]) -> None:
+def run_with_node(role: str, test: Callable[[SimCluster, str], Awaitable[None]]) -> None:
     """Run `test` with three schedulers and the name of a node in `role`, which is never n0."""
 
-    async def main(world: World) -> None:
+    async def main(world: SimCluster) -> None:
         peer = world.add_machine(roles=frozenset(("peer",)), store=STORE).name
         await world.start(peer)
-        await world.wait_views(4)
+        await world.wait_converged(4)
         await test(world, peer if role == "peer" else "n2")
 
     in_cluster(main, store=STORE)
@@ -45,10 +53,10 @@ def run_with_node(role: str, test: Callable[[World, str], Awaitable[None]]) -> N
 @either_role
 @pytest.mark.parametrize("restarts", [False, True])
 def test_only_copy_is_kept_and_served_when_clock_is_ahead(role: str, restarts: bool) -> None:
-    async def test(world: World, name: str) -> None:
+    async def test(world: SimCluster, name: str) -> None:
         await world.import_content(name, "large", 100 * PIECE_BYTES, ttl_s=DAY_S)
         await world.import_content(name, "small", 10, ttl_s=DAY_S)
-        world.machines[name].wall.ahead_s = MONTH_S
+        world.machines[name].wall_clock.ahead_s = MONTH_S
         if restarts:
             await world.kill(name)
             await world.start(name)
@@ -65,11 +73,11 @@ def test_only_copy_is_kept_and_served_when_clock_is_ahead(role: str, restarts: b
 @either_role
 @pytest.mark.parametrize("restarts", [False, True])
 def test_only_copy_is_kept_when_clock_is_ahead_in_isolation(role: str, restarts: bool) -> None:
-    async def test(world: World, name: str) -> None:
+    async def test(world: SimCluster, name: str) -> None:
         await world.import_content(name, "file", SIZE, ttl_s=DAY_S)
         await trio.sleep(5)  # The node saves its list of members.
         await Injector(world).inject(Isolation(node=name, for_s=60.0))
-        world.machines[name].wall.ahead_s = MONTH_S
+        world.machines[name].wall_clock.ahead_s = MONTH_S
         if restarts:
             await world.kill(name)
             await world.start(name)
@@ -85,20 +93,22 @@ def test_only_copy_is_kept_when_clock_is_ahead_in_isolation(role: str, restarts:
 def test_ttl_lasts_as_requested_when_importer_clock_is_wrong(
     role: str, skew_s: float, in_batch: bool
 ) -> None:
-    async def test(world: World, name: str) -> None:
-        world.machines[name].wall.ahead_s = skew_s
+    async def test(world: SimCluster, name: str) -> None:
+        world.machines[name].wall_clock.ahead_s = skew_s
         request = importing(world.machines[name].put_file("in", b"data"), "file", ttl_s=20.0)
         if in_batch:
             outcomes: dict[int, BatchItemResult] = {}
-            await world.on(name, lambda node: node.import_files([request], outcomes.__setitem__))
+            await world.run_on(
+                name, lambda node: node.import_files([request], outcomes.__setitem__)
+            )
             assert isinstance(outcomes[0], ImportResult)
         else:
-            await world.on(name, lambda node: node.import_file(request))
+            await world.run_on(name, lambda node: node.import_file(request))
         await trio.sleep(15)
-        await world.on("n0", lambda node: node.stat(query("file")))
+        await world.run_on("n0", lambda node: node.stat(query("file")))
         await trio.sleep(12)
         with pytest.raises(TaskNotFound):
-            await world.on("n0", lambda node: node.stat(query("file")))
+            await world.run_on("n0", lambda node: node.stat(query("file")))
         assert world.node(name).services.store.tasks() == []
 
     run_with_node(role, test)
@@ -106,12 +116,12 @@ def test_ttl_lasts_as_requested_when_importer_clock_is_wrong(
 
 @either_direction
 def test_only_copy_is_kept_when_one_of_two_schedulers_is_briefly_wrong(skew_s: float) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n1", "before", SIZE, ttl_s=DAY_S)
-        world.machines["n1"].wall.ahead_s = skew_s
+        world.machines["n1"].wall_clock.ahead_s = skew_s
         await world.import_content("n1", "during", SIZE, ttl_s=DAY_S)
         await trio.sleep(10)
-        world.machines["n1"].wall.ahead_s = 0.0
+        world.machines["n1"].wall_clock.ahead_s = 0.0
         await trio.sleep(10)
         for cid in ("before", "during"):
             await world.export("n0", cid)
@@ -120,11 +130,11 @@ def test_only_copy_is_kept_when_one_of_two_schedulers_is_briefly_wrong(skew_s: f
 
 
 def test_drain_replicates_file_with_ttl_when_clock_is_ahead() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         peer = await add_peer(world)
         await world.import_content(peer, "file", SIZE, ttl_s=DAY_S)
-        world.machines[peer].wall.ahead_s = MONTH_S
-        await world.on(peer, drain)
+        world.machines[peer].wall_clock.ahead_s = MONTH_S
+        await world.run_on(peer, drain)
         await world.kill(peer)
         await world.export("n0", "file")
 
@@ -133,10 +143,10 @@ def test_drain_replicates_file_with_ttl_when_clock_is_ahead() -> None:
 
 @either_direction
 def test_idle_time_ignores_local_clock(skew_s: float) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "file", SIZE, pin=True)
         await world.export("n1", "file")
-        world.machines["n1"].wall.ahead_s = skew_s
+        world.machines["n1"].wall_clock.ahead_s = skew_s
         await trio.sleep(15)
         assert held(world, "n1") == ["file"]
         await world.export("n1", "file")
@@ -153,32 +163,32 @@ def test_idle_time_ignores_local_clock(skew_s: float) -> None:
 def test_local_files_are_published_when_node_joins_with_wrong_clock(
     role: Role, skew_s: float
 ) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "taken", SIZE)
         roles = frozenset(("peer", role))
-        machine = world.add_machine(roles=roles, authority=Authority(Random(1)))
-        machine.wall.ahead_s = skew_s
+        machine = world.add_machine(roles=roles, authority=SimAuthority(Random(1)))
+        machine.wall_clock.ahead_s = skew_s
         joining = machine.config
         machine.config = replace(joining, join=(), roles=ALL_ROLES)
         await world.start(machine.name)
         path = machine.put_file("local", b"local" * SIZE)
-        await world.on(machine.name, lambda node: node.import_file(importing(path, "free")))
-        local = await world.on(
+        await world.run_on(machine.name, lambda node: node.import_file(importing(path, "free")))
+        local = await world.run_on(
             machine.name, lambda node: node.import_file(importing(path, "taken"))
         )
         await world.kill(machine.name)
 
         machine.config = joining
-        machine.credentials = world.authority.credentials(machine.identity)
+        machine.credentials = world.authority.issue_credentials(machine.identity)
         await world.start(machine.name)
         await trio.sleep(30)
 
         renamed = f"taken-{local.digest.partition(':')[2][:8]}"
         for cid in ("free", renamed):
-            await world.on("n0", partial(export, cid))
+            await world.run_on("n0", partial(export, cid))
             assert read(world, "n0", cid) == b"local" * SIZE
 
-    async def export(cid: str, node: CalledNode) -> None:
+    async def export(cid: str, node: SimNode) -> None:
         await node.export(exporting(cid, cid, timeout_s=10.0))
 
     in_cluster(test)

@@ -8,22 +8,22 @@ import trio
 from gossipcache.errors import DuplicateNodeKey
 from gossipcache.model.ids import Address, derive_task_id
 from sim.storage.disk import SimDisk
-from tests.node.harness import World, in_cluster
+from tests.node.harness import SimCluster, in_cluster
 
 
-async def copy_machine(world: World, name: str) -> str:
+async def copy_machine(world: SimCluster, name: str) -> str:
     """Starts a copy of a machine. Returns its name."""
     original = world.machines[name]
     copy = world.add_machine(join=(Address(original.ip, 7100), *original.config.join))
     copy.identity, copy.credentials = original.identity, original.credentials
-    copy.disk = SimDisk(medium=original.disk.medium.image())
+    copy.disk = SimDisk(medium=original.disk.medium.snapshot())
     await world.start(copy.name)
     return copy.name
 
 
 @pytest.mark.parametrize("copied", ["n0", "n2"])
 def test_a_copy_of_a_scheduler_keeps_no_records_until_the_other_one_has_ended(copied: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         before = world.node("n1").services.records.ring
         copy = await copy_machine(world, copied)
         for number in range(5):

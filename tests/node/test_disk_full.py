@@ -16,9 +16,9 @@ from gossipcache.requests import ExportRequest
 from sim.cluster.cluster import HOME
 from sim.storage.inodes import Defect
 from tests.node.harness import (
-    DATA,
+    DATA_DIR,
     PIECE_BYTES,
-    World,
+    SimCluster,
     exporting,
     importing,
     in_cluster,
@@ -32,30 +32,30 @@ SIZE = 64 * PIECE_BYTES
 RATE = SIZE // 8  # eight seconds
 
 
-def outputs(world: World, machine: str) -> list[str]:
+def outputs(world: SimCluster, machine: str) -> list[str]:
     """Whatever stands where exports go, temporary files too."""
-    return [name for name in world.machines[machine].disk.list_dir(DATA) if "out" in name]
+    return [name for name in world.machines[machine].disk.list_dir(DATA_DIR) if "out" in name]
 
 
-async def add_full_node(world: World) -> str:
+async def add_full_node(world: SimCluster) -> str:
     """Adds a node whose store has no room, on a disk that has. Returns its name."""
     machine = world.add_machine(store=StoreConfig(quota_bytes=1))
-    machine.disk.make_dirs(DATA)
+    machine.disk.make_dirs(DATA_DIR)
     await world.start(machine.name)
-    await world.wait_views(len(world.machines))
+    await world.wait_converged(len(world.machines))
     return machine.name
 
 
-def fill(world: World, machine: str, free_bytes: int = 0) -> None:
+def fill(world: SimCluster, machine: str, free_bytes: int = 0) -> None:
     """Others fill the machine's disk."""
     disk = world.machines[machine].disk
-    disk.medium.capacity_bytes += free_bytes - disk.free_bytes(DATA.parent)
+    disk.medium.capacity_bytes += free_bytes - disk.free_bytes(DATA_DIR.parent)
 
 
 def test_a_download_that_has_begun_does_not_mind_a_disk_that_fills_up() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        world.machines["n1"].disk.make_dirs(DATA)
+        world.machines["n1"].disk.make_dirs(DATA_DIR)
 
         async def fill_midway() -> None:
             await trio.sleep(4.0)
@@ -63,7 +63,9 @@ def test_a_download_that_has_begun_does_not_mind_a_disk_that_fills_up() -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fill_midway)
-            await world.on("n1", lambda node: node.export(exporting("report", "out", link=True)))
+            await world.run_on(
+                "n1", lambda node: node.export(exporting("report", "out", link=True))
+            )
         assert read(world, "n1", "out") == world.contents["report", ""]
         assert world.node("n1").list_tasks()[0].complete
 
@@ -71,22 +73,22 @@ def test_a_download_that_has_begun_does_not_mind_a_disk_that_fills_up() -> None:
 
 
 def test_an_export_without_room_says_so_and_works_when_there_is_room() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        world.machines["n1"].disk.make_dirs(DATA)
+        world.machines["n1"].disk.make_dirs(DATA_DIR)
         fill(world, "n1", free_bytes=SIZE // 2)
         with pytest.raises(NoSpace):
-            await world.on("n1", lambda node: node.export(exporting("report", "out")))
+            await world.run_on("n1", lambda node: node.export(exporting("report", "out")))
         assert outputs(world, "n1") == []
         fill(world, "n1", free_bytes=3 * SIZE)
-        await world.on("n1", lambda node: node.export(exporting("report", "out")))
+        await world.run_on("n1", lambda node: node.export(exporting("report", "out")))
         assert read(world, "n1", "out") == world.contents["report", ""]
 
     in_cluster(test)
 
 
 def test_on_a_full_disk_a_lone_node_starts_and_deletes_and_then_takes_content_again() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "old", SIZE)
         await world.import_content("n0", "older", SIZE)
         await world.stop("n0")
@@ -97,7 +99,7 @@ def test_on_a_full_disk_a_lone_node_starts_and_deletes_and_then_takes_content_ag
         await world.delete("n0", "old")
         await world.delete("n0", "older", local=True, force=True)
         assert world.node("n0").list_tasks() == ()
-        assert world.machines["n0"].disk.free_bytes(DATA) > SIZE
+        assert world.machines["n0"].disk.free_bytes(DATA_DIR) > SIZE
         await world.import_content("n0", "new", SIZE)
         await world.kill("n0")
         await world.start("n0")
@@ -107,7 +109,7 @@ def test_on_a_full_disk_a_lone_node_starts_and_deletes_and_then_takes_content_ag
 
 
 def test_many_imports_and_exports_on_a_full_disk_each_have_an_answer() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         cids = [f"report {number}" for number in range(5)]
         await world.import_many("n0", cids, 30_000)
         fill(world, "n1")
@@ -119,7 +121,7 @@ def test_many_imports_and_exports_on_a_full_disk_each_have_an_answer() -> None:
         fill(world, "n1")
         outcomes: dict[int, BatchItemResult] = {}
         requests = [importing(path, f"new {number}") for number, path in enumerate(paths)]
-        await world.on("n1", lambda node: node.import_files(requests, outcomes.__setitem__))
+        await world.run_on("n1", lambda node: node.import_files(requests, outcomes.__setitem__))
         assert [type(outcomes[number]) for number in range(5)] == [NoSpace] * 5
 
         fill(world, "n1", free_bytes=SIZE)
@@ -132,7 +134,7 @@ def test_many_imports_and_exports_on_a_full_disk_each_have_an_answer() -> None:
 def test_small_content_reaches_its_output_while_the_store_is_full() -> None:
     """The output may go to another disk."""
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         cids = ["one", "two"]
         await world.import_many("n0", cids, 30_000)
         name = await add_full_node(world)
@@ -147,10 +149,12 @@ def test_small_content_reaches_its_output_while_the_store_is_full() -> None:
 
 @pytest.mark.parametrize("options", [{}, {"link": True}, {"sync": True}], ids=str)
 def test_large_content_reaches_its_output_while_the_store_is_full(options: Options) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         name = await add_full_node(world)
-        done = await world.on(name, lambda node: node.export(exporting("report", "out", **options)))
+        done = await world.run_on(
+            name, lambda node: node.export(exporting("report", "out", **options))
+        )
         assert read(world, name, "out") == world.contents["report", ""]
         assert done.warnings == (NOT_KEPT,)
         assert done.bytes_by_source == {node_id(world, "n0"): SIZE}
@@ -163,24 +167,24 @@ def test_large_content_reaches_its_output_while_the_store_is_full(options: Optio
 
 @pytest.mark.parametrize("exists", [False, True])
 def test_a_folder_reaches_its_output_while_the_store_is_full(exists: bool) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         content = bytes(range(256)) * 1000
         await world.import_tree("n0", "site", {"one": content, "sub/two": content[7:]})
         name = await add_full_node(world)
         if exists:
-            world.machines[name].disk.make_dirs(DATA / "out")
-        done = await world.on(name, lambda node: node.export(exporting("site", "out")))
+            world.machines[name].disk.make_dirs(DATA_DIR / "out")
+        done = await world.run_on(name, lambda node: node.export(exporting("site", "out")))
         assert read(world, name, "out/one") == content
         assert read(world, name, "out/sub/two") == content[7:]
         assert done.warnings == (NOT_KEPT,)
-        assert world.machines[name].disk.list_dir(DATA) == ["out"]
-        assert world.machines[name].disk.list_dir(DATA / "out") == ["one", "sub"]
+        assert world.machines[name].disk.list_dir(DATA_DIR) == ["out"]
+        assert world.machines[name].disk.list_dir(DATA_DIR / "out") == ["one", "sub"]
 
     in_cluster(test)
 
 
 def test_several_exports_of_one_task_past_a_full_store_all_succeed() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         name = await add_full_node(world)
         async with trio.open_nursery() as nursery:
@@ -191,25 +195,25 @@ def test_several_exports_of_one_task_past_a_full_store_all_succeed() -> None:
 
 
 def test_an_export_past_a_full_store_verifies_the_digest_of_the_whole() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         digest = (await world.stat("n0", "report")).digest
         name = await add_full_node(world)
         task = query("report", digest=digest)
-        request = ExportRequest(task=task, path=DATA / "out")
-        await world.on(name, lambda node: node.export(request))
+        request = ExportRequest(task=task, path=DATA_DIR / "out")
+        await world.run_on(name, lambda node: node.export(request))
         assert read(world, name, "out") == world.contents["report", ""]
 
     in_cluster(test)
 
 
 def test_without_room_for_the_output_the_error_names_its_folder() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         name = await add_full_node(world)
         fill(world, name, free_bytes=SIZE // 2)
         with pytest.raises(NoSpace, match="do not fit on the disk of the output"):
-            await world.on(name, lambda node: node.export(exporting("report", "out")))
+            await world.run_on(name, lambda node: node.export(exporting("report", "out")))
         assert outputs(world, name) == []
 
     in_cluster(test)
@@ -217,10 +221,10 @@ def test_without_room_for_the_output_the_error_names_its_folder() -> None:
 
 @pytest.mark.parametrize("kind", ["write", "sync"])
 def test_a_node_outlives_a_disk_that_fails_for_a_while(kind: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n1", "report", SIZE)
         disk = world.machines["n1"].disk
-        disk.fail(kind, count=1000)
+        disk.fail_next(kind, count=1000)
         await trio.sleep(200.0)
         assert (await world.stat("n1", "report")).holders
         disk.medium.defects.clear()
@@ -231,7 +235,7 @@ def test_a_node_outlives_a_disk_that_fails_for_a_while(kind: str) -> None:
 
 
 def test_a_node_outlives_a_read_only_disk_and_starts_on_it() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n1", "report", SIZE)
         defects = world.machines["n1"].disk.medium.defects
         defects.append(Defect(read_only=True))
@@ -239,7 +243,7 @@ def test_a_node_outlives_a_read_only_disk_and_starts_on_it() -> None:
         await world.export("n0", "report")
         await world.kill("n1")
         await world.start("n1")
-        await world.wait_views(3)
+        await world.wait_converged(3)
         assert [task.cid for task in world.node("n1").list_tasks()] == ["report"]
         await world.export("n2", "report")
         defects.clear()
@@ -249,10 +253,10 @@ def test_a_node_outlives_a_read_only_disk_and_starts_on_it() -> None:
 
 
 def test_a_node_starts_on_a_disk_that_cannot_read_its_index_and_keeps_the_content() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n1", "report", SIZE)
         await world.kill("n1")
-        world.machines["n1"].disk.fail("read", count=6)
+        world.machines["n1"].disk.fail_next("read", count=6)
         await world.start("n1")
         await trio.sleep(30.0)
         assert [task.cid for task in world.node("n1").list_tasks()] == ["report"]
@@ -262,13 +266,13 @@ def test_a_node_starts_on_a_disk_that_cannot_read_its_index_and_keeps_the_conten
 
 
 def test_a_scheduler_whose_journal_goes_bad_copies_the_records_of_the_others() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "old", SIZE)
         disk = world.machines["n1"].disk
         journal = next(HOME / name for name in disk.list_dir(HOME) if name.startswith("records"))
         for offset in range(100, disk.room(journal), 100):
-            disk.rot(journal, offset)
-        disk.fail("sync")
+            disk.flip_bit(journal, offset)
+        disk.fail_next("sync")
         await world.import_content("n0", "new", SIZE)
         await trio.sleep(20.0)
         records = world.node("n1").services.records
@@ -277,7 +281,7 @@ def test_a_scheduler_whose_journal_goes_bad_copies_the_records_of_the_others() -
     in_cluster(test)
 
 
-async def drop_once_durable(world: World, defects: list[Defect], within_s: float) -> None:
+async def drop_once_durable(world: SimCluster, defects: list[Defect], within_s: float) -> None:
     """n0 may drop its copy only when that of n1 is durable, after `defects` have ended."""
     with pytest.raises(NotPermitted, match="the last complete copy"):
         await world.delete("n0", "report", local=True)
@@ -287,7 +291,7 @@ async def drop_once_durable(world: World, defects: list[Defect], within_s: float
 
 
 def test_others_may_drop_their_copies_for_one_that_a_bad_disk_had_not_taken() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         store, defects = world.node("n1").services.store, world.machines["n1"].disk.medium.defects
         with patch.object(store, "settle"):  # The node dies before that.
@@ -295,14 +299,14 @@ def test_others_may_drop_their_copies_for_one_that_a_bad_disk_had_not_taken() ->
             await world.kill("n1")
         defects.append(Defect(read_only=True))
         await world.start("n1")
-        await world.wait_views(3)
+        await world.wait_converged(3)
         await drop_once_durable(world, defects, within_s=10.0)
 
     in_cluster(test)
 
 
 def test_others_may_not_drop_their_copies_for_one_that_is_not_durable_yet() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         defects = world.machines["n1"].disk.medium.defects
         defects.append(Defect(sync_delay_s=10.0))

@@ -12,7 +12,7 @@ from gossipcache.model.ids import derive_task_id
 from gossipcache.node.content.fetch import announce
 from gossipcache.transfer.download.writer import PieceWriter
 from tests.node.commands.test_push import push
-from tests.node.harness import PIECE_BYTES, World, in_cluster
+from tests.node.harness import PIECE_BYTES, SimCluster, in_cluster
 
 SIZE = 3 * PIECE_BYTES
 
@@ -42,7 +42,7 @@ async def assert_waits_for(event: trio.Event, work: Callable[[], Awaitable[objec
 
 
 def test_copy_is_not_counted_when_sync_is_pending(may_sync: trio.Event) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         async def count_copies() -> int:
             await trio.sleep(3)
             (task,) = (await world.node("n2").list_cluster()).tasks
@@ -60,7 +60,7 @@ def test_copy_is_not_counted_when_sync_is_pending(may_sync: trio.Event) -> None:
 
 @pytest.mark.parametrize("is_written", [False, True])
 def test_push_waits_for_sync(may_sync: trio.Event, is_written: bool) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         if is_written:
             await world.export("n1", "report")
@@ -70,7 +70,7 @@ def test_push_waits_for_sync(may_sync: trio.Event, is_written: bool) -> None:
 
 
 def test_export_waits_for_sync_when_asked(may_sync: trio.Event) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await assert_waits_for(may_sync, partial(world.export, "n1", "report", sync=True))
 

@@ -14,10 +14,10 @@ from gossipcache.errors import GossipcacheError, NoSpace, TaskNotFound
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.results import BatchItemResult, ImportResult, NamedNode
 from gossipcache.protocol.messages.transfer import InlineContentRequest, InlineContentResponse
-from sim.cluster.client import CalledNode
+from sim.cluster.client import SimNode
 from tests.node.harness import (
     PIECE_BYTES,
-    World,
+    SimCluster,
     exporting,
     forget,
     importing,
@@ -32,40 +32,40 @@ TTL_S = 5.0
 Give = Callable[..., Awaitable[bytes | None]]
 
 
-async def put(world: World, name: str, content: bytes, **options: object) -> ImportResult:
+async def put(world: SimCluster, name: str, content: bytes, **options: object) -> ImportResult:
     """Imports `content` as `k` on a node."""
     path = world.machines[name].put_file("in", content)
     request = importing(path, "k", **options)
-    return await world.on(name, partial(CalledNode.import_file, request=request))
+    return await world.run_on(name, partial(SimNode.import_file, request=request))
 
 
-async def export(world: World, name: str, **options: object) -> bytes | None:
+async def export(world: SimCluster, name: str, **options: object) -> bytes | None:
     world.machines[name].put_file("out", b"")
     request = exporting("k", "out", overwrite=True, **options)
-    await world.on(name, lambda node: node.export(request))
+    await world.run_on(name, lambda node: node.export(request))
     return read(world, name, "out")
 
 
-async def export_batch(world: World, name: str, **options: object) -> bytes | None:
+async def export_batch(world: SimCluster, name: str, **options: object) -> bytes | None:
     world.machines[name].put_file("out", b"")
     ended: list[BatchItemResult] = []
     request = exporting("k", "out", overwrite=True, **options)
 
-    async def run(node: CalledNode) -> None:
+    async def run(node: SimNode) -> None:
         await node.export_files([request], lambda _number, outcome: ended.append(outcome))
 
-    await world.on(name, run)
+    await world.run_on(name, run)
     if isinstance(ended[0], GossipcacheError):
         raise ended[0]
     return read(world, name, "out")
 
 
-async def read_range(world: World, name: str, **options: Any) -> bytes:
-    async def run(node: CalledNode) -> bytes:
+async def read_range(world: SimCluster, name: str, **options: Any) -> bytes:
+    async def run(node: SimNode) -> bytes:
         async with node.open_reader(query("k"), **options) as reader:
             return await reader.read(0, len(OLD))
 
-    return await world.on(name, run)
+    return await world.run_on(name, run)
 
 
 WAYS: dict[str, Give] = {
@@ -76,26 +76,26 @@ WAYS: dict[str, Give] = {
 LOCAL: dict[str, Give] = {name: partial(give, local=True) for name, give in WAYS.items()}
 
 
-async def nothing_old_is_given(world: World, name: str) -> None:
+async def nothing_old_is_given(world: SimCluster, name: str) -> None:
     """Each way on `name` gives the new content, or nothing if the node has not got it."""
     for give in LOCAL.values():
         with pytest.raises(TaskNotFound):
             await give(world, name)
     with pytest.raises(TaskNotFound):
-        await world.on(name, lambda node: node.stat(query("k"), local=True))
+        await world.run_on(name, lambda node: node.stat(query("k"), local=True))
 
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("ahead_s", [0.0, -60.0, 60.0])
 def test_an_old_holder_gives_the_new_content_of_an_expired_task(way: str, ahead_s: float) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await put(world, "n0", OLD, ttl_s=TTL_S)
-        world.machines["n0"].wall.ahead_s = ahead_s
+        world.machines["n0"].wall_clock.ahead_s = ahead_s
         await trio.sleep(TTL_S + 1)
         imported = await put(world, "n1", NEW)
         await nothing_old_is_given(world, "n0")
         assert await WAYS[way](world, "n0") == NEW
-        found = await world.on("n0", lambda node: node.stat(query("k")))
+        found = await world.run_on("n0", lambda node: node.stat(query("k")))
         assert found.digest == imported.digest
 
     in_cluster(test)
@@ -103,10 +103,10 @@ def test_an_old_holder_gives_the_new_content_of_an_expired_task(way: str, ahead_
 
 @pytest.mark.parametrize("ahead_s", [0.0, -60.0])
 def test_an_expired_task_is_not_found_even_if_nothing_took_its_place(ahead_s: float) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await put(world, "n0", OLD, ttl_s=TTL_S)
         await export(world, "n1")
-        world.machines["n0"].wall.ahead_s = ahead_s
+        world.machines["n0"].wall_clock.ahead_s = ahead_s
         await trio.sleep(TTL_S + 1)
         for name in ("n0", "n1", "n2"):
             await nothing_old_is_given(world, name)
@@ -118,7 +118,7 @@ def test_an_expired_task_is_not_found_even_if_nothing_took_its_place(ahead_s: fl
 
 
 def test_a_holder_that_was_down_meanwhile_gives_nothing_old() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await put(world, "n1", OLD, ttl_s=TTL_S)
         await world.kill("n1")
         await trio.sleep(TTL_S + 1)
@@ -131,11 +131,11 @@ def test_a_holder_that_was_down_meanwhile_gives_nothing_old() -> None:
 
 
 def test_a_holder_that_was_down_during_a_deletion_gives_nothing_old() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await put(world, "n1", OLD)
         await export(world, "n0")
         await world.kill("n1")
-        await world.on("n0", lambda node: node.delete(forget("k")))
+        await world.run_on("n0", lambda node: node.delete(forget("k")))
         await put(world, "n0", NEW)
         await world.start("n1")
         await nothing_old_is_given(world, "n1")
@@ -147,18 +147,18 @@ def test_a_holder_that_was_down_during_a_deletion_gives_nothing_old() -> None:
 @pytest.mark.parametrize("content", [OLD, NEW])
 @pytest.mark.parametrize("in_batch", [False, True])
 def test_the_holder_of_an_expired_task_takes_content_anew(content: bytes, in_batch: bool) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await put(world, "n0", OLD, ttl_s=TTL_S)
         await trio.sleep(TTL_S + 1)
         if in_batch:
             path = world.machines["n0"].put_file("in", content)
             ended: list[BatchItemResult] = []
 
-            async def run(node: CalledNode) -> None:
+            async def run(node: SimNode) -> None:
                 requests = [importing(path, "k")]
                 await node.import_files(requests, lambda _number, outcome: ended.append(outcome))
 
-            await world.on("n0", run)
+            await world.run_on("n0", run)
             imported = ended[0]
         else:
             imported = await put(world, "n0", content)
@@ -172,20 +172,20 @@ def test_the_holder_of_an_expired_task_takes_content_anew(content: bytes, in_bat
 
 
 def test_other_nodes_get_no_expired_content_in_a_reply() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         imported = await put(world, "n0", b"small", ttl_s=TTL_S)
         holder = world.node("n0").node_id
         message = InlineContentRequest(task_ids=(bytes.fromhex(imported.task_id),))
 
-        async def ask(node: CalledNode) -> bytes | None:
+        async def ask(node: SimNode) -> bytes | None:
             answer = await node.services.transport.request(
                 holder, message, InlineContentResponse, 2.0
             )
             return answer.contents[0].data
 
-        assert await world.on("n1", ask) == b"small"
+        assert await world.run_on("n1", ask) == b"small"
         await trio.sleep(TTL_S + 1)
-        assert await world.on("n1", ask) is None
+        assert await world.run_on("n1", ask) is None
 
     in_cluster(test)
 
@@ -194,7 +194,7 @@ SIZE = 3 * PIECE_BYTES
 
 
 def test_all_tasks_are_listed_with_their_copies() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.import_content("n1", "model", SIZE, tag="v1")
         await world.export("n2", "report")
@@ -212,13 +212,13 @@ def test_all_tasks_are_listed_with_their_copies() -> None:
 
 
 def test_the_last_copy_stays_if_its_record_is_lost_before_the_end() -> None:
-    async def test(world: World) -> None:
-        owner, replicas, (holder, *_) = await world.owner_of("n0", "report")
+    async def test(world: SimCluster) -> None:
+        owner, replicas, (holder, *_) = await world.locate_record("n0", "report")
         await world.import_content(holder, "report", 3 * PIECE_BYTES, ttl_s=3600.0)
         for name in (owner, *replicas):
             await world.kill(name)
         for name in (owner, *replicas):
-            world.wipe(name)
+            world.wipe_disk(name)
             await world.start(name)
         await trio.sleep(5)  # The schedulers answer again, but no holder has given the record back.
         with pytest.raises(NoSpace):

@@ -8,7 +8,7 @@ import trio
 from gossipcache.model.config import TransferConfig
 from gossipcache.requests import LimitsChange, TaskLimitsChange
 from gossipcache.system.rate_limit import MAX_BURST_S
-from tests.node.harness import PIECE_BYTES, World, in_cluster, query
+from tests.node.harness import PIECE_BYTES, SimCluster, in_cluster, query
 
 KIB, MIB = 1024, 2**20
 SIZE = 128 * PIECE_BYTES  # 8 MiB
@@ -18,7 +18,7 @@ def limited(**rates: int) -> TransferConfig:
     return TransferConfig(piece_size_bytes=PIECE_BYTES, **rates)
 
 
-async def export_s(world: World, machine: str, cid: str) -> float:
+async def export_s(world: SimCluster, machine: str, cid: str) -> float:
     """How long an export takes, in virtual seconds."""
     before = trio.current_time()
     await world.export(machine, cid)
@@ -27,7 +27,7 @@ async def export_s(world: World, machine: str, cid: str) -> float:
 
 @pytest.mark.parametrize("limit", ["upload_rate", "download_rate"])
 def test_a_rate_of_the_node_holds_within_a_few_percent(limit: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         assert await export_s(world, "n1", "report") == pytest.approx(8 - MAX_BURST_S, rel=0.04)
 
@@ -35,7 +35,7 @@ def test_a_rate_of_the_node_holds_within_a_few_percent(limit: str) -> None:
 
 
 def test_two_children_share_what_their_parent_may_send() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.import_content("n0", "other", SIZE)
         before = trio.current_time()
@@ -48,7 +48,7 @@ def test_two_children_share_what_their_parent_may_send() -> None:
 
 
 def test_a_slow_limit_is_no_stall_and_loses_no_parent() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 2 * MIB)
         assert await export_s(world, "n1", "report") == pytest.approx(64, rel=0.04)
         metrics = world.node("n1").metrics
@@ -58,7 +58,7 @@ def test_a_slow_limit_is_no_stall_and_loses_no_parent() -> None:
 
 
 def test_control_messages_do_not_wait_for_a_limit() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
 
         async def stat_s() -> float:
@@ -77,7 +77,7 @@ def test_control_messages_do_not_wait_for_a_limit() -> None:
 
 
 def test_limits_change_while_a_transfer_runs() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         before = trio.current_time()
         async with trio.open_nursery() as nursery:
@@ -93,7 +93,7 @@ def test_limits_change_while_a_transfer_runs() -> None:
 
 
 def test_one_task_is_slowed_and_the_others_are_not() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "big", SIZE)
         await world.import_content("n0", "urgent", SIZE)
         node = world.node("n1")
@@ -111,7 +111,7 @@ def test_one_task_is_slowed_and_the_others_are_not() -> None:
 
 
 def test_fewer_uploads_at_once_take_turns() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         node = world.node("n0")
         node.change_limits(LimitsChange(max_uploads=1, upload_rate=MIB))

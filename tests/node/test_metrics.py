@@ -7,26 +7,26 @@ from functools import partial
 import pytest
 
 from gossipcache.errors import TaskNotFound
-from sim.cluster.client import CalledNode
-from tests.node.harness import PIECE_BYTES, World, importing, in_cluster, node_id, query
+from sim.cluster.client import SimNode
+from tests.node.harness import PIECE_BYTES, SimCluster, importing, in_cluster, node_id, query
 
 CONTENT = b"x" * 3 * PIECE_BYTES
 
 
 def test_verbs_and_first_bytes_are_timed() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("in", CONTENT)
         request = importing(path, "k")
-        await world.on("n0", partial(CalledNode.import_file, request=request))
+        await world.run_on("n0", partial(SimNode.import_file, request=request))
         with pytest.raises(TaskNotFound):
-            await world.on("n1", lambda node: node.stat(query("none")))
+            await world.run_on("n1", lambda node: node.stat(query("none")))
 
-        async def read_twice(node: CalledNode) -> None:
+        async def read_twice(node: SimNode) -> None:
             async with node.open_reader(query("k")) as reader:
                 assert await reader.read(0, len(CONTENT)) == CONTENT
                 await reader.read(0, 1)
 
-        await world.on("n1", read_twice)
+        await world.run_on("n1", read_twice)
         timed = world.node("n0").metrics.histograms
         assert sum(timed["verb_seconds", "import", "ok"].counts) == 1
         timed = world.node("n1").metrics.histograms
@@ -38,10 +38,10 @@ def test_verbs_and_first_bytes_are_timed() -> None:
 
 
 def test_gauges_show_the_store_and_the_members() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("in", CONTENT)
         request = importing(path, "k")
-        await world.on("n0", partial(CalledNode.import_file, request=request))
+        await world.run_on("n0", partial(SimNode.import_file, request=request))
         gauges = (await world.node("n0").collect_metrics()).gauges
         assert gauges["members", "alive"] == 3
         assert gauges["tasks", "complete"] == 1
@@ -54,18 +54,18 @@ def test_gauges_show_the_store_and_the_members() -> None:
 
 
 def test_a_task_that_no_node_can_copy_is_counted_as_short() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("in", CONTENT)
         request = importing(path, "k", copies=3)
-        await world.on("n0", partial(CalledNode.import_file, request=request))
+        await world.run_on("n0", partial(SimNode.import_file, request=request))
         nodes = [world.node(name) for name in ("n0", "n1")]
 
         def short() -> float:
             return sum(node.metrics.gauges["tasks_short_of_copies",] for node in nodes)
 
-        await world.until("reviewed", lambda: True, 100.0)
+        await world.wait_for("reviewed", lambda: True, 100.0)
         assert short() == 0
         await world.kill("n2")
-        await world.until("one task is short of copies", lambda: short() == 1, 200.0)
+        await world.wait_for("one task is short of copies", lambda: short() == 1, 200.0)
 
     in_cluster(test)

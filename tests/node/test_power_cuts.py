@@ -13,22 +13,22 @@ from gossipcache.system.filesystem import BytesFile
 from gossipcache.transfer.files.atomic_write import OutputOptions
 from gossipcache.transfer.files.materialize import ContentFile, place
 from sim.storage.disk import SimDisk
-from tests.node.harness import DATA, PIECE_BYTES, World, exporting, in_cluster, read
+from tests.node.harness import DATA_DIR, PIECE_BYTES, SimCluster, exporting, in_cluster, read
 
 
-async def cut_power(world: World, directory: str = "") -> None:
+async def cut_power(world: SimCluster, directory: str = "") -> None:
     """Lose the unsynced data of `n1` but keep its renames, as ext4 does after a journal commit."""
-    world.machines["n1"].disk.sync_dir(DATA / directory)
+    world.machines["n1"].disk.sync_dir(DATA_DIR / directory)
     await world.kill("n1", power_loss=True, lose_all=True)
 
 
 @pytest.mark.parametrize("link", [False, True])
 def test_overwrite_keeps_new_file_when_power_is_cut(link: bool) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "weights", 100 * PIECE_BYTES)
         world.machines["n1"].put_file("out", b"old")
         request = exporting("weights", "out", overwrite=True, link=link)
-        await world.on("n1", lambda node: node.export(request))
+        await world.run_on("n1", lambda node: node.export(request))
         await cut_power(world)
         assert read(world, "n1", "out") == world.contents["weights", ""]
 
@@ -37,13 +37,15 @@ def test_overwrite_keeps_new_file_when_power_is_cut(link: bool) -> None:
 
 @pytest.mark.parametrize("file_count", [2, 40])
 def test_directory_overwrite_keeps_new_files_when_power_is_cut(file_count: int) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         files = {f"part-{number}": b"new %d" % number for number in range(file_count)}
         await world.import_tree("n0", "model", dict(files))
         for name in files:
             world.machines["n1"].put_file(f"out/{name}", b"old")
-        world.machines["n1"].disk.sync_dir(DATA)
-        await world.on("n1", lambda node: node.export(exporting("model", "out", overwrite=True)))
+        world.machines["n1"].disk.sync_dir(DATA_DIR)
+        await world.run_on(
+            "n1", lambda node: node.export(exporting("model", "out", overwrite=True))
+        )
         await cut_power(world, "out")
         assert {name: read(world, "n1", f"out/{name}") for name in files} == files
 
@@ -51,11 +53,11 @@ def test_directory_overwrite_keeps_new_files_when_power_is_cut(file_count: int) 
 
 
 def test_batch_syncs_only_files_that_replace_others() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_many("n0", ["existing", "new"], 100)
         world.machines["n1"].put_file("existing", b"old")
         requests = [exporting(cid, cid, overwrite=True) for cid in ("existing", "new")]
-        await world.on("n1", lambda node: node.export_files(requests, lambda *_: None))
+        await world.run_on("n1", lambda node: node.export_files(requests, lambda *_: None))
         await cut_power(world)
         assert read(world, "n1", "existing") == world.contents["existing", ""]
         assert read(world, "n1", "new") != world.contents["new", ""]
@@ -67,29 +69,29 @@ def test_batch_syncs_only_files_that_replace_others() -> None:
 def test_linked_output_is_durable_when_its_source_was_not(sync: bool) -> None:
     """A direct transfer links the file that it has received."""
     disk = SimDisk()
-    disk.put(DATA / ("other" if sync else "out"), b"old")
-    with closing(disk.open(DATA / "received", "create")) as file:
+    disk.put(DATA_DIR / ("other" if sync else "out"), b"old")
+    with closing(disk.open(DATA_DIR / "received", "create")) as file:
         file.write_at(0, b"new")
         content = ContentFile(file, 3, is_temporary=not sync)
         options = OutputOptions(overwrite=True, sync=sync)
-        place(disk, content, DATA / "out", options, token="t", link=sync)
-    disk.sync_dir(DATA)
-    assert disk.crash().get(DATA / "out") == b"new"
+        place(disk, content, DATA_DIR / "out", options, token="t", link=sync)
+    disk.sync_dir(DATA_DIR)
+    assert disk.crash().get(DATA_DIR / "out") == b"new"
 
 
 def test_overwrite_syncs_when_target_appears_during_export() -> None:
     disk = SimDisk()
-    disk.put(DATA / "other", b"")
+    disk.put(DATA_DIR / "other", b"")
     place(
         disk,
         ContentFile(BytesFile(b"new"), 3),
-        DATA / "out",
+        DATA_DIR / "out",
         OutputOptions(overwrite=True),
         token="t",
-        progress=lambda _done: disk.put(DATA / "out", b"old"),
+        progress=lambda _done: disk.put(DATA_DIR / "out", b"old"),
     )
-    disk.sync_dir(DATA)
-    assert disk.crash().get(DATA / "out") == b"new"
+    disk.sync_dir(DATA_DIR)
+    assert disk.crash().get(DATA_DIR / "out") == b"new"
 
 
 @pytest.mark.parametrize("cid", ["file", "directory"])

@@ -21,13 +21,21 @@ from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import sign_manifest
 from gossipcache.requests import FetchRequest
 from gossipcache.transfer.merkle import DigestTree
-from sim.cluster.client import CalledNode
-from tests.node.harness import PIECE_BYTES, World, exporting, importing, in_cluster, query, read
+from sim.cluster.client import SimNode
+from tests.node.harness import (
+    PIECE_BYTES,
+    SimCluster,
+    exporting,
+    importing,
+    in_cluster,
+    query,
+    read,
+)
 
 OLD, NEW = b"o" * 2 * PIECE_BYTES, b"n" * 2 * PIECE_BYTES
 STORE_CALLS = ("using", "require", "tree", "open_data", "open_complete", "read_whole", "share")
 
-Read = Callable[[World, str], Awaitable[tuple[bytes | None, str] | None]]
+Read = Callable[[SimCluster, str], Awaitable[tuple[bytes | None, str] | None]]
 """Reads a name on `n0`. Returns the bytes and the reported digest, or None if it declines."""
 
 
@@ -35,7 +43,7 @@ def compute_digest(data: bytes) -> str:
     return f"blake3:{blake3(data).hexdigest()}"
 
 
-def commit_new_version(node: CalledNode, cid: str) -> None:
+def commit_new_version(node: SimNode, cid: str) -> None:
     """Replace the content in the store without a checkpoint, as another worker thread does."""
     services = node.services
     old = services.store.require(derive_task_id(cid, "")).signed.manifest
@@ -48,7 +56,7 @@ def commit_new_version(node: CalledNode, cid: str) -> None:
 
 
 @contextmanager
-def replace_before_call(node: CalledNode, cid: str, step: int) -> Iterator[list[str]]:
+def replace_before_call(node: SimNode, cid: str, step: int) -> Iterator[list[str]]:
     """Replace `cid` before the store's call number `step`. Yield the calls made so far."""
     calls: list[str] = []
     is_nested = False
@@ -73,17 +81,17 @@ def replace_before_call(node: CalledNode, cid: str, step: int) -> Iterator[list[
         yield calls
 
 
-async def export_file(world: World, cid: str, **options: object) -> tuple[bytes | None, str]:
+async def export_file(world: SimCluster, cid: str, **options: object) -> tuple[bytes | None, str]:
     result = await world.node("n0").export(exporting(cid, cid, **options))
     return read(world, "n0", cid), result.digest
 
 
-async def export_batch(world: World, cid: str) -> tuple[bytes, str] | None:
+async def export_batch(world: SimCluster, cid: str) -> tuple[bytes, str] | None:
     found = await world.node("n0").export_inline([(0, FetchRequest(query(cid)))])
     return (found[0][0], found[0][1].digest) if found else None
 
 
-async def read_stream(world: World, cid: str) -> tuple[bytes, str] | None:
+async def read_stream(world: SimCluster, cid: str) -> tuple[bytes, str] | None:
     try:
         async with world.node("n0").open_reader(query(cid)) as reader:
             return await reader.read(0, reader.size), reader.digest
@@ -103,7 +111,7 @@ READS: dict[str, Read] = {
 @pytest.mark.parametrize("is_packed", [False, True], ids=["file", "pack"])
 @pytest.mark.parametrize("how", READS)
 def test_read_returns_reported_version_when_replaced_at_any_step(how: str, is_packed: bool) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         node, source = world.node("n0"), world.machines["n0"].put_file("source", OLD)
         for step in count():
             cid = f"weights-{step}"

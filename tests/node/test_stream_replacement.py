@@ -13,41 +13,41 @@ from gossipcache.errors import Conflict
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import TaskId
 from gossipcache.node.content.fetch import find_one
-from sim.cluster.client import CalledNode
-from sim.cluster.cluster import PIECE_BYTES, World
+from sim.cluster.client import SimNode
+from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from tests.node.commands.test_replace import content, move, seen_by
 from tests.node.harness import in_cluster, query
 
 LARGE = 40 * PIECE_BYTES
 
 
-async def read_version(node: CalledNode) -> int:
+async def read_version(node: SimNode) -> int:
     """Read only the first piece, which leaves the download unfinished."""
     async with node.open_reader(query("latest"), prefetch=False) as reader:
         return int(await reader.read(0, 8))
 
 
 def test_reader_returns_new_version_when_old_one_is_partly_downloaded() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, LARGE))
-        assert await world.on("n2", read_version) == 0
+        assert await world.run_on("n2", read_version) == 0
         await move(world, "n1", content(1, LARGE))
-        assert await world.on("n2", read_version) == 1
+        assert await world.run_on("n2", read_version) == 1
 
     in_cluster(test)
 
 
 def test_reader_waits_for_old_download_when_another_reader_uses_it() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         async def hold_old_version(
-            node: CalledNode, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+            node: SimNode, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
         ) -> None:
             async with node.open_reader(query("latest"), prefetch=False) as reader:
                 await reader.read(0, 8)
                 task_status.started()
                 await trio.sleep(3)
 
-        async def read_during_replace(node: CalledNode) -> int:
+        async def read_during_replace(node: SimNode) -> int:
             async with trio.open_nursery() as nursery:
                 await nursery.start(hold_old_version, node)
                 await move(world, "n1", content(1, LARGE))
@@ -55,14 +55,14 @@ def test_reader_waits_for_old_download_when_another_reader_uses_it() -> None:
             return version
 
         await move(world, "n0", content(0, LARGE))
-        assert await world.on("n2", read_during_replace) == 1
+        assert await world.run_on("n2", read_during_replace) == 1
 
     in_cluster(test)
 
 
 def test_reader_raises_conflict_when_version_disappears_during_read() -> None:
-    async def test(world: World) -> None:
-        async def read_late(node: CalledNode) -> None:
+    async def test(world: SimCluster) -> None:
+        async def read_late(node: SimNode) -> None:
             async with node.open_reader(query("latest"), prefetch=False) as reader:
                 await move(world, "n1", content(1))
                 await world.kill("n0")
@@ -70,13 +70,13 @@ def test_reader_raises_conflict_when_version_disappears_during_read() -> None:
 
         await move(world, "n0", content(0, LARGE))
         with pytest.raises(Conflict):
-            await world.on("n2", read_late)
+            await world.run_on("n2", read_late)
 
     in_cluster(test)
 
 
 def test_export_returns_new_version_when_record_arrives_within_request_timeout() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0))
         assert await seen_by(world, "n2") == content(0)
         await move(world, "n0", content(1))
@@ -95,7 +95,7 @@ def test_export_returns_new_version_when_record_arrives_within_request_timeout()
 
 @pytest.mark.parametrize("size", [100, 3 * PIECE_BYTES])
 def test_new_version_survives_when_download_of_old_one_starts_late(size: int) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         delayed: list[object] = []
 
         async def find_then_replace(*args: Any) -> Any:

@@ -11,9 +11,9 @@ from gossipcache.model.config import Role
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.enrollment import PolicyUpdate
-from sim.cluster.client import CalledNode
-from sim.cluster.cluster import World
-from sim.cluster.machine import Machine
+from sim.cluster.client import SimNode
+from sim.cluster.cluster import SimCluster
+from sim.cluster.machine import SimMachine
 from tests.node.harness import in_cluster
 
 SIZE = 3000
@@ -25,7 +25,7 @@ WITHIN_S = 30.0
 class Governed:
     """A world, and the honest machines in it."""
 
-    world: World
+    world: SimCluster
     honest: list[str] = field(default_factory=list)
 
     async def start(self, count: int) -> None:
@@ -35,14 +35,14 @@ class Governed:
             await self.world.start(name)
         await self.until_on_ring(self.honest)
 
-    def add_member(self, roles: tuple[Role, ...] | None = ("peer", "scheduler")) -> Machine:
+    def add_member(self, roles: tuple[Role, ...] | None = ("peer", "scheduler")) -> SimMachine:
         """A machine that was admitted with `roles` (None: not at all) and wants both."""
         return self.world.add_machine(admitted=roles)
 
     async def until_on_ring(self, names: list[str]) -> None:
         """Waits until exactly these stand on the ring of every honest node."""
         wanted = {self.node_id(name) for name in names}
-        await self.world.wait_until(
+        await self.world.expect_eventually(
             f"{names} are the ring", lambda: self.rings() == [wanted], within_s=WITHIN_S
         )
 
@@ -82,9 +82,9 @@ class Governed:
     async def decide(self, on: str, **changes: object) -> PolicyUpdate:
         """Has the node on `on` decide the `changes`. Returns the decision when all know it."""
         decisions = self.world.node(on).services.policy
-        await self.world.on(on, lambda _node: decisions.decide(**changes))
+        await self.world.run_on(on, lambda _node: decisions.decide(**changes))
         number = self.world.node(on).cluster_policy().number
-        await self.world.wait_until(
+        await self.world.expect_eventually(
             "all know the policy", lambda: self.numbers() == {number}, within_s=WITHIN_S
         )
         return decisions._all()
@@ -92,18 +92,18 @@ class Governed:
     async def tell(self, liar: str, message: Message, targets: list[str] | None = None) -> None:
         """The node on `liar` sends a notice of its own making to the honest nodes."""
         for target in targets or self.honest:
-            await self.world.on(liar, partial(_tell, self.node_id(target), message))
+            await self.world.run_on(liar, partial(_tell, self.node_id(target), message))
 
     async def ask(self, liar: str, target: str, message: Message, reply: type[Message]) -> object:
         """What `target` answers to a request of the liar's making: a message or an error."""
-        return await self.world.on(liar, partial(_ask, self.node_id(target), message, reply))
+        return await self.world.run_on(liar, partial(_ask, self.node_id(target), message, reply))
 
 
-async def _tell(target: NodeId, message: Message, node: CalledNode) -> None:
+async def _tell(target: NodeId, message: Message, node: SimNode) -> None:
     await node.services.transport.notify(target, message)
 
 
-async def _ask(target: NodeId, message: Message, reply: type[Message], node: CalledNode) -> object:
+async def _ask(target: NodeId, message: Message, reply: type[Message], node: SimNode) -> object:
     try:
         return await node.services.transport.request(target, message, reply, 5.0)
     except GossipcacheError as error:
@@ -113,7 +113,7 @@ async def _ask(target: NodeId, message: Message, reply: type[Message], node: Cal
 def governed(test: Callable[[Governed], Awaitable[None]]) -> None:
     """Runs `test` on virtual time in a world that has no node yet."""
 
-    async def main(world: World) -> None:
+    async def main(world: SimCluster) -> None:
         await test(Governed(world))
 
     in_cluster(main, nodes=0)

@@ -33,19 +33,19 @@ from gossipcache.protocol.messages.records import (
 )
 from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
 from gossipcache.protocol.signing import Identity, Signed
-from sim.cluster.machine import Machine
+from sim.cluster.machine import SimMachine
 from tests.node.harness import forget
 from tests.security.governed import CID, SIZE, Governed, governed
 
 SCHEDULER: tuple[Role, ...] = ("peer", "scheduler")
 
 
-async def with_liar(cluster: Governed, roles: tuple[Role, ...] = SCHEDULER) -> Machine:
+async def with_liar(cluster: Governed, roles: tuple[Role, ...] = SCHEDULER) -> SimMachine:
     """Three honest schedulers, and an admitted member that they all see."""
     await cluster.start(3)
     liar = cluster.add_member(roles)
     await cluster.world.start(liar.name)
-    await cluster.world.wait_until(
+    await cluster.world.expect_eventually(
         "the liar is a member", lambda: cluster.states(liar.name) == {"alive"}, within_s=30.0
     )
     on_ring = [liar.name] if "scheduler" in roles else []
@@ -60,7 +60,7 @@ def seen(cluster: Governed, name: str, by: str = "n1") -> Member:
 
 
 def accusation_of(
-    liar: Machine, victim: Member, verdict: Verdict, accuser: bytes = b""
+    liar: SimMachine, victim: Member, verdict: Verdict, accuser: bytes = b""
 ) -> SyncPush:
     made = accuse(
         liar.identity, liar.cluster.cluster_id, victim.node_id, victim.incarnation, verdict
@@ -144,7 +144,7 @@ def test_keys_that_were_admitted_as_peers_stand_on_nobodys_ring() -> None:
         minted = [cluster.add_member(("peer",)) for _ in range(3)]
         for machine in minted:
             await cluster.world.start(machine.name)
-        await cluster.world.wait_until(
+        await cluster.world.expect_eventually(
             "the keys are members",
             lambda: all(cluster.states(machine.name) == {"alive"} for machine in minted),
             within_s=30.0,
@@ -207,7 +207,7 @@ def test_keys_that_it_mints_do_not_accuse() -> None:
 
 
 async def genuine_record(cluster: Governed) -> SignedManifest:
-    record = await cluster.world.on(
+    record = await cluster.world.run_on(
         "n1", lambda node: node.services.records.read(derive_task_id(CID, ""), timeout_s=10.0)
     )
     assert record is not None
@@ -233,7 +233,7 @@ def test_it_replaces_no_task_of_another() -> None:
     governed(test)
 
 
-async def refusal(cluster: Governed, liar: Machine, scheduler: str, **change: Any) -> str:
+async def refusal(cluster: Governed, liar: SimMachine, scheduler: str, **change: Any) -> str:
     """Why a scheduler refuses the liar's change of the record."""
     wanted = RecordChange(task_id=derive_task_id(CID, ""), write_id=b"the liar", **change)
     request = WriteRecordsRequest(changes=(wanted,))
@@ -245,7 +245,7 @@ async def refusal(cluster: Governed, liar: Machine, scheduler: str, **change: An
 
 
 def tombstones(
-    genuine: SignedManifest, liar: Machine, numbers: tuple[int, ...]
+    genuine: SignedManifest, liar: SimMachine, numbers: tuple[int, ...]
 ) -> list[SignedTombstone]:
     """The liar's deletions of the task: of its true manifest, and of one that the liar signed,
     each under several policies."""
@@ -257,7 +257,7 @@ def tombstones(
     ]
 
 
-async def try_to_delete(cluster: Governed, liar: Machine, numbers: tuple[int, ...]) -> None:
+async def try_to_delete(cluster: Governed, liar: SimMachine, numbers: tuple[int, ...]) -> None:
     """All ways in which a member could bring its own deletions to replicas and holders."""
     for stone in tombstones(await genuine_record(cluster), liar, numbers):
         drop = DeleteCopyRequest(tombstone=stone.signed, manifest=stone.manifest.signed)
@@ -268,11 +268,11 @@ async def try_to_delete(cluster: Governed, liar: Machine, numbers: tuple[int, ..
     assert [task.cid for task in held] == [CID]
 
 
-async def still_there(cluster: Governed, liar: Machine) -> None:
+async def still_there(cluster: Governed, liar: SimMachine) -> None:
     """The task stands, and the one who would like to delete it may not."""
     assert (await genuine_record(cluster)).publisher == cluster.node_id("n0")
     with pytest.raises(NotPermitted):
-        await cluster.world.on(liar.name, lambda node: node.delete(forget(CID)))
+        await cluster.world.run_on(liar.name, lambda node: node.delete(forget(CID)))
     await cluster.world.export("n2", CID)
 
 
@@ -282,7 +282,7 @@ def test_it_deletes_nothing_of_others_under_the_publisher_policy(roles: tuple[Ro
         liar = await with_liar(cluster, roles)
         await cluster.decide("n0", write="publisher")
         await cluster.world.import_content("n0", CID, SIZE)
-        await cluster.world.wait_until(
+        await cluster.world.expect_eventually(
             "the liar has heard of it",
             lambda: cluster.world.node(liar.name).cluster_policy().write == "publisher",
             within_s=30.0,
@@ -290,6 +290,6 @@ def test_it_deletes_nothing_of_others_under_the_publisher_policy(roles: tuple[Ro
         # 1: it acts as if it had not heard of the policy; 7: as if there were another one.
         await try_to_delete(cluster, liar, (0, 1, 2, 7))
         await still_there(cluster, liar)
-        await cluster.world.on("n0", lambda node: node.delete(forget(CID)))
+        await cluster.world.run_on("n0", lambda node: node.delete(forget(CID)))
 
     governed(test)

@@ -26,16 +26,16 @@ from gossipcache.system.rate_limit import (
     SIGNATURE_CHECK_BURST,
     SIGNATURE_CHECKS_PER_S,
 )
-from sim.cluster.client import CalledNode
+from sim.cluster.client import SimNode
 from sim.cluster.cluster import PORT
-from sim.cluster.machine import Machine
+from sim.cluster.machine import SimMachine
 from tests.security.governed import CID, SIZE, Governed, governed
 
 VOIDS = SIGNATURE_CHECK_BURST // INVALID_SIGNATURE_COST
 """How many void signatures empty a purse."""
 
 
-async def with_liar(cluster: Governed) -> Machine:
+async def with_liar(cluster: Governed) -> SimMachine:
     await cluster.start(3)
     liar = cluster.add_member()
     await cluster.world.start(liar.name)
@@ -43,13 +43,13 @@ async def with_liar(cluster: Governed) -> Machine:
     return liar
 
 
-def void(liar: Machine, count: int, start: int = 0) -> tuple[Signed, ...]:
+def void(liar: SimMachine, count: int, start: int = 0) -> tuple[Signed, ...]:
     """Statements of any kind, each another one, with a signature of nothing."""
     key = liar.identity.public_key
     return tuple(Signed(b"%d" % (start + number), key, bytes(64)) for number in range(count))
 
 
-async def send(datagram: SendDatagram, node: CalledNode) -> None:
+async def send(datagram: SendDatagram, node: SimNode) -> None:
     node.services.membership._act([datagram])
     await trio.sleep(0.001)
 
@@ -90,7 +90,7 @@ def test_the_same_goes_for_datagrams() -> None:
                 records=void(liar, 3, 3 * page),
             )
             datagram = SendDatagram(Address(cluster.world.machines["n0"].ip, PORT), gossip)
-            await cluster.world.on(liar.name, partial(send, datagram))
+            await cluster.world.run_on(liar.name, partial(send, datagram))
         await trio.sleep(0.5)
         checked = cluster.metric("gossip_forged") - before
         assert VOIDS <= checked < 2 * VOIDS

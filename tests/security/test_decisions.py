@@ -25,12 +25,12 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsResponse,
 )
 from gossipcache.protocol.policy import amend_policy, initial_policy, sign_policy
-from sim.cluster.machine import Machine
+from sim.cluster.machine import SimMachine
 from tests.node.harness import forget
 from tests.security.governed import CID, SIZE, Governed, governed
 
 
-async def with_fourth(cluster: Governed) -> Machine:
+async def with_fourth(cluster: Governed) -> SimMachine:
     """Three honest schedulers, and a fourth that is about to fall from grace."""
     await cluster.start(4)
     fourth = cluster.world.machines[cluster.honest.pop()]
@@ -70,9 +70,9 @@ def test_an_invite_is_revoked_with_all_its_nodes() -> None:
         invited = [cluster.add_member(("peer",)) for _ in range(2)]
         for machine in invited:
             authority = cluster.world.authority
-            machine.credentials = authority.credentials(machine.identity, ("peer",), b"12345")
+            machine.credentials = authority.issue_credentials(machine.identity, ("peer",), b"12345")
             await cluster.world.start(machine.name)
-        await cluster.world.wait_until(
+        await cluster.world.expect_eventually(
             "they are members",
             lambda: all(cluster.states(machine.name) == {"alive"} for machine in invited),
             within_s=30.0,
@@ -88,8 +88,8 @@ def test_a_stolen_machine_that_was_off_for_days_is_revoked_by_its_id() -> None:
         await cluster.start(3)
         stolen = cluster.add_member(("peer",))  # No node lists it.
         with pytest.raises(TaskNotFound, match="no member"):
-            await cluster.world.on("n0", lambda node: node.revoke(stolen.name))
-        await cluster.world.on("n0", lambda node: node.revoke(stolen.identity.node_id.hex()))
+            await cluster.world.run_on("n0", lambda node: node.revoke(stolen.name))
+        await cluster.world.run_on("n0", lambda node: node.revoke(stolen.identity.node_id.hex()))
         await cluster.world.start(stolen.name)
         await trio.sleep(30.0)
         assert cluster.states(stolen.name) == {"unknown"}
@@ -107,9 +107,9 @@ def test_revoke_selects_node_by_id_when_another_uses_that_id_as_name(is_listed: 
         running = [decoy.name, target.name] if is_listed else [decoy.name]
         for name in running:
             await cluster.world.start(name)
-        await cluster.world.wait_views(1 + len(running))
+        await cluster.world.wait_converged(1 + len(running))
 
-        view = await cluster.world.on("n0", lambda node: node.revoke(target_id))
+        view = await cluster.world.run_on("n0", lambda node: node.revoke(target_id))
 
         assert view.revoked_nodes == (target_id,)
 
@@ -121,10 +121,10 @@ def test_a_node_with_the_name_of_an_invite_is_revoked_all_the_same() -> None:
         await cluster.start(3)
         peer = cluster.world.add_machine(admitted=("peer",), name="0123456789")
         await cluster.world.start(peer.name)
-        await cluster.world.wait_until(
+        await cluster.world.expect_eventually(
             "the peer is a member", lambda: cluster.states(peer.name) == {"alive"}, within_s=30.0
         )
-        view = await cluster.world.on("n0", lambda node: node.revoke(peer.config.name))
+        view = await cluster.world.run_on("n0", lambda node: node.revoke(peer.config.name))
         assert view.closed_invites == (peer.config.name,)
         assert view.revoked_nodes == (peer.identity.node_id.hex(),)
 
@@ -143,14 +143,14 @@ def test_of_two_revocations_at_once_none_is_lost() -> None:
             views = [cluster.world.node(name).cluster_policy() for name in cluster.honest]
             return all(view.revoked_nodes == (first.hex(), second.hex()) for view in views)
 
-        await cluster.world.wait_until("all know both", both_are_known, within_s=30.0)
+        await cluster.world.expect_eventually("all know both", both_are_known, within_s=30.0)
 
     governed(test)
 
 
 async def _revoke(cluster: Governed, on: str, node: bytes) -> None:
     decisions = cluster.world.node(on).services.policy
-    await cluster.world.on(on, lambda _node: decisions.decide(revoked_nodes=[node]))
+    await cluster.world.run_on(on, lambda _node: decisions.decide(revoked_nodes=[node]))
 
 
 def test_only_schedulers_decide_and_old_decisions_do_not_come_back() -> None:
@@ -175,11 +175,11 @@ def test_a_peer_decides_nothing() -> None:
     async def test(cluster: Governed) -> None:
         peer = await with_peer(cluster)
         with pytest.raises(NotPermitted, match="no scheduler"):
-            await cluster.world.on(
+            await cluster.world.run_on(
                 peer.name, lambda node: node.change_cluster_policy(write="publisher")
             )
         with pytest.raises(NotPermitted, match="no scheduler"):
-            await cluster.world.on(peer.name, lambda node: node.invite(None, None))
+            await cluster.world.run_on(peer.name, lambda node: node.invite(None, None))
         answer = await cluster.ask(peer.name, "n0", SigningKeyRequest(), SigningKeyResponse)
         assert isinstance(answer, NotPermitted)
 
@@ -189,19 +189,19 @@ def test_a_peer_decides_nothing() -> None:
 # A replica that is behind.
 
 
-async def with_peer(cluster: Governed) -> Machine:
+async def with_peer(cluster: Governed) -> SimMachine:
     """Three honest schedulers, which keep every task, and a peer that would like to delete."""
     await cluster.start(3)
     peer = cluster.add_member(("peer",))
     await cluster.world.start(peer.name)
-    await cluster.world.wait_until(
+    await cluster.world.expect_eventually(
         "the peer is a member", lambda: cluster.states(peer.name) == {"alive"}, within_s=30.0
     )
     return peer
 
 
-async def deletion(cluster: Governed, liar: Machine, number: int) -> WriteRecordsRequest:
-    record = await cluster.world.on(
+async def deletion(cluster: Governed, liar: SimMachine, number: int) -> WriteRecordsRequest:
+    record = await cluster.world.run_on(
         "n1", lambda node: node.services.records.read(derive_task_id(CID, ""), timeout_s=10.0)
     )
     assert record is not None
@@ -250,12 +250,12 @@ def test_what_was_deleted_under_an_earlier_policy_stays_deleted() -> None:
         await cluster.world.import_content("n0", CID, SIZE)
         await cluster.world.export("n3", CID)
         await cluster.world.kill("n3")
-        await cluster.world.on("n1", lambda node: node.delete(forget(CID)))
+        await cluster.world.run_on("n1", lambda node: node.delete(forget(CID)))
         cluster.honest.remove("n3")
         await cluster.decide("n0", write="publisher")
         await cluster.world.start("n3")
         cluster.honest.append("n3")
-        await cluster.world.wait_until(
+        await cluster.world.expect_eventually(
             "the one that was away has dropped its copy",
             lambda: not cluster.world.node("n3").list_tasks(),
             within_s=60.0,
@@ -272,7 +272,7 @@ async def _recover(cluster: Governed, on: str, without: Sequence[NodeId] = ()) -
     assert decisions.trust.keys is not None
     root = cluster.world.authority.root_key
     new = rotate_signing_key(root.seed, b"n" * 32, decisions.trust.keys)
-    return await cluster.world.on(on, lambda _node: decisions.recover(new, without))
+    return await cluster.world.run_on(on, lambda _node: decisions.recover(new, without))
 
 
 def test_who_has_the_old_signing_key_is_out_after_it_was_replaced() -> None:
@@ -309,7 +309,7 @@ def test_a_node_that_was_away_while_the_key_changed_joins_again() -> None:
         present = cluster.world.node("n2").services.policy.credentials
         assert present is not None
         await cluster.world.kill(away.name)
-        cluster.world.wipe(away.name)
+        cluster.world.wipe_disk(away.name)
         away.credentials = present._replace(admission=admission)
         await cluster.world.start(away.name)
         await cluster.until_on_ring(["n0", "n1", "n2", away.name])

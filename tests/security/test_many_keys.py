@@ -12,7 +12,7 @@ from gossipcache.schedule import holder_index
 from gossipcache.schedule.assignments import PUBLISHER_FALLBACK_DELAY_S
 from tests.fakes.identities import identity
 from tests.fakes.manifests import manifest_named
-from tests.node.harness import World, in_cluster
+from tests.node.harness import SimCluster, in_cluster
 from tests.schedule.fixtures import Replica, held_of
 from tests.security.governed import Governed, governed
 from tests.security.test_bad_members import accusation_of, seen
@@ -25,7 +25,7 @@ def test_its_keys_together_kill_nobody() -> None:
         for key in keys:
             await cluster.world.start(key.name)
         everybody = {"alive"}
-        await cluster.world.wait_until(
+        await cluster.world.expect_eventually(
             "the keys are members",
             lambda: all(cluster.states(key.name) == everybody for key in keys),
             within_s=30.0,
@@ -69,7 +69,7 @@ def test_its_announcements_leave_room_for_others(monkeypatch: pytest.MonkeyPatch
 
 
 def test_it_has_no_copy_dropped_by_announcing_others() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", 10_000)
         only = world.node("n0").services
         stored = only.store.require(derive_task_id("model", ""))
@@ -77,8 +77,8 @@ def test_it_has_no_copy_dropped_by_announcing_others() -> None:
             announcer = world.node(key).services.announcer
             announcer.announce(stored.task_id, stored.manifest_name, 1, 1)
             await announcer.flush(stored.task_id, 5.0)
-        assert not await world.on("n0", lambda node: may_drop(node.services, stored.task_id))
+        assert not await world.run_on("n0", lambda node: may_drop(node.services, stored.task_id))
         await world.export("n2", "model")
-        assert await world.on("n0", lambda node: may_drop(node.services, stored.task_id))
+        assert await world.run_on("n0", lambda node: may_drop(node.services, stored.task_id))
 
     in_cluster(test)

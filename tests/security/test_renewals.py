@@ -14,15 +14,15 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
     WriteRecordsResponse,
 )
-from tests.node.harness import World, in_cluster
+from tests.node.harness import SimCluster, in_cluster
 from tests.security.governed import CID, SIZE, Governed, governed
 
 TASK_ID = derive_task_id(CID, "")
 
 
-async def read_manifest(world: World) -> Manifest:
+async def read_manifest(world: SimCluster) -> Manifest:
     records = world.node("n0").services.records
-    signed = await world.on("n0", lambda _node: records.manifest(TASK_ID, timeout_s=5.0))
+    signed = await world.run_on("n0", lambda _node: records.manifest(TASK_ID, timeout_s=5.0))
     assert signed is not None
     return signed.manifest
 
@@ -36,7 +36,7 @@ def test_scheduler_refuses_renewal_when_it_lowers_life_or_copies(
         await cluster.start(3)
         peer = cluster.add_member(("peer",))
         await world.start(peer.name)
-        await world.wait_views(4)
+        await world.wait_converged(4)
         await world.import_content("n0", CID, SIZE, ttl_s=5.0)
         await world.import_content("n0", CID, SIZE, copies=2)
         await trio.sleep(6.0)
@@ -57,7 +57,7 @@ def test_scheduler_refuses_renewal_when_it_lowers_life_or_copies(
 
 
 def test_concurrent_imports_keep_longest_life_and_most_copies() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", CID, SIZE, ttl_s=60.0)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: world.import_content("n1", CID, SIZE))
@@ -69,14 +69,14 @@ def test_concurrent_imports_keep_longest_life_and_most_copies() -> None:
 
 
 def test_renewal_survives_when_holder_restores_lost_record() -> None:
-    async def test(world: World) -> None:
-        owner, replicas, (holder, *_) = await world.owner_of("n0", CID)
+    async def test(world: SimCluster) -> None:
+        owner, replicas, (holder, *_) = await world.locate_record("n0", CID)
         await world.import_content(holder, CID, SIZE, ttl_s=60.0)
         await world.import_content(holder, CID, SIZE)
         for name in (owner, *replicas):
             await world.kill(name)
         for name in (owner, *replicas):
-            world.wipe(name)
+            world.wipe_disk(name)
             await world.start(name)
         await trio.sleep(90.0)
         await world.export(owner, CID)

@@ -13,7 +13,7 @@ from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import derive_task_id
 from gossipcache.node.content.replication import bring
 from gossipcache.requests import PushRequest
-from sim.cluster.client import CalledNode
+from sim.cluster.client import SimNode
 from tests.node.harness import PIECE_BYTES, query
 from tests.security.governed import Governed, governed
 
@@ -27,7 +27,7 @@ async def with_peers(cluster: Governed, count: int) -> tuple[str, list[str]]:
     small = cluster.world.add_machine(store=QUOTA).name
     peers = [cluster.add_member(("peer",)).name for _ in range(count)]
     await cluster.world.start_all([small, *peers])
-    await cluster.world.wait_views(4 + count)
+    await cluster.world.wait_converged(4 + count)
     return small, peers
 
 
@@ -35,7 +35,7 @@ async def give(cluster: Governed, peer: str, target: str, count: int, size: int 
     """`peer` asks `target` to keep tasks with new content, and drops its own copies. Returns how
     many `target` has of this peer then."""
 
-    async def push(cid: str, node: CalledNode) -> None:
+    async def push(cid: str, node: SimNode) -> None:
         services = node.services
         stored = services.store.require(derive_task_id(cid, ""))
         await bring(services, stored.signed, [cluster.node_id(target)])
@@ -45,7 +45,7 @@ async def give(cluster: Governed, peer: str, target: str, count: int, size: int 
     for number in range(count):
         cid = f"{number} of {peer}"
         await cluster.world.import_content(peer, cid, size, replace=True)
-        await cluster.world.on(peer, partial(push, cid))
+        await cluster.world.run_on(peer, partial(push, cid))
     return kept(cluster, target, peer)
 
 
@@ -141,7 +141,7 @@ def test_the_peers_of_one_invite_leave_half_of_the_store() -> None:
 
 @pytest.mark.parametrize("way", ["export", "read", "follow", "push"])
 def test_last_copy_over_share_stays_when_space_is_only_for_cache(way: str) -> None:
-    async def read(node: CalledNode) -> None:
+    async def read(node: SimNode) -> None:
         with suppress(NoSpace):
             async with node.open_reader(query("other")) as reader:
                 await reader.read(0, SIZE)
@@ -154,11 +154,11 @@ def test_last_copy_over_share_stays_when_space_is_only_for_cache(way: str) -> No
         if way == "export":
             await world.export(small, "other")
         elif way == "read":
-            await world.on(small, read)
+            await world.run_on(small, read)
         elif way == "follow":
-            await world.on(small, lambda node: node.follower.follow(query("other")))
+            await world.run_on(small, lambda node: node.follower.follow(query("other")))
         else:
-            await world.on("n0", lambda node: node.push(PushRequest(query("other"), (small,))))
+            await world.run_on("n0", lambda node: node.push(PushRequest(query("other"), (small,))))
         await trio.sleep(2.0)
         assert kept(cluster, small, peer) == 16
 

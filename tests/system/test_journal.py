@@ -216,7 +216,7 @@ def test_a_failed_write_changes_nothing() -> None:
     disk = SimDisk()
     log = opened(disk)
     log.put(b"a", b"1")
-    disk.fail("write")
+    disk.fail_next("write")
     with pytest.raises(OSError, match="Input/output"):
         log.put(b"a", b"2")
     assert log.get(b"a") == b"1"
@@ -247,7 +247,7 @@ def test_after_a_failed_sync_the_log_is_made_anew() -> None:
     disk = durable_disk()
     log = opened(disk)
     log.put(b"a", b"1")
-    disk.fail("sync")
+    disk.fail_next("sync")
     with pytest.raises(OSError, match="Input/output"):
         log.put(b"a", b"2")
     assert log.get(b"a") == b"1"
@@ -317,9 +317,9 @@ def test_a_log_that_the_disk_does_not_give_back_counts_as_damaged() -> None:
     log = Journal.open(disk, PATH)
     log.put(b"a", b"1")
     log.close()
-    disk.fail("read", count=1)
+    disk.fail_next("read", count=1)
     assert Journal.open(disk, PATH).get(b"a") == b"1", "one error may pass"
-    disk.fail("read", count=journal_module.MAX_READ_ATTEMPTS)
+    disk.fail_next("read", count=journal_module.MAX_READ_ATTEMPTS)
     with pytest.raises(IntegrityError, match="damaged"):
         Journal.open(disk, PATH)
     assert len(Journal.open(disk, PATH)) == 0
@@ -344,7 +344,7 @@ def test_a_value_gone_bad_after_opening_is_told() -> None:
     disk = SimDisk()
     log = opened(disk)
     log.put(b"a", b"value")
-    disk.rot(PATH, content_of(disk).index(b"value"))
+    disk.flip_bit(PATH, content_of(disk).index(b"value"))
     with pytest.raises(IntegrityError, match="gone bad"):
         log.get(b"a")
 

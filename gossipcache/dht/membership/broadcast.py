@@ -115,7 +115,7 @@ class BroadcastQueue:
         return True
 
     def take(self, room_bytes: int, limit: int) -> tuple[list[Signed], list[Accusation]]:
-        """As many items as fit into `room_bytes`. Each counts as transmitted."""
+        """As many items as fit into `free_window_bytes`. Each counts as transmitted."""
         records: list[Signed] = []
         accusations: list[Accusation] = []
         taken: list[_Entry] = []

@@ -28,7 +28,7 @@ from gossipcache.protocol.messages.transfer import (
 )
 from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.filesystem import DiskFile
-from sim.cluster.client import CalledNode
+from sim.cluster.client import SimNode
 from sim.faults import (
     BadSignature,
     CborBomb,
@@ -136,7 +136,7 @@ def _serve_through(
 
 @applies(GarbageFrames)
 async def _send_garbage(strike: Strike, fault: GarbageFrames) -> Bites:
-    garbage = strike.world.streams.named(f"liar/{fault.node}").randbytes(4096)
+    garbage = strike.world.streams.get(f"liar/{fault.node}").randbytes(4096)
     return await _provoke(strike, fault.node, fault.victim, partial(_send_raw, garbage))
 
 
@@ -172,9 +172,13 @@ async def _provoke(
         return nothing
     hung_up = 0
     for provocation in provocations:
-        told = await strike.world.on(liar, partial(_told_to_go, strike, liar, victim, provocation))
+        told = await strike.world.run_on(
+            liar, partial(_told_to_go, strike, liar, victim, provocation)
+        )
         if not told and strike.life(victim) is not None and strike.life(liar) is not None:
-            strike.world.report(f"{victim} goes on listening to {liar}, which sends nonsense")
+            strike.world.report_violation(
+                f"{victim} goes on listening to {liar}, which sends nonsense"
+            )
         hung_up += told
     return lambda: hung_up
 
@@ -184,9 +188,9 @@ async def _told_to_go(
     liar: str,
     victim: str,
     provocation: Callable[[NodeConnection], Awaitable[None]],
-    node: CalledNode,
+    node: SimNode,
 ) -> bool:
-    life, other = strike.world.machines[liar].life, strike.world.machines[victim]
+    life, other = strike.world.machines[liar].instance, strike.world.machines[victim]
     assert life is not None
     terms: HandshakeParams = _pool_of(node)._handshake_params
 
@@ -210,14 +214,14 @@ async def _told_to_go(
         left_s = _PATIENCE_S
         while left_s > 0:
             await trio.sleep(1.0)
-            is_held = other.life is not None and other.life.process.is_held
-            left_s -= not is_held and strike.world.fabric.carries(life.host.ip, other.ip)
+            is_held = other.instance is not None and other.instance.process.is_suspended
+            left_s -= not is_held and strike.world.fabric.is_connected(life.host.ip, other.ip)
         patience.cancel()
 
     with trio.CancelScope() as patience:
         return await run_with_background(wait, provoke)
     # A firewall may have forgotten the connection. Then nobody hears that the victim hung up.
-    return any(stream.is_forgotten for stream in opened)
+    return any(stream.is_blackholed for stream in opened)
 
 
 @applies(BadSignature)
@@ -227,7 +231,9 @@ async def _forge_signatures(strike: Strike, fault: BadSignature) -> Bites:
     if victim is None:
         return nothing
     liar = world.machines[fault.node]
-    third = next((name for name in world.up() if name not in (fault.node, fault.victim)), None)
+    third = next(
+        (name for name in world.running_names() if name not in (fault.node, fault.victim)), None
+    )
     accusation = forged_gossip.death(liar, victim)
     if third is not None:
         accusation = forged_gossip.in_the_name_of(world.machines[third], accusation)
@@ -256,7 +262,9 @@ async def _call_witnesses(strike: Strike, fault: FalseWitnesses) -> Bites:
     if victim is None:
         return nothing
     liar = world.machines[fault.node]
-    others = [world.machines[n] for n in world.up() if n not in (fault.node, fault.victim)][:2]
+    others = [
+        world.machines[n] for n in world.running_names() if n not in (fault.node, fault.victim)
+    ][:2]
     before = _counted(strike, "gossip_forged")
     said = forged_gossip.death(liar, victim)
     forged = tuple(forged_gossip.in_the_name_of(other, said) for other in others)
@@ -276,7 +284,7 @@ async def _forge_incarnations(strike: Strike, fault: ForgedIncarnation) -> Bites
     liar = world.machines[fault.node]
     record = forged_gossip.from_the_future(liar.identity, me)
     refuted = _counted(strike, "gossip_refutations", fault.node)
-    world.witness.claims(me.node_id.hex(), me.incarnation + forged_gossip.FAR_AHEAD)
+    world.witness.record_incarnation(me.node_id.hex(), me.incarnation + forged_gossip.FAR_AHEAD)
     await forged_gossip.gossip(
         world, liar, (record,), (forged_gossip.death(liar, victim, ahead=True),)
     )
@@ -292,7 +300,7 @@ def _victim(strike: Strike, liar: str, victim: str) -> Member | None:
 
 def _counted(strike: Strike, metric: str, name: str | None = None) -> int:
     """A counter of one running node, or of all together."""
-    names = strike.world.up() if name is None else [name]
+    names = strike.world.running_names() if name is None else [name]
     lives = [strike.life(each) for each in names]
     return sum(int(life.node.metrics.value(metric)) for life in lives if life is not None)
 
@@ -389,7 +397,7 @@ class _Promising(_LyingChannel):
                 await self.true.send(PieceQueued(request_id=self._asked))
 
 
-def _pool_of(node: CalledNode) -> Any:
+def _pool_of(node: SimNode) -> Any:
     """The connections of a node. Liars reach into them."""
     links: Any = node.services.transport
     return links._transport

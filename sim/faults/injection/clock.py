@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sim.cluster.machine import Deviation
+from sim.cluster.machine import ClockError
 from sim.faults import ClockDrift, ClockSkew, ClockStepBack, ClockStepForward
 from sim.faults.injection.dispatch import Bites, Strike, applies, nothing
 from sim.faults.injection.process import start
@@ -39,6 +39,6 @@ def _set_wrong(
     machine = strike.world.machines.get(name)
     if machine is None:
         return nothing
-    wrong = Deviation(strike.world.clock.now, ahead_s, rate)
-    strike.stands(machine.wall.deviations, wrong, for_s)
-    return lambda: wrong.bit
+    wrong = ClockError(strike.world.clock.now, ahead_s, rate)
+    strike.stands(machine.wall_clock.errors, wrong, for_s)
+    return lambda: wrong.hits

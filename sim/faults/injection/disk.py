@@ -19,9 +19,9 @@ from sim.faults import (
     WriteError,
 )
 from sim.faults.injection.dispatch import Bites, Strike, applies, nothing
-from sim.storage.defects import LostWrite as Losing
-from sim.storage.defects import MisdirectedWrite as Misdirecting
-from sim.storage.defects import TornWrite as Tearing
+from sim.storage.defects import LostWriteDefect as Losing
+from sim.storage.defects import MisdirectedWriteDefect as Misdirecting
+from sim.storage.defects import TornWriteDefect as Tearing
 from sim.storage.disk import SimDisk
 from sim.storage.inodes import Defect
 
@@ -32,7 +32,7 @@ def _stands(strike: Strike, name: str, for_s: float, defect: Defect) -> Bites:
     if disk is None:
         return nothing
     strike.stands(disk.medium.defects, defect, for_s)
-    return lambda: defect.bit
+    return lambda: defect.hits
 
 
 def _goes_astray(strike: Strike, name: str, for_s: float, defect: Defect) -> Bites:
@@ -57,17 +57,23 @@ async def _fill(strike: Strike, fault: DiskFull) -> Bites:
 
 @applies(ReadError)
 async def _fail_reads(strike: Strike, fault: ReadError) -> Bites:
-    return _stands(strike, fault.node, fault.for_s, Defect(fails="read", count=fault.count))
+    return _stands(
+        strike, fault.node, fault.for_s, Defect(failing_operation="read", count=fault.count)
+    )
 
 
 @applies(WriteError)
 async def _fail_writes(strike: Strike, fault: WriteError) -> Bites:
-    return _stands(strike, fault.node, fault.for_s, Defect(fails="write", count=fault.count))
+    return _stands(
+        strike, fault.node, fault.for_s, Defect(failing_operation="write", count=fault.count)
+    )
 
 
 @applies(SyncError)
 async def _fail_syncs(strike: Strike, fault: SyncError) -> Bites:
-    return _stands(strike, fault.node, fault.for_s, Defect(fails="sync", count=fault.count))
+    return _stands(
+        strike, fault.node, fault.for_s, Defect(failing_operation="sync", count=fault.count)
+    )
 
 
 @applies(TornWrite)
@@ -101,7 +107,7 @@ async def _rot(strike: Strike, fault: BitRot) -> Bites:
     disk = _disk(strike, fault.node)
     if disk is None or not _is_file(disk, fault.path):
         return nothing
-    disk.rot(PurePath(fault.path), fault.offset)
+    disk.flip_bit(PurePath(fault.path), fault.offset)
     return _bites(disk, "rot")
 
 
@@ -110,7 +116,7 @@ async def _vanish(strike: Strike, fault: VanishedFile) -> Bites:
     disk, path = _disk(strike, fault.node), PurePath(fault.path)
     if disk is None or not _is_file(disk, fault.path):
         return nothing
-    with disk.unhindered():
+    with disk.suspend_faults():
         disk.remove(path)
         disk.sync_dir(path.parent)
     disk.medium.vanished[path] = None

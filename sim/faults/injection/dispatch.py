@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from gossipcache.errors import GossipcacheError
-from sim.cluster.cluster import World
-from sim.cluster.machine import Incarnation, NodeKilled
+from sim.cluster.cluster import SimCluster
+from sim.cluster.machine import NodeInstance, NodeKilled
 from sim.faults import Fault
 from sim.kernel.event_heap import Timer
 
@@ -28,7 +28,7 @@ _APPLIED: dict[type[Fault], Apply[Any]] = {}
 class Strike:
     """One fault as it is applied."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: SimCluster) -> None:
         self.world = world
         self._beginnings: list[Timer] = []
         self._endings: list[tuple[Timer, Callable[[], None]]] = []
@@ -69,10 +69,10 @@ class Strike:
                 timer.cancel()
                 undo()
 
-    def life(self, name: str) -> Incarnation | None:
+    def life(self, name: str) -> NodeInstance | None:
         """The process of a machine's node that runs and serves; None if there is none."""
         machine = self.world.machines.get(name)
-        life = machine.life if machine is not None and machine.is_up else None
+        life = machine.instance if machine is not None and machine.is_up else None
         return life if life is not None and life.started.is_set() else None
 
     def ips(self, *names: str) -> frozenset[str]:

@@ -21,8 +21,8 @@ from gossipcache.protocol.messages.records import (
 from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
 from gossipcache.protocol.policy import initial_policy, sign_policy
 from gossipcache.protocol.signing import SEED_BYTES, Identity
-from sim.cluster.client import CalledNode
-from sim.cluster.machine import Machine
+from sim.cluster.client import SimNode
+from sim.cluster.machine import SimMachine
 from sim.faults import ForgedDeletion, ForgedPolicy, MintedKeys, RivalManifest
 from sim.faults.injection import forged_gossip
 from sim.faults.injection.dispatch import Bites, Strike, applies, nothing
@@ -44,7 +44,7 @@ async def _mint(strike: Strike, fault: MintedKeys) -> Bites:
     me = forged_gossip.seen_by(world, fault.node, fault.node)
     if victim is None or me is None:
         return nothing
-    random = world.streams.named(f"liar/{fault.node}")
+    random = world.streams.get(f"liar/{fault.node}")
     keys = [Identity(random.randbytes(SEED_BYTES)) for _ in range(fault.keys)]
     cluster_id = liar.cluster.cluster_id
     profile = Profile(cluster_id, "minted", me.address, frozenset(("peer", "scheduler")))
@@ -56,7 +56,7 @@ async def _mint(strike: Strike, fault: MintedKeys) -> Bites:
     )
     before = _counted(strike, "members_unadmitted")
     for target in _others(strike, liar):
-        await world.on(fault.node, partial(_tell, target, push))
+        await world.run_on(fault.node, partial(_tell, target, push))
     return lambda: _counted(strike, "members_unadmitted") - before
 
 
@@ -115,44 +115,50 @@ async def _decree(strike: Strike, fault: ForgedPolicy) -> Bites:
     news = PolicyUpdate(signing_keys=keys, policy=sign_policy(made_up, liar.identity))
     before = _counted(strike, "decisions_forged")
     for target in _others(strike, liar):
-        await world.on(fault.node, partial(_tell, target, news))
+        await world.run_on(fault.node, partial(_tell, target, news))
     return lambda: _counted(strike, "decisions_forged") - before
 
 
 def _counted(strike: Strike, metric: str) -> int:
-    lives = [strike.life(name) for name in strike.world.up()]
+    lives = [strike.life(name) for name in strike.world.running_names()]
     return sum(int(life.node.metrics.value(metric)) for life in lives if life is not None)
 
 
-async def _request_all(strike: Strike, liar: Machine, requests: list[Request]) -> Bites:
+async def _request_all(strike: Strike, liar: SimMachine, requests: list[Request]) -> Bites:
     """Sends them to all others; bites those that were turned down."""
     refused = 0
     for target in _others(strike, liar):
         for message, reply in requests:
-            refused += not await strike.world.on(liar.name, partial(_ask, target, message, reply))
+            refused += not await strike.world.run_on(
+                liar.name, partial(_ask, target, message, reply)
+            )
     return lambda: refused
 
 
-def _others(strike: Strike, liar: Machine) -> list[NodeId]:
+def _others(strike: Strike, liar: SimMachine) -> list[NodeId]:
     machines = strike.world.machines
-    return [machines[name].identity.node_id for name in strike.world.up() if name != liar.name]
+    return [
+        machines[name].identity.node_id
+        for name in strike.world.running_names()
+        if name != liar.name
+    ]
 
 
 async def _record(strike: Strike, name: str, cid: str) -> SignedManifest | None:
     if strike.life(name) is None:
         return None
     task_id = derive_task_id(cid, "")
-    record = await strike.world.on(
+    record = await strike.world.run_on(
         name, lambda node: node.services.records.read(task_id, timeout_s=ANSWER_TIMEOUT_S)
     )
     return None if record is None else record.manifest
 
 
-async def _tell(target: NodeId, message: Message, node: CalledNode) -> None:
+async def _tell(target: NodeId, message: Message, node: SimNode) -> None:
     await node.services.transport.notify(target, message)
 
 
-async def _ask(target: NodeId, message: Message, reply: type[Message], node: CalledNode) -> bool:
+async def _ask(target: NodeId, message: Message, reply: type[Message], node: SimNode) -> bool:
     """Whether the target does what it is asked."""
     try:
         answer = await node.services.transport.request(target, message, reply, ANSWER_TIMEOUT_S)

@@ -22,9 +22,9 @@ from gossipcache.protocol.messages.schedule import ANNOUNCEMENT_DOMAIN
 from gossipcache.protocol.signing import SIGNATURE_BYTES, Identity, PublicKey
 from gossipcache.requests import DeleteRequest, ExportRequest, ImportRequest, TaskQuery
 from gossipcache.system.env import Env
-from sim.cluster.client import CalledNode
-from sim.cluster.cluster import World
-from sim.cluster.machine import DATA, Machine, NodeKilled
+from sim.cluster.client import SimNode
+from sim.cluster.cluster import SimCluster
+from sim.cluster.machine import DATA_DIR, NodeKilled, SimMachine
 from sim.cluster.security import PlainSecurity
 from sim.faults import ExtremeValues
 from sim.faults.injection.dispatch import Bites, Strike, applies
@@ -55,9 +55,9 @@ async def _attack(strike: Strike, fault: ExtremeValues) -> Bites:
     # They ask for all roles, and are admitted as peers.
     nodes = [world.add_machine(admitted=("peer",)) for _ in range(fault.keys)]
     for machine in nodes:
-        machine.is_visitor = True
-        machine.make_security = partial(_ExtremeSecurity, share=fault.share, counts=counts)
-        world.witness.claims(machine.identity.node_id.hex(), HIGHEST_CLAIM)
+        machine.is_temporary = True
+        machine.security_factory = partial(_ExtremeSecurity, share=fault.share, counts=counts)
+        world.witness.record_incarnation(machine.identity.node_id.hex(), HIGHEST_CLAIM)
     with trio.move_on_after(fault.for_s):
         async with trio.open_nursery() as nursery:
             for machine in nodes:
@@ -67,20 +67,22 @@ async def _attack(strike: Strike, fault: ExtremeValues) -> Bites:
     return lambda: len(counts)
 
 
-async def _work(world: World, machine: Machine) -> None:
+async def _work(world: SimCluster, machine: SimMachine) -> None:
     """Uses a node in every way, so that it sends messages of all kinds."""
     with suppress(NodeKilled):
         await world.start(machine.name)
         number = 0
         while machine.is_up:
             number += 1
-            await world.on(machine.name, partial(_use, world, machine, f"{machine.name}-{number}"))
+            await world.run_on(
+                machine.name, partial(_use, world, machine, f"{machine.name}-{number}")
+            )
             await trio.sleep(0.2)
 
 
-async def _use(world: World, machine: Machine, cid: str, node: CalledNode) -> None:
-    content = world.streams.fresh(cid).randbytes(SIZE)
-    world.witness.expect((cid, ""), content)
+async def _use(world: SimCluster, machine: SimMachine, cid: str, node: SimNode) -> None:
+    content = world.streams.create(cid).randbytes(SIZE)
+    world.witness.begin_import((cid, ""), content)
     path, own = machine.put_file(cid, content), TaskQuery(cid)
     tasks = [own, *(TaskQuery(known) for known, _ in world.witness.model.acknowledged)]
     verbs: list[Callable[[], Awaitable[object]]] = [
@@ -88,7 +90,7 @@ async def _use(world: World, machine: Machine, cid: str, node: CalledNode) -> No
         lambda: node.list_cluster("", None),
         *(partial(node.stat, task, timeout_s=TIMEOUT_S) for task in tasks),
         *(
-            partial(node.export, ExportRequest(task=task, path=DATA / task.cid, timeout_s=2.0))
+            partial(node.export, ExportRequest(task=task, path=DATA_DIR / task.cid, timeout_s=2.0))
             for task in tasks[1:]
         ),
         lambda: node.delete(DeleteRequest(task=own, timeout_s=TIMEOUT_S)),

@@ -9,21 +9,21 @@ from gossipcache.model.ids import Address
 from gossipcache.protocol.codec import decode, encode
 from gossipcache.protocol.messages.membership import MEMBER_DOMAIN, Accusation, Gossip, MemberRecord
 from gossipcache.protocol.signing import Identity, Signed
-from sim.cluster.cluster import World
-from sim.cluster.machine import Machine
+from sim.cluster.cluster import SimCluster
+from sim.cluster.machine import SimMachine
 
 FAR_AHEAD = 1000 << COUNTER_BITS
 """So many incarnations are 1,000 seconds of boot epochs."""
 
 
 async def gossip(
-    world: World,
-    liar: Machine,
+    world: SimCluster,
+    liar: SimMachine,
     records: tuple[Signed, ...] = (),
     accusations: tuple[Accusation, ...] = (),
 ) -> int:
     """Sends `records` and `accusations` from `liar` to every other node; how many were sent."""
-    life, listen = liar.life, liar.config.listen
+    life, listen = liar.instance, liar.config.listen
     assert life is not None
     assert listen is not None
     port = life.host.ports.get(listen.port)
@@ -45,14 +45,14 @@ async def gossip(
     return len(others)
 
 
-def seen_by(world: World, viewer: str, subject: str) -> Member | None:
+def seen_by(world: SimCluster, viewer: str, subject: str) -> Member | None:
     """What a node knows of another one."""
     membership = world.node(viewer).services.membership
     return membership.member(world.machines[subject].identity.node_id)
 
 
 def death(
-    liar: Machine, victim: Member, *, ahead: bool = False, before: bool = False
+    liar: SimMachine, victim: Member, *, ahead: bool = False, before: bool = False
 ) -> Accusation:
     """`liar` swears that `victim` is dead: at the incarnation it has, at one far ahead, or at
     the one `before`."""
@@ -60,7 +60,7 @@ def death(
     return accuse(liar.identity, liar.cluster.cluster_id, victim.node_id, incarnation, "dead")
 
 
-def in_the_name_of(accuser: Machine, accusation: Accusation) -> Accusation:
+def in_the_name_of(accuser: SimMachine, accusation: Accusation) -> Accusation:
     """The same words under the same signature, in the mouth of another."""
     return Accusation(
         accusation.subject,

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import msgspec
 import trio
 
-from sim.cluster.cluster import World
+from sim.cluster.cluster import SimCluster
 from sim.faults import AnyFault, kind_of
 
 # Imported for their side effect: each module registers its fault handlers.
@@ -55,7 +55,7 @@ class Injector:
     replaced by the next of the plan, and waits for its instant.
     """
 
-    def __init__(self, world: World, plan: Iterable[AnyFault | None] | None = None) -> None:
+    def __init__(self, world: SimCluster, plan: Iterable[AnyFault | None] | None = None) -> None:
         self._world = world
         self._plan = None if plan is None else deque(plan)
         self._armed: list[_Armed] = []

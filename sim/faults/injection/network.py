@@ -12,7 +12,7 @@ from sim.faults import network as faults
 from sim.faults.injection.dispatch import Bites, Strike, applies, nothing
 from sim.faults.injection.process import kill, start
 from sim.network.fabric import SimHost
-from sim.network.impairment import Burst, Impairment
+from sim.network.impairment import BurstLossModel, Impairment
 
 _SHORT_QUEUE_S = 0.05
 _STRANGER = "10.8.0.1"
@@ -23,9 +23,9 @@ def _impair(strike: Strike, for_s: float, *impairments: Impairment) -> Bites:
     """Links are worse for a while; bites the packets that the impairments changed."""
     fabric = strike.world.fabric
     for each in impairments:
-        fabric.impair(each)
-        strike.ends(for_s, partial(fabric.repair, each))
-    return lambda: sum(each.bit for each in impairments)
+        fabric.add_impairment(each)
+        strike.ends(for_s, partial(fabric.remove_impairment, each))
+    return lambda: sum(each.hits for each in impairments)
 
 
 def _both_ways(strike: Strike, name: str, there: Impairment) -> tuple[Impairment, Impairment]:
@@ -59,7 +59,7 @@ async def _flap(strike: Strike, fault: faults.FlappingPartition) -> Bites:
 
     def set_cut(is_cut: bool) -> None:
         for each in cuts:
-            each.is_cut = is_cut
+            each.is_active = is_cut
         strike.world.fabric.retry_stalled()
 
     for turn in range(int(fault.for_s / fault.every_s)):
@@ -97,7 +97,7 @@ async def _lose(strike: Strike, fault: faults.Loss) -> Bites:
 
 @applies(faults.BurstyLoss)
 async def _lose_in_bursts(strike: Strike, fault: faults.BurstyLoss) -> Bites:
-    burst = Burst(fault.enter, fault.exit, fault.loss)
+    burst = BurstLossModel(fault.enter, fault.exit, fault.loss)
     return _impair(strike, fault.for_s, Impairment(burst=burst))
 
 
@@ -115,7 +115,9 @@ async def _reorder(strike: Strike, fault: faults.Reordering) -> Bites:
 @applies(faults.Replay)
 async def _replay(strike: Strike, fault: faults.Replay) -> Bites:
     caught = Impairment(
-        sources=strike.ips(fault.node), duplication=fault.probability, echo_s=fault.after_s
+        sources=strike.ips(fault.node),
+        duplication=fault.probability,
+        duplicate_delay_s=fault.after_s,
     )
     return _impair(strike, fault.for_s, caught)
 
@@ -160,7 +162,7 @@ async def _swallow_large(strike: Strike, fault: faults.MtuBlackHole) -> Bites:
 @applies(faults.HalfOpen)
 async def _forget_connections(strike: Strike, fault: faults.HalfOpen) -> Bites:
     life = strike.life(fault.node)
-    swallowed = [stream.forget() for stream in (life.host.streams if life is not None else ())]
+    swallowed = [stream.blackhole() for stream in (life.host.streams if life is not None else ())]
     return lambda: sum(each() for each in swallowed)
 
 
@@ -175,7 +177,7 @@ async def _trickle(strike: Strike, fault: faults.SlowLoris) -> Bites:
     world = strike.world
     if fault.node not in world.machines:
         return nothing
-    stranger = world.fabric.hosts.get(_STRANGER) or world.fabric.host(_STRANGER)
+    stranger = world.fabric.hosts.get(_STRANGER) or world.fabric.add_host(_STRANGER)
     ended: list[int] = []
     for _ in range(fault.connections):
         world.spawn(_trickle_once, strike, fault, stranger, ended)
@@ -209,6 +211,6 @@ async def _move(strike: Strike, fault: faults.AddressChange) -> Bites:
     if strike.life(fault.node) is None:
         return nothing
     bites = await kill(strike.world, fault.node)
-    strike.world.move(fault.node)
+    strike.world.change_address(fault.node)
     await start(strike.world, fault.node)
     return bites

@@ -8,7 +8,7 @@ import trio
 
 from gossipcache.errors import DuplicateNodeKey
 from gossipcache.model.ids import Address
-from sim.cluster.cluster import World
+from sim.cluster.cluster import SimCluster
 from sim.faults import (
     ClonedKey,
     CrashLoop,
@@ -38,10 +38,10 @@ async def _lose_power(strike: Strike, fault: PowerLoss) -> Bites:
     return await kill(strike.world, fault.node, power_loss=fault.lost)
 
 
-async def kill(world: World, name: str, *, power_loss: str = "") -> Bites:
+async def kill(world: SimCluster, name: str, *, power_loss: str = "") -> Bites:
     """Ends a node's process; bites whoever was connected, or calls it in vain."""
     machine = world.machines.get(name)
-    life = machine.life if machine is not None else None
+    life = machine.instance if machine is not None else None
     if life is None:
         return nothing
     open_streams = 0 if life.is_ending else len(life.host.streams)
@@ -49,13 +49,13 @@ async def kill(world: World, name: str, *, power_loss: str = "") -> Bites:
     return lambda: open_streams + life.host.missed
 
 
-async def start(world: World, name: str) -> None:
+async def start(world: SimCluster, name: str) -> None:
     """Starts a dead node. If another fault keeps it down, that fault starts it when it ends."""
     if not world.machines[name].outages:
         await world.start(name)
 
 
-async def _outage(world: World, name: str, down_s: float) -> Bites:
+async def _outage(world: SimCluster, name: str, down_s: float) -> Bites:
     """Kills a node, and starts it again when no fault keeps it down any more."""
     machine = world.machines[name]
     machine.outages += 1
@@ -72,7 +72,7 @@ async def _restart(strike: Strike, fault: Restart) -> Bites:
     if fault.node not in world.machines or world.machines[fault.node].is_up:
         return nothing
     if fault.wiped:
-        world.wipe(fault.node)
+        world.wipe_disk(fault.node)
     await start(world, fault.node)
     return lambda: 1
 
@@ -82,12 +82,12 @@ async def _restore(strike: Strike, fault: OldSnapshot) -> Bites:
     world, name = strike.world, fault.node
     if strike.life(name) is None:
         return nothing
-    image = world.machines[name].disk.medium.image()
+    image = world.machines[name].disk.medium.snapshot()
     await trio.sleep(fault.after_s)
     while world.machines[name].is_up:  # another fault may start it at this instant
         await world.kill(name)
     world.machines[name].disk = SimDisk(medium=image)
-    world.witness.restored(name)
+    world.witness.record_disk_rollback(name)
     await start(world, name)
     return lambda: 1
 
@@ -105,8 +105,8 @@ async def _pause(strike: Strike, fault: Pause) -> Bites:
     life = strike.life(fault.node)
     if life is None:
         return nothing
-    life.process.hold()
-    strike.ends(fault.for_s, life.process.release)
+    life.process.suspend()
+    strike.ends(fault.for_s, life.process.resume)
     return lambda: life.process.held_wakeups
 
 
@@ -117,8 +117,8 @@ async def _stall(strike: Strike, fault: Stall) -> Bites:
         return nothing
 
     def stall() -> None:
-        life.process.hold()
-        strike.ends(fault.stall_s, life.process.release)
+        life.process.suspend()
+        strike.ends(fault.stall_s, life.process.resume)
 
     for turn in range(max(1, int(fault.for_s / fault.every_s))):
         strike.begins(turn * fault.every_s, stall)
@@ -131,7 +131,7 @@ async def _slow_cpu(strike: Strike, fault: SlowCpu) -> Bites:
     if life is None:
         return nothing
     machine = strike.world.machines[fault.node]
-    strike.stands(machine.steps_s, fault.step_s, fault.for_s, machine.set_pace)
+    strike.stands(machine.step_delays_s, fault.step_s, fault.for_s, machine.apply_cpu_slowdown)
     return lambda: life.process.late_steps
 
 
@@ -178,7 +178,7 @@ async def _join_in_a_flash(strike: Strike, fault: FlashJoin) -> Bites:
     world = strike.world
     visitors = [world.add_machine() for _ in range(fault.count)]
     for visitor in visitors:
-        visitor.is_visitor = True
+        visitor.is_temporary = True
     async with trio.open_nursery() as nursery:
         for visitor in visitors:
             nursery.start_soon(world.start, visitor.name)
@@ -196,17 +196,17 @@ async def _clone(strike: Strike, fault: ClonedKey) -> Bites:
     clone = world.add_machine(join=(Address(original.ip, 7100), *original.config.join))
     clone.identity, clone.credentials = original.identity, original.credentials
     # What is wrong with the disk of the original is not copied, and neither is what comes later.
-    clone.disk = SimDisk(medium=replace(original.disk.medium.image(), defects=[]))
-    clone.is_visitor = True
+    clone.disk = SimDisk(medium=replace(original.disk.medium.snapshot(), defects=[]))
+    clone.is_temporary = True
     await world.start(clone.name)
-    life = clone.life
+    life = clone.instance
     confused = 0
     assert life is not None
     await trio.sleep(fault.for_s)
     for each in (life, strike.life(fault.node)):
         if each is not None and not each.is_ending:
             confused += int(each.node.metrics.value("gossip_refutations"))
-    for name in world.up():
+    for name in world.running_names():
         membership = world.node(name).services.membership
         believed = membership.resolve(clone.identity.node_id)
         confused += name != clone.name and believed is not None and believed.host == clone.ip

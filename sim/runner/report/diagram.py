@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from html import escape
 
-from sim.cluster.event_log import Chronicle, Message
+from sim.cluster.event_log import EventLog, MessageEvent
 from sim.faults import AnyFault, kind_of
 from sim.runner.report.events import came_of, said, seen, told
 from sim.runner.report.selection import Selection
@@ -42,7 +42,7 @@ class Diagram:
 
     def __init__(
         self,
-        chronicle: Chronicle,
+        chronicle: EventLog,
         selection: Selection,
         faults: list[AnyFault],
         violations: list[tuple[float, str]],
@@ -84,11 +84,11 @@ class Diagram:
         for lane, fault in enumerate(self._faults):
             lane_px = TOP_PX + LANE_PX * lane
             yield Label(fault.at_s, lane_px, told(fault), "fault", self._end_of(fault))
-        for verb in self._chronicle.verbs:
+        for verb in self._chronicle.operations:
             if verb.node in self._rows and self.row_px >= _MAX_ROW_PX // 2:
                 y_px = self._rows[verb.node] + self.row_px * 0.2
                 kind = "verb failed" if verb.failure else "verb"
-                text = f"{verb.verb} {verb.cid}"
+                text = f"{verb.operation} {verb.cid}"
                 yield Label(verb.started_s, y_px, text, kind, verb.ended_s)
 
     def _fault_shapes(self) -> Iterator[str]:
@@ -117,13 +117,15 @@ class Diagram:
     def _lifelines(self) -> Iterator[str]:
         for name, row in self._rows.items():
             started_s: float | None = None
-            lives = [(life.at_s, life.is_up) for life in self._chronicle.lives if life.node == name]
+            lives = [
+                (life.at_s, life.is_up) for life in self._chronicle.processes if life.node == name
+            ]
             for at_s, is_up in [*lives, (self._ended_s, False)]:
                 if started_s is not None and not is_up:
                     yield _path("life", f"M{_ms(started_s)},{row}H{_ms(at_s)}")
                 started_s = at_s if is_up else None
 
-    def _message(self, each: Message) -> str:
+    def _message(self, each: MessageEvent) -> str:
         ends = (
             f"M{_ms(each.sent_s)},{self._rows[each.source]}"
             f"L{_ms(each.arrived_s)},{self._rows[each.target]}"
@@ -131,7 +133,7 @@ class Diagram:
         return _path(f"m {_family(each)}", ends, f"{each.sent_s:.4f} s {said(each)}")
 
     def _verb_shapes(self) -> Iterator[str]:
-        for verb in self._chronicle.verbs:
+        for verb in self._chronicle.operations:
             if verb.node in self._rows:
                 title = f"{verb.started_s:.3f}–{verb.ended_s:.3f} s {came_of(verb)}"
                 kind = "verb failed" if verb.failure else "verb"
@@ -145,7 +147,7 @@ class Diagram:
             yield _path(f"view {view.state}", ends, f"{view.at_s:.3f} s: {seen(view)}")
 
 
-def _family(message: Message) -> str:
+def _family(message: MessageEvent) -> str:
     if message.kind in _GOSSIP:
         return "g q" if message.is_routine else "g"
     if message.kind in _PIECES:

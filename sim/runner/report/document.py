@@ -10,9 +10,9 @@ from pathlib import Path
 
 import msgspec
 
-from sim.cluster.event_log import Chronicle
+from sim.cluster.event_log import EventLog
 from sim.faults import AnyFault
-from sim.harness.registry import Report
+from sim.harness.registry import RunReport
 from sim.runner.discovery import find
 from sim.runner.recording import again, smaller
 from sim.runner.report.diagram import Diagram
@@ -34,7 +34,7 @@ _KEYS = (
 )
 
 
-def page(report: Report, chronicle: Chronicle, file: Path) -> str:
+def page(report: RunReport, chronicle: EventLog, file: Path) -> str:
     """The page of a run that was recorded in `file`."""
     faults = [fault for fault in _faults(report) if fault is not None]
     violations = [_placed(each, report.virtual_s) for each in report.violations]
@@ -61,7 +61,7 @@ def page(report: Report, chronicle: Chronicle, file: Path) -> str:
     return "\n".join(parts) + "\n"
 
 
-def _faults(report: Report) -> list[AnyFault | None]:
+def _faults(report: RunReport) -> list[AnyFault | None]:
     return msgspec.convert(report.schedule, list[AnyFault | None])
 
 
@@ -76,7 +76,7 @@ def _start(faults: list[AnyFault], focus_s: float) -> float:
     return min(before, default=max(0.0, focus_s - _LEAD_S))
 
 
-def _head(report: Report, title: str, file: Path) -> Iterator[str]:
+def _head(report: RunReport, title: str, file: Path) -> Iterator[str]:
     yield f"<h1>{escape(title)}</h1>"
     yield f'<p class="soft">{escape(find(report.scenario).summary)}</p>'
     for violation in report.violations:
@@ -139,7 +139,7 @@ def _omissions(drawn: Selection) -> Iterator[str]:
 
 
 def _last_events(
-    chronicle: Chronicle,
+    chronicle: EventLog,
     faults: list[AnyFault],
     violations: list[tuple[float, str]],
     focus_s: float,
@@ -151,14 +151,14 @@ def _last_events(
     yield from _table(f"The last {len(rows)} events before the {end}", ["at", "event"], rows)
 
 
-def _fault_table(report: Report, faults: list[AnyFault]) -> Iterator[str]:
+def _fault_table(report: RunReport, faults: list[AnyFault]) -> Iterator[str]:
     listed = [(f"{fault.at_s:.3f} s", told(fault)) for fault in faults]
     yield from _table("Faults", ["struck at", "fault"], listed)
     counts = [(kind, each["armed"], each["bit"]) for kind, each in report.faults.items()]
     yield from _table("Faults by kind", ["kind", "armed", "bit"], counts)
 
 
-def _message_table(chronicle: Chronicle, drawn: Selection) -> Iterator[str]:
+def _message_table(chronicle: EventLog, drawn: Selection) -> Iterator[str]:
     counts = Counter(message.kind for message in chronicle.messages)
     sizes: Counter[str] = Counter()
     for message in chronicle.messages:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from sim.cluster.event_log import Chronicle, Message, View
+from sim.cluster.event_log import EventLog, MessageEvent, ViewEvent
 from sim.faults import AnyFault
 from sim.runner.shrinking.candidates import nodes_of
 
@@ -25,23 +25,23 @@ class Selection:
     nodes: list[str]
     """In the order of their rows."""
     nodes_left_out: int
-    messages: list[Message]
-    views: list[View]
+    messages: list[MessageEvent]
+    views: list[ViewEvent]
     left_out: dict[str, int]
     """Messages that are not drawn, by kind."""
     views_left_out: int
 
 
 def select(
-    chronicle: Chronicle, faults: Iterable[AnyFault], violations: list[str], focus_s: float
+    chronicle: EventLog, faults: Iterable[AnyFault], violations: list[str], focus_s: float
 ) -> Selection:
     """Of many nodes those that faults, violations and verbs name, then the others by number. Of
     many messages those that say something new, then the routine, the nearest to `focus_s`
     first."""
-    everybody = sorted({life.node for life in chronicle.lives}, key=_number)
+    everybody = sorted({life.node for life in chronicle.processes}, key=_number)
     named = {f"n{number}" for fault in faults for number in nodes_of(fault)}
     named |= {f"n{number}" for each in violations for number in _NODE.findall(each)}
-    named |= {verb.node for verb in chronicle.verbs}
+    named |= {verb.node for verb in chronicle.operations}
     nodes = sorted(everybody, key=lambda name: (name not in named, _number(name)))[:MAX_NODES]
     shown = set(nodes)
     between = [each for each in chronicle.messages if {each.source, each.target} <= shown]

@@ -10,7 +10,7 @@ import msgspec
 
 from sim.faults import AnyFault
 from sim.faults import kind_of as kind_of_fault
-from sim.harness.registry import Cut, Report, run
+from sim.harness.registry import RunReport, StopCondition, run_scenario
 from sim.runner.discovery import find
 from sim.runner.recording import Recording
 from sim.runner.shrinking.shrinker import Case, Shrinker
@@ -58,18 +58,20 @@ class Trial:
         self._scenario = find(recording.scenario)
         self._seeds = range(recording.seed, recording.seed + any_of)
         self._recording = recording
-        self._cut = Cut(lambda violation: True)
+        self._cut = StopCondition(lambda violation: True)
 
     def start(self) -> Case | None:
         """Plays the recorded run up to its first violation, which is the one to be kept, and
         gives what was asked for until then. None if it does not fail."""
         given = self._recording
         self.runs += 1
-        report = run(self._scenario, given.seed, given.nodes, plan=given.faults, cut=self._cut)
+        report = run_scenario(
+            self._scenario, given.seed, given.nodes, plan=given.faults, stop=self._cut
+        )
         if not report.violations:
             return None
         self.invariant = invariant = kind_of(report.violations[0])
-        self._cut = Cut(lambda violation: kind_of(violation) == invariant)
+        self._cut = StopCondition(lambda violation: kind_of(violation) == invariant)
         self._allow(report.virtual_s)
         faults = msgspec.convert(report.schedule, list[AnyFault | None])
         return Case(given.nodes, tuple(faults))
@@ -79,7 +81,9 @@ class Trial:
         of the seeds."""
         for seed in sorted(self._seeds, key=lambda seed: seed != self.seed):
             report = self._run(case, seed)
-            if report is not None and any(self._cut.at(each) for each in report.violations):
+            if report is not None and any(
+                self._cut.on_violation(each) for each in report.violations
+            ):
                 self.seed = seed
                 self._allow(report.virtual_s)
                 return len(report.schedule)
@@ -88,7 +92,7 @@ class Trial:
     def record(self, case: Case) -> Recording:
         """The whole run of a case that fails."""
         self.runs += 1
-        report = run(self._scenario, self.seed, case.nodes, plan=case.faults)
+        report = run_scenario(self._scenario, self.seed, case.nodes, plan=case.faults)
         return Recording(
             scenario=self._scenario.name,
             seed=self.seed,
@@ -98,10 +102,10 @@ class Trial:
             faults=list(case.faults),
         )
 
-    def _run(self, case: Case, seed: int) -> Report | None:
+    def _run(self, case: Case, seed: int) -> RunReport | None:
         self.runs += 1
         try:
-            return run(self._scenario, seed, case.nodes, plan=case.faults, cut=self._cut)
+            return run_scenario(self._scenario, seed, case.nodes, plan=case.faults, stop=self._cut)
         except Exception:
             # The scenario cannot be played so: a node that it needs is gone, say.
             return None
@@ -110,7 +114,7 @@ class Trial:
         """A run that takes much longer than one that failed passes; unless what is looked for
         is a run that does not end."""
         if not self.invariant.startswith("time limit"):
-            self._cut = Cut(self._cut.at, virtual_s * _PATIENCE + _PATIENCE_S)
+            self._cut = StopCondition(self._cut.on_violation, virtual_s * _PATIENCE + _PATIENCE_S)
 
 
 def shrink(

@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from gossipcache.model.results import ExportResult, Progress
-from sim.cluster.cluster import World
+from sim.cluster.cluster import SimCluster
 
 
 async def struck_midway(
-    world: World, child: str, cid: str, strike: Callable[[dict[str, int]], Awaitable[None]]
+    world: SimCluster, child: str, cid: str, strike: Callable[[dict[str, int]], Awaitable[None]]
 ) -> ExportResult:
     """Exports on `child`; when a third of it is there, `strike` is called with the bytes that
     came from each source by then."""
@@ -37,6 +37,6 @@ async def struck_midway(
     return outcome[0]
 
 
-def busiest(world: World, sources: dict[str, int]) -> str:
+def busiest(world: SimCluster, sources: dict[str, int]) -> str:
     """The machine that most bytes came from."""
     return world.name_of(max(sources, key=lambda node: (sources[node], node)))

@@ -8,29 +8,29 @@ from contextlib import asynccontextmanager
 import trio
 
 from gossipcache.dht.membership.member import Member
-from sim.cluster.cluster import World
+from sim.cluster.cluster import SimCluster
 
 
-def member_on(world: World, viewer: str, name: str) -> Member | None:
+def member_on(world: SimCluster, viewer: str, name: str) -> Member | None:
     """What a node knows of another machine's."""
     node_id = world.machines[name].identity.node_id
     return world.node(viewer).services.membership.member(node_id)
 
 
-def state_on(world: World, viewer: str, name: str) -> str:
+def state_on(world: SimCluster, viewer: str, name: str) -> str:
     """`alive`, `suspect`, `dead`, `left` or `unknown`."""
     member = member_on(world, viewer, name)
     return "unknown" if member is None else member.state
 
 
-def owns_keys(world: World, viewer: str, name: str) -> bool:
+def owns_keys(world: SimCluster, viewer: str, name: str) -> bool:
     """Whether a machine's node stands on the ring of another."""
     ring = world.node(viewer).services.membership.ring()
     return world.machines[name].identity.node_id in ring.members
 
 
 @asynccontextmanager
-async def never_dead(world: World, name: str, viewers: Iterable[str]) -> AsyncIterator[None]:
+async def never_dead(world: SimCluster, name: str, viewers: Iterable[str]) -> AsyncIterator[None]:
     """While the block runs, none of `viewers` holds `name` for dead, not for a moment."""
 
     async def look(viewer: str) -> None:
@@ -38,7 +38,7 @@ async def never_dead(world: World, name: str, viewers: Iterable[str]) -> AsyncIt
         while True:
             seen = await world.node(viewer).services.membership.wait_change(seen)
             if state_on(world, viewer, name) == "dead":
-                world.report(f"{viewer} holds {name} for dead, which is well")
+                world.report_violation(f"{viewer} holds {name} for dead, which is well")
                 return
 
     async with trio.open_nursery() as nursery:

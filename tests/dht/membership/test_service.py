@@ -47,12 +47,12 @@ from gossipcache.protocol.policy import amend_policy, sign_policy
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.system.env import DatagramRefused
 from gossipcache.system.metrics import Metrics
-from sim.cluster.security import Authority
+from sim.cluster.security import SimAuthority
 from tests.fakes.env import START_S, fake_env
 from tests.fakes.identities import identity, node_id
 from tests.fakes.links import FakeLinks, Switchboard
 
-CLUSTER, OTHER = Authority(random.Random(1)), Authority(random.Random(2))
+CLUSTER, OTHER = SimAuthority(random.Random(1)), SimAuthority(random.Random(2))
 PEER: frozenset[Role] = frozenset({"peer"})
 
 
@@ -109,7 +109,7 @@ class Node:
         number: int,
         *,
         join: tuple[int | Address, ...] = (),
-        cluster: Authority | None = CLUSTER,
+        cluster: SimAuthority | None = CLUSTER,
         key: int | None = None,
         roles: frozenset[Role] = ALL_ROLES,
         zone: str = "",
@@ -134,7 +134,7 @@ class Node:
             roles=roles,
             zone=zone,
         )
-        credentials = None if cluster is None else cluster.credentials(self.identity, roles)
+        credentials = None if cluster is None else cluster.issue_credentials(self.identity, roles)
         self.trust = trust_in(
             credentials, TrustStore(LOOPBACK_CLUSTER if cluster is None else cluster.cluster)
         )
@@ -345,7 +345,7 @@ async def test_a_revoked_node_is_no_member_any_more(autojump_clock: trio.testing
     async with cluster_of(3) as (_, (node, *_others), _nursery):
         assert node.trust.policy is not None
         policy = amend_policy(node.trust.policy, revoked_nodes=[node_id(2)])
-        signing_key = Identity(CLUSTER.credentials(node.identity).signing_seed)
+        signing_key = Identity(CLUSTER.issue_credentials(node.identity).signing_seed)
         node.trust.apply_update(None, sign_policy(policy, signing_key))
         node.service.reconsider()
         assert {member.node_id for member in node.service.members()} == {node_id(0), node_id(1)}
@@ -407,7 +407,7 @@ async def test_a_member_shows_its_new_address_and_certificate_without_a_restart(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(2) as (_, (node, other), _nursery):
-        other.service.show_admission(CLUSTER.credentials(other.identity, PEER).admission)
+        other.service.show_admission(CLUSTER.issue_credentials(other.identity, PEER).admission)
         await until(lambda: node.service.ring().members == (node_id(0),))
         other.service.move(address(5))
         await until(lambda: node.service.resolve(node_id(1)) == address(5))
@@ -430,7 +430,7 @@ async def test_a_node_says_which_role_the_schedulers_have_not_given_it(
 ) -> None:
     async with cluster_of(1) as (network, _, nursery):
         node = Node(network, 1, join=(0,))
-        node.service.show_admission(CLUSTER.credentials(node.identity, PEER).admission)
+        node.service.show_admission(CLUSTER.issue_credentials(node.identity, PEER).admission)
         await nursery.start(node.run)
         assert "this node may not be scheduler" in caplog.text
 

@@ -37,7 +37,7 @@ from gossipcache.protocol.messages.records import (
     RecordValue,
 )
 from gossipcache.protocol.signing import Signed
-from sim.harness.linearizability import Seen, check
+from sim.harness.linearizability import HistoryEntry, check_linearizable
 from tests.fakes.env import START_S
 
 LOSS = 0.05
@@ -77,7 +77,7 @@ class World:
         self.nodes: dict[NodeId, Scheduler] = {}
         self.cut: set[NodeId] = set()
         self.log: list[str] = []
-        self.history: list[Seen] = []
+        self.history: list[HistoryEntry] = []
         self.asked = self.answered = self.forgotten = 0
         self.deletions: set[bytes] = set()
         """The writes that delete, also those without an answer."""
@@ -293,7 +293,7 @@ class Client:
                 lines = _lines_of(value, self._id)
             before = lines[-2].write_id if len(lines) > 1 else b""
             last = lines[-1]
-            seen = Seen(
+            seen = HistoryEntry(
                 begin, world.now, self.writes, self.name, key, last.version, last.write_id, before,
                 last.write_id in world.deletions,
             )  # fmt: skip
@@ -469,7 +469,7 @@ def simulate(
     counted = [one for one in world.history if one.begin >= since]
     known = {one.write for one in world.history}
     failures = (
-        check(
+        check_linearizable(
             [one for one in counted if one.key == key],
             may_be_deleted=world.deletions - known != set(),
         )

@@ -419,7 +419,7 @@ async def test_a_scheduler_with_a_damaged_journal_copies_its_records_from_others
         await trio.sleep(1.0)
         node.scope.cancel()
         await trio.sleep(0.1)
-        node.disk.rot(PurePath("/records"), 2000)
+        node.disk.flip_bit(PurePath("/records"), 2000)
         node.start()
         await trio.sleep(10.0)
         assert node.metrics.value("record_journals_damaged") == 1
@@ -569,7 +569,7 @@ async def test_a_scheduler_on_an_old_disk_comes_back_though_nobody_noticed_its_r
     async with cluster_of(3) as cluster:
         one, two, last = sorted(cluster.nodes, key=lambda node: node.node_id)
         await trio.sleep(30.0)
-        image = last.disk.medium.image()
+        image = last.disk.medium.snapshot()
         lineage = one.service.ring.lineage
         for node in (two, last):
             await restart_on(SimDisk(), node)
@@ -592,7 +592,7 @@ async def test_a_scheduler_on_an_older_disk_gets_the_rest_though_one_is_silent_a
     async with cluster_of(3) as cluster:
         one, two, last = cluster.nodes
         await trio.sleep(5.0)
-        image = last.disk.medium.image()
+        image = last.disk.medium.snapshot()
         written = await one.publish("model")
         await trio.sleep(5.0)
         cluster.board.silence(two.node_id)
@@ -611,7 +611,7 @@ async def test_what_others_write_to_a_scheduler_on_an_old_disk_does_not_hide_wha
         one, two, last = cluster.nodes
         await one.publish("first")
         await trio.sleep(5.0)
-        image = last.disk.medium.image()
+        image = last.disk.medium.snapshot()
         missed = await one.publish("model")
         await trio.sleep(3 * CLOCK_SKEW_MS / 1000)
         cluster.board.silence(two.node_id)
@@ -673,7 +673,7 @@ async def test_after_a_partition_the_later_version_wins_and_history_has_the_othe
 async def test_a_failed_write_of_the_journal_leaves_no_trace(autojump_clock: MockClock) -> None:
     async with cluster_of(1) as cluster:
         (node,) = cluster.nodes
-        node.disk.fail("sync")
+        node.disk.fail_next("sync")
         written = await node.publish("model")
         assert node.metrics.value("record_journal_failures") == 1
         assert await node.read("model") == written.manifest.manifest.digest

@@ -69,7 +69,7 @@ async def test_a_failed_write_fails_for_all_that_rests_on_it(
     scheduler.promise(1)
     await scheduler.log.write()
     before = dict(scheduler.replica.registers)
-    disk.fail("sync")
+    disk.fail_next("sync")
     for counter in (2, 3):
         scheduler.promise(1, counter)
     nursery.start_soon(write, "the first")

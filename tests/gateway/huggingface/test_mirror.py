@@ -25,7 +25,7 @@ from gossipcache.gateway.server import Gateway
 from gossipcache.httpd.server import Exchange, Headers, HttpRequest
 from gossipcache.model.config import ALL_ROLES, GatewayConfig, Role, WritePolicy
 from gossipcache.model.ids import Address
-from sim.cluster.client import CalledNode
+from sim.cluster.client import SimNode
 from tests.node.content.test_replication_queue import hold, lie_of, publish
 from tests.security.governed import Governed, governed
 
@@ -146,7 +146,7 @@ class Scene:
         )
         recorder = Recorder(request, json.dumps(post).encode())
 
-        async def serve(node: CalledNode) -> None:
+        async def serve(node: SimNode) -> None:
             gateway = Gateway(node, Address("127.0.0.1", 80), None, 2, {})
             async with trio.open_nursery() as nursery:
                 await nursery.start(gateway.run)
@@ -157,7 +157,7 @@ class Scene:
                         await gateway.fail(cast("Exchange", recorder), error)
                 nursery.cancel_scope.cancel()
 
-        await self.cluster.world.on(node_name, serve)
+        await self.cluster.world.run_on(node_name, serve)
         return recorder
 
     async def download(self, node: str, path: str, revision: str = COMMIT) -> bytes:
@@ -209,7 +209,7 @@ def play(monkeypatch: pytest.MonkeyPatch, write_policy: WritePolicy) -> Play:
                 machine = world.add_machine(admitted=tuple(roles), roles=roles, gateway=config)
                 await world.start(machine.name)
             cluster.honest = [SCHEDULER, OTHER_SCHEDULER]
-            await world.wait_views(4)
+            await world.wait_converged(4)
             await cluster.until_on_ring(cluster.honest)
             await cluster.decide(SCHEDULER, write=write_policy)
             await test(Scene(cluster, origin))
@@ -332,7 +332,7 @@ def test_mirror_keeps_only_copy_of_build_result_when_store_is_full(play: Play) -
 
 def test_mirror_follows_branch_when_clock_of_scheduler_is_ahead(play: Play) -> None:
     async def test(scene: Scene) -> None:
-        wall = scene.cluster.world.machines[SCHEDULER].wall
+        wall = scene.cluster.world.machines[SCHEDULER].wall_clock
         wall.ahead_s = 30 * 24 * 3600.0
         await scene.download(SCHEDULER, "model.py", "main")
         wall.ahead_s = 0.0
@@ -388,7 +388,7 @@ def test_upload_of_scheduler_sends_no_byte_when_peer_publishes_false_manifest(
 def test_modification_time_ignores_clock_of_gateway(play: Play) -> None:
     async def test(scene: Scene) -> None:
         world = scene.cluster.world
-        world.machines[PEER].wall.ahead_s = -DAY_S
+        world.machines[PEER].wall_clock.ahead_s = -DAY_S
         await scene.request(PEER, "/api/repos/create", post={"name": "team/own"})
         date = json.loads((await scene.request(PEER, "/api/models/team/own")).data)["lastModified"]
         now = world.node(SCHEDULER).services.env.wall_time()

@@ -10,15 +10,15 @@ import trio
 from gossipcache.errors import Busy
 from gossipcache.model.ids import Address
 from gossipcache.protocol.messages.diagnostics import NONCE_BYTES, DialBackRequest, DialBackResponse
-from sim.cluster.client import CalledNode
+from sim.cluster.client import SimNode
 from sim.faults.injection.injector import Injector
 from sim.faults.network import DatagramsBlocked
-from tests.node.harness import World, importing, in_cluster
+from tests.node.harness import SimCluster, importing, in_cluster
 
 
 def test_clocks_that_agree_show_no_skew_beyond_the_round_trip() -> None:
-    async def test(world: World) -> None:
-        views = await world.on("n0", lambda node: node.measure_clock_offsets())
+    async def test(world: SimCluster) -> None:
+        views = await world.run_on("n0", lambda node: node.measure_clock_offsets())
         assert sorted(view.name for view in views) == ["n1", "n2"]
         assert all(abs(view.skew_s) <= view.within_s + 0.001 for view in views)
 
@@ -26,9 +26,9 @@ def test_clocks_that_agree_show_no_skew_beyond_the_round_trip() -> None:
 
 
 def test_who_does_not_answer_is_left_out() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.kill("n2")
-        views = await world.on("n0", lambda node: node.measure_clock_offsets())
+        views = await world.run_on("n0", lambda node: node.measure_clock_offsets())
         assert [view.name for view in views] == ["n1"]
 
     in_cluster(test)
@@ -36,10 +36,10 @@ def test_who_does_not_answer_is_left_out() -> None:
 
 @pytest.mark.parametrize("blocked", [False, True])
 def test_others_call_back(blocked: bool) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         if blocked:
             await Injector(world).inject(DatagramsBlocked(node="n0", for_s=100.0))
-        views = await world.on("n0", lambda node: node.check_reachability())
+        views = await world.run_on("n0", lambda node: node.check_reachability())
         found = [(view.name, view.failure, view.datagrams) for view in views]
         assert sorted(found) == [("n1", "", not blocked), ("n2", "", not blocked)]
 
@@ -47,14 +47,14 @@ def test_others_call_back(blocked: bool) -> None:
 
 
 def test_an_import_on_a_node_that_nobody_can_dial_warns() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         world.add_machine(advertise=Address("10.0.0.4", 9))
         await world.start("n3")
-        await world.wait_views(4)
+        await world.wait_converged(4)
         for name, expected in (("n0", 0), ("n3", 1)):
             path = world.machines[name].put_file("f", b"hello")
             request = importing(path, "f")
-            done = await world.on(name, partial(CalledNode.import_file, request=request))
+            done = await world.run_on(name, partial(SimNode.import_file, request=request))
             assert len(done.warnings) == expected
         assert "no other node can connect to this one at 10.0.0.4:9" in done.warnings[0]
 
@@ -62,7 +62,7 @@ def test_an_import_on_a_node_that_nobody_can_dial_warns() -> None:
 
 
 def test_a_member_cannot_have_others_try_many_addresses() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         links = world.node("n0").services.transport
         other = world.node("n1").services.node_id
         question = DialBackRequest(nonce=bytes(NONCE_BYTES), timeout_ms=1000)

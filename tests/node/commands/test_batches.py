@@ -11,36 +11,36 @@ import trio
 from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, TimedOut, UsageError
 from gossipcache.model.results import BatchItemResult, ExportResult, ImportResult
 from gossipcache.requests import ExportRequest, ImportRequest
-from sim.cluster.client import CalledNode
-from tests.node.harness import World, exporting, forget, importing, in_cluster, read
+from sim.cluster.client import SimNode
+from tests.node.harness import SimCluster, exporting, forget, importing, in_cluster, read
 
 FILES = 300
 
 
 async def import_all(
-    world: World, machine: str, requests: list[ImportRequest]
+    world: SimCluster, machine: str, requests: list[ImportRequest]
 ) -> list[BatchItemResult]:
     """What came of each, in order."""
     found: dict[int, BatchItemResult] = {}
-    await world.on(machine, lambda node: node.import_files(requests, found.__setitem__))
+    await world.run_on(machine, lambda node: node.import_files(requests, found.__setitem__))
     return [found[number] for number in range(len(requests))]
 
 
 async def export_all(
-    world: World, machine: str, requests: list[ExportRequest]
+    world: SimCluster, machine: str, requests: list[ExportRequest]
 ) -> list[BatchItemResult]:
     """What came of each, in order."""
     found: dict[int, BatchItemResult] = {}
-    await world.on(machine, lambda node: node.export_files(requests, found.__setitem__))
+    await world.run_on(machine, lambda node: node.export_files(requests, found.__setitem__))
     return [found[number] for number in range(len(requests))]
 
 
-def put(world: World, machine: str, number: int) -> PurePath:
+def put(world: SimCluster, machine: str, number: int) -> PurePath:
     return world.machines[machine].put_file(f"file {number}", b"content %d" % number)
 
 
 def test_each_file_becomes_a_task_of_its_own() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         requests = [importing(put(world, "n0", one), f"task {one}") for one in range(FILES)]
         for one, outcome in enumerate(await import_all(world, "n0", requests)):
             assert isinstance(outcome, ImportResult), outcome
@@ -62,7 +62,7 @@ def test_each_file_becomes_a_task_of_its_own() -> None:
 
 
 def test_one_that_fails_fails_alone() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n1", "taken", 100)
         paths = [put(world, "n0", one) for one in range(4)]
         outcomes = await import_all(
@@ -100,7 +100,7 @@ def test_one_that_fails_fails_alone() -> None:
 
 
 def test_many_files_replace_what_stands_under_their_names() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n1", "elsewhere", 100)
         await world.import_content("n0", "here", 100)
         names = ["free", "elsewhere", "here", "here"]
@@ -117,10 +117,10 @@ def test_many_files_replace_what_stands_under_their_names() -> None:
 
 
 def test_what_was_deleted_is_imported_anew() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         path = put(world, "n0", 0)
         await import_all(world, "n0", [importing(path, "report")])
-        await world.on("n0", lambda node: node.delete(forget("report")))
+        await world.run_on("n0", lambda node: node.delete(forget("report")))
         (outcome,) = await import_all(world, "n0", [importing(path, "report")])
         assert isinstance(outcome, ImportResult)
         assert (await world.stat("n1", "report")).size == len(b"content 0")
@@ -129,7 +129,7 @@ def test_what_was_deleted_is_imported_anew() -> None:
 
 
 def test_a_piece_that_rotted_is_fetched_again() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for machine in ("n0", "n1"):
             await import_all(world, machine, [importing(put(world, machine, 0), "report")])
         store = world.node("n0").services.store
@@ -149,7 +149,7 @@ def test_a_piece_that_rotted_is_fetched_again() -> None:
 
 
 def test_each_file_has_one_answer_also_if_the_whole_batch_fails() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         node, told = world.node("n0"), list[tuple[int, str]]()
         cids = (f"sha256:{'0' * 64}", "one", "two")
         requests = [importing(put(world, "n0", one), cid) for one, cid in enumerate(cids)]
@@ -163,7 +163,7 @@ def test_each_file_has_one_answer_also_if_the_whole_batch_fails() -> None:
 
 
 def test_small_files_that_are_exported_count_as_used() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         requests = [importing(put(world, "n0", one), f"task {one}") for one in range(2)]
         await import_all(world, "n0", requests)
         await trio.sleep(100.0)
@@ -175,16 +175,14 @@ def test_small_files_that_are_exported_count_as_used() -> None:
 
 
 def test_an_import_that_is_cancelled_is_settled_later() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         found: dict[int, BatchItemResult] = {}
         for step in range(1, 16):
             requests = [importing(put(world, "n0", one), f"task {step}-{one}") for one in range(20)]
             with trio.move_on_after(step / 1000):
-                await world.on(
+                await world.run_on(
                     "n0",
-                    partial(
-                        CalledNode.import_files, requests=requests, on_outcome=found.__setitem__
-                    ),
+                    partial(SimNode.import_files, requests=requests, on_outcome=found.__setitem__),
                 )
         services = world.node("n0").services
         await trio.sleep(30)
@@ -197,7 +195,7 @@ def test_an_import_that_is_cancelled_is_settled_later() -> None:
 
 
 def test_batch_import_honors_if_digest() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         digests = {
             cid: (await world.import_content("n1", cid, 100)).digest
             for cid in ("current", "stale", "taken")

@@ -12,8 +12,8 @@ from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.results import DrainResult, Progress
 from gossipcache.net.interface import Peer
 from gossipcache.schedule.server import SchedulerServer
-from sim.cluster.client import CalledNode
-from tests.node.harness import PIECE_BYTES, World, forget, in_cluster
+from sim.cluster.client import SimNode
+from tests.node.harness import PIECE_BYTES, SimCluster, forget, in_cluster
 
 SIZE = 3 * PIECE_BYTES
 LONG = 64 * PIECE_BYTES
@@ -21,31 +21,31 @@ SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
 """A copy of `LONG` bytes takes eight seconds."""
 
 
-async def drain(node: CalledNode) -> DrainResult:
+async def drain(node: SimNode) -> DrainResult:
     return await node.drain()
 
 
-def holders(world: World, cid: str) -> list[str]:
+def holders(world: SimCluster, cid: str) -> list[str]:
     """The nodes with a complete copy."""
     return [
         name
-        for name in world.up()
+        for name in world.running_names()
         if any(task.cid == cid and task.complete for task in world.node(name).list_tasks())
     ]
 
 
-async def holders_seen(world: World, cid: str) -> list[str]:
+async def holders_seen(world: SimCluster, cid: str) -> list[str]:
     """The complete holders that the cluster counts."""
     found = await world.stat("n1", cid)
     return sorted(holder.name for holder in found.holders if holder.complete)
 
 
 def test_others_get_what_only_this_node_has() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for cid in ("one", "two", "shared"):
             await world.import_content("n0", cid, SIZE)
         await world.export("n1", "shared", sync=True)
-        assert await world.on("n0", drain) == DrainResult(3, 2, 2 * SIZE)
+        assert await world.run_on("n0", drain) == DrainResult(3, 2, 2 * SIZE)
         await world.kill("n0")
         for cid in ("one", "two", "shared"):
             await world.export("n2", cid)
@@ -54,9 +54,9 @@ def test_others_get_what_only_this_node_has() -> None:
 
 
 def test_each_task_keeps_the_copies_that_were_asked_for() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
-        assert (await world.on("n0", drain)).copied == 1
+        assert (await world.run_on("n0", drain)).copied == 1
         assert len(holders(world, "report")) == 3
         await world.kill("n0")
         assert len(holders(world, "report")) == 2
@@ -65,82 +65,82 @@ def test_each_task_keeps_the_copies_that_were_asked_for() -> None:
 
 
 def test_fewer_copies_suffice_if_there_are_fewer_nodes() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
-        assert (await world.on("n0", drain)).copied == 0
+        assert (await world.run_on("n0", drain)).copied == 0
 
     in_cluster(test)
 
 
 def test_no_other_node_may_drop_its_copy_afterwards() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        await world.on("n0", drain)
+        await world.run_on("n0", drain)
         (other,) = [name for name in holders(world, "report") if name != "n0"]
         await trio.sleep(60)
         with pytest.raises(NotPermitted, match="last complete copy"):
-            await world.on(other, lambda node: node.delete(forget("report", local=True)))
+            await world.run_on(other, lambda node: node.delete(forget("report", local=True)))
 
     in_cluster(test)
 
 
 def test_a_node_without_others_stays_and_names_its_tasks() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         with pytest.raises(NoSpace, match=r"cannot take 'report' \(no other node is alive\)"):
-            await world.on("n0", drain)
+            await world.run_on("n0", drain)
         await world.start(world.add_machine().name)
-        await world.wait_views(2)
-        assert (await world.on("n0", drain)).copied == 1
+        await world.wait_converged(2)
+        assert (await world.run_on("n0", drain)).copied == 1
 
     in_cluster(test, nodes=1)
 
 
 def test_a_node_stays_if_the_others_have_no_room() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for cid in ("one", "two", "three"):
             await world.import_content("n0", cid, SIZE)
         with pytest.raises(NoSpace, match="cannot take") as caught:
-            await world.on("n0", drain)
+            await world.run_on("n0", drain)
         stuck = [cid for cid in ("one", "two", "three") if f"'{cid}'" in caught.value.message]
         assert len(stuck) == 1, "each of the others has room for one"
         assert "n1: " in caught.value.message
         for cid in ("one", "two", "three"):
             assert "n0" in await holders_seen(world, cid), "it goes on as before"
 
-    async def start(world: World) -> None:
+    async def start(world: SimCluster) -> None:
         await world.start(world.add_machine().name)
         for _ in range(2):
             small = world.add_machine(store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
             await world.start(small.name)
-        await world.wait_views(3)
+        await world.wait_converged(3)
         await test(world)
 
     in_cluster(start, nodes=0)
 
 
 def test_a_drain_that_is_broken_off_leaves_the_node_as_it_was() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "small", SIZE)
         await world.import_content("n0", "long", LONG)
 
-        async def drain_for_a_while(node: CalledNode) -> None:
+        async def drain_for_a_while(node: SimNode) -> None:
             with trio.move_on_after(4):
                 await node.drain()
 
-        await world.on("n0", drain_for_a_while)
+        await world.run_on("n0", drain_for_a_while)
         await trio.sleep(1)
         assert "n0" in await holders_seen(world, "small")
         assert await holders_seen(world, "long") == ["n0"]
         result = await world.import_content("n1", "new", SIZE, copies=3)
         assert result.copies == 3, "it takes copies again"
-        assert (await world.on("n0", drain)).tasks == 3
+        assert (await world.run_on("n0", drain)).tasks == 3
 
     in_cluster(test, transfer=SLOW)
 
 
 def test_a_node_that_dies_while_it_fetches_is_replaced() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", LONG)
 
         async def kill_the_target() -> None:
@@ -150,7 +150,7 @@ def test_a_node_that_dies_while_it_fetches_is_replaced() -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(kill_the_target)
-            await world.on("n0", drain)
+            await world.run_on("n0", drain)
         assert len(holders(world, "report")) == 2
 
     in_cluster(test, transfer=SLOW)
@@ -158,12 +158,12 @@ def test_a_node_that_dies_while_it_fetches_is_replaced() -> None:
 
 @pytest.mark.parametrize("after_s", [0.0, 0.5, 1.0, 2.0, 3.0, 4.0, 6.0, 10.0])
 def test_the_copy_of_a_node_that_has_just_died_does_not_count(after_s: float) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
         (holder,) = [name for name in holders(world, "report") if name != "n0"]
         await world.kill("n0", power_loss=True)
         await trio.sleep(after_s)
-        await world.on(holder, drain)
+        await world.run_on(holder, drain)
         await world.kill(holder)
         assert len(holders(world, "report")) == 1
 
@@ -171,14 +171,14 @@ def test_the_copy_of_a_node_that_has_just_died_does_not_count(after_s: float) ->
 
 
 def test_two_nodes_that_leave_together_do_not_count_on_each_other() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report", sync=True)
         await world.import_content("n0", "one", SIZE)
         await world.import_content("n1", "two", SIZE)
         async with trio.open_nursery() as nursery:
             for name in ("n0", "n1"):
-                nursery.start_soon(world.on, name, drain)
+                nursery.start_soon(world.run_on, name, drain)
         for cid in ("report", "one", "two"):
             assert "n2" in holders(world, cid)
 
@@ -186,18 +186,18 @@ def test_two_nodes_that_leave_together_do_not_count_on_each_other() -> None:
 
 
 def test_what_is_imported_meanwhile_is_copied_too() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", LONG)
 
         async def import_more() -> None:
             await trio.sleep(4)
             await world.import_content("n0", "more", SIZE)
             with pytest.raises(Busy):
-                await world.on("n0", drain)
+                await world.run_on("n0", drain)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(import_more)
-            result = await world.on("n0", drain)
+            result = await world.run_on("n0", drain)
         assert result == DrainResult(2, 2, LONG + SIZE)
 
     in_cluster(test, transfer=SLOW)
@@ -207,7 +207,7 @@ def test_what_is_imported_meanwhile_is_copied_too() -> None:
 def test_new_content_of_a_task_is_copied_too(size: int) -> None:
     """The old content is copied already (`SIZE`), or under way."""
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "name", size)
         await world.import_content("n0", "long", LONG)
 
@@ -217,7 +217,7 @@ def test_new_content_of_a_task_is_copied_too(size: int) -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(replace)
-            await world.on("n0", drain)
+            await world.run_on("n0", drain)
         await world.kill("n0")
         assert (await world.export("n1", "name")).size == 9
 
@@ -225,7 +225,7 @@ def test_new_content_of_a_task_is_copied_too(size: int) -> None:
 
 
 def test_a_task_that_is_deleted_meanwhile_keeps_no_node_from_leaving() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "long", LONG)
         await world.import_content("n0", "other", SIZE)
 
@@ -235,19 +235,19 @@ def test_a_task_that_is_deleted_meanwhile_keeps_no_node_from_leaving() -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(delete)
-            await world.on("n0", drain)
+            await world.run_on("n0", drain)
         assert len(holders(world, "other")) == 2
 
     in_cluster(test, transfer=SLOW)
 
 
 def test_the_progress_ends_at_the_size_of_all_tasks() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         seen = list[Progress]()
         for cid in ("one", "two"):
             await world.import_content("n0", cid, LONG)
         await world.export("n1", "one", sync=True)
-        await world.on("n0", lambda node: node.drain(seen.append))
+        await world.run_on("n0", lambda node: node.drain(seen.append))
         done = [one.done_bytes for one in seen]
         assert done == sorted(done)
         assert len(set(done)) > 8
@@ -257,52 +257,52 @@ def test_the_progress_ends_at_the_size_of_all_tasks() -> None:
 
 
 def test_a_node_tells_what_only_it_has() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for cid in ("b", "a", "shared"):
             await world.import_content("n0", cid, SIZE)
         await world.export("n1", "shared", sync=True)
-        found = await world.on("n0", lambda node: node.find_unreplicated())
+        found = await world.run_on("n0", lambda node: node.find_unreplicated())
         assert ([task.cid for task in found.tasks], found.unchecked) == (["a", "b"], 0)
         for name in ("n1", "n2"):
             await world.kill(name)
-        await world.wait_views(1)
-        found = await world.on("n0", lambda node: node.find_unreplicated())
+        await world.wait_converged(1)
+        found = await world.run_on("n0", lambda node: node.find_unreplicated())
         assert found.tasks == (), "nobody is left who could want them"
 
     in_cluster(test)
 
 
-async def add_peer(world: World) -> str:
+async def add_peer(world: SimCluster) -> str:
     peer = world.add_machine(roles=frozenset(("peer",)))
     await world.start(peer.name)
-    await world.wait_views(len(world.machines))
+    await world.wait_converged(len(world.machines))
     return peer.name
 
 
 @pytest.mark.parametrize("is_peer_offline", [False, True])
 def test_drain_refuses_on_last_scheduler_until_another_joins(is_peer_offline: bool) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         peer = await add_peer(world)
         if is_peer_offline:
             await world.kill(peer)
-            await world.wait_views(1)
+            await world.wait_converged(1)
         with pytest.raises(NotPermitted):
-            await world.on("n0", drain)
+            await world.run_on("n0", drain)
         await world.start(world.add_machine().name)
-        await world.wait_views(2 if is_peer_offline else 3)
-        await world.on("n0", drain)
+        await world.wait_converged(2 if is_peer_offline else 3)
+        await world.run_on("n0", drain)
 
     in_cluster(test, nodes=1)
 
 
 def test_drain_leaves_one_scheduler_when_last_two_drain_concurrently() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await add_peer(world)
         refused = []
 
         async def try_drain(name: str) -> None:
             try:
-                await world.on(name, drain)
+                await world.run_on(name, drain)
             except NotPermitted:
                 refused.append(name)
 
@@ -311,13 +311,13 @@ def test_drain_leaves_one_scheduler_when_last_two_drain_concurrently() -> None:
                 nursery.start_soon(try_drain, name)
         assert refused
         if len(refused) == 2:
-            await world.on("n0", drain)
+            await world.run_on("n0", drain)
 
     in_cluster(test, nodes=2)
 
 
 def test_drain_refuses_when_other_scheduler_dies_meanwhile() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         peer = await add_peer(world)
         await world.import_content("n0", "long", LONG)
 
@@ -328,7 +328,7 @@ def test_drain_refuses_when_other_scheduler_dies_meanwhile() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(kill_successor)
             with pytest.raises(NotPermitted):
-                await world.on("n0", drain)
+                await world.run_on("n0", drain)
         await world.import_content(peer, "new", SIZE)
 
     in_cluster(test, nodes=2, transfer=SLOW)
@@ -345,7 +345,7 @@ def test_drain_returns_after_every_replica_forgot_its_copy(monkeypatch: pytest.M
 
     monkeypatch.setattr(SchedulerServer, "_on_announce", receive_late)
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         services = world.node("n0").services
         (task,) = services.store.tasks()
@@ -356,7 +356,7 @@ def test_drain_returns_after_every_replica_forgot_its_copy(monkeypatch: pytest.M
 
         await trio.sleep(1)
         assert count_replicas() == 3
-        await world.on("n0", drain)
+        await world.run_on("n0", drain)
         assert count_replicas() == 0
 
     in_cluster(test)

@@ -21,11 +21,11 @@ from gossipcache.requests import ExportRequest, FetchRequest
 from gossipcache.transfer.files import ingest_tree
 from gossipcache.transfer.files.ingest import IngestResult
 from gossipcache.transfer.files.listing import Listing, TreeEntry, build_listing
-from sim.cluster.client import CalledNode
+from sim.cluster.client import SimNode
 from tests.node.harness import (
-    DATA,
+    DATA_DIR,
     PIECE_BYTES,
-    World,
+    SimCluster,
     exporting,
     importing,
     in_cluster,
@@ -38,7 +38,7 @@ SIZE = 5 * PIECE_BYTES + 3
 
 
 def test_an_export_leaves_this_node_a_holder_that_others_use() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         first = await world.export("n1", "report")
         assert first.bytes_by_source == {node_id(world, "n0"): SIZE}
@@ -52,30 +52,34 @@ def test_an_export_leaves_this_node_a_holder_that_others_use() -> None:
 
 
 def test_an_existing_file_is_replaced_only_on_demand() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         world.machines["n1"].put_file("out", b"precious")
         with pytest.raises(Conflict, match="exists"):
-            await world.on("n1", lambda node: node.export(exporting("report", "out")))
+            await world.run_on("n1", lambda node: node.export(exporting("report", "out")))
         assert read(world, "n1", "out") == b"precious"
-        await world.on("n1", lambda node: node.export(exporting("report", "out", overwrite=True)))
+        await world.run_on(
+            "n1", lambda node: node.export(exporting("report", "out", overwrite=True))
+        )
         assert read(world, "n1", "out") == world.contents["report", ""]
 
     in_cluster(test)
 
 
 def test_what_nobody_has_is_not_found_and_leaves_nothing() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         world.machines["n1"].put_file("other", b"")
         began_at = trio.current_time()
         with pytest.raises(TaskNotFound, match="nobody in the cluster knows it"):
-            await world.on("n1", lambda node: node.export(exporting("report", "out")))
+            await world.run_on("n1", lambda node: node.export(exporting("report", "out")))
         assert trio.current_time() - began_at < 1.0, "no replica is new, so none is asked again"
         await world.import_content("n0", "report", SIZE)
         with pytest.raises(TaskNotFound, match="not complete on this node") as caught:
-            await world.on("n1", lambda node: node.export(exporting("report", "out", local=True)))
+            await world.run_on(
+                "n1", lambda node: node.export(exporting("report", "out", local=True))
+            )
         assert "leave out --local" in caught.value.hint
-        assert world.machines["n1"].disk.list_dir(DATA) == ["other"]
+        assert world.machines["n1"].disk.list_dir(DATA_DIR) == ["other"]
 
     in_cluster(test)
 
@@ -83,11 +87,11 @@ def test_what_nobody_has_is_not_found_and_leaves_nothing() -> None:
 def test_a_timeout_ends_the_work_and_a_second_export_resumes() -> None:
     size = 100 * PIECE_BYTES
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", size)
         world.machines["n1"].put_file("other", b"")
         with pytest.raises(TimedOut, match=r"took over 0\.2 s"):
-            await world.on(
+            await world.run_on(
                 "n1", lambda node: node.export(exporting("report", "out", timeout_s=0.2))
             )
         assert read(world, "n1", "out") is None
@@ -100,12 +104,12 @@ def test_a_timeout_ends_the_work_and_a_second_export_resumes() -> None:
 
 @pytest.mark.parametrize("timeout_s", [0.2, 60.0])
 def test_what_has_rotted_on_this_disk_is_fetched_again(timeout_s: float) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 100 * PIECE_BYTES)
         with suppress(TimedOut):
             await world.export("n1", "report", timeout_s=timeout_s)
         path = world.node("n1").services.store.data_path(derive_task_id("report", ""))
-        world.machines["n1"].disk.rot(path, 0)
+        world.machines["n1"].disk.flip_bit(path, 0)
         result = await world.export("n1", "report")
         assert sum(result.bytes_by_source.values()) >= PIECE_BYTES
 
@@ -113,13 +117,13 @@ def test_what_has_rotted_on_this_disk_is_fetched_again(timeout_s: float) -> None
 
 
 def test_damage_on_this_disk_is_no_false_digest() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         imported = await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
         path = world.node("n1").services.store.data_path(derive_task_id("report", ""))
-        world.machines["n1"].disk.rot(path, 0)
-        request = ExportRequest(query("report", digest=imported.digest), DATA / "pinned")
-        await world.on("n1", lambda node: node.export(request))
+        world.machines["n1"].disk.flip_bit(path, 0)
+        request = ExportRequest(query("report", digest=imported.digest), DATA_DIR / "pinned")
+        await world.run_on("n1", lambda node: node.export(request))
         assert read(world, "n1", "pinned") == world.contents["report", ""]
 
     in_cluster(test)
@@ -130,13 +134,13 @@ def test_reading_keeps_no_file_open_and_few_listings_in_memory(
 ) -> None:
     monkeypatch.setattr(reading, "MAX_CACHED_ARCHIVE_ENTRIES", 1)
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         machine, node = world.machines["n0"], world.node("n0")
         open_files = set[int]()
         for name in "abc":
             folder = machine.put_file(f"{name}/file", name.encode() * SIZE).parent
-            imported = await world.on(
-                "n0", partial(CalledNode.import_file, request=importing(folder, None))
+            imported = await world.run_on(
+                "n0", partial(SimNode.import_file, request=importing(folder, None))
             )
             async with node.open_reader(query(imported.cid), path="file") as reader:
                 assert await reader.read(0, SIZE) == name.encode() * SIZE
@@ -148,7 +152,7 @@ def test_reading_keeps_no_file_open_and_few_listings_in_memory(
 
 
 def test_of_a_part_only_its_pieces_are_fetched() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 100 * PIECE_BYTES)
         async with world.node("n1").open_reader(query("report"), prefetch=False) as reader:
             await reader.read(0, 2 * PIECE_BYTES)
@@ -159,7 +163,7 @@ def test_of_a_part_only_its_pieces_are_fetched() -> None:
 
 
 def test_an_export_that_is_cancelled_at_any_moment_leaves_no_file_open() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         disk, node = world.machines["n0"].disk, world.node("n0")
         open_files, started = disk.open_files, trio.current_time()
@@ -175,14 +179,16 @@ def test_an_export_that_is_cancelled_at_any_moment_leaves_no_file_open() -> None
 
 
 def test_an_output_is_a_copy_if_the_store_has_no_room_to_note_the_link() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         disk = world.machines["n0"].disk
-        disk.make_dirs(DATA)
+        disk.make_dirs(DATA_DIR)
         await trio.sleep(1.0)  # The import has written all.
-        disk.fail("write", errno.ENOSPC, count=2)  # The journal has a reserve.
+        disk.fail_next("write", errno.ENOSPC, count=2)  # The journal has a reserve.
         open_files = disk.open_files
-        done = await world.on("n0", lambda node: node.export(exporting("report", "out", link=True)))
+        done = await world.run_on(
+            "n0", lambda node: node.export(exporting("report", "out", link=True))
+        )
         assert done.method != "link"
         assert disk.open_files == open_files
         assert read(world, "n0", "out") == world.contents["report", ""]
@@ -191,7 +197,7 @@ def test_an_output_is_a_copy_if_the_store_has_no_room_to_note_the_link() -> None
 
 
 def test_exports_of_one_task_at_once_share_one_download() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 50 * PIECE_BYTES)
         async with trio.open_nursery() as nursery:
             for _ in range(3):
@@ -203,23 +209,25 @@ def test_exports_of_one_task_at_once_share_one_download() -> None:
 
 
 def test_a_pinned_digest_or_publisher_must_fit() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         imported = await world.import_content("n0", "report", SIZE)
         world.machines["n1"].put_file("other", b"")
         right = query("report", digest=imported.digest, publisher=imported.publisher)
-        await world.on("n1", lambda node: node.export(ExportRequest(task=right, path=DATA / "out")))
+        await world.run_on(
+            "n1", lambda node: node.export(ExportRequest(task=right, path=DATA_DIR / "out"))
+        )
         for wrong in (
             query("report", digest=f"blake3:{'0' * 64}"),
             query("report", publisher="00"),
         ):
             with pytest.raises(TaskNotFound, match="other content than the one pinned"):
-                await world.on("n2", lambda node, wrong=wrong: node.stat(wrong))  # type: ignore[misc]
+                await world.run_on("n2", lambda node, wrong=wrong: node.stat(wrong))  # type: ignore[misc]
 
     in_cluster(test)
 
 
 def test_ranges_are_read_from_a_task_that_is_still_elsewhere() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         content = world.contents["report", ""]
         async with world.node("n1").open_reader(query("report")) as reader:
@@ -234,7 +242,7 @@ def test_ranges_are_read_from_a_task_that_is_still_elsewhere() -> None:
 
 
 def test_an_error_of_a_reader_does_not_cost_the_node_its_whole_copy() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         node = world.node("n1")
         with suppress(IntegrityError):
@@ -247,7 +255,7 @@ def test_an_error_of_a_reader_does_not_cost_the_node_its_whole_copy() -> None:
 
 
 def test_a_tree_comes_back_as_a_tree_and_reads_as_a_tar() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         disk = world.machines["n0"].disk
         folder = world.machines["n0"].put_file("other", b"").with_name("tree")
         disk.make_dirs(folder / "empty")
@@ -255,12 +263,12 @@ def test_a_tree_comes_back_as_a_tree_and_reads_as_a_tar() -> None:
             file = disk.open(folder / name, "create")
             file.write_at(0, content)
             file.close()
-        imported = await world.on("n0", lambda node: node.import_file(importing(folder, None)))
+        imported = await world.run_on("n0", lambda node: node.import_file(importing(folder, None)))
         assert imported.cid.startswith("tree:")
         world.machines["n1"].put_file("other", b"")
-        await world.on("n1", lambda node: node.export(exporting(imported.cid, "tree")))
-        assert world.machines["n1"].disk.list_dir(DATA / "tree") == ["a", "b", "empty"]
-        assert world.machines["n1"].get_file(DATA / "tree" / "a") == b"first"
+        await world.run_on("n1", lambda node: node.export(exporting(imported.cid, "tree")))
+        assert world.machines["n1"].disk.list_dir(DATA_DIR / "tree") == ["a", "b", "empty"]
+        assert world.machines["n1"].get_file(DATA_DIR / "tree" / "a") == b"first"
         async with world.node("n2").open_reader(query(imported.cid)) as reader:
             packed = b"".join([chunk async for chunk in reader.iter_chunks()])
             assert len(packed) == reader.size
@@ -271,13 +279,13 @@ def test_a_tree_comes_back_as_a_tree_and_reads_as_a_tar() -> None:
 
 
 def test_an_export_whose_only_holder_is_dead_ends_and_succeeds_when_it_is_back() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         world.machines["n1"].put_file("other", b"")
         await world.import_content("n0", "report", SIZE)
         await world.kill("n0")
         started = trio.current_time()
         with pytest.raises(NodeUnreachable, match=r"its only copy is on n0 .*, offline since"):
-            await world.on("n1", lambda node: node.export(exporting("report", "out")))
+            await world.run_on("n1", lambda node: node.export(exporting("report", "out")))
         assert trio.current_time() - started < 60
         assert read(world, "n1", "out") is None
         await world.start("n0")
@@ -287,10 +295,10 @@ def test_an_export_whose_only_holder_is_dead_ends_and_succeeds_when_it_is_back()
 
 
 def test_an_output_survives_a_power_cut_if_asked() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         world.machines["n1"].put_file("other", b"")
-        await world.on("n1", lambda node: node.export(exporting("report", "out", sync=True)))
+        await world.run_on("n1", lambda node: node.export(exporting("report", "out", sync=True)))
         await world.kill("n1", power_loss=True)
         assert read(world, "n1", "out") == world.contents["report", ""]
 
@@ -298,11 +306,11 @@ def test_an_output_survives_a_power_cut_if_asked() -> None:
 
 
 def test_many_outputs_survive_a_power_cut_too() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_many("n0", ["a", "b"], SIZE)
         world.machines["n1"].put_file("other", b"")
         requests = [exporting(cid, cid, sync=True) for cid in ("a", "b")]
-        await world.on("n1", lambda node: node.export_files(requests, lambda *_: None))
+        await world.run_on("n1", lambda node: node.export_files(requests, lambda *_: None))
         await world.kill("n1", power_loss=True)
         assert all(read(world, "n1", cid) == world.contents[cid, ""] for cid in ("a", "b"))
 
@@ -315,20 +323,20 @@ def test_a_pinned_digest_is_checked_also_for_content_that_is_here(
     claimed = f"blake3:{'0' * 64}"
     monkeypatch.setattr(IngestResult, "digest", claimed)
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         world.machines["n1"].put_file("other", b"")
-        await world.on("n1", lambda node: node.export(exporting("report", "unpinned")))
-        pinned = ExportRequest(query("report", digest=claimed), DATA / "pinned")
+        await world.run_on("n1", lambda node: node.export(exporting("report", "unpinned")))
+        pinned = ExportRequest(query("report", digest=claimed), DATA_DIR / "pinned")
         with pytest.raises(IntegrityError, match="which its manifest says it is"):
-            await world.on("n1", lambda node: node.export(pinned))
+            await world.run_on("n1", lambda node: node.export(pinned))
         assert read(world, "n1", "pinned") is None
         with pytest.raises(IntegrityError, match="which its manifest says it is"):
             async with world.node("n1").open_reader(pinned.task) as reader:
                 await reader.read(0, 1)
-        world.machines["n2"].disk.make_dirs(DATA)
+        world.machines["n2"].disk.make_dirs(DATA_DIR)
         with pytest.raises(IntegrityError, match="which its manifest says it is"):
-            await world.on("n2", lambda node: node.export(pinned))
+            await world.run_on("n2", lambda node: node.export(pinned))
         assert world.node("n2").list_tasks() == (), "such content takes no room"
 
     in_cluster(test)
@@ -340,7 +348,7 @@ def test_ranges_come_early_but_never_add_up_to_content_with_another_digest(
     claimed, pieces = f"blake3:{'0' * 64}", 50
     monkeypatch.setattr(IngestResult, "digest", claimed)
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", pieces * PIECE_BYTES)
         got: list[int] = []
 
@@ -366,14 +374,14 @@ def test_a_file_of_a_folder_cannot_be_put_together_from_ranges_unless_it_is_the_
     def lie(entries: Iterable[TreeEntry]) -> Listing:
         return build_listing(replace(entry, digest=bytes(32)) for entry in entries)
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]
         folder = machine.put_file("other", b"").with_name("tree")
         machine.disk.make_dirs(folder)
         machine.put_file("tree/a", b"x" * size)
         machine.put_file("tree/b", b"x" * 200 * PIECE_BYTES)
         monkeypatch.setattr(ingest_tree, "build_listing", lie)
-        imported = await world.on("n0", lambda node: node.import_file(importing(folder, None)))
+        imported = await world.run_on("n0", lambda node: node.import_file(importing(folder, None)))
         async with world.node("n1").open_reader(query(imported.cid)) as reader:
             assert await reader.read(header_bytes, size - 1) == b"x" * (size - 1)
             with pytest.raises(IntegrityError, match="not what the listing says"):

@@ -11,24 +11,24 @@ from gossipcache.errors import NoSpace, TaskNotFound
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.results import FollowedTask
 from tests.node.commands.test_replace import SIZE, content, move, seen_by
-from tests.node.harness import PIECE_BYTES, World, exporting, in_cluster, query, read
+from tests.node.harness import PIECE_BYTES, SimCluster, exporting, in_cluster, query, read
 
 LONG = 64 * PIECE_BYTES
 SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
 """A copy of `LONG` bytes takes eight seconds."""
 
 
-async def follow(world: World, *names: str) -> None:
+async def follow(world: SimCluster, *names: str) -> None:
     for name in names:
-        await world.on(name, lambda node: node.follow(query("latest")))
+        await world.run_on(name, lambda node: node.follow(query("latest")))
 
 
-def state(world: World, name: str) -> FollowedTask:
+def state(world: SimCluster, name: str) -> FollowedTask:
     (one,) = world.node(name).list_followed()
     return one
 
 
-def has(world: World, name: str, digest: str) -> bool:
+def has(world: SimCluster, name: str, digest: str) -> bool:
     """Whether the node says that it has this content, and has it."""
     one = state(world, name)
     stored = world.node(name).services.store.tasks()
@@ -36,15 +36,15 @@ def has(world: World, name: str, digest: str) -> bool:
     return is_here and (one.state, one.digest) == ("complete", digest)
 
 
-async def wait_for(world: World, digest: str, *names: str, within_s: float = 5.0) -> None:
-    await world.wait_until(
+async def wait_for(world: SimCluster, digest: str, *names: str, within_s: float = 5.0) -> None:
+    await world.expect_eventually(
         "all have it", lambda: all(has(world, name, digest) for name in names), within_s=within_s
     )
 
 
 @pytest.mark.parametrize("size", [100, SIZE])
 def test_followers_get_each_new_content_without_being_asked(size: int) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await follow(world, "n1", "n2", "n3")
         assert state(world, "n1").state == "waiting"
         for number in range(5):
@@ -56,7 +56,7 @@ def test_followers_get_each_new_content_without_being_asked(size: int) -> None:
 
 
 def test_a_follower_that_was_away_and_one_that_joins_late_catch_up() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         first = await move(world, "n0", content(0))
         await wait_for(world, first.digest, "n1")
@@ -73,7 +73,7 @@ def test_a_follower_that_was_away_and_one_that_joins_late_catch_up() -> None:
 
 
 def test_a_deleted_task_is_awaited_and_comes_back_also_with_the_same_content() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         for _ in range(2):
             moved = await move(world, "n0", content(0))
@@ -89,14 +89,16 @@ def test_a_deleted_task_is_awaited_and_comes_back_also_with_the_same_content() -
 
 
 def test_a_full_store_is_told_and_the_content_comes_when_there_is_room() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         small = world.add_machine(store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES)).name
         await world.start(small)
-        await world.wait_views(4)
+        await world.wait_converged(4)
         await world.import_content(small, "own", SIZE)
         await follow(world, small)
         moved = await move(world, "n0", content(0))
-        await world.wait_until("it fails", lambda: state(world, small).cause != "", within_s=5)
+        await world.expect_eventually(
+            "it fails", lambda: state(world, small).cause != "", within_s=5
+        )
         assert "do not fit into the store" in state(world, small).cause
         await world.delete(small, "own")
         await wait_for(world, moved.digest, small, within_s=70.0)
@@ -105,32 +107,32 @@ def test_a_full_store_is_told_and_the_content_comes_when_there_is_room() -> None
 
 
 def test_the_newest_content_is_never_evicted() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         moved = await move(world, "n0", content(0))
         await wait_for(world, moved.digest, "n1")
         with pytest.raises(NoSpace):
             await world.import_content("n1", "other", SIZE)
-        await world.on("n1", lambda node: node.unfollow(query("latest")))
+        await world.run_on("n1", lambda node: node.unfollow(query("latest")))
         await world.import_content("n1", "other", SIZE)
         assert world.node("n1").list_followed() == ()
         with pytest.raises(TaskNotFound):
-            await world.on("n1", lambda node: node.unfollow(query("latest")))
+            await world.run_on("n1", lambda node: node.unfollow(query("latest")))
 
     in_cluster(test, store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
 
 
-async def here(world: World, name: str, **pins: str) -> bytes | None:
+async def here(world: SimCluster, name: str, **pins: str) -> bytes | None:
     """What `export --local` gives, or without it an export that pins the digest."""
     request = exporting("latest", "out", overwrite=True, local=not pins)
     request = request._replace(task=query("latest", **pins))
     world.machines[name].put_file("out", b"")
-    await world.on(name, lambda node: node.export(request))
+    await world.run_on(name, lambda node: node.export(request))
     return read(world, name, "out")
 
 
 def test_the_old_content_stays_until_the_new_one_is_complete() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         old = await move(world, "n0", content(0, LONG))
         await wait_for(world, old.digest, "n1", within_s=20.0)
@@ -142,7 +144,7 @@ def test_the_old_content_stays_until_the_new_one_is_complete() -> None:
         await world.kill("n1")
         await world.start("n1")
         assert await here(world, "n1") == content(0, LONG)
-        found = await world.on("n1", lambda node: node.stat(query("latest"), local=True))
+        found = await world.run_on("n1", lambda node: node.stat(query("latest"), local=True))
         assert (found.cid, found.digest) == ("latest", old.digest)
         await world.start("n0")
         await wait_for(world, new.digest, "n1", within_s=90.0)
@@ -153,14 +155,14 @@ def test_the_old_content_stays_until_the_new_one_is_complete() -> None:
 
 
 def test_who_drops_the_copy_of_a_node_drops_the_old_content_too() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         old = await move(world, "n0", content(0, LONG))
         await wait_for(world, old.digest, "n1", within_s=20.0)
         await move(world, "n0", content(1, LONG))
         await trio.sleep(2)
         assert world.node("n1").services.store.earlier()
-        await world.on("n1", lambda node: node.unfollow(query("latest")))
+        await world.run_on("n1", lambda node: node.unfollow(query("latest")))
         await world.delete("n1", "latest", local=True, force=True)
         assert world.node("n1").services.store.tasks(unpublished=True) == []
 
@@ -169,7 +171,7 @@ def test_who_drops_the_copy_of_a_node_drops_the_old_content_too() -> None:
 
 @patch("gossipcache.node.content.eviction.KEPT_S", 5)
 def test_the_old_content_outlives_its_time_for_as_long_as_the_task_is_followed() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         old = await move(world, "n0", content(0, LONG))
         await wait_for(world, old.digest, "n1", within_s=20.0)
@@ -177,17 +179,17 @@ def test_the_old_content_outlives_its_time_for_as_long_as_the_task_is_followed()
         await trio.sleep(2)
         await world.kill("n0")
         await trio.sleep(10)
-        await world.on("n1", lambda node: node.gc(dry_run=False))
+        await world.run_on("n1", lambda node: node.gc(dry_run=False))
         assert await here(world, "n1") == content(0, LONG)
-        await world.on("n1", lambda node: node.unfollow(query("latest")))
-        await world.on("n1", lambda node: node.gc(dry_run=False))
+        await world.run_on("n1", lambda node: node.unfollow(query("latest")))
+        await world.run_on("n1", lambda node: node.gc(dry_run=False))
         assert world.node("n1").services.store.earlier() == {}
 
     in_cluster(test, transfer=SLOW)
 
 
 def test_the_old_content_goes_first_if_there_is_no_room_for_both() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         for number in range(3):
             moved = await move(world, "n0", content(number))
@@ -199,7 +201,7 @@ def test_the_old_content_goes_first_if_there_is_no_room_for_both() -> None:
 def test_followers_finish_a_version_before_they_take_the_newest() -> None:
     """So they always have something if the name moves faster than its content travels."""
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await follow(world, "n1", "n2")
         seen: dict[str, set[bytes | None]] = {"n1": set(), "n2": set()}
         for number in range(20):
@@ -215,7 +217,7 @@ def test_followers_finish_a_version_before_they_take_the_newest() -> None:
 
 
 def test_an_export_waits_until_its_node_has_finished_an_earlier_version() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await follow(world, "n1")
         await move(world, "n0", content(0, LONG))
         await trio.sleep(2)

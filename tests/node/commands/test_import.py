@@ -22,14 +22,14 @@ from gossipcache.model.results import BatchItemResult, ImportResult
 from gossipcache.node.commands.import_ import MAX_COPIED_BYTES, piece_size
 from gossipcache.requests import ImportRequest
 from gossipcache.transfer.files.ingest import IngestResult
-from sim.cluster.client import CalledNode
+from sim.cluster.client import SimNode
 from sim.cluster.machine import NodeKilled
 from sim.storage.disk import SimDisk
-from sim.storage.inodes import FileInode, FolderInode
+from sim.storage.inodes import DirInode, FileInode
 from tests.node.harness import (
-    DATA,
+    DATA_DIR,
     PIECE_BYTES,
-    World,
+    SimCluster,
     exporting,
     forget,
     importing,
@@ -48,7 +48,7 @@ def test_large_content_has_larger_pieces(size: int, times: int) -> None:
 
 
 def test_another_node_finds_the_task_as_soon_as_import_returns() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         imported = await world.import_content("n0", "report", 3 * PIECE_BYTES + 1)
         found = await world.stat("n1", "report")
         assert imported.record_copies >= 2
@@ -61,9 +61,9 @@ def test_another_node_finds_the_task_as_soon_as_import_returns() -> None:
 
 
 def test_without_a_cid_the_content_names_itself() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("file", b"content")
-        imported = await world.on("n0", lambda node: node.import_file(importing(path, None)))
+        imported = await world.run_on("n0", lambda node: node.import_file(importing(path, None)))
         assert imported.cid == f"sha256:{hashlib.sha256(b'content').hexdigest()}"
         assert imported.digest == imported.cid
 
@@ -76,18 +76,18 @@ def test_without_a_cid_the_content_names_itself() -> None:
     ids=["other", "capitals", "cut", "none"],
 )
 def test_a_digest_cid_that_does_not_fit_stores_nothing(digits: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("file", b"content")
         wrong = f"sha256:{digits}"
         with pytest.raises(IntegrityError, match=f"not {wrong}"):
-            await world.on("n0", lambda node: node.import_file(importing(path, wrong)))
+            await world.run_on("n0", lambda node: node.import_file(importing(path, wrong)))
         assert world.node("n0").services.store.tasks(unpublished=True) == []
 
     in_cluster(test)
 
 
 def test_the_same_content_again_succeeds_and_makes_a_second_holder() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         first = await world.import_content("n0", "report", PIECE_BYTES)
         again = await world.import_content("n1", "report", PIECE_BYTES)
         assert not first.already_present
@@ -100,11 +100,11 @@ def test_the_same_content_again_succeeds_and_makes_a_second_holder() -> None:
 
 
 def test_other_content_under_the_same_name_is_a_conflict_and_the_old_stays() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         first = await world.import_content("n0", "report", PIECE_BYTES)
         path = world.machines["n1"].put_file("other", b"something else")
         with pytest.raises(Conflict, match=r"other content already: .*, by n0"):
-            await world.on("n1", lambda node: node.import_file(importing(path, "report")))
+            await world.run_on("n1", lambda node: node.import_file(importing(path, "report")))
         assert world.node("n1").list_tasks() == ()
         assert (await world.stat("n1", "report")).digest == first.digest
 
@@ -112,14 +112,14 @@ def test_other_content_under_the_same_name_is_a_conflict_and_the_old_stays() -> 
 
 
 def test_a_large_file_is_refused_before_it_is_copied(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", PIECE_BYTES)
         path = world.machines["n1"].put_file("large", bytes(MAX_COPIED_BYTES + 1))
         monkeypatch.setattr("gossipcache.node.commands.import_._ingest", None)
         for wanted, error in (({}, Conflict), ({"replace": True}, NotPermitted)):
             request = importing(path, "report", **wanted)
             with pytest.raises(error):
-                await world.on("n1", partial(CalledNode.import_file, request=request))
+                await world.run_on("n1", partial(SimNode.import_file, request=request))
 
     in_cluster(test, write="publisher")
 
@@ -129,9 +129,9 @@ def test_a_stream_is_imported_as_it_comes() -> None:
         for _ in range(3):
             yield bytes(PIECE_BYTES)
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         request = ImportRequest(path=None, cid="stream")
-        imported = await world.on("n0", lambda node: node.import_file(request, chunks()))
+        imported = await world.run_on("n0", lambda node: node.import_file(request, chunks()))
         assert (imported.size, imported.pieces) == (3 * PIECE_BYTES, 3)
 
     in_cluster(test)
@@ -139,7 +139,7 @@ def test_a_stream_is_imported_as_it_comes() -> None:
 
 @pytest.mark.parametrize("size", [0, 1, PIECE_BYTES - 1, PIECE_BYTES, 3 * PIECE_BYTES])
 def test_any_size_can_be_imported_and_exported(size: int) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", size)
         exported = await world.export("n1", "report")
         assert exported.size == size
@@ -148,23 +148,23 @@ def test_any_size_can_be_imported_and_exported(size: int) -> None:
 
 
 def test_a_path_that_is_not_there_is_the_callers_error() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("file", b"").with_name("missing")
         with pytest.raises(UsageError, match="does not exist"):
-            await world.on("n0", lambda node: node.import_file(importing(path, "report")))
+            await world.run_on("n0", lambda node: node.import_file(importing(path, "report")))
 
     in_cluster(test)
 
 
 @pytest.mark.parametrize("killed_after_s", [0.001, 0.01, 0.02, 0.03, 0.04, 0.06, 0.1])
 def test_an_import_killed_at_any_moment_is_whole_or_gone(killed_after_s: float) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_import_until_killed, world)
             await trio.sleep(killed_after_s)
             await world.kill("n0")
         await world.start("n0")
-        await world.wait_until(
+        await world.expect_eventually(
             "the import is settled", lambda: _unpublished(world) == 0, within_s=60
         )
         if world.node("n0").list_tasks():
@@ -179,10 +179,10 @@ def test_an_import_killed_at_any_moment_is_whole_or_gone(killed_after_s: float) 
 
 @pytest.mark.parametrize("after_s", [0.001, 0.01, 0.02, 0.03, 0.04, 0.06, 0.1])
 def test_an_import_interrupted_at_any_moment_is_whole_or_gone(after_s: float) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         with trio.move_on_after(after_s):
             await world.import_content("n0", "report", PIECE_BYTES)
-        await world.wait_until(
+        await world.expect_eventually(
             "the import is settled", lambda: _unpublished(world) == 0, within_s=60
         )
         if world.node("n0").list_tasks():
@@ -200,7 +200,7 @@ def test_an_import_that_is_interrupted_leaves_no_file_behind(is_stream: bool) ->
             await trio.sleep(0.001)
             yield b"x" * PIECE_BYTES
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         disk, store = world.machines["n0"].disk, world.node("n0").services.store
         path = world.machines["n0"].put_file("in", b"x" * 3 * PIECE_BYTES)
         request = importing(path, "k")
@@ -218,23 +218,23 @@ def test_an_import_that_is_interrupted_leaves_no_file_behind(is_stream: bool) ->
 MINE, OTHERS = b"mine" * PIECE_BYTES, b"others" * PIECE_BYTES
 
 
-async def _nothing(_world: World) -> None:
+async def _nothing(_world: SimCluster) -> None:
     pass
 
 
-async def _import_others(world: World) -> None:
+async def _import_others(world: SimCluster) -> None:
     await _put(world, "n0", OTHERS)
 
 
-async def _import_same(world: World) -> None:
+async def _import_same(world: SimCluster) -> None:
     await _put(world, "n0", MINE)
 
 
-async def _delete(world: World) -> None:
-    await world.on("n0", lambda node: node.delete(forget("k")))
+async def _delete(world: SimCluster) -> None:
+    await world.run_on("n0", lambda node: node.delete(forget("k")))
 
 
-async def _delete_and_import_others(world: World) -> None:
+async def _delete_and_import_others(world: SimCluster) -> None:
     await _delete(world)
     await _import_others(world)
 
@@ -254,11 +254,11 @@ async def _delete_and_import_others(world: World) -> None:
 )
 def test_an_import_that_ended_around_the_write_of_its_record_is_settled_by_what_stands(
     is_written: bool,
-    meanwhile: Callable[[World], Awaitable[None]],
+    meanwhile: Callable[[SimCluster], Awaitable[None]],
     stands: bytes | None,
     ends_by: str,
 ) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         async with trio.open_nursery() as nursery:
             _stop_at_the_write(world, "n1", after=is_written, reached=(reached := trio.Event()))
             nursery.start_soon(_put_until_killed, world, "n1", MINE)
@@ -270,7 +270,7 @@ def test_an_import_that_ended_around_the_write_of_its_record_is_settled_by_what_
         await meanwhile(world)
         if ends_by == "kill":
             await world.start("n1")
-        await world.wait_until("it is settled", lambda: not _unpublished(world, "n1"), 60.0)
+        await world.expect_eventually("it is settled", lambda: not _unpublished(world, "n1"), 60.0)
         stored = world.node("n1").services.store.find(derive_task_id("k", ""))
         record = await world.node("n1").services.records.read(derive_task_id("k", ""), timeout_s=10)
         if stored is not None:
@@ -291,7 +291,7 @@ def test_an_import_that_ended_around_the_write_of_its_record_is_settled_by_what_
 def test_an_interrupted_import_is_settled_though_its_piece_digests_are_damaged(
     is_content_damaged: bool,
 ) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         async with trio.open_nursery() as nursery:
             _stop_at_the_write(world, "n1", after=True, reached=(reached := trio.Event()))
             nursery.start_soon(_put_until_killed, world, "n1", MINE)
@@ -307,7 +307,7 @@ def test_an_interrupted_import_is_settled_though_its_piece_digests_are_damaged(
             with closing(world.machines["n1"].disk.open(each, "write")) as file:
                 file.write_at(0, b"rot")
         await world.start("n1")
-        await world.wait_until("it is settled", lambda: not _unpublished(world, "n1"), 60.0)
+        await world.expect_eventually("it is settled", lambda: not _unpublished(world, "n1"), 60.0)
         if is_content_damaged:
             assert not world.node("n1").list_tasks()
         else:
@@ -316,7 +316,7 @@ def test_an_interrupted_import_is_settled_though_its_piece_digests_are_damaged(
     in_cluster(test)
 
 
-def _stop_at_the_write(world: World, name: str, *, after: bool, reached: trio.Event) -> None:
+def _stop_at_the_write(world: SimCluster, name: str, *, after: bool, reached: trio.Event) -> None:
     """The next import on the node stops right before or after its record is written."""
     records = world.node(name).services.records
     publish = records.publish
@@ -331,23 +331,23 @@ def _stop_at_the_write(world: World, name: str, *, after: bool, reached: trio.Ev
     records.publish = stop  # type: ignore[method-assign]
 
 
-async def _put(world: World, name: str, content: bytes, **options: object) -> ImportResult:
+async def _put(world: SimCluster, name: str, content: bytes, **options: object) -> ImportResult:
     """Imports `content` as `k`."""
     path = world.machines[name].put_file("in", content)
     request = importing(path, "k", **options)
-    return await world.on(name, partial(CalledNode.import_file, request=request))
+    return await world.run_on(name, partial(SimNode.import_file, request=request))
 
 
-async def _put_until_killed(world: World, name: str, content: bytes) -> None:
+async def _put_until_killed(world: SimCluster, name: str, content: bytes) -> None:
     with suppress(NodeKilled):
         await _put(world, name, content)
 
 
-async def _get(world: World, name: str, **options: object) -> bytes | None:
+async def _get(world: SimCluster, name: str, **options: object) -> bytes | None:
     """What an export of `k` on a node writes."""
     world.machines[name].put_file("out", b"")
     request = exporting("k", "out", overwrite=True, **options)
-    await world.on(name, lambda node: node.export(request))
+    await world.run_on(name, lambda node: node.export(request))
     return read(world, name, "out")
 
 
@@ -359,11 +359,11 @@ def test_the_import_of_the_right_file_mends_a_damaged_copy(
 ) -> None:
     content = bytes(range(251)) * (size // 251) + bytes(size % 251)
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("in", content)
         request = importing(path, "k")
 
-        async def run(node: CalledNode) -> None:
+        async def run(node: SimNode) -> None:
             if in_batch:
                 ended: list[BatchItemResult] = []
                 await node.import_files([request], lambda _number, outcome: ended.append(outcome))
@@ -371,9 +371,9 @@ def test_the_import_of_the_right_file_mends_a_damaged_copy(
             else:
                 await node.import_file(request)
 
-        await world.on("n0", run)
+        await world.run_on("n0", run)
         _damage(world, "n0", damage)
-        await world.on("n0", run)
+        await world.run_on("n0", run)
         assert await _get(world, "n0", local=True) == content
         assert await _get(world, "n1") == content
 
@@ -384,7 +384,7 @@ def test_the_import_of_the_right_file_mends_a_damaged_copy(
 def test_a_second_import_that_is_killed_loses_nothing(size: int) -> None:
     content = bytes(range(250)) * (size // 250 + 1)
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await _put(world, "n1", content)
         for step in range(12):
             async with trio.open_nursery() as nursery:
@@ -393,18 +393,20 @@ def test_a_second_import_that_is_killed_loses_nothing(size: int) -> None:
                 await world.kill("n1", power_loss=True)
             await world.start("n1")
             # The disk can have lost the note that the first import was published.
-            await world.wait_until("it is settled", lambda: not _unpublished(world, "n1"), 60.0)
+            await world.expect_eventually(
+                "it is settled", lambda: not _unpublished(world, "n1"), 60.0
+            )
             assert await _get(world, "n1", local=True) == content
 
     in_cluster(test)
 
 
-def _damage(world: World, name: str, damage: str) -> None:
+def _damage(world: SimCluster, name: str, damage: str) -> None:
     """Damages the content of `k` behind the node's back."""
     store, disk = world.node(name).services.store, world.machines[name].disk
     stored = store.require(derive_task_id("k", ""))
     path = store.data_path(stored.task_id)
-    with disk.unhindered():
+    with disk.suspend_faults():
         if damage == "the file":
             disk.remove(path)
             return
@@ -417,23 +419,23 @@ def _damage(world: World, name: str, damage: str) -> None:
 
 
 def test_the_import_of_the_right_folder_mends_a_damaged_copy() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_tree("n0", "k", {"a": b"content of a", "b/c": b"content of c"})
         _damage(world, "n0", "a byte")
-        again = importing(DATA / "import-tree", "k")
-        await world.on("n0", lambda node: node.import_file(again))
+        again = importing(DATA_DIR / "import-tree", "k")
+        await world.run_on("n0", lambda node: node.import_file(again))
         await world.export("n1", "k")
 
     in_cluster(test)
 
 
 def test_an_import_mends_a_copy_whose_linked_file_the_user_has_edited() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]
         linked = machine.put_file("linked", MINE)
         request = importing(linked, "k", link=True)
-        await world.on("n0", lambda node: node.import_file(request))
-        with machine.disk.unhindered(), closing(machine.disk.open(linked, "write")) as file:
+        await world.run_on("n0", lambda node: node.import_file(request))
+        with machine.disk.suspend_faults(), closing(machine.disk.open(linked, "write")) as file:
             file.write_at(0, b"edit")
         await _put(world, "n0", MINE)
         assert await _get(world, "n0", local=True) == MINE
@@ -443,7 +445,7 @@ def test_an_import_mends_a_copy_whose_linked_file_the_user_has_edited() -> None:
 
 
 def test_a_second_import_links_or_copies_as_it_is_told() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         store = world.node("n0").services.store
         for link in (False, True, False):
             await _put(world, "n0", MINE, link=link)
@@ -454,17 +456,17 @@ def test_a_second_import_links_or_copies_as_it_is_told() -> None:
 
 
 def test_no_link_is_made_to_a_file_of_another_user_of_the_node() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         linked = world.machines["n0"].put_file("linked", MINE)
         request = importing(linked, "k", link=True)._replace(user=1000)
-        result = await world.on("n0", lambda node: node.import_file(request))
+        result = await world.run_on("n0", lambda node: node.import_file(request))
         assert result.method != "link"
 
     in_cluster(test)
 
 
 def test_a_second_import_pins_and_none_unpins() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for pin, is_pinned in ((False, False), (True, True), (False, True)):
             await _put(world, "n0", MINE, pin=pin)
             assert [task.pinned for task in world.node("n0").list_tasks()] == [is_pinned]
@@ -472,11 +474,11 @@ def test_a_second_import_pins_and_none_unpins() -> None:
     in_cluster(test)
 
 
-async def _wait_and_collect(world: World, seconds: float) -> None:
+async def _wait_and_collect(world: SimCluster, seconds: float) -> None:
     """Lets time pass, and has each node evict what may go."""
     await trio.sleep(seconds)
-    for name in world.up():
-        await world.on(name, lambda node: node.gc(dry_run=False))
+    for name in world.running_names():
+        await world.run_on(name, lambda node: node.gc(dry_run=False))
 
 
 @pytest.mark.parametrize("again_on", ["n0", "n1"])
@@ -486,7 +488,7 @@ async def _wait_and_collect(world: World, seconds: float) -> None:
 def test_a_task_lives_as_long_as_the_import_that_asks_for_most(
     again_on: str, first_s: float | None, second_s: float | None, lives_s: float | None
 ) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         first = await _put(world, "n0", MINE, ttl_s=first_s)
         second = await _put(world, again_on, MINE, ttl_s=second_s)
         assert second.already_present
@@ -494,7 +496,7 @@ def test_a_task_lives_as_long_as_the_import_that_asks_for_most(
         await _wait_and_collect(world, 20)
         for name in world.machines:
             assert await _get(world, name) == MINE
-        found = await world.on("n0", lambda node: node.stat(query("k"), local=True))
+        found = await world.run_on("n0", lambda node: node.stat(query("k"), local=True))
         assert found.expires_at == second.expires_at
         assert (second.expires_at is None) == (lives_s is None)
         if lives_s is not None:
@@ -508,7 +510,7 @@ def test_a_task_lives_as_long_as_the_import_that_asks_for_most(
 
 
 def test_other_holders_learn_at_once_that_a_task_lives_longer() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await _put(world, "n0", MINE, ttl_s=20)
         second = await _put(world, "n1", MINE, ttl_s=100)
         await trio.sleep(1)
@@ -519,12 +521,12 @@ def test_other_holders_learn_at_once_that_a_task_lives_longer() -> None:
 
 
 def test_a_holder_that_missed_the_longer_life_asks_before_it_drops_its_copy() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await _put(world, "n1", MINE, ttl_s=20)
         await world.kill("n1")
         await _put(world, "n0", MINE)
         await world.start("n1")
-        await world.wait_views(3)
+        await world.wait_converged(3)
         await _wait_and_collect(world, 30)
         assert await _get(world, "n1", local=True) == MINE
         await world.kill("n0")
@@ -535,20 +537,20 @@ def test_a_holder_that_missed_the_longer_life_asks_before_it_drops_its_copy() ->
 
 @pytest.mark.parametrize("again_on", ["n0", "n1"])
 def test_a_second_import_gets_the_copies_that_it_asks_for(again_on: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await _put(world, "n0", MINE)
         await _put(world, again_on, MINE, copies=3)
 
         def copies() -> int:
-            return sum(bool(world.node(name).list_tasks()) for name in world.up())
+            return sum(bool(world.node(name).list_tasks()) for name in world.running_names())
 
-        await world.wait_until("there are three copies", lambda: copies() == 3, 10)
+        await world.expect_eventually("there are three copies", lambda: copies() == 3, 10)
 
     in_cluster(test)
 
 
 def test_a_task_that_was_renewed_can_be_deleted_and_imported_anew() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await _put(world, "n0", MINE, ttl_s=60)
         await _put(world, "n1", MINE, ttl_s=100, copies=2)
         await _delete(world)
@@ -560,12 +562,12 @@ def test_a_task_that_was_renewed_can_be_deleted_and_imported_anew() -> None:
     in_cluster(test)
 
 
-async def _import_until_killed(world: World) -> None:
+async def _import_until_killed(world: SimCluster) -> None:
     with suppress(NodeKilled):
         await world.import_content("n0", "report", PIECE_BYTES)
 
 
-def _unpublished(world: World, name: str = "n0") -> int:
+def _unpublished(world: SimCluster, name: str = "n0") -> int:
     tasks = world.node(name).services.store.tasks(unpublished=True)
     return sum(not task.published for task in tasks)
 
@@ -574,14 +576,14 @@ def test_an_import_finds_out_that_the_standing_record_lies(monkeypatch: pytest.M
     """Another publisher named the digest of this content, and gave other pieces."""
     right = random.Random(1).randbytes(5 * PIECE_BYTES)
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("wrong", bytes(len(right)))
         with monkeypatch.context() as lying:
             lying.setattr(IngestResult, "digest", f"blake3:{blake3(right).hexdigest()}")
-            await world.on("n0", lambda node: node.import_file(importing(path, "model")))
+            await world.run_on("n0", lambda node: node.import_file(importing(path, "model")))
         mine = world.machines["n1"].put_file("right", right)
         with pytest.raises(IntegrityError, match="made a false statement"):
-            await world.on("n1", lambda node: node.import_file(importing(mine, "model")))
+            await world.run_on("n1", lambda node: node.import_file(importing(mine, "model")))
         assert world.node("n1").services.store.tasks() == []
 
     in_cluster(test)
@@ -593,7 +595,7 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     found: list[str] = []
     sync, sync_all = SimDisk.sync, SimDisk.sync_all
 
-    def synced(disk: SimDisk, inode: FileInode | FolderInode) -> None:
+    def synced(disk: SimDisk, inode: FileInode | DirInode) -> None:
         found.append("one")
         sync(disk, inode)
 
@@ -612,23 +614,23 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def test_an_import_waits_for_three_syncs_in_a_row(waits: list[str], size: int, link: bool) -> None:
     """One for the content and its entry, two for the record."""
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         request = importing(world.machines["n0"].put_file("in", bytes(size)), "k", link=link)
         for _ in range(2):  # the second import replaces a copy of the same content
             waits.clear()
-            await world.on("n0", lambda node: node.import_file(request))
+            await world.run_on("n0", lambda node: node.import_file(request))
             assert len(waits) <= 3
 
     in_cluster(test, nodes=1)
 
 
 def test_many_small_imports_wait_for_as_many_syncs_as_one(waits: list[str]) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         paths = [world.machines["n0"].put_file(f"in {one}", bytes(one)) for one in range(20)]
         requests = [importing(path, path.name) for path in paths]
         found: dict[int, BatchItemResult] = {}
         waits.clear()
-        await world.on("n0", lambda node: node.import_files(requests, found.__setitem__))
+        await world.run_on("n0", lambda node: node.import_files(requests, found.__setitem__))
         assert len(waits) <= 3
         assert all(isinstance(outcome, ImportResult) for outcome in found.values())
 

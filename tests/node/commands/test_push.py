@@ -15,9 +15,9 @@ from gossipcache.node.content.replication import SILENT_S, bring
 from gossipcache.node.content.replication_queue import FETCHES_AT_ONCE, MAX_WAITING
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.requests import PushRequest
-from sim.cluster.client import CalledNode
+from sim.cluster.client import SimNode
 from tests.node.commands.test_replace import content, move
-from tests.node.harness import PIECE_BYTES, World, in_cluster, query
+from tests.node.harness import PIECE_BYTES, SimCluster, in_cluster, query
 
 SIZE = 3 * PIECE_BYTES
 LONG = 64 * PIECE_BYTES
@@ -25,23 +25,27 @@ SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
 """A copy of `LONG` bytes takes eight seconds."""
 
 
-async def push(world: World, at: str, *to: str, cid: str = "report", **more: object) -> PushResult:
+async def push(
+    world: SimCluster, at: str, *to: str, cid: str = "report", **more: object
+) -> PushResult:
     request = PushRequest(query(cid), to, **more)  # type: ignore[arg-type]
-    return await world.on(at, lambda node: node.push(request))
+    return await world.run_on(at, lambda node: node.push(request))
 
 
 def states(result: PushResult) -> dict[str, str]:
     return {copy.name: copy.state for copy in result.copies}
 
 
-def holders(world: World) -> set[str]:
+def holders(world: SimCluster) -> set[str]:
     return {
-        name for name in world.up() if any(task.complete for task in world.node(name).list_tasks())
+        name
+        for name in world.running_names()
+        if any(task.complete for task in world.node(name).list_tasks())
     }
 
 
 def test_all_nodes_get_a_copy_whoever_asks() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         imported = await world.import_content("n0", "report", SIZE)
         result = await push(world, "n2", "all")
         assert states(result) == dict.fromkeys(("n0", "n1", "n2", "n3"), "complete")
@@ -52,7 +56,7 @@ def test_all_nodes_get_a_copy_whoever_asks() -> None:
 
 
 def test_nodes_are_named_by_name_address_or_id_and_only_these_get_it() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         one, two = (world.machines[name].identity.node_id.hex() for name in ("n1", "n2"))
         result = await push(world, "n0", one, two[:12], "n3", "n3", "10.0.0.5")
@@ -68,11 +72,11 @@ def test_nodes_are_named_by_name_address_or_id_and_only_these_get_it() -> None:
 
 
 def test_the_content_crosses_into_a_zone_about_once() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for number in range(4):
             machine = world.add_machine(zone="far" if number else "here", transfer=SLOW)
             await world.start(machine.name)
-        await world.wait_views(4)
+        await world.wait_converged(4)
         await world.import_content("n0", "report", 2 * LONG)
         result = await push(world, "n0", "zone=far")
         assert len(result.copies) == 3
@@ -83,10 +87,10 @@ def test_the_content_crosses_into_a_zone_about_once() -> None:
 
 
 def test_a_node_without_room_and_a_dead_one_are_named_with_the_cause() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         full = world.add_machine(store=StoreConfig(quota_bytes=PIECE_BYTES))
         await world.start(full.name)
-        await world.wait_views(4)
+        await world.wait_converged(4)
         await world.import_content("n0", "report", SIZE)
         await world.kill("n2")
         result = await push(world, "n0", "n1", "n2", full.name)
@@ -99,7 +103,7 @@ def test_a_node_without_room_and_a_dead_one_are_named_with_the_cause() -> None:
 
 
 def test_nodes_that_send_copies_take_turns_at_the_receiver() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         many = [f"report {number}" for number in range(12)]
         for cid in many:
             await world.import_content("n0", cid, LONG // 4)
@@ -112,7 +116,7 @@ def test_nodes_that_send_copies_take_turns_at_the_receiver() -> None:
 
 
 def test_one_lost_answer_does_not_end_a_long_copy() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         links: Any = world.node("n1").services.transport
         handlers = links._links._handlers._handlers
         honest, lost = handlers[ReplicateRequest], list[float]()
@@ -134,14 +138,14 @@ def test_one_lost_answer_does_not_end_a_long_copy() -> None:
 
 
 def test_a_node_whose_disk_failed_once_can_be_sent_the_copy_again() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         small = world.add_machine(store=StoreConfig(quota_bytes=SIZE + PIECE_BYTES))
         await world.start(small.name)
-        await world.wait_views(4)
+        await world.wait_converged(4)
         await world.import_content("n0", "old", SIZE)
         assert states(await push(world, "n0", small.name, cid="old")) == {small.name: "complete"}
         await world.import_content("n0", "report", SIZE)
-        small.disk.fail("remove")  # when the old copy has to make room
+        small.disk.fail_next("remove")  # when the old copy has to make room
         assert states(await push(world, "n0", small.name)) == {small.name: "missing"}
         await trio.sleep(2.0)
         assert states(await push(world, "n0", small.name)) == {small.name: "complete"}
@@ -150,20 +154,20 @@ def test_a_node_whose_disk_failed_once_can_be_sent_the_copy_again() -> None:
 
 
 def test_it_ends_when_the_time_is_over_or_at_once_if_nobody_waits() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", LONG)
         result = await push(world, "n0", "n1", timeout_s=2.0)
         assert (states(result), round(result.seconds)) == ({"n1": "missing"}, 2)
         result = await push(world, "n0", "n2", no_wait=True)
         assert states(result) == {"n2": "fetching"}
         assert result.seconds < 0.5
-        await world.wait_until("both have it", lambda: len(holders(world)) == 3, within_s=30)
+        await world.expect_eventually("both have it", lambda: len(holders(world)) == 3, within_s=30)
 
     in_cluster(test, transfer=SLOW)
 
 
 def test_nodes_get_the_new_content_if_the_name_moves_meanwhile() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, LONG))
         results = list[PushResult]()
 
@@ -180,13 +184,13 @@ def test_nodes_get_the_new_content_if_the_name_moves_meanwhile() -> None:
     in_cluster(test, transfer=SLOW)
 
 
-async def ask_and_die(world: World, count: int) -> int:
+async def ask_and_die(world: SimCluster, count: int) -> int:
     """`n0` asks `n1` to keep so many small tasks, and dies before `n1` has any of them. Returns how
     many `n1` refused."""
     await world.import_many("n0", [f"{number}" for number in range(count)], 100)
     target, refused = world.node("n1").services.node_id, 0
 
-    async def ask_and_drop(node: CalledNode) -> None:
+    async def ask_and_drop(node: SimNode) -> None:
         nonlocal refused
         tasks = node.services.store.tasks()
         for one in tasks:
@@ -195,16 +199,16 @@ async def ask_and_die(world: World, count: int) -> int:
         for one in tasks:
             refused += len(await bring(node.services, one.signed, [target], wait=False))
 
-    await world.on("n0", ask_and_drop)
+    await world.run_on("n0", ask_and_drop)
     await world.kill("n0")
     return refused
 
 
 def test_a_node_soon_gives_up_many_small_tasks_whose_holder_has_died() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         assert await ask_and_die(world, 200) == 0
         metrics = world.node("n1").metrics
-        await world.wait_until(
+        await world.expect_eventually(
             "n1 has given up", lambda: metrics.value("copies_not_kept") == 200, within_s=80
         )
 
@@ -212,7 +216,7 @@ def test_a_node_soon_gives_up_many_small_tasks_whose_holder_has_died() -> None:
 
 
 def test_a_node_that_asks_for_too_many_copies_takes_no_turn_from_others() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         assert await ask_and_die(world, MAX_WAITING + FETCHES_AT_ONCE + 3) == 3
         await world.import_content("n2", "report", SIZE)
         assert states(await push(world, "n2", "n1")) == {"n1": "complete"}

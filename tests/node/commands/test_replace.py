@@ -15,8 +15,8 @@ from gossipcache.errors import Conflict, TimedOut
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.results import ImportResult
 from gossipcache.node.content.fetch import find_one
-from sim.cluster.client import CalledNode
-from sim.cluster.cluster import PIECE_BYTES, World
+from sim.cluster.client import SimNode
+from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.machine import NodeKilled
 from tests.node.harness import exporting, importing, in_cluster, query, read
 
@@ -28,24 +28,24 @@ def content(number: int, size: int = SIZE) -> bytes:
     return (b"%08d" % number).ljust(size, b"%d" % (number % 10))
 
 
-async def move(world: World, name: str, data: bytes, **options: object) -> ImportResult:
+async def move(world: SimCluster, name: str, data: bytes, **options: object) -> ImportResult:
     """Imports `data` as `latest` on a node."""
     path = world.machines[name].put_file(f"in-{data[:8].decode()}", data)
     request = importing(path, "latest", **({"replace": True} | options))
-    return await world.on(name, partial(CalledNode.import_file, request=request))
+    return await world.run_on(name, partial(SimNode.import_file, request=request))
 
 
-async def seen_by(world: World, name: str) -> bytes:
+async def seen_by(world: SimCluster, name: str) -> bytes:
     """What an export on a node gives now."""
     request = exporting("latest", "out", overwrite=True)
     world.machines[name].put_file("out", b"")
-    await world.on(name, lambda node: node.export(request))
+    await world.run_on(name, lambda node: node.export(request))
     found = read(world, name, "out")
     assert found is not None
     return found
 
 
-async def watch(world: World, name: str, size: int) -> None:
+async def watch(world: SimCluster, name: str, size: int) -> None:
     """Reads the name again and again. It is never missing, and never goes back."""
     last = -1
     while True:
@@ -58,7 +58,7 @@ async def watch(world: World, name: str, size: int) -> None:
 
 
 def moved_in_turn(times: int, size: int) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, size))
         async with trio.open_nursery() as nursery:
             for reader in ("n3", "n4"):
@@ -66,9 +66,9 @@ def moved_in_turn(times: int, size: int) -> None:
             for number in range(1, times):
                 await move(world, f"n{number % 3}", content(number, size))
             nursery.cancel_scope.cancel()
-        for name in world.up():
+        for name in world.running_names():
             assert await seen_by(world, name) == content(times - 1, size)
-        found = await world.on("n4", lambda node: node.history(query("latest")))
+        found = await world.run_on("n4", lambda node: node.history(query("latest")))
         assert len(found.versions) == 8
         assert [one.name for one in found.versions] == [
             f"n{number % 3}" for number in range(times - 8, times)
@@ -89,11 +89,13 @@ def test_the_same_a_thousand_times(size: int) -> None:
 
 
 def test_a_node_that_knows_of_new_content_does_not_give_the_old_when_schedulers_are_slow() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0))
         assert await seen_by(world, "n1") == content(0)
         await move(world, "n0", content(1))
-        await world.on("n1", lambda node: node.wait_for_version(query("latest"), 0, timeout_s=10.0))
+        await world.run_on(
+            "n1", lambda node: node.wait_for_version(query("latest"), 0, timeout_s=10.0)
+        )
         records = world.node("n1").services.records
         answers = chain([TimedOut("no answer")], repeat(DEFAULT))
         with patch.object(records, "read", wraps=records.read, side_effect=answers):
@@ -104,11 +106,11 @@ def test_a_node_that_knows_of_new_content_does_not_give_the_old_when_schedulers_
 
 @pytest.mark.parametrize("ends_by", ["a power cut", "Ctrl-C"])
 def test_a_name_always_has_content_when_its_replacement_is_interrupted(ends_by: str) -> None:
-    async def replace(world: World, number: int, within_s: float) -> None:
+    async def replace(world: SimCluster, number: int, within_s: float) -> None:
         with suppress(NodeKilled), trio.move_on_after(within_s if ends_by == "Ctrl-C" else 10.0):
             await move(world, "n0", content(number))
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0))
         last, seen = 0, set()
         for number in range(1, 16):
@@ -119,15 +121,15 @@ def test_a_name_always_has_content_when_its_replacement_is_interrupted(ends_by: 
                     await world.kill("n0", power_loss=True)
             if ends_by == "a power cut":
                 await world.start("n0")
-                await world.wait_views(3)
-            await world.wait_until("it is settled", lambda: has_settled(world), 60.0)
+                await world.wait_converged(3)
+            await world.expect_eventually("it is settled", lambda: has_settled(world), 60.0)
             found = int((await seen_by(world, "n1"))[:8])
             assert found in (last, number)
             seen.add(found == number)
             last = found
         assert seen == {False, True}
 
-    def has_settled(world: World) -> bool:
+    def has_settled(world: SimCluster) -> bool:
         tasks = world.node("n0").services.store.tasks(unpublished=True)
         return all(task.published or task.earlier_of for task in tasks)
 
@@ -135,7 +137,7 @@ def test_a_name_always_has_content_when_its_replacement_is_interrupted(ends_by: 
 
 
 def test_an_interrupted_replacement_can_be_repeated_at_once() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0))
         for number in range(1, 15):
             with trio.move_on_after(number / 1000):
@@ -148,7 +150,7 @@ def test_an_interrupted_replacement_can_be_repeated_at_once() -> None:
 
 @pytest.mark.parametrize("size", [100, SIZE])
 def test_an_export_beside_a_replacement_takes_nothing_from_it(size: int) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n1", content(0, size))
 
         async def read(after_s: float) -> None:
@@ -167,7 +169,7 @@ def test_an_export_beside_a_replacement_takes_nothing_from_it(size: int) -> None
 
 
 def test_racing_writers_end_in_one_order() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0))
         digests: dict[str, int] = {}
 
@@ -179,16 +181,16 @@ def test_racing_writers_end_in_one_order() -> None:
             for number in range(1, 31):
                 nursery.start_soon(write, number)
         assert len(digests) == 30
-        found = await world.on("n4", lambda node: node.history(query("latest")))
+        found = await world.run_on("n4", lambda node: node.history(query("latest")))
         last = digests[found.versions[-1].digest]
-        for name in world.up():
+        for name in world.running_names():
             assert await seen_by(world, name) == content(last, 100)
 
     in_cluster(test, nodes=5)
 
 
 def test_a_condition_must_hold() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         first = await move(world, "n0", content(1), replace=False, if_digest="none")
         with pytest.raises(Conflict, match="other content"):
             await move(world, "n1", content(2), replace=False)
@@ -204,7 +206,7 @@ def test_a_condition_must_hold() -> None:
 
 
 def test_who_loses_a_race_can_try_again_at_once() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         first = await move(world, "n0", content(0))
         lost: list[str] = []
 
@@ -226,7 +228,7 @@ def test_who_loses_a_race_can_try_again_at_once() -> None:
 
 
 def test_one_of_many_wins_a_free_name() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         won: list[int] = []
 
         async def write(number: int) -> None:
@@ -246,51 +248,51 @@ def test_one_of_many_wins_a_free_name() -> None:
 
 
 def test_content_that_is_replaced_before_its_first_piece_comes_is_read_all_the_same() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         async def find_in_time(*args: Any) -> Any:
             found = await find_one(*args)
             await move(world, "n1", content(1))
             return found
 
-        async def read_all(node: CalledNode) -> bytes:
+        async def read_all(node: SimNode) -> bytes:
             async with node.open_reader(query("latest")) as reader:
                 return await reader.read(0, reader.size)
 
         await move(world, "n0", content(0))
         with patch("gossipcache.node.commands.read.find_one", find_in_time):
-            assert await world.on("n2", read_all) == content(0)
+            assert await world.run_on("n2", read_all) == content(0)
 
     in_cluster(test)
 
 
 def test_who_has_opened_a_name_reads_the_content_of_that_moment() -> None:
-    async def test(world: World) -> None:
-        async def read_late(node: CalledNode) -> bytes:
+    async def test(world: SimCluster) -> None:
+        async def read_late(node: SimNode) -> bytes:
             async with node.open_reader(query("latest")) as reader:
                 await move(world, "n0", content(1, 2 * SIZE))
                 return await reader.read(0, reader.size)
 
         await move(world, "n0", content(0))
-        assert await world.on("n0", read_late) == content(0)
+        assert await world.run_on("n0", read_late) == content(0)
 
     in_cluster(test)
 
 
 def test_a_reader_gets_new_content_also_while_others_still_fetch_the_old() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         began = trio.Event()
 
-        async def read_all(node: CalledNode) -> bytes:
+        async def read_all(node: SimNode) -> bytes:
             async with node.open_reader(query("latest")) as reader:
                 began.set()
                 return await reader.read(0, reader.size)
 
         await move(world, "n0", content(0, 40 * PIECE_BYTES))
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(world.on, "n2", read_all)
+            nursery.start_soon(world.run_on, "n2", read_all)
             await began.wait()
             await move(world, "n1", content(1))
-            assert await world.on("n2", read_all) == content(1)
+            assert await world.run_on("n2", read_all) == content(1)
 
     in_cluster(test, transfer=TransferConfig(PIECE_BYTES, upload_rate=10 * PIECE_BYTES))
 
@@ -298,27 +300,27 @@ def test_a_reader_gets_new_content_also_while_others_still_fetch_the_old() -> No
 def test_who_reads_parts_of_replaced_content_can_go_on() -> None:
     """Meanwhile an export of the new content waits on this machine, and says why."""
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         began, told = trio.Event(), list[str]()
 
-        async def read_now_and_then(node: CalledNode) -> None:
+        async def read_now_and_then(node: SimNode) -> None:
             async with node.open_reader(query("latest"), prefetch=False) as reader:
                 assert await reader.read(0, 8) == b"00000000"
                 began.set()
                 await trio.sleep(30)
                 assert await reader.read(reader.size - 8, 8) == b"0" * 8
 
-        async def export(node: CalledNode) -> None:
+        async def export(node: SimNode) -> None:
             wanted = exporting("latest", "out")
             await node.export(wanted, progress=lambda now: told.append(now.waits_for))
 
         await move(world, "n0", content(0, 40 * PIECE_BYTES))
         world.machines["n2"].put_file("in the folder of the output", b"")
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(world.on, "n2", read_now_and_then)
+            nursery.start_soon(world.run_on, "n2", read_now_and_then)
             await began.wait()
             await move(world, "n1", content(1))
-            await world.on("n2", export)
+            await world.run_on("n2", export)
         assert read(world, "n2", "out") == content(1)
         assert "a program on this machine that reads the earlier content" in told
 

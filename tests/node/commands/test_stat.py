@@ -14,10 +14,18 @@ from gossipcache.model.results import ChangeEvent
 from gossipcache.net.interface import Peer
 from gossipcache.protocol.messages.records import ListTasksRequest
 from gossipcache.requests import PushRequest
-from sim.cluster.client import CalledNode
+from sim.cluster.client import SimNode
 from tests.node.commands.test_push import LONG, SLOW
 from tests.node.commands.test_replace import content, move
-from tests.node.harness import PIECE_BYTES, World, exporting, forget, importing, in_cluster, query
+from tests.node.harness import (
+    PIECE_BYTES,
+    SimCluster,
+    exporting,
+    forget,
+    importing,
+    in_cluster,
+    query,
+)
 
 
 def told(changes: tuple[ChangeEvent, ...]) -> list[tuple[str, str, str]]:
@@ -25,12 +33,12 @@ def told(changes: tuple[ChangeEvent, ...]) -> list[tuple[str, str, str]]:
 
 
 def test_any_node_tells_who_fetches_what_from_whom() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", LONG)
         request = PushRequest(query("report"), ("n1",), no_wait=True)
-        await world.on("n0", lambda node: node.push(request))
+        await world.run_on("n0", lambda node: node.push(request))
         await trio.sleep(3)
-        for name in world.up():
+        for name in world.running_names():
             (transfer,) = (await world.node(name).list_transfers()).transfers
             assert (transfer.cid, transfer.size, transfer.node.name) == ("report", LONG, "n1")
             assert [source.name for source in transfer.sources] == ["n0"]
@@ -42,14 +50,14 @@ def test_any_node_tells_who_fetches_what_from_whom() -> None:
 
 
 def test_any_node_tells_who_published_replaced_and_deleted_what() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, PIECE_BYTES))
         await move(world, "n1", content(1, PIECE_BYTES))
         await move(world, "n1", content(1, PIECE_BYTES))
         await trio.sleep(1)
         await world.import_content("n3", "report", PIECE_BYTES)
         await trio.sleep(1)
-        await world.on("n2", lambda node: node.delete(forget("latest")))
+        await world.run_on("n2", lambda node: node.delete(forget("latest")))
         await world.kill("n1")
         await trio.sleep(2)
         found = await world.node("n3").list_changes()
@@ -64,10 +72,10 @@ def test_any_node_tells_who_published_replaced_and_deleted_what() -> None:
 
 
 def test_the_holder_that_is_gone_is_named_until_an_export_succeeds() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("in", b"x" * 3 * PIECE_BYTES)
         request = importing(path, "k")
-        await world.on("n0", partial(CalledNode.import_file, request=request))
+        await world.run_on("n0", partial(SimNode.import_file, request=request))
         found = await world.node("n1").diagnose(query("k"))
         assert sorted(node.name for node in found.schedulers) == ["n0", "n1", "n2"]
         assert [(node.name, node.failure) for node in found.holders] == [("n0", "")]
@@ -75,7 +83,7 @@ def test_the_holder_that_is_gone_is_named_until_an_export_succeeds() -> None:
 
         await world.kill("n0")
         with pytest.raises(GossipcacheError) as caught:
-            await world.on("n1", lambda node: node.export(exporting("k", "out")))
+            await world.run_on("n1", lambda node: node.export(exporting("k", "out")))
         found = await world.node("n1").diagnose(query("k"))
         (holder,) = found.holders
         assert holder.name == "n0"
@@ -86,7 +94,7 @@ def test_the_holder_that_is_gone_is_named_until_an_export_succeeds() -> None:
         await world.start("n0")
         world.machines["n1"].put_file("out", b"")
         request_again = exporting("k", "out", overwrite=True)
-        await world.on("n1", lambda node: node.export(request_again))
+        await world.run_on("n1", lambda node: node.export(request_again))
         found = await world.node("n1").diagnose(query("k"))
         assert found.failed_export is None
         assert sorted(node.name for node in found.holders) == ["n0", "n1"]
@@ -95,15 +103,15 @@ def test_the_holder_that_is_gone_is_named_until_an_export_succeeds() -> None:
 
 
 def test_a_read_that_takes_too_long_is_a_failed_export() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "k", 10)
 
-        async def read_slowly(node: CalledNode) -> None:
+        async def read_slowly(node: SimNode) -> None:
             async with node.open_reader(query("k"), timeout_s=2.0):
                 await trio.sleep(3.0)
 
         with pytest.raises(TimedOut) as caught:
-            await world.on("n1", read_slowly)
+            await world.run_on("n1", read_slowly)
         found = await world.node("n1").diagnose(query("k"))
         assert found.failed_export is not None
         assert found.failed_export.message == caught.value.message
@@ -124,7 +132,7 @@ def test_list_cluster_names_schedulers_when_two_are_silent(monkeypatch: pytest.M
 
     monkeypatch.setattr(RecordServer, "_list_tasks", list_unless_silent)
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         silent.extend(world.node(name).services.node_id for name in ("n1", "n2"))
         listing = await world.node("n0").list_cluster()
         assert {node.name for node in listing.silent} == {"n1", "n2"}

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from gossipcache.model.results import TaskVersion
-from sim.cluster.cluster import World
+from sim.cluster.cluster import SimCluster
 from sim.storage.inodes import DiskTiming
 from tests.node.commands.test_replace import content, move
 from tests.node.harness import in_cluster, query
@@ -18,16 +18,16 @@ SLOW = DiskTiming(operation_s=0.1)
 
 
 async def next_of(
-    world: World, name: str, after: int, timeout_s: float = 30.0
+    world: SimCluster, name: str, after: int, timeout_s: float = 30.0
 ) -> TaskVersion | None:
     """What the node tells to somebody who knows the version `after`."""
-    found = await world.on(
+    found = await world.run_on(
         name, lambda node: node.wait_for_version(query("latest"), after, timeout_s=timeout_s)
     )
     return found.version
 
 
-async def follow(world: World, name: str, seen: list[tuple[float, TaskVersion]]) -> None:
+async def follow(world: SimCluster, name: str, seen: list[tuple[float, TaskVersion]]) -> None:
     """Notes each version with the time at which it is told."""
     after = 0
     while True:
@@ -37,8 +37,10 @@ async def follow(world: World, name: str, seen: list[tuple[float, TaskVersion]])
 
 
 def test_watchers_on_all_nodes_know_each_new_content_at_once() -> None:
-    async def test(world: World) -> None:
-        seen: dict[str, list[tuple[float, TaskVersion]]] = {name: [] for name in world.up()}
+    async def test(world: SimCluster) -> None:
+        seen: dict[str, list[tuple[float, TaskVersion]]] = {
+            name: [] for name in world.running_names()
+        }
         async with trio.open_nursery() as nursery:
             for name in seen:
                 nursery.start_soon(follow, world, name, seen[name])
@@ -57,7 +59,7 @@ def test_watchers_on_all_nodes_know_each_new_content_at_once() -> None:
 
 
 def test_of_many_watchers_on_a_node_one_reads_the_record() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         seen: list[tuple[float, TaskVersion]] = []
         await move(world, "n0", content(0, 100))
         async with trio.open_nursery() as nursery:
@@ -76,7 +78,7 @@ def test_of_many_watchers_on_a_node_one_reads_the_record() -> None:
 
 
 def test_others_hear_of_news_if_the_watcher_that_asks_goes_away() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         first = await move(world, "n0", content(0, 100))
         known = await next_of(world, "n1", 0)
         assert known is not None
@@ -94,7 +96,7 @@ def test_others_hear_of_news_if_the_watcher_that_asks_goes_away() -> None:
 
 
 def test_expired_content_is_no_news() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, 100), ttl_s=5.0)
         assert await next_of(world, "n1", 0) is not None
         await trio.sleep(6)
@@ -104,7 +106,7 @@ def test_expired_content_is_no_news() -> None:
 
 
 def test_a_slow_watcher_gets_the_newest_version_only() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         first = await move(world, "n0", content(0, 100))
         known = await next_of(world, "n1", 0)
         assert known is not None
@@ -120,13 +122,13 @@ def test_a_slow_watcher_gets_the_newest_version_only() -> None:
 
 
 def test_a_longer_life_and_a_deletion_are_no_news() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, 100), replace=False, ttl_s=1000.0)
         known = await next_of(world, "n1", 0)
         assert known is not None
         await move(world, "n1", content(0, 100), replace=False)
         assert await next_of(world, "n2", known.version, timeout_s=1.0) is None
-        found = await world.on("n2", lambda node: node.history(query("latest")))
+        found = await world.run_on("n2", lambda node: node.history(query("latest")))
         assert [one.digest for one in found.versions] == 2 * [known.digest]
         await world.delete("n0", "latest")
         assert await next_of(world, "n2", known.version, timeout_s=1.0) is None
@@ -140,9 +142,9 @@ def test_a_longer_life_and_a_deletion_are_no_news() -> None:
 
 @pytest.mark.parametrize("dies", [0, 1, 2])
 def test_the_death_of_a_scheduler_hides_no_version(dies: int) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, 100))
-        owner, replicas, (watcher, writer) = await world.owner_of("n0", "latest")
+        owner, replicas, (watcher, writer) = await world.locate_record("n0", "latest")
         replicas = [owner, *replicas]
         seen: list[tuple[float, TaskVersion]] = []
         async with trio.open_nursery() as nursery:
@@ -163,17 +165,17 @@ def test_who_looks_as_soon_as_a_name_has_moved_sees_where_the_content_is(
 ) -> None:
     """The record names the new content some time before its holder is known."""
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0, 100))
         if old_holder_dies:
             await world.kill("n0")
-        watchers, looked = world.up(), list[str]()
+        watchers, looked = world.running_names(), list[str]()
 
         async def look(name: str) -> None:
             known = await next_of(world, name, 0)
             assert known is not None
             newest = await next_of(world, name, known.version)
-            found = await world.on(name, lambda node: node.stat(query("latest")))
+            found = await world.run_on(name, lambda node: node.stat(query("latest")))
             assert newest is not None
             assert found.digest == newest.digest
             assert [one.name for one in found.holders] == ["n1"]

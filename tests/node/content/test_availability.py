@@ -25,7 +25,7 @@ from sim.faults.disk import ReadError
 from sim.faults.injection.injector import Injector
 from sim.faults.network import Isolation, StreamsBlocked
 from sim.faults.process import Kill, Pause
-from tests.node.harness import PIECE_BYTES, World, exporting, forget, in_cluster, query, read
+from tests.node.harness import PIECE_BYTES, SimCluster, exporting, forget, in_cluster, query, read
 
 SIZE = 4 * PIECE_BYTES
 FOR_EVER_S = 500.0
@@ -47,10 +47,10 @@ async def failure(work: Callable[[], object]) -> Failure:
     raise AssertionError("it succeeded")
 
 
-async def failed_export(world: World, name: str) -> Failure:
+async def failed_export(world: SimCluster, name: str) -> Failure:
     world.machines[name].put_file("other", b"")
     failed = await failure(
-        lambda: world.on(name, lambda node: node.export(exporting("report", "out")))
+        lambda: world.run_on(name, lambda node: node.export(exporting("report", "out")))
     )
     assert read(world, name, "out") is None
     return failed
@@ -67,7 +67,7 @@ async def failed_export(world: World, name: str) -> Failure:
     ids=["a firewall", "a frozen holder", "a dead holder", "a bad disk"],
 )
 def test_an_export_names_the_holder_that_cannot_give(fault: AnyFault, cause: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await Injector(world).inject(fault)
         failed = await failed_export(world, "n1")
@@ -79,25 +79,25 @@ def test_an_export_names_the_holder_that_cannot_give(fault: AnyFault, cause: str
 
 
 def test_damage_of_the_only_copy_is_told_at_once_and_by_stat_too() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         store = world.node("n0").services.store
-        world.machines["n0"].disk.rot(store.data_path(store.tasks()[0].task_id), 5)
+        world.machines["n0"].disk.flip_bit(store.data_path(store.tasks()[0].task_id), 5)
         for name in ("n1", "n0"):
             failed = await failed_export(world, name)
             assert "damaged" in failed.text
             assert (failed.code, failed.after_s < 10.0) == (6, True)
-        stat = await failure(lambda: world.on("n1", lambda node: node.stat(query("report"))))
+        stat = await failure(lambda: world.run_on("n1", lambda node: node.stat(query("report"))))
         assert stat.code == 6
 
     in_cluster(test)
 
 
 def test_a_timeout_of_the_user_names_who_was_waited_for() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.kill("n0")
-        await world.wait_views(2)
+        await world.wait_converged(2)
         with pytest.raises(TimedOut, match=r"waited for n0 10.0.0.1:7100 \(offline since"):
             await world.export("n1", "report", timeout_s=5.0)
 
@@ -105,7 +105,7 @@ def test_a_timeout_of_the_user_names_who_was_waited_for() -> None:
 
 
 def test_a_wrong_clock_of_the_holder_keeps_nobody_from_its_copy() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await Injector(world).inject(ClockSkew(node="n0", by_s=-7200.0, for_s=FOR_EVER_S))
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
@@ -114,10 +114,10 @@ def test_a_wrong_clock_of_the_holder_keeps_nobody_from_its_copy() -> None:
 
 
 def test_a_lone_node_tells_at_once_that_its_copy_is_damaged() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         store = world.node("n0").services.store
-        world.machines["n0"].disk.rot(store.data_path(store.tasks()[0].task_id), 5)
+        world.machines["n0"].disk.flip_bit(store.data_path(store.tasks()[0].task_id), 5)
         failed = await failed_export(world, "n0")
         assert "this node" in failed.text
         assert (failed.code, failed.after_s < 3.0) == (6, True)
@@ -126,7 +126,7 @@ def test_a_lone_node_tells_at_once_that_its_copy_is_damaged() -> None:
 
 
 def test_a_holder_that_comes_back_in_time_is_waited_for() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.kill("n0")
         async with trio.open_nursery() as nursery:
@@ -138,7 +138,7 @@ def test_a_holder_that_comes_back_in_time_is_waited_for() -> None:
 
 
 def test_a_holder_that_comes_back_in_time_is_waited_for_although_another_is_gone_for_long() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report", sync=True)
         await world.kill("n1")
@@ -153,7 +153,7 @@ def test_a_holder_that_comes_back_in_time_is_waited_for_although_another_is_gone
 
 
 def test_the_publisher_may_announce_its_copy_later_than_the_record() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         publisher = world.node("n0").services
         (stored,) = publisher.store.tasks()
@@ -168,17 +168,17 @@ def test_the_publisher_may_announce_its_copy_later_than_the_record() -> None:
 
 
 def test_the_only_copy_is_named_by_whoever_joined_after_its_node_died() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n3", "report", sync=True)
-        await world.on("n0", lambda node: node.delete(forget("report", local=True)))
+        await world.run_on("n0", lambda node: node.delete(forget("report", local=True)))
         await world.kill("n3")
-        await world.wait_views(3)
+        await world.wait_converged(3)
         await trio.sleep(60.0)
         failed = await failed_export(world, "n1")
         assert "its only copy is on n3 10.0.0.4:7100, offline since" in failed.text
         assert (failed.code, failed.after_s < 10.0) == (4, True)
-        stat = await failure(lambda: world.on("n2", lambda node: node.stat(query("report"))))
+        stat = await failure(lambda: world.run_on("n2", lambda node: node.stat(query("report"))))
         assert (stat.code, stat.text) == (failed.code, failed.text)
 
     in_cluster(test, nodes=4)
@@ -193,7 +193,7 @@ def test_many_silent_holders_are_asked_side_by_side_and_not_all_named(
         await trio.sleep(3.0)
         raise TimedOut("no answer")
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         services = world.node("n0").services
         (stored,) = services.store.tasks()
@@ -210,10 +210,10 @@ def test_many_silent_holders_are_asked_side_by_side_and_not_all_named(
 
 
 def test_not_found_tells_its_causes_apart() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         async def why(cid: str, tag: str = "") -> str:
             failed = await failure(
-                lambda: world.on("n1", lambda node: node.stat(TaskQuery(cid, tag)))
+                lambda: world.run_on("n1", lambda node: node.stat(TaskQuery(cid, tag)))
             )
             assert failed.code == 3
             return failed.text
@@ -236,9 +236,9 @@ def test_not_found_tells_its_causes_apart() -> None:
 
 
 def test_nobody_who_gave_no_tag_is_told_to_leave_it_out() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE)
-        absent = await world.on(
+        absent = await world.run_on(
             "n0", lambda node: availability.why_absent(node.services, query("model"))
         )
         assert "nobody in the cluster knows it" in str(absent)
@@ -247,17 +247,17 @@ def test_nobody_who_gave_no_tag_is_told_to_leave_it_out() -> None:
 
 
 def test_a_tag_in_a_command_to_copy_is_quoted() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE, tag="$(reboot)")
         with pytest.raises(TaskNotFound) as caught:
-            await world.on("n1", lambda node: node.stat(query("model")))
+            await world.run_on("n1", lambda node: node.stat(query("model")))
         assert "-t '$(reboot)'" in caught.value.hint
 
     in_cluster(test)
 
 
 def test_one_fast_clock_ends_no_task() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await Injector(world).inject(ClockSkew(node="n1", by_s=700.0, for_s=FOR_EVER_S))
         await world.import_content("n0", "short", SIZE, ttl_s=300.0)
         await world.stat("n1", "short")
@@ -266,10 +266,10 @@ def test_one_fast_clock_ends_no_task() -> None:
 
 
 def test_a_node_that_sees_nobody_says_so() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await Injector(world).inject(Isolation(node="n1", for_s=FOR_EVER_S))
         await trio.sleep(60.0)
-        stat = await failure(lambda: world.on("n1", lambda node: node.stat(query("report"))))
+        stat = await failure(lambda: world.run_on("n1", lambda node: node.stat(query("report"))))
         assert "this node sees no other member" in stat.text
         assert stat.code == 4
 
@@ -283,10 +283,10 @@ def test_a_node_that_sees_nobody_says_so() -> None:
 )
 @pytest.mark.parametrize("nodes", [2, 3])
 def test_stat_tells_soon_that_the_only_holder_does_not_answer(fault: AnyFault, nodes: int) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await Injector(world).inject(fault)
-        alone = await failure(lambda: world.on("n1", lambda node: node.stat(query("report"))))
+        alone = await failure(lambda: world.run_on("n1", lambda node: node.stat(query("report"))))
         assert "n0 10.0.0.1:7100" in alone.text
         assert (alone.code, alone.after_s < 2.0) == (4, True)
 
@@ -294,7 +294,7 @@ def test_stat_tells_soon_that_the_only_holder_does_not_answer(fault: AnyFault, n
 
 
 def test_stat_marks_a_holder_that_has_just_died() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report", sync=True)
         await world.kill("n0")
@@ -311,7 +311,7 @@ def test_stat_asks_no_holder_that_has_just_answered(monkeypatch: pytest.MonkeyPa
         asked.append(node)
         return await read_clock(services, node, dials=dials)
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         monkeypatch.setattr(inspecting, "read_clock", count)
         await world.stat("n1", "report")
@@ -324,7 +324,7 @@ def test_stat_asks_no_holder_that_has_just_answered(monkeypatch: pytest.MonkeyPa
 
 
 def test_stat_finds_an_empty_file_without_its_holder() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "empty", 0)
         await world.kill("n0")
         found = await world.stat("n1", "empty")

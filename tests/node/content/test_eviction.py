@@ -11,20 +11,20 @@ from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.results import BatchItemResult, ImportResult
 from gossipcache.node.commands.export import NOT_KEPT
-from sim.cluster.client import CalledNode
+from sim.cluster.client import SimNode
 from sim.storage.inodes import Defect
 from tests.node.commands.test_replace import content, move, seen_by
-from tests.node.harness import PIECE_BYTES, World, importing, in_cluster, query
+from tests.node.harness import PIECE_BYTES, SimCluster, importing, in_cluster, query
 
 SIZE = 4 * PIECE_BYTES
 ROOM_FOR_FOUR = StoreConfig(quota_bytes=4 * SIZE + PIECE_BYTES)
 
 
-def held(world: World, machine: str) -> list[str]:
+def held(world: SimCluster, machine: str) -> list[str]:
     return [task.cid for task in world.node(machine).list_tasks() if task.complete]
 
 
-async def fill(world: World) -> None:
+async def fill(world: SimCluster) -> None:
     """n0 publishes `a`, `b`, `c`, `d`; n1 fetches them in this order, and is full."""
     for cid in "abcd":
         await world.import_content("n0", cid, SIZE)
@@ -33,7 +33,7 @@ async def fill(world: World) -> None:
 
 
 def test_an_export_makes_room_by_least_recent_use() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await fill(world)
         await world.export("n1", "a")  # used again: b is the oldest now
         await world.import_content("n2", "e", 2 * SIZE)
@@ -44,7 +44,7 @@ def test_an_export_makes_room_by_least_recent_use() -> None:
 
 
 def test_an_import_makes_room_too_from_a_path_and_from_a_stream() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await fill(world)
         await world.import_content("n1", "e", SIZE)
         assert held(world, "n1") == ["b", "c", "d", "e"]
@@ -55,9 +55,9 @@ def test_an_import_makes_room_too_from_a_path_and_from_a_stream() -> None:
 
 
 def test_a_file_that_the_disk_does_not_remove_keeps_no_other_one_from_going() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await fill(world)
-        world.machines["n1"].disk.medium.defects.append(Defect(fails="remove", count=1))
+        world.machines["n1"].disk.medium.defects.append(Defect(failing_operation="remove", count=1))
         await world.import_content("n1", "e", SIZE)
         assert held(world, "n1") == ["a", "c", "d", "e"]
 
@@ -65,12 +65,12 @@ def test_a_file_that_the_disk_does_not_remove_keeps_no_other_one_from_going() ->
 
 
 def test_so_does_an_import_of_many() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await fill(world)
         machine, found = world.machines["n1"], dict[int, BatchItemResult]()
         paths = [machine.put_file(cid, cid.encode() * SIZE) for cid in "ef"]
         requests = [importing(path, path.name) for path in paths]
-        await world.on("n1", lambda node: node.import_files(requests, found.__setitem__))
+        await world.run_on("n1", lambda node: node.import_files(requests, found.__setitem__))
         assert [type(found[number]) for number in range(2)] == [ImportResult, ImportResult]
         assert held(world, "n1") == ["c", "d", "e", "f"]
 
@@ -78,7 +78,7 @@ def test_so_does_an_import_of_many() -> None:
 
 
 def test_what_is_pinned_busy_or_the_last_copy_stays() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n1", "last", SIZE)
         await world.import_content("n0", "spare", SIZE)
         for cid in ("pinned", "busy", "spare"):
@@ -86,7 +86,7 @@ def test_what_is_pinned_busy_or_the_last_copy_stays() -> None:
                 await world.import_content("n0", cid, SIZE)
             await world.export("n1", cid)
             await trio.sleep(2.0)
-        await world.on("n1", lambda node: node.pin(query("pinned"), True))
+        await world.run_on("n1", lambda node: node.pin(query("pinned"), True))
         async with world.node("n1").open_reader(query("busy")):
             await world.import_content("n2", "new", SIZE)
             await world.export("n1", "new")
@@ -99,7 +99,7 @@ def test_what_is_pinned_busy_or_the_last_copy_stays() -> None:
 
 
 def test_nothing_goes_for_what_fits_no_store() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await fill(world)
         with pytest.raises(NoSpace):
             await world.import_content("n1", "huge", 5 * SIZE)
@@ -109,12 +109,12 @@ def test_nothing_goes_for_what_fits_no_store() -> None:
 
 
 def test_what_others_have_just_replaced_goes_at_once() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for mover in ("n0", "n1"):
             for cid in "abcd":
                 path = world.machines[mover].put_file(cid, mover.encode() + cid.encode() * SIZE)
                 request = importing(path, cid, replace=True)
-                await world.on(mover, partial(CalledNode.import_file, request=request))
+                await world.run_on(mover, partial(SimNode.import_file, request=request))
         for cid in "efgh":
             await world.import_content("n0", cid, SIZE)
         assert held(world, "n0") == ["e", "f", "g", "h"]
@@ -124,7 +124,7 @@ def test_what_others_have_just_replaced_goes_at_once() -> None:
 
 
 def test_a_name_that_moves_often_never_runs_out_of_room() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for number in range(40):
             await move(world, f"n{number // 4 % 3}", content(number, SIZE))
         assert await seen_by(world, "n1") == content(39, SIZE)

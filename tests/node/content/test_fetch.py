@@ -25,13 +25,13 @@ from gossipcache.protocol.messages.transfer import (
     InlineContentResponse,
 )
 from gossipcache.requests import ExportRequest, TaskQuery
-from sim.cluster.client import CalledNode
-from sim.cluster.invariants.oracle import put_tree
+from sim.cluster.client import SimNode
+from sim.cluster.invariants.oracle import write_tree
 from sim.network.fabric import LinkProfile
 from tests.node.harness import (
-    DATA,
+    DATA_DIR,
     PIECE_BYTES,
-    World,
+    SimCluster,
     exporting,
     forget,
     importing,
@@ -51,7 +51,7 @@ def content(number: int, size: int = 4096) -> bytes:
     return (b"content %d " % number * size)[:size]
 
 
-async def import_small(world: World, machine: str, count: int, size: int = 4096) -> None:
+async def import_small(world: SimCluster, machine: str, count: int, size: int = 4096) -> None:
     requests = [
         importing(
             world.machines[machine].put_file(f"file {one}", content(one, size)), f"task {one}"
@@ -64,32 +64,32 @@ async def import_small(world: World, machine: str, count: int, size: int = 4096)
         if isinstance(outcome, GossipcacheError):
             failed.append(outcome)
 
-    await world.on(machine, lambda node: node.import_files(requests, tell))
+    await world.run_on(machine, lambda node: node.import_files(requests, tell))
     assert not failed
 
 
-async def export_all(world: World, machine: str, count: int) -> list[BatchItemResult]:
+async def export_all(world: SimCluster, machine: str, count: int) -> list[BatchItemResult]:
     """What came of each, in order."""
     world.machines[machine].put_file("anything", b"")  # makes the folder
     requests: list[ExportRequest] = [exporting(f"task {one}", f"out {one}") for one in range(count)]
     found: dict[int, BatchItemResult] = {}
-    await world.on(machine, lambda node: node.export_files(requests, found.__setitem__))
+    await world.run_on(machine, lambda node: node.export_files(requests, found.__setitem__))
     return [found[number] for number in range(count)]
 
 
-async def export_one(world: World, machine: str, number: int) -> ExportResult:
+async def export_one(world: SimCluster, machine: str, number: int) -> ExportResult:
     world.machines[machine].put_file("anything", b"")
     request = exporting(f"task {number}", f"out {number}")
-    result = await world.on(machine, lambda node: node.export(request))
+    result = await world.run_on(machine, lambda node: node.export(request))
     assert read(world, machine, f"out {number}") == content(number, result.size)
     return result
 
 
-def value(world: World, machine: str, name: str) -> int:
+def value(world: SimCluster, machine: str, name: str) -> int:
     return world.node(machine).metrics.value(name)
 
 
-def answering(world: World, machine: str, answer: Callable[[Answer], Answer]) -> None:
+def answering(world: SimCluster, machine: str, answer: Callable[[Answer], Answer]) -> None:
     """Has a node answer `InlineContentRequest` of others in its own way."""
     links: Any = world.node(machine).services.transport
     handlers = links._links._handlers._handlers
@@ -110,7 +110,7 @@ def altered(honest: Answer) -> Answer:
 
 
 def test_a_small_file_comes_in_a_reply_and_makes_a_holder() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1)
         result = await export_one(world, "n1", 0)
         assert result.sources[0].node == node_id(world, "n0")
@@ -125,7 +125,7 @@ def test_a_small_file_comes_in_a_reply_and_makes_a_holder() -> None:
 
 
 def test_the_first_read_of_a_small_task_takes_one_round_trip() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2)
         world.fabric.profile = LinkProfile(latency_s=0.05)
         for number in range(2):  # Nodes that have not spoken yet connect first.
@@ -141,7 +141,7 @@ def test_the_first_read_of_a_small_task_takes_one_round_trip() -> None:
 
 @pytest.mark.parametrize("size", [0, 1, MAX_INLINE_CONTENT_BYTES])
 def test_it_comes_so_up_to_64_kib(size: int) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2, size)
         for outcome in await export_all(world, "n1", 2):
             assert isinstance(outcome, ExportResult), outcome
@@ -154,7 +154,7 @@ def test_it_comes_so_up_to_64_kib(size: int) -> None:
 
 
 def test_what_is_larger_is_downloaded() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1, MAX_INLINE_CONTENT_BYTES + 1)
         await export_one(world, "n1", 0)
         assert value(world, "n0", "contents_sent") == 0
@@ -166,7 +166,7 @@ def test_what_is_larger_is_downloaded() -> None:
 def test_many_come_in_few_replies_from_whoever_holds_them() -> None:
     """Most replicas of these tasks hold none of them: they name who does."""
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 200)
         for outcome in await export_all(world, "n4", 200):
             assert isinstance(outcome, ExportResult), outcome
@@ -186,7 +186,7 @@ def test_many_come_in_few_replies_from_whoever_holds_them() -> None:
 
 
 def test_wrong_content_is_not_kept() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 3)
         answering(world, "n0", altered)
         await export_one(world, "n1", 0)
@@ -204,7 +204,7 @@ def test_wrong_content_is_not_kept() -> None:
 
 
 def test_content_of_another_generation_is_not_taken() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1)
 
         def of_old(honest: Answer) -> Answer:
@@ -227,20 +227,22 @@ def test_content_of_another_generation_is_not_taken() -> None:
 
 
 def test_a_deletion_while_the_content_comes_wins() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 4)
 
         def after_the_deletion(honest: Answer) -> Answer:
             async def answer(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
                 true = await honest(peer, message)
                 for one in range(4):
-                    await world.on("n2", lambda node, one=one: node.delete(forget(f"task {one}")))  # type: ignore[misc]
+                    await world.run_on(
+                        "n2", lambda node, one=one: node.delete(forget(f"task {one}"))
+                    )  # type: ignore[misc]
                 return true
 
             return answer
 
         for one in range(4):
-            world.witness.deleting((f"task {one}", ""))
+            world.witness.begin_delete((f"task {one}", ""))
         answering(world, "n0", after_the_deletion)
         for outcome in await export_all(world, "n1", 4):
             if isinstance(outcome, GossipcacheError):
@@ -263,7 +265,7 @@ def never(_honest: Answer) -> Answer:
 
 
 def test_if_one_holder_says_nothing_another_one_gives_the_content() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 8)
         await export_all(world, "n2", 8)
         answering(world, "n0", never)
@@ -275,12 +277,12 @@ def test_if_one_holder_says_nothing_another_one_gives_the_content() -> None:
 
 
 def test_a_small_copy_that_has_rotted_is_given_to_nobody() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1)
         await export_one(world, "n1", 0)
         store = world.node("n1").services.store
-        world.machines["n1"].disk.rot(store.data_path(derive_task_id("task 0", "")), 0)
-        await world.on("n1", lambda node: node.export(exporting("task 0", "again")))
+        world.machines["n1"].disk.flip_bit(store.data_path(derive_task_id("task 0", "")), 0)
+        await world.run_on("n1", lambda node: node.export(exporting("task 0", "again")))
         assert read(world, "n1", "again") == content(0)
         assert all(store.verify(one.task_id) == () for one in store.tasks() if one.complete)
 
@@ -294,7 +296,7 @@ def test_a_holder_that_answers_more_than_it_was_asked_does_no_harm() -> None:
 
         return answer
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2)
         answering(world, "n0", doubled)
         await export_one(world, "n1", 0)
@@ -303,7 +305,7 @@ def test_a_holder_that_answers_more_than_it_was_asked_does_no_harm() -> None:
 
 
 def test_a_holder_that_says_nothing_is_not_waited_for_long() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2)
         answering(world, "n0", never)
         started = trio.current_time()
@@ -315,7 +317,7 @@ def test_a_holder_that_says_nothing_is_not_waited_for_long() -> None:
 
 
 def test_the_limits_of_uploads_and_downloads_hold() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 64, 16 * 1024)
         started = trio.current_time()
         for outcome in await export_all(world, "n1", 64):
@@ -327,7 +329,7 @@ def test_the_limits_of_uploads_and_downloads_hold() -> None:
 
 
 def test_a_target_that_exists_is_left_as_it_is() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2)
         world.machines["n1"].put_file("out 0", b"mine")
         first, second = await export_all(world, "n1", 2)
@@ -338,15 +340,15 @@ def test_a_target_that_exists_is_left_as_it_is() -> None:
     in_cluster(test)
 
 
-async def publish(world: World, cid: str, files: Mapping[str, bytes]) -> None:
-    put_tree(world.machines["n0"].disk, DATA / cid, dict(files))
-    await world.on("n0", lambda node: node.import_file(importing(DATA / cid, cid)))
+async def publish(world: SimCluster, cid: str, files: Mapping[str, bytes]) -> None:
+    write_tree(world.machines["n0"].disk, DATA_DIR / cid, dict(files))
+    await world.run_on("n0", lambda node: node.import_file(importing(DATA_DIR / cid, cid)))
 
 
-async def fetched_bytes(world: World, cid: str, files: Mapping[str, bytes]) -> int:
+async def fetched_bytes(world: SimCluster, cid: str, files: Mapping[str, bytes]) -> int:
     """Exports a folder on n1. Returns how much came from other nodes."""
-    world.machines["n1"].disk.make_dirs(DATA)
-    result = await world.on("n1", lambda node: node.export(exporting(cid, f"{cid}-copy")))
+    world.machines["n1"].disk.make_dirs(DATA_DIR)
+    result = await world.run_on("n1", lambda node: node.export(exporting(cid, f"{cid}-copy")))
     for name, content in files.items():
         assert read(world, "n1", f"{cid}-copy/{name}") == content
     fetched = sum(result.bytes_by_source.values())
@@ -366,7 +368,7 @@ async def fetched_bytes(world: World, cid: str, files: Mapping[str, bytes]) -> i
 def test_files_of_an_earlier_version_are_not_fetched(
     files: Mapping[str, bytes], most_bytes: int
 ) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await publish(world, "v1", PARTS)
         await fetched_bytes(world, "v1", PARTS)
         await publish(world, "v2", files)
@@ -376,7 +378,7 @@ def test_files_of_an_earlier_version_are_not_fetched(
 
 
 def test_single_files_are_found_in_folders_and_folders_in_single_files() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await publish(world, "v1", PARTS)
         await fetched_bytes(world, "v1", PARTS)
         await world.import_content("n0", "single", 0, content=PARTS["part-5"])
@@ -391,7 +393,7 @@ def test_single_files_are_found_in_folders_and_folders_in_single_files() -> None
 
 
 def test_a_damaged_copy_is_fetched_instead() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await publish(world, "v1", PARTS)
         await fetched_bytes(world, "v1", PARTS)
         machine, store = world.machines["n1"], world.node("n1").services.store
@@ -405,12 +407,12 @@ def test_a_damaged_copy_is_fetched_instead() -> None:
 
 
 def test_content_that_was_replaced_is_not_waited_for() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "name", 3 * PIECE_BYTES)
         (old,) = world.node("n0").services.store.tasks()
         path = world.machines["n0"].put_file("new", b"new")
         request = importing(path, "name", replace=True)
-        await world.on("n0", partial(CalledNode.import_file, request=request))
+        await world.run_on("n0", partial(SimNode.import_file, request=request))
         started = trio.current_time()
         with pytest.raises(TaskNotFound, match="'name' has other content now"):
             await fetch(world.node("n1").services, old.signed)

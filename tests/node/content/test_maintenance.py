@@ -15,13 +15,13 @@ from gossipcache.node.content import eviction
 from gossipcache.node.content.maintenance import repair
 from gossipcache.node.context import NodeContext
 from tests.node.commands.test_replace import content, move, seen_by
-from tests.node.harness import PIECE_BYTES, World, in_cluster, query
+from tests.node.harness import PIECE_BYTES, SimCluster, in_cluster, query
 
 SIZE = 4 * PIECE_BYTES
 
 
 def test_list_names_what_is_here_sorted() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "b", SIZE)
         await world.import_content("n0", "a", SIZE, pin=True)
         listed = world.node("n0").list_tasks()
@@ -34,7 +34,7 @@ def test_list_names_what_is_here_sorted() -> None:
 
 
 def test_gc_takes_what_idles_but_neither_pinned_nor_last_copies() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "only", SIZE)
         await world.import_content("n0", "spare", SIZE)
         await world.import_content("n0", "pinned", SIZE, pin=True)
@@ -53,7 +53,7 @@ def test_gc_takes_what_idles_but_neither_pinned_nor_last_copies() -> None:
 
 
 def test_gc_leaves_content_that_replaced_the_old_one_at_this_moment() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await move(world, "n0", content(0))
         await seen_by(world, "n1")
         await trio.sleep(20.0)
@@ -73,7 +73,7 @@ def test_gc_leaves_content_that_replaced_the_old_one_at_this_moment() -> None:
 
 
 def test_a_time_to_live_ends_even_the_last_copy() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, ttl_s=30.0)
         assert await world.stat("n1", "report")
         await trio.sleep(31.0)
@@ -86,22 +86,22 @@ def test_a_time_to_live_ends_even_the_last_copy() -> None:
 
 
 def test_verify_finds_rot_and_gets_the_piece_again() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
         store = world.node("n1").services.store
         task_id = store.tasks()[0].signed.task_id
-        world.machines["n1"].disk.rot(store.data_path(task_id), PIECE_BYTES + 5)
-        found = await world.on("n1", lambda node: node.verify(query("report")))
+        world.machines["n1"].disk.flip_bit(store.data_path(task_id), PIECE_BYTES + 5)
+        found = await world.run_on("n1", lambda node: node.verify(query("report")))
         assert (found.bad, found.repaired) == ({"report": (1,)}, {"report": (1,)})
         assert store.tasks()[0].complete
-        assert (await world.on("n1", lambda node: node.verify(None))).bad == {}
+        assert (await world.run_on("n1", lambda node: node.verify(None))).bad == {}
 
     in_cluster(test)
 
 
 def test_verify_tells_two_tags_of_one_cid_apart() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         node = world.node("n0")
         for tag in ("v1", "v2"):
             await world.import_content("n0", "report", SIZE, tag=tag)
@@ -110,8 +110,8 @@ def test_verify_tells_two_tags_of_one_cid_apart() -> None:
             sorted(store.tasks(), key=lambda stored: stored.signed.manifest.tag)
         ):
             path = store.data_path(stored.task_id)
-            world.machines["n0"].disk.rot(path, piece * PIECE_BYTES + 5)
-        found = await world.on("n0", lambda node: node.verify(None))
+            world.machines["n0"].disk.flip_bit(path, piece * PIECE_BYTES + 5)
+        found = await world.run_on("n0", lambda node: node.verify(None))
         assert [(one.cid, one.tag, one.bad, one.repaired) for one in found.rotten] == [
             ("report", "v1", (0,), False),
             ("report", "v2", (1,), False),
@@ -122,54 +122,54 @@ def test_verify_tells_two_tags_of_one_cid_apart() -> None:
 
 
 def test_a_task_whose_damage_cannot_be_noted_is_told_and_the_others_are_verified_too() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         disk, store = world.machines["n1"].disk, world.node("n1").services.store
         for cid in ("a", "b"):
             await world.import_content("n0", cid, SIZE)
             await world.export("n1", cid)
         await trio.sleep(1.0)  # The downloads have ended.
         for stored in store.tasks():
-            disk.rot(store.data_path(stored.task_id), PIECE_BYTES + 5)
-        disk.fail("write", errno.ENOSPC, count=2)  # The journal has a reserve.
-        found = await world.on("n1", lambda node: node.verify(None))
+            disk.flip_bit(store.data_path(stored.task_id), PIECE_BYTES + 5)
+        disk.fail_next("write", errno.ENOSPC, count=2)  # The journal has a reserve.
+        found = await world.run_on("n1", lambda node: node.verify(None))
         assert [(one.cid, one.code) for one in found.unchecked] == [("a", "no_space")]
         assert (found.checked, found.repaired) == (1, {"b": (1,)})
-        again = await world.on("n1", lambda node: node.verify(None))
+        again = await world.run_on("n1", lambda node: node.verify(None))
         assert (again.checked, again.repaired, again.unchecked) == (2, {"a": (1,)}, ())
 
     in_cluster(test)
 
 
 def test_a_task_that_the_disk_takes_no_piece_of_is_not_mended_until_it_does() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
         await trio.sleep(1.0)  # The download has ended.
         node, disk = world.node("n1"), world.machines["n1"].disk
         (stored,) = node.services.store.tasks()
-        disk.rot(node.services.store.data_path(stored.task_id), PIECE_BYTES + 5)
+        disk.flip_bit(node.services.store.data_path(stored.task_id), PIECE_BYTES + 5)
         assert node.services.store.verify(stored.task_id) == (1,)
-        disk.fail("write", errno.EIO)
-        assert await world.on("n1", lambda node: repair(node.services, stored))
+        disk.fail_next("write", errno.EIO)
+        assert await world.run_on("n1", lambda node: repair(node.services, stored))
         assert not node.list_tasks()[0].complete
-        assert await world.on("n1", lambda node: repair(node.services, stored)) is None
+        assert await world.run_on("n1", lambda node: repair(node.services, stored)) is None
         assert node.list_tasks()[0].complete
 
     in_cluster(test)
 
 
 def test_waiting_for_members_says_how_many_there_are() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         assert len(await world.node("n0").wait_for_members(3, 1.0)) == 3
         with pytest.raises(TimedOut, match="3 members are alive"):
-            await world.on("n0", lambda node: node.wait_for_members(4, 1.0))
+            await world.run_on("n0", lambda node: node.wait_for_members(4, 1.0))
 
     in_cluster(test)
 
 
 def test_the_ring_names_the_same_replicas_on_every_node() -> None:
-    async def test(world: World) -> None:
-        rings = [world.node(name).ring(query("report")) for name in world.up()]
+    async def test(world: SimCluster) -> None:
+        rings = [world.node(name).ring(query("report")) for name in world.running_names()]
         assert len({(ring.epoch, ring.owner, ring.replicas) for ring in rings}) == 1
         assert sum(share.share for share in rings[0].schedulers) == pytest.approx(1.0)
         assert len(rings[0].replicas) == 2
@@ -178,7 +178,7 @@ def test_the_ring_names_the_same_replicas_on_every_node() -> None:
 
 
 def test_look_up_reports_deletion_when_issued_on_another_node() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         kept = await world.import_content("n0", "kept", 100)
         for cid in ("deleted", "elsewhere"):
             await world.import_content("n0", cid, 100)
@@ -186,7 +186,7 @@ def test_look_up_reports_deletion_when_issued_on_another_node() -> None:
             await world.export("n1", cid)
         await world.delete("n0", "deleted")
         task_ids = [derive_task_id(cid, "").hex() for cid in ("kept", "deleted", "elsewhere")]
-        found = await world.on("n1", lambda node: node.look_up(task_ids))
+        found = await world.run_on("n1", lambda node: node.look_up(task_ids))
         assert (found.digests, found.deleted) == ({task_ids[0]: kept.digest}, (task_ids[1],))
 
     in_cluster(test)

@@ -10,7 +10,7 @@ import trio
 from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
 from tests.node.content.test_eviction import held
-from tests.node.harness import DATA, PIECE_BYTES, World, exporting, in_cluster
+from tests.node.harness import DATA_DIR, PIECE_BYTES, SimCluster, exporting, in_cluster
 from tests.node.test_disk_full import fill
 
 SIZE = 64 * PIECE_BYTES
@@ -18,7 +18,7 @@ MIN_FREE = 8 * SIZE
 STORE = StoreConfig(min_free=str(MIN_FREE))
 
 
-async def store_last_and_spare_copies(world: World) -> None:
+async def store_last_and_spare_copies(world: SimCluster) -> None:
     """Give n1 the only copy of `last`, and then spare copies of `a` and `b`."""
     await world.import_content("n1", "last", SIZE)
     for cid in "ab":
@@ -29,7 +29,7 @@ async def store_last_and_spare_copies(world: World) -> None:
 
 @pytest.mark.parametrize("command", ["import", "export"])
 def test_command_evicts_oldest_spare_copy_when_disk_would_fall_below_min_free(command: str) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await store_last_and_spare_copies(world)
         if command == "import":
             fill(world, "n1", MIN_FREE + SIZE + SIZE // 2)  # The source file takes space too.
@@ -44,10 +44,10 @@ def test_command_evicts_oldest_spare_copy_when_disk_would_fall_below_min_free(co
 
 
 def test_maintenance_evicts_only_spare_copies_when_another_program_fills_disk() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await store_last_and_spare_copies(world)
         fill(world, "n1", MIN_FREE - SIZE // 2)
-        assert len((await world.on("n1", lambda node: node.gc(dry_run=True))).removed) == 1
+        assert len((await world.run_on("n1", lambda node: node.gc(dry_run=True))).removed) == 1
         await trio.sleep(1.5 * STORE.gc_interval_s)
         assert held(world, "n1") == ["b", "last"]
         fill(world, "n1", SIZE)
@@ -58,7 +58,7 @@ def test_maintenance_evicts_only_spare_copies_when_another_program_fills_disk() 
 
 
 def test_store_accepts_what_fits_when_below_min_free_with_nothing_to_evict() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n1", "last", SIZE)
         fill(world, "n1", MIN_FREE - SIZE)
         await world.import_content("n1", "imported", SIZE)
@@ -69,7 +69,7 @@ def test_store_accepts_what_fits_when_below_min_free_with_nothing_to_evict() -> 
 
 
 def test_imports_scan_store_once_when_below_min_free_with_nothing_to_evict() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n1", "last", SIZE)
         fill(world, "n1", MIN_FREE - SIZE)
         store = world.node("n1").services.store
@@ -82,7 +82,7 @@ def test_imports_scan_store_once_when_below_min_free_with_nothing_to_evict() -> 
 
 
 def test_export_evicts_spare_copy_when_disk_is_full_after_fruitless_scan() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for cid in ("spare", "new"):
             await world.import_content("n0", cid, SIZE)
         fill(world, "n1", MIN_FREE - SIZE)
@@ -90,15 +90,15 @@ def test_export_evicts_spare_copy_when_disk_is_full_after_fruitless_scan() -> No
         await trio.sleep(2.0)
         fill(world, "n1", SIZE // 2)
         request = exporting("new", "out", link=True)
-        world.machines["n1"].disk.make_dirs(DATA)
-        await world.on("n1", lambda node: node.export(request))
+        world.machines["n1"].disk.make_dirs(DATA_DIR)
+        await world.run_on("n1", lambda node: node.export(request))
         assert held(world, "n1") == ["new"]
 
     in_cluster(test, store=STORE)
 
 
 def test_export_evicts_nothing_when_content_exceeds_disk() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await store_last_and_spare_copies(world)
         await world.import_content("n0", "huge", 5 * SIZE)
         fill(world, "n1", SIZE)

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 import trio
 
-from tests.node.harness import PIECE_BYTES, World, in_cluster
+from tests.node.harness import PIECE_BYTES, SimCluster, in_cluster
 from tests.test_layers import load_modules
 
 SIZE = 3 * PIECE_BYTES
@@ -49,7 +49,7 @@ def test_only_known_callers_remove_tasks() -> None:
 
 
 def test_removal_of_last_copy_is_logged_with_reason(caplog: pytest.LogCaptureFixture) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "expired", SIZE, ttl_s=5.0)
         for cid in ("deleted", "forced", "replaced"):
             await world.import_content("n0", cid, SIZE)
@@ -57,7 +57,7 @@ def test_removal_of_last_copy_is_logged_with_reason(caplog: pytest.LogCaptureFix
         await world.delete("n0", "forced", local=True, force=True)
         await world.import_content("n0", "replaced", 3, content=b"new", replace=True)
         await trio.sleep(6.0)
-        await world.on("n0", lambda node: node.gc(dry_run=False))
+        await world.run_on("n0", lambda node: node.gc(dry_run=False))
 
     caplog.set_level(logging.INFO, "gossipcache.audit")
     in_cluster(test, nodes=1)

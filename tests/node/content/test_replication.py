@@ -11,7 +11,7 @@ from gossipcache.errors import NoSpace, TimedOut
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.results import BatchItemResult, ImportResult, Progress
 from gossipcache.requests import TaskQuery
-from tests.node.harness import PIECE_BYTES, World, importing, in_cluster
+from tests.node.harness import PIECE_BYTES, SimCluster, importing, in_cluster
 
 SIZE = 3 * PIECE_BYTES
 LONG = 16 * PIECE_BYTES
@@ -19,18 +19,20 @@ SLOW = TransferConfig(piece_size_bytes=PIECE_BYTES, upload_rate=LONG // 8)
 """A copy of `LONG` bytes takes eight seconds."""
 
 
-def _who(world: World) -> list[str]:
+def _who(world: SimCluster) -> list[str]:
     return [
-        name for name in world.up() if any(task.complete for task in world.node(name).list_tasks())
+        name
+        for name in world.running_names()
+        if any(task.complete for task in world.node(name).list_tasks())
     ]
 
 
-def _holders(world: World) -> int:
+def _holders(world: SimCluster) -> int:
     return len(_who(world))
 
 
 def test_an_import_returns_when_as_many_nodes_have_the_content_as_it_wants() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         result = await world.import_content("n0", "report", LONG, copies=3)
         assert (result.copies, result.warnings) == (3, ())
         assert _holders(world) == 3
@@ -40,7 +42,7 @@ def test_an_import_returns_when_as_many_nodes_have_the_content_as_it_wants() -> 
 
 
 def test_small_new_content_reaches_the_other_copies_in_a_reply() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for content in (b"old", b"new", b""):
             done = await world.import_content(
                 "n0", "name", 0, content=content, copies=2, replace=True
@@ -54,18 +56,18 @@ def test_small_new_content_reaches_the_other_copies_in_a_reply() -> None:
 
 
 def test_with_no_wait_an_import_returns_before_the_copies_are_made() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         result = await world.import_content("n0", "report", LONG, copies=3, no_wait=True)
         assert (result.copies, result.warnings) == (1, ())
         assert result.seconds < 1
-        await world.wait_until("three hold it", lambda: _holders(world) == 3, within_s=30)
+        await world.expect_eventually("three hold it", lambda: _holders(world) == 3, within_s=30)
 
     in_cluster(test, nodes=5, transfer=SLOW)
 
 
 @pytest.mark.parametrize("no_wait", [False, True])
 def test_an_import_does_not_wait_for_nodes_that_do_not_exist(no_wait: bool) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         result = await world.import_content("n0", "report", SIZE, copies=4, no_wait=no_wait)
         assert result.copies == (1 if no_wait else 2)
         assert result.warnings == (
@@ -73,13 +75,15 @@ def test_an_import_does_not_wait_for_nodes_that_do_not_exist(no_wait: bool) -> N
             " when other nodes can take it",
         )
         await world.start(world.add_machine().name)
-        await world.wait_until("the new node holds it", lambda: _holders(world) == 3, within_s=30)
+        await world.expect_eventually(
+            "the new node holds it", lambda: _holders(world) == 3, within_s=30
+        )
 
     in_cluster(test, nodes=2)
 
 
 def test_a_node_that_dies_before_its_copy_is_complete_is_replaced() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         results = list[ImportResult]()
 
         async def run() -> None:
@@ -89,7 +93,9 @@ def test_a_node_that_dies_before_its_copy_is_complete_is_replaced() -> None:
             nursery.start_soon(run)
             await trio.sleep(4)
             (target,) = [
-                name for name in world.up() if name != "n0" and world.node(name).list_tasks()
+                name
+                for name in world.running_names()
+                if name != "n0" and world.node(name).list_tasks()
             ]
             await world.kill(target)
         assert results[0].copies == _holders(world) == 2
@@ -99,11 +105,11 @@ def test_a_node_that_dies_before_its_copy_is_complete_is_replaced() -> None:
 
 
 def test_a_node_without_room_is_replaced_or_named() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         full = [world.add_machine(store=StoreConfig(quota_bytes=PIECE_BYTES)) for _ in range(2)]
         for machine in full:
             await world.start(machine.name)
-        await world.wait_views(4)
+        await world.wait_converged(4)
         for number in range(4):
             result = await world.import_content("n0", f"report-{number}", SIZE, copies=2)
             assert (result.copies, result.warnings) == (2, ())
@@ -116,10 +122,10 @@ def test_a_node_without_room_is_replaced_or_named() -> None:
 
 
 def test_a_full_node_takes_smaller_copies_and_all_when_it_has_had_time() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         small = world.add_machine(store=StoreConfig(quota_bytes=4 * PIECE_BYTES))
         await world.start(small.name)
-        await world.wait_views(2)
+        await world.wait_converged(2)
         await world.import_content(small.name, "there", 2 * PIECE_BYTES)
 
         async def copies(cid: str, pieces: int) -> int:
@@ -137,20 +143,20 @@ def test_a_full_node_takes_smaller_copies_and_all_when_it_has_had_time() -> None
 
 
 def test_an_import_that_runs_out_of_time_says_that_the_content_is_there() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         with pytest.raises(TimedOut, match="'report' is imported, but 2 nodes do not have all"):
             await world.import_content("n0", "report", LONG, copies=2, timeout_s=3)
-        await world.wait_until("two hold it", lambda: _holders(world) == 2, within_s=10)
+        await world.expect_eventually("two hold it", lambda: _holders(world) == 2, within_s=10)
 
     in_cluster(test, transfer=SLOW)
 
 
 def test_the_progress_counts_the_bytes_of_all_copies() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         path = world.machines["n0"].put_file("long", b"x" * LONG)
         seen = list[Progress]()
         request = importing(path, "report", copies=3)
-        await world.on("n0", lambda node: node.import_file(request, progress=seen.append))
+        await world.run_on("n0", lambda node: node.import_file(request, progress=seen.append))
         copying = [one for one in seen if one.phase == "copying"]
         assert [one.done_bytes for one in copying] == sorted(one.done_bytes for one in copying)
         assert len({one.done_bytes for one in copying}) > 8
@@ -160,44 +166,48 @@ def test_the_progress_counts_the_bytes_of_all_copies() -> None:
 
 
 def test_a_batch_waits_for_the_copies_of_each_file() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         machine, ended = world.machines["n0"], dict[int, BatchItemResult]()
         paths = [machine.put_file(f"file-{number}", bytes((number,)) * 9) for number in range(40)]
         requests = [importing(path, path.name, copies=2) for path in paths]
-        await world.on("n0", lambda node: node.import_files(requests, ended.__setitem__))
+        await world.run_on("n0", lambda node: node.import_files(requests, ended.__setitem__))
         assert all(isinstance(one, ImportResult) and one.copies == 2 for one in ended.values())
-        assert sum(len(world.node(name).list_tasks()) for name in world.up()) == 80
+        assert sum(len(world.node(name).list_tasks()) for name in world.running_names()) == 80
 
     in_cluster(test)
 
 
 def test_lost_copies_are_replaced() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
         await trio.sleep(120)
         assert _holders(world) == 3, "and no more"
         await world.kill(_who(world)[0])
-        await world.wait_until("three hold it again", lambda: _holders(world) == 3, within_s=90)
+        await world.expect_eventually(
+            "three hold it again", lambda: _holders(world) == 3, within_s=90
+        )
 
     in_cluster(test, nodes=5)
 
 
 def test_a_lost_copy_is_replaced_also_if_the_first_choice_is_full() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for _ in range(3):
             full = world.add_machine(store=StoreConfig(quota_bytes=PIECE_BYTES))
             await world.start(full.name)
-        await world.wait_views(5)
+        await world.wait_converged(5)
         await world.import_content("n0", "report", SIZE, copies=2)
         await world.kill("n1")
         await world.start(world.add_machine().name)
-        await world.wait_until("two hold it again", lambda: _holders(world) == 2, within_s=240)
+        await world.expect_eventually(
+            "two hold it again", lambda: _holders(world) == 2, within_s=240
+        )
 
     in_cluster(test, nodes=2)
 
 
 def test_copies_for_one_node_do_not_hold_up_those_for_others() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for number in range(20):
             await world.import_content("n0", f"{number}", LONG, copies=2, no_wait=True)
         result = await world.import_content("n1", "other", SIZE, copies=3)
@@ -208,30 +218,33 @@ def test_copies_for_one_node_do_not_hold_up_those_for_others() -> None:
 
 
 def test_copies_from_a_slow_node_do_not_hold_up_those_from_others() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         slow = world.add_machine(transfer=replace(SLOW, upload_rate=LONG // 40))
         await world.start(slow.name)
-        await world.wait_views(3)
+        await world.wait_converged(3)
         for number in range(4):
             await world.import_content(slow.name, f"{number}", LONG, copies=3, no_wait=True)
         result = await world.import_content("n0", "other", SIZE, copies=3)
         assert result.copies == 3
         assert result.seconds < 70
-        await world.wait_until("all have three copies", lambda: all_are_held(world), within_s=500)
+        await world.expect_eventually(
+            "all have three copies", lambda: all_are_held(world), within_s=500
+        )
 
-    def all_are_held(world: World) -> bool:
+    def all_are_held(world: SimCluster) -> bool:
         return all(
-            sum(task.complete for task in world.node(name).list_tasks()) == 5 for name in world.up()
+            sum(task.complete for task in world.node(name).list_tasks()) == 5
+            for name in world.running_names()
         )
 
     in_cluster(test, nodes=2, transfer=SLOW)
 
 
 def test_a_copy_that_takes_several_turns_is_made_once() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         slow = world.add_machine(transfer=replace(SLOW, upload_rate=LONG // 100))
         await world.start(slow.name)
-        await world.wait_views(2)
+        await world.wait_converged(2)
         result = await world.import_content(slow.name, "report", LONG, copies=2)
         assert (result.copies, result.warnings) == (2, ())
         assert result.seconds < 130
@@ -241,7 +254,7 @@ def test_a_copy_that_takes_several_turns_is_made_once() -> None:
 
 @pytest.mark.parametrize("after_s", [0.0, 2.0, 3.0, 4.0])
 def test_a_second_import_does_not_count_a_node_that_has_just_died(after_s: float) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
         (dead,) = [name for name in _who(world) if name != "n0"]
         await world.kill(dead, power_loss=True)
@@ -253,22 +266,22 @@ def test_a_second_import_does_not_count_a_node_that_has_just_died(after_s: float
 
 
 def test_one_copy_is_enough_unless_more_are_asked_for() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.kill("n2")
-        await world.wait_views(3)
+        await world.wait_converged(3)
         assert _holders(world) == 1
 
     in_cluster(test, nodes=4)
 
 
 def test_a_full_store_evicts_a_copy_only_if_enough_others_remain() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=2)
         (second,) = [name for name in _who(world) if name != "n0"]
         with pytest.raises(NoSpace):
             await world.import_content("n0", "new", SIZE)
-        (third,) = [name for name in world.up() if name not in ("n0", second)]
+        (third,) = [name for name in world.running_names() if name not in ("n0", second)]
         await world.export(third, "report", sync=True)
         await world.import_content("n0", "new", SIZE)
         assert [task.cid for task in world.node("n0").list_tasks()] == ["new"]
@@ -280,11 +293,11 @@ def test_a_full_store_evicts_a_copy_only_if_enough_others_remain() -> None:
 
 
 def test_copies_stand_in_different_zones_first() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for _ in range(6):
             machine = world.add_machine(zone="east" if len(world.machines) < 5 else "west")
             await world.start(machine.name)
-        await world.wait_views(6)
+        await world.wait_converged(6)
         await world.import_content("n0", "report", SIZE, copies=2)
         zones = {world.machines[name].config.zone for name in _who(world)}
         assert zones == {"east", "west"}
@@ -293,11 +306,13 @@ def test_copies_stand_in_different_zones_first() -> None:
 
 
 def test_copies_that_are_wanted_do_not_idle() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE, copies=3)
-        for name in world.up():
+        for name in world.running_names():
             await world.export(name, "report")
-        await world.wait_until("the spare ones go", lambda: _holders(world) == 3, within_s=200)
+        await world.expect_eventually(
+            "the spare ones go", lambda: _holders(world) == 3, within_s=200
+        )
         await trio.sleep(100)
         assert _holders(world) == 3
 
@@ -305,17 +320,21 @@ def test_copies_that_are_wanted_do_not_idle() -> None:
 
 
 def test_many_copies_are_restored_side_by_side() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         names = [f"part-{number}" for number in range(48)]
         for name in names:
             await world.import_content("n0", name, 100, copies=2)
 
         def copies() -> int:
-            return sum(len(world.node(name).list_tasks()) for name in world.up())
+            return sum(len(world.node(name).list_tasks()) for name in world.running_names())
 
-        await world.wait_until("all have two", lambda: copies() == 2 * len(names), within_s=60)
+        await world.expect_eventually(
+            "all have two", lambda: copies() == 2 * len(names), within_s=60
+        )
         world.fabric.profile = replace(world.fabric.profile, latency_s=0.1)
         await world.kill("n1")
-        await world.wait_until("all have two", lambda: copies() == 2 * len(names), within_s=12)
+        await world.expect_eventually(
+            "all have two", lambda: copies() == 2 * len(names), within_s=12
+        )
 
     in_cluster(test, nodes=6)

@@ -19,8 +19,8 @@ from gossipcache.protocol.messages.records import (
 )
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse
 from gossipcache.transfer.store.store import Store
-from sim.cluster.client import CalledNode
-from sim.cluster.machine import Machine
+from sim.cluster.client import SimNode
+from sim.cluster.machine import SimMachine
 from tests.fakes.env import START_S
 from tests.fakes.manifests import manifest_for, tree_of
 from tests.node.harness import PIECE_BYTES
@@ -34,7 +34,7 @@ PEER = "n4"
 LATER = int(1000 * START_S) + 100_000
 
 
-def with_peers(test: Callable[[Governed, Machine], Awaitable[None]]) -> None:
+def with_peers(test: Callable[[Governed, SimMachine], Awaitable[None]]) -> None:
     """Runs `test` with three schedulers, the liar `n3` and another peer, `n4`."""
 
     async def main(cluster: Governed) -> None:
@@ -42,13 +42,13 @@ def with_peers(test: Callable[[Governed, Machine], Awaitable[None]]) -> None:
         await cluster.decide("n0", write="publisher")
         assert cluster.add_member(("peer",)).name == PEER
         await cluster.world.start(PEER)
-        await cluster.world.wait_views(5)
+        await cluster.world.wait_converged(5)
         await test(cluster, liar)
 
     governed(main)
 
 
-def lie_of(liar: Machine, content: bytes = b"", **fields: object) -> SignedManifest:
+def lie_of(liar: SimMachine, content: bytes = b"", **fields: object) -> SignedManifest:
     """A manifest that the liar signs. It has the digest of the true content, and the pieces of
     `content`."""
     cluster_id = liar.cluster.cluster_id
@@ -56,12 +56,14 @@ def lie_of(liar: Machine, content: bytes = b"", **fields: object) -> SignedManif
     return manifest_for(content, **{**known, **fields})
 
 
-async def publish(cluster: Governed, liar: Machine, lie: SignedManifest, **fields: object) -> None:
+async def publish(
+    cluster: Governed, liar: SimMachine, lie: SignedManifest, **fields: object
+) -> None:
     change = RecordChange(task_id=lie.task_id, write_id=lie.hash[:8], manifest=lie.signed, **fields)  # type: ignore[arg-type]
     await cluster.ask(liar.name, "n0", WriteRecordsRequest(changes=(change,)), WriteRecordsResponse)
 
 
-async def hold(cluster: Governed, liar: Machine, lie: SignedManifest, content: bytes) -> None:
+async def hold(cluster: Governed, liar: SimMachine, lie: SignedManifest, content: bytes) -> None:
     """The liar serves the content of its manifest."""
 
     def adopt(store: Store) -> None:
@@ -70,13 +72,13 @@ async def hold(cluster: Governed, liar: Machine, lie: SignedManifest, content: b
             file.write_at(0, content)
         store.adopt(staging, lie, tree_of(content), published=True)
 
-    async def announce_it(node: CalledNode) -> None:
+    async def announce_it(node: SimNode) -> None:
         adopt(node.services.store)
         announce(node.services, lie.task_id)
         await trio.sleep(1)
 
     cluster.world.witness.model.stored.pop(lie.task_id.hex(), None)  # It may send other bytes.
-    await cluster.world.on(liar.name, announce_it)
+    await cluster.world.run_on(liar.name, announce_it)
 
 
 async def import_true(cluster: Governed, name: str) -> None:
@@ -97,7 +99,7 @@ async def publisher(cluster: Governed) -> str:
     ],
 )
 def test_an_import_replaces_it(importer: str, wrong: dict[str, int]) -> None:
-    async def test(cluster: Governed, liar: Machine) -> None:
+    async def test(cluster: Governed, liar: SimMachine) -> None:
         await publish(cluster, liar, lie_of(liar, FALSE, **wrong))
         with pytest.raises(NodeUnreachable):
             await cluster.world.export("n2", CID)
@@ -110,7 +112,7 @@ def test_an_import_replaces_it(importer: str, wrong: dict[str, int]) -> None:
 
 
 def test_readers_never_get_false_bytes_and_then_the_true_ones() -> None:
-    async def test(cluster: Governed, liar: Machine) -> None:
+    async def test(cluster: Governed, liar: SimMachine) -> None:
         lie = lie_of(liar, FALSE)
         await publish(cluster, liar, lie)
         await hold(cluster, liar, lie, FALSE)
@@ -123,7 +125,7 @@ def test_readers_never_get_false_bytes_and_then_the_true_ones() -> None:
 
 
 def test_an_export_that_has_begun_gets_the_true_content() -> None:
-    async def test(cluster: Governed, liar: Machine) -> None:
+    async def test(cluster: Governed, liar: SimMachine) -> None:
         await publish(cluster, liar, lie_of(liar, FALSE))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster.world.export, "n2", CID)
@@ -134,7 +136,7 @@ def test_an_export_that_has_begun_gets_the_true_content() -> None:
 
 
 def test_of_many_importers_all_succeed() -> None:
-    async def test(cluster: Governed, liar: Machine) -> None:
+    async def test(cluster: Governed, liar: SimMachine) -> None:
         await publish(cluster, liar, lie_of(liar, FALSE))
         async with trio.open_nursery() as nursery:
             for name in ("n0", "n1", "n2", PEER):
@@ -148,14 +150,14 @@ def test_of_many_importers_all_succeed() -> None:
 def test_a_peer_replaces_no_true_manifest(content: bytes) -> None:
     """Also not by one that is true, but has other pieces."""
 
-    async def test(cluster: Governed, liar: Machine) -> None:
+    async def test(cluster: Governed, liar: SimMachine) -> None:
         await import_true(cluster, PEER)
         lie = lie_of(liar, content, generation=LATER)
         await hold(cluster, liar, lie, content)
         for name in cluster.honest:
             question = ReplicateRequest(manifest=lie.signed, wait=True)
             await cluster.ask(liar.name, name, question, ReplicateResponse)
-        standing = await cluster.world.on(
+        standing = await cluster.world.run_on(
             "n0", lambda node: node.services.records.read(lie.task_id, timeout_s=5.0)
         )
         assert standing is not None

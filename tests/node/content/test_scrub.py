@@ -12,7 +12,15 @@ import trio
 from gossipcache.errors import IntegrityError, TimedOut
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.ids import derive_task_id
-from tests.node.harness import DATA, PIECE_BYTES, World, exporting, importing, in_cluster, read
+from tests.node.harness import (
+    DATA_DIR,
+    PIECE_BYTES,
+    SimCluster,
+    exporting,
+    importing,
+    in_cluster,
+    read,
+)
 
 SIZE = 4 * PIECE_BYTES
 
@@ -21,42 +29,42 @@ SIZE = 4 * PIECE_BYTES
     ("is_readable", "bad"), [(True, 1), (False, 0)], ids=["a bit", "its digests"]
 )
 def test_rot_is_found_and_mended_in_the_background(is_readable: bool, bad: int) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
         node, disk = world.node("n1"), world.machines["n1"].disk
         store = node.services.store
         if is_readable:
-            disk.rot(store.data_path(store.tasks()[0].task_id), PIECE_BYTES + 5)
+            disk.flip_bit(store.data_path(store.tasks()[0].task_id), PIECE_BYTES + 5)
         else:
-            disk.fail("read")
+            disk.fail_next("read")
         await trio.sleep(150.0)
         assert node.metrics.value("pieces_rotten") == bad
-        assert (await world.on("n1", lambda node: node.verify(None))).bad == {}
+        assert (await world.run_on("n1", lambda node: node.verify(None))).bad == {}
 
     in_cluster(test, store=StoreConfig(scrub_age_s=100.0, gc_interval_s=10.0))
 
 
 def test_what_cannot_be_read_is_fetched_anew_and_the_other_tasks_are_read_back_too() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for cid in ("report", "table"):
             await world.import_content("n0", cid, SIZE)
             await world.export("n1", cid)
-        world.machines["n1"].disk.fail("read", count=2)  # The digests, then the content.
-        found = await world.on("n1", lambda node: node.verify(None))
+        world.machines["n1"].disk.fail_next("read", count=2)  # The digests, then the content.
+        found = await world.run_on("n1", lambda node: node.verify(None))
         (bad,) = found.rotten
         assert (found.checked, bad.repaired) == (2, True)
-        assert (await world.on("n1", lambda node: node.verify(None))).bad == {}
+        assert (await world.run_on("n1", lambda node: node.verify(None))).bad == {}
 
     in_cluster(test)
 
 
 def test_pieces_that_have_not_come_yet_are_not_bad() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 8 * SIZE)
         with pytest.raises(TimedOut):
             await world.export("n1", "report", timeout_s=2.0)
-        found = await world.on("n1", lambda node: node.verify(None))
+        found = await world.run_on("n1", lambda node: node.verify(None))
         assert (found.checked, found.rotten) == (1, ())
         (task,) = world.node("n1").list_tasks()
         assert 0 < task.pieces_present < task.pieces
@@ -66,24 +74,24 @@ def test_pieces_that_have_not_come_yet_are_not_bad() -> None:
 
 
 def test_a_task_that_cannot_be_mended_is_told_and_the_others_are_read_back_too() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         for cid in ("report", "table"):
             await world.import_content("n0", cid, SIZE)
-        world.machines["n0"].disk.fail("read", count=2)
-        found = await world.on("n0", lambda node: node.verify(None))
+        world.machines["n0"].disk.fail_next("read", count=2)
+        found = await world.run_on("n0", lambda node: node.verify(None))
         assert (found.checked, [bad.repaired for bad in found.rotten]) == (2, [False])
 
     in_cluster(test)
 
 
 def test_a_task_without_a_good_copy_is_lost_and_stays_so() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         store = world.node("n0").services.store
-        world.machines["n0"].disk.rot(store.data_path(store.tasks()[0].task_id), 5)
+        world.machines["n0"].disk.flip_bit(store.data_path(store.tasks()[0].task_id), 5)
         for _ in range(2):
             started = trio.current_time()
-            (task,) = (await world.on("n0", lambda node: node.verify(None))).rotten
+            (task,) = (await world.run_on("n0", lambda node: node.verify(None))).rotten
             assert (task.bad, task.repaired, task.lost) == ((0,), False, True)
             assert "all copies of 'report' are damaged" in task.cause
             assert trio.current_time() - started < 10.0
@@ -94,29 +102,31 @@ def test_a_task_without_a_good_copy_is_lost_and_stays_so() -> None:
 def test_a_linked_file_that_has_grown_still_serves_other_nodes() -> None:
     """As a log does."""
 
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         content = bytes(range(256)) * (SIZE // 256)
         log = world.machines["n0"].put_file("log", content)
-        await world.on("n0", lambda node: node.import_file(importing(log, "log", link=True)))
+        await world.run_on("n0", lambda node: node.import_file(importing(log, "log", link=True)))
         with closing(world.machines["n0"].disk.open(log, "write")) as file:
             file.write_at(SIZE, b"more")
-        world.machines["n1"].disk.make_dirs(DATA)
-        await world.on("n1", lambda node: node.export(exporting("log", "out")))
+        world.machines["n1"].disk.make_dirs(DATA_DIR)
+        await world.run_on("n1", lambda node: node.export(exporting("log", "out")))
         assert read(world, "n1", "out") == content
 
     in_cluster(test)
 
 
 def test_other_nodes_wait_while_a_large_linked_file_is_read_back() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         content = bytes(range(256)) * (SIZE // 256)
         store, log = world.node("n0").services.store, world.machines["n0"].put_file("log", content)
-        await world.on("n0", lambda node: node.import_file(importing(log, "log", link=True)))
+        await world.run_on("n0", lambda node: node.import_file(importing(log, "log", link=True)))
         with closing(world.machines["n0"].disk.open(log, "write")) as file:
             file.write_at(0, content[:1])
-        world.machines["n1"].disk.make_dirs(DATA)
+        world.machines["n1"].disk.make_dirs(DATA_DIR)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(world.on, "n1", lambda node: node.export(exporting("log", "out")))
+            nursery.start_soon(
+                world.run_on, "n1", lambda node: node.export(exporting("log", "out"))
+            )
             with patch.object(store, "verify", side_effect=OSError(errno.ENOMEM, "busy")):
                 await trio.sleep(20.0)
         assert read(world, "n1", "out") == content
@@ -125,7 +135,7 @@ def test_other_nodes_wait_while_a_large_linked_file_is_read_back() -> None:
 
 
 def test_a_task_that_cannot_be_read_back_is_tried_again_with_pauses() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         node, log = world.node("n0"), world.machines["n0"].put_file("log", b"x" * SIZE)
         await node.import_file(importing(log, "log", link=True))
         store = node.services.store
@@ -143,13 +153,13 @@ def test_a_task_that_cannot_be_read_back_is_tried_again_with_pauses() -> None:
 
 
 def test_a_holder_with_a_damaged_index_serves_again_by_itself() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         index = world.node("n0").services.config.home / "store" / "index"
         await world.kill("n0")
         disk = world.machines["n0"].disk
         for offset in range(200):
-            disk.rot(index, offset)
+            disk.flip_bit(index, offset)
         await world.start("n0")
         await trio.sleep(10.0)
         (holder,) = (await world.stat("n1", "report")).holders

@@ -12,11 +12,19 @@ import trio
 from gossipcache.errors import TaskNotFound
 from gossipcache.model.config import StoreConfig
 from gossipcache.node.content import eviction
-from sim.cluster.client import CalledNode
-from sim.cluster.invariants.oracle import Tree, put_tree
+from sim.cluster.client import SimNode
+from sim.cluster.invariants.oracle import Tree, write_tree
 from sim.storage.inodes import Defect
 from tests.node.commands.test_replace import SIZE, content, move, seen_by
-from tests.node.harness import DATA, PIECE_BYTES, World, exporting, importing, in_cluster, query
+from tests.node.harness import (
+    DATA_DIR,
+    PIECE_BYTES,
+    SimCluster,
+    exporting,
+    importing,
+    in_cluster,
+    query,
+)
 
 GC_S = 75.0
 """Within this time each node has tidied its store."""
@@ -24,25 +32,25 @@ FILE_BYTES = 8 * PIECE_BYTES
 FOLDER: Tree = {f"{number}": content(number, FILE_BYTES) for number in range(8)}
 
 
-async def put(world: World, name: str, tree: Tree) -> None:
+async def put(world: SimCluster, name: str, tree: Tree) -> None:
     """n0 imports its folder `name` with these files as `latest`."""
-    put_tree(world.machines["n0"].disk, DATA / name, tree)
-    request = importing(DATA / name, "latest", replace=True)
-    await world.on("n0", partial(CalledNode.import_file, request=request))
+    write_tree(world.machines["n0"].disk, DATA_DIR / name, tree)
+    request = importing(DATA_DIR / name, "latest", replace=True)
+    await world.run_on("n0", partial(SimNode.import_file, request=request))
 
 
-async def received(world: World, name: str) -> int:
+async def received(world: SimCluster, name: str) -> int:
     """Exports `latest` to n1. Returns the number of bytes that came from other nodes."""
-    result = await world.on("n1", lambda node: node.export(exporting("latest", name)))
+    result = await world.run_on("n1", lambda node: node.export(exporting("latest", name)))
     return sum(result.bytes_by_source.values())
 
 
-def kept(world: World, name: str = "n1") -> int:
+def kept(world: SimCluster, name: str = "n1") -> int:
     """How much replaced content a node still has."""
     return len(world.node(name).services.store.earlier())
 
 
-async def replace(world: World) -> None:
+async def replace(world: SimCluster) -> None:
     """Gives `latest` new content. n1 keeps the old content for now."""
     await move(world, "n0", content(0))
     await seen_by(world, "n1")
@@ -51,17 +59,17 @@ async def replace(world: World) -> None:
     assert kept(world) == 1
 
 
-async def at_once(_: World) -> None:
+async def at_once(_: SimCluster) -> None:
     """n1 has not heard of the new content."""
 
 
-async def later(world: World) -> None:
+async def later(world: SimCluster) -> None:
     """n1 has heard of the new content, and has tidied its store."""
     await trio.sleep(2 * GC_S)
     assert not world.node("n1").list_tasks()
 
 
-async def after_a_restart(world: World) -> None:
+async def after_a_restart(world: SimCluster) -> None:
     await later(world)
     await world.kill("n1")
     await world.start("n1")
@@ -69,10 +77,10 @@ async def after_a_restart(world: World) -> None:
 
 @pytest.mark.parametrize("when", [at_once, later, after_a_restart])
 def test_of_a_folder_that_is_replaced_only_the_changed_file_travels(
-    when: Callable[[World], Awaitable[None]],
+    when: Callable[[SimCluster], Awaitable[None]],
 ) -> None:
-    async def test(world: World) -> None:
-        world.machines["n1"].disk.make_dirs(DATA)
+    async def test(world: SimCluster) -> None:
+        world.machines["n1"].disk.make_dirs(DATA_DIR)
         await put(world, "old", FOLDER)
         assert await received(world, "first") > 8 * FILE_BYTES
         await put(world, "new", FOLDER | {"3": content(9, FILE_BYTES)})
@@ -86,8 +94,8 @@ def test_of_a_folder_that_is_replaced_only_the_changed_file_travels(
 
 
 def test_of_a_large_file_only_the_changed_pieces_travel() -> None:
-    async def test(world: World) -> None:
-        world.machines["n1"].disk.make_dirs(DATA)
+    async def test(world: SimCluster) -> None:
+        world.machines["n1"].disk.make_dirs(DATA_DIR)
         old = bytearray(b"".join(content(number, PIECE_BYTES) for number in range(20)))
         await move(world, "n0", bytes(old))
         await received(world, "first")
@@ -99,10 +107,12 @@ def test_of_a_large_file_only_the_changed_pieces_travel() -> None:
 
 
 def test_replaced_content_that_nobody_needs_goes_in_the_end() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await replace(world)
         with pytest.raises(TaskNotFound):
-            await world.on("n1", lambda node: node.export(exporting("latest", "out", local=True)))
+            await world.run_on(
+                "n1", lambda node: node.export(exporting("latest", "out", local=True))
+            )
         await trio.sleep(2 * GC_S)
         assert kept(world) == 0
 
@@ -111,7 +121,7 @@ def test_replaced_content_that_nobody_needs_goes_in_the_end() -> None:
 
 
 def test_a_deletion_drops_replaced_content_too() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await replace(world)
         await world.delete("n0", "latest")
         await trio.sleep(GC_S)
@@ -122,7 +132,7 @@ def test_a_deletion_drops_replaced_content_too() -> None:
 
 @pytest.mark.parametrize("is_disk_full", [False, True])
 def test_replaced_content_is_the_first_to_make_room(is_disk_full: bool) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await world.import_content("n0", "other", SIZE)
         await move(world, "n0", content(0))
         await world.export("n1", "other")
@@ -132,23 +142,23 @@ def test_replaced_content_is_the_first_to_make_room(is_disk_full: bool) -> None:
         assert kept(world) == 1
         if is_disk_full:
             disk = world.machines["n1"].disk
-            disk.medium.capacity_bytes += 3 * SIZE // 2 - disk.free_bytes(DATA)
+            disk.medium.capacity_bytes += 3 * SIZE // 2 - disk.free_bytes(DATA_DIR)
         await world.import_content("n1", "mine", SIZE)
         assert kept(world) == 0
         assert {task.cid for task in world.node("n1").list_tasks()} == {"mine", "other"}
-        assert await world.on("n1", lambda node: node.stat(query("latest")))
+        assert await world.run_on("n1", lambda node: node.stat(query("latest")))
 
     quota_bytes = None if is_disk_full else 2 * SIZE + PIECE_BYTES
     in_cluster(test, store=StoreConfig(quota_bytes=quota_bytes))
 
 
 def test_an_import_finds_room_though_the_disk_does_not_remove_replaced_content_at_once() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         await replace(world)
         await world.import_content("n0", "other", SIZE)
         await world.export("n1", "other")
         assert kept(world) == 1
-        world.machines["n1"].disk.medium.defects.append(Defect(fails="remove", count=1))
+        world.machines["n1"].disk.medium.defects.append(Defect(failing_operation="remove", count=1))
         await world.import_content("n1", "new", SIZE)
         assert "new" in [task.cid for task in world.node("n1").list_tasks()]
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from gossipcache.errors import NodeUnreachable
-from sim.cluster.cluster import World
+from sim.cluster.cluster import SimCluster
 from sim.faults import (
     KINDS,
     CborBomb,
@@ -52,15 +52,15 @@ def lasting(kind: type[Fault], for_s: float) -> Any:
     return kind(**fields | {"for_s": for_s})
 
 
-def conditions(world: World) -> list[object]:
+def conditions(world: SimCluster) -> list[object]:
     """All that is wrong with n0 and its links."""
-    machine, life = world.machines["n0"], world.machines["n0"].life
+    machine, life = world.machines["n0"], world.machines["n0"].instance
     assert life is not None
     return [
         *world.fabric._impairments,
         *machine.disk.medium.defects,
-        *machine.wall.deviations,
-        *machine.steps_s,
+        *machine.wall_clock.errors,
+        *machine.step_delays_s,
         *life.host.lies,
         *life.liars,
         *["held"] * life.process._holds,
@@ -69,7 +69,7 @@ def conditions(world: World) -> list[object]:
 
 @pytest.mark.parametrize("kind", LASTING, ids=lambda kind: kind.__name__)
 def test_of_two_faults_of_a_kind_the_longer_one_stands_until_its_end(kind: type[Fault]) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         faults = Injector(world)
         await faults.inject(lasting(kind, 8.0))
         alone = conditions(world)
@@ -85,7 +85,7 @@ def test_of_two_faults_of_a_kind_the_longer_one_stands_until_its_end(kind: type[
 
 
 def test_all_that_stands_counts() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         faults, machine, root = Injector(world), world.machines["n0"], PurePath("/")
         before = machine.disk.free_bytes(root)
         await faults.inject(DiskFull(node="n0", free_bytes=5_000_000, for_s=2.0))
@@ -95,7 +95,7 @@ def test_all_that_stands_counts() -> None:
         seen = []
         for _ in range(3):
             await trio.sleep(1.0)
-            ahead_s = machine.wall.read() - WALL_EPOCH_S - world.clock.now
+            ahead_s = machine.wall_clock.read() - WALL_EPOCH_S - world.clock.now
             seen.append((round(machine.disk.free_bytes(root), -6), round(ahead_s)))
             await trio.sleep(1.0)
         assert seen == [(5_000_000, 101), (9_000_000, 3), (round(before, -6), 0)]
@@ -104,7 +104,7 @@ def test_all_that_stands_counts() -> None:
 
 
 def test_a_copied_machine_has_a_disk_of_its_own() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         faults = Injector(world)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(faults.inject, ClonedKey(node="n0", for_s=5.0))
@@ -118,7 +118,7 @@ def test_a_copied_machine_has_a_disk_of_its_own() -> None:
 
 
 def test_a_pause_that_ends_wakes_no_killed_node() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         faults = Injector(world)
         await faults.inject(Pause(node="n0", for_s=2.0))
         await faults.inject(Kill(node="n0"))
@@ -126,13 +126,13 @@ def test_a_pause_that_ends_wakes_no_killed_node() -> None:
         with pytest.raises(NodeUnreachable):
             await world.node("n1").services.transport.open_channel(world.node("n0").node_id)
         await faults.inject(Restart(node="n0"))
-        await world.wait_views(2)
+        await world.wait_converged(2)
 
     in_cluster(test, nodes=2)
 
 
 def test_a_node_is_down_until_the_last_outage_ends() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         faults = Injector(world)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(faults.inject, CrashLoop(node="n0", times=1, up_s=0.0, down_s=1.0))
@@ -141,15 +141,15 @@ def test_a_node_is_down_until_the_last_outage_ends() -> None:
             await trio.sleep(1.0)
             await faults.inject(Restart(node="n0"))
             await trio.sleep(3.0)
-            assert world.up() == []
-        assert world.up() == ["n0", "n1"]
-        await world.wait_views(2)
+            assert world.running_names() == []
+        assert world.running_names() == ["n0", "n1"]
+        await world.wait_converged(2)
 
     in_cluster(test, nodes=2)
 
 
 def test_who_hangs_up_on_a_liar_is_not_blamed_if_a_firewall_swallows_that() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SimCluster) -> None:
         faults = Injector(world)
         await faults.inject(Delay(node="n0", seconds=0.5, for_s=60.0))
         async with trio.open_nursery() as nursery:

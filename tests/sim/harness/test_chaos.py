@@ -12,8 +12,8 @@ from sim.faults import (
     MintedKeys,
     RivalManifest,
 )
-from sim.harness.chaos.generators import DRAWS
-from sim.harness.registry import run
+from sim.harness.chaos.generators import GENERATORS
+from sim.harness.registry import run_scenario
 from sim.runner.discovery import find
 
 IN_STRICT_CLUSTERS = {ForgedPolicy, ForgedDeletion, MintedKeys, RivalManifest}
@@ -21,13 +21,13 @@ IN_STRICT_CLUSTERS = {ForgedPolicy, ForgedDeletion, MintedKeys, RivalManifest}
 
 
 def test_there_is_a_draw_of_every_kind() -> None:
-    assert set(DRAWS) == set(KINDS.values()) - IN_STRICT_CLUSTERS
-    assert len(DRAWS) >= 50
+    assert set(GENERATORS) == set(KINDS.values()) - IN_STRICT_CLUSTERS
+    assert len(GENERATORS) >= 50
 
 
 def test_a_storm_played_by_its_schedule_is_the_same_storm() -> None:
-    storm = run(find("fault-crash-loop"), seed=2)
+    storm = run_scenario(find("fault-crash-loop"), seed=2)
     plan = msgspec.convert(storm.schedule, list[AnyFault | None])
-    assert run(find("fault-crash-loop"), seed=2, plan=plan).digest == storm.digest
-    calm = run(find("fault-crash-loop"), seed=2, plan=[None])
+    assert run_scenario(find("fault-crash-loop"), seed=2, plan=plan).digest == storm.digest
+    calm = run_scenario(find("fault-crash-loop"), seed=2, plan=[None])
     assert (calm.faults, calm.violations) == ({}, [])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from sim.harness.registry import Drive, register
+from sim.harness.registry import RunContext, register
 from sim.runner.discovery import scenarios
 
 
@@ -12,7 +12,7 @@ def test_a_name_is_given_once() -> None:
     known = scenarios()
     taken = next(iter(known))
 
-    def drive(_asked: Drive) -> None: ...
+    def drive(_asked: RunContext) -> None: ...
 
     with pytest.raises(ValueError, match=taken):
         register(taken, 3, "Another one.", drive)
@@ -20,5 +20,5 @@ def test_a_name_is_given_once() -> None:
 
 
 def test_a_scenario_belongs_to_the_theme_of_its_file() -> None:
-    assert scenarios()["owner-death"].theme.startswith("Nodes die at the worst moment")
-    assert all(each.theme for each in scenarios().values())
+    assert scenarios()["owner-death"].topic.startswith("Nodes die at the worst moment")
+    assert all(each.topic for each in scenarios().values())

@@ -15,14 +15,14 @@ import trio
 
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
-from sim.kernel.engine import WorldStopped
-from sim.kernel.entropy import Streams
-from sim.kernel.leak_guard import LeakedReality
-from sim.kernel.process import PROCESS, Process
+from sim.kernel.engine import SimulationAborted
+from sim.kernel.entropy import RandomStreams
+from sim.kernel.leak_guard import NondeterminismLeak
+from sim.kernel.process import CURRENT_PROCESS, SimProcess
 
 
 def test_time_jumps_and_events_come_in_order() -> None:
-    async def main(clock: SimClock, _: Streams) -> list[str]:
+    async def main(clock: SimClock, _: RandomStreams) -> list[str]:
         seen: list[str] = []
         clock.call_at(2.0, seen.append, "event at 2")
         clock.call_at(1.0, seen.append, "event at 1")
@@ -38,7 +38,7 @@ def test_time_jumps_and_events_come_in_order() -> None:
 
 
 def test_an_event_wakes_a_task() -> None:
-    async def main(clock: SimClock, _: Streams) -> float:
+    async def main(clock: SimClock, _: RandomStreams) -> float:
         rung = trio.Event()
         clock.call_later(5.0, rung.set)
         await rung.wait()
@@ -51,23 +51,23 @@ def test_a_deadlock_is_reported_with_who_waits() -> None:
     async def wait_in_vain() -> None:
         await trio.Event().wait()
 
-    async def main(clock: SimClock, _: Streams) -> None:
+    async def main(clock: SimClock, _: RandomStreams) -> None:
         await wait_in_vain()
 
-    with pytest.raises(WorldStopped, match=r"deadlock.*wait_in_vain"):
+    with pytest.raises(SimulationAborted, match=r"deadlock.*wait_in_vain"):
         engine.run(main, seed=0)
 
 
 def test_a_run_has_a_time_limit() -> None:
-    async def main(clock: SimClock, _: Streams) -> None:
+    async def main(clock: SimClock, _: RandomStreams) -> None:
         await trio.sleep(11)
 
-    with pytest.raises(WorldStopped, match="time limit"):
+    with pytest.raises(SimulationAborted, match="time limit"):
         engine.run(main, seed=0, limit_s=10)
 
 
 def test_an_endless_source_of_events_does_not_starve_the_end() -> None:
-    async def main(clock: SimClock, _: Streams) -> str:
+    async def main(clock: SimClock, _: RandomStreams) -> str:
         def again() -> None:
             clock.call_later(0.001, again)
 
@@ -78,7 +78,7 @@ def test_an_endless_source_of_events_does_not_starve_the_end() -> None:
     assert engine.run(main, seed=0) == "ended"
 
 
-async def _draws(clock: SimClock, streams: Streams) -> list[object]:
+async def _draws(clock: SimClock, streams: RandomStreams) -> list[object]:
     order: list[object] = []
 
     async def finish(number: int) -> None:
@@ -89,7 +89,7 @@ async def _draws(clock: SimClock, streams: Streams) -> list[object]:
         for number in range(20):
             nursery.start_soon(finish, number)
     order += [os.urandom(4), secrets.token_hex(4), uuid.uuid4(), random.random(), time.time()]
-    order += [await trio.to_thread.run_sync(os.urandom, 3), streams.named("x").random()]
+    order += [await trio.to_thread.run_sync(os.urandom, 3), streams.get("x").random()]
     return order
 
 
@@ -110,22 +110,22 @@ def test_the_outside_is_left_as_it_was() -> None:
 
 
 def test_another_trio_fails_loudly(monkeypatch: pytest.MonkeyPatch) -> None:
-    engine.check_trio()
+    engine.check_trio_internals()
     monkeypatch.delattr("trio._core._run._r")
-    with pytest.raises(engine.UnknownTrio, match=r"Trio .* has no .*_r.*pyproject"):
+    with pytest.raises(engine.UnsupportedTrioVersion, match=r"Trio .* has no .*_r.*pyproject"):
         engine.run(_draws, seed=0)
 
 
 def test_real_sockets_are_refused() -> None:
-    async def main(clock: SimClock, _: Streams) -> None:
+    async def main(clock: SimClock, _: RandomStreams) -> None:
         trio.socket.socket()
 
-    with pytest.raises(LeakedReality):
+    with pytest.raises(NondeterminismLeak):
         engine.run(main, seed=0)
 
 
 def test_a_stopped_process_goes_on_where_it_was() -> None:
-    async def main(clock: SimClock, _: Streams) -> list[float]:
+    async def main(clock: SimClock, _: RandomStreams) -> list[float]:
         ticks: list[float] = []
 
         async def tick() -> None:
@@ -133,15 +133,15 @@ def test_a_stopped_process_goes_on_where_it_was() -> None:
                 await trio.sleep(1)
                 ticks.append(trio.current_time())
 
-        process = Process("n")
+        process = SimProcess("n")
         async with trio.open_nursery() as nursery:
-            token = PROCESS.set(process)
+            token = CURRENT_PROCESS.set(process)
             nursery.start_soon(tick)
-            PROCESS.reset(token)
+            CURRENT_PROCESS.reset(token)
             await trio.sleep(1.5)
-            process.hold()
+            process.suspend()
             await trio.sleep(3)
-            process.release()
+            process.resume()
             await trio.sleep(1.7)
             nursery.cancel_scope.cancel()
         return ticks
@@ -150,20 +150,20 @@ def test_a_stopped_process_goes_on_where_it_was() -> None:
 
 
 def test_the_steps_of_a_slow_process_take_time_one_after_the_other() -> None:
-    async def main(clock: SimClock, _: Streams) -> list[float]:
+    async def main(clock: SimClock, _: RandomStreams) -> list[float]:
         ends: list[float] = []
 
         async def two_steps() -> None:
             await trio.lowlevel.checkpoint()
             ends.append(trio.current_time())
 
-        process = Process("n")
+        process = SimProcess("n")
         process.slow_down(clock, 0.5)
         async with trio.open_nursery() as nursery:
-            token = PROCESS.set(process)
+            token = CURRENT_PROCESS.set(process)
             for _number in range(2):
                 nursery.start_soon(two_steps)
-            PROCESS.reset(token)
+            CURRENT_PROCESS.reset(token)
             await trio.sleep(1.2)
             process.slow_down(clock, 0.0)
         assert process.late_steps == 3
@@ -173,7 +173,7 @@ def test_the_steps_of_a_slow_process_take_time_one_after_the_other() -> None:
 
 
 def test_a_killed_process_says_no_goodbye() -> None:
-    async def main(clock: SimClock, _: Streams) -> list[str]:
+    async def main(clock: SimClock, _: RandomStreams) -> list[str]:
         said: list[str] = []
 
         async def work() -> None:
@@ -182,16 +182,16 @@ def test_a_killed_process_says_no_goodbye() -> None:
             finally:
                 said.append("goodbye")
 
-        process = Process("n")
+        process = SimProcess("n")
         async with trio.open_nursery() as nursery:
-            token = PROCESS.set(process)
+            token = CURRENT_PROCESS.set(process)
             nursery.start_soon(work)
-            PROCESS.reset(token)
+            CURRENT_PROCESS.reset(token)
             await trio.sleep(1)
-            process.hold()
+            process.suspend()
             await trio.sleep(10)
             heard = list(said)
-            process.release()  # only now, when the world is torn down, it is let go
+            process.resume()  # only now, when the world is torn down, it is let go
         return heard
 
     assert engine.run(main, seed=0) == []

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 import trio
 
-from sim.cluster.client import CalledNode
-from sim.harness.registry import Drive, Report
-from sim.harness.scenario import Stage, play
+from sim.cluster.client import SimNode
+from sim.harness.registry import RunContext, RunReport
+from sim.harness.scenario import ScenarioContext, run_body
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
-from sim.kernel.entropy import Streams
-from sim.kernel.leak_guard import LeakedReality, LeakGuard
-from sim.kernel.process import PROCESS, Process
+from sim.kernel.entropy import RandomStreams
+from sim.kernel.leak_guard import LeakGuard, NondeterminismLeak
+from sim.kernel.process import CURRENT_PROCESS, SimProcess
 
 LEAKS = [
     "time.time()",
@@ -51,13 +51,13 @@ def planted(code: str, module: str = "gossipcache.planted") -> Callable[[], Awai
     return work
 
 
-def leaks_of(work: Callable[[], Awaitable[Any]], process: Process | None) -> list[str]:
+def leaks_of(work: Callable[[], Awaitable[Any]], process: SimProcess | None) -> list[str]:
     """What the guard notes while `work` runs in `process`."""
     guard = LeakGuard()
 
-    async def main(_clock: SimClock, _streams: Streams) -> None:
-        PROCESS.set(process)
-        with suppress(LeakedReality):
+    async def main(_clock: SimClock, _streams: RandomStreams) -> None:
+        CURRENT_PROCESS.set(process)
+        with suppress(NondeterminismLeak):
             await work()
 
     engine.run(main, seed=1, guard=guard)
@@ -66,7 +66,7 @@ def leaks_of(work: Callable[[], Awaitable[Any]], process: Process | None) -> lis
 
 @pytest.mark.parametrize("code", LEAKS)
 def test_a_leak_is_noted_even_if_its_error_is_swallowed(code: str) -> None:
-    (leak,) = leaks_of(planted(code), Process("n7"))
+    (leak,) = leaks_of(planted(code), SimProcess("n7"))
     assert leak.startswith("gossipcache.planted:3 on n7 reached for ")
 
 
@@ -74,7 +74,7 @@ def test_a_leak_is_noted_even_if_its_error_is_swallowed(code: str) -> None:
     "code", ["os.urandom(1)", "time.time()", "uuid.uuid4()", "time.monotonic()"]
 )
 def test_libraries_are_served(code: str) -> None:
-    assert leaks_of(planted(code, "wsproto.planted"), Process("n7")) == []
+    assert leaks_of(planted(code, "wsproto.planted"), SimProcess("n7")) == []
 
 
 @pytest.mark.parametrize("code", ["os.urandom(1)", "time.monotonic()", "open('/dev/null').close()"])
@@ -86,22 +86,22 @@ def test_project_code_may_log() -> None:
     async def work() -> None:
         logging.getLogger("gossipcache.planted").warning("at what time?")
 
-    assert leaks_of(work, Process("n7")) == []
+    assert leaks_of(work, SimProcess("n7")) == []
 
 
 def test_a_leak_in_a_node_is_a_violation_of_the_run() -> None:
     leak = planted("time.monotonic()")
 
-    async def careless(_node: CalledNode) -> None:
+    async def careless(_node: SimNode) -> None:
         with suppress(Exception):
             await leak()
 
-    async def body(stage: Stage) -> None:
-        await stage.world.start(stage.world.add_machine().name)
-        await stage.world.on("n0", careless)
+    async def body(stage: ScenarioContext) -> None:
+        await stage.cluster.start(stage.cluster.add_machine().name)
+        await stage.cluster.run_on("n0", careless)
         await trio.sleep(1.0)
 
-    report = Report("test", seed=1, nodes=1)
-    play(body, Drive(report))
+    report = RunReport("test", seed=1, nodes=1)
+    run_body(body, RunContext(report))
     (violation,) = report.violations
     assert "gossipcache.planted:3 on n0 reached for time.monotonic" in violation

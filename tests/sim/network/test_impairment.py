@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from gossipcache.system.env import BoundPort
-from sim.network.impairment import Burst, Impairment
+from sim.network.impairment import BurstLossModel, Impairment
 from tests.sim.network.test_network import AT_B, Pair, play, received, send_and_end
 
 COUNT = 400
@@ -15,7 +15,7 @@ COUNT = 400
 async def _sent(pair: Pair, impairment: Impairment, size: int = 8) -> list[tuple[float, bytes]]:
     """What arrives, and when, of COUNT numbered datagrams, one a millisecond."""
     one, other = await pair.ports()
-    pair.fabric.impair(impairment)
+    pair.fabric.add_impairment(impairment)
     seen: list[tuple[float, bytes]] = []
 
     async def send(port: BoundPort) -> None:
@@ -34,7 +34,7 @@ async def _sent(pair: Pair, impairment: Impairment, size: int = 8) -> list[tuple
 
 def test_bursty_loss_takes_packets_in_a_row() -> None:
     async def body(pair: Pair) -> None:
-        seen = await _sent(pair, Impairment(burst=Burst(enter=0.02, exit=0.2, loss=1.0)))
+        seen = await _sent(pair, Impairment(burst=BurstLossModel(enter=0.02, exit=0.2, loss=1.0)))
         there = {int.from_bytes(data, "big") for _, data in seen}
         lost = [number for number in range(COUNT) if number not in there]
         in_a_row = sum(number - 1 not in there for number in lost[1:])
@@ -46,7 +46,7 @@ def test_bursty_loss_takes_packets_in_a_row() -> None:
 
 def test_replayed_datagrams_come_again_later() -> None:
     async def body(pair: Pair) -> None:
-        seen = await _sent(pair, Impairment(duplication=0.1, echo_s=10.0))
+        seen = await _sent(pair, Impairment(duplication=0.1, duplicate_delay_s=10.0))
         first: dict[bytes, float] = {}
         late = [at - first[data] for at, data in seen if first.setdefault(data, at) < at]
         assert len(late) > 10
@@ -71,7 +71,7 @@ def test_a_corrupted_datagram_differs_in_one_bit() -> None:
         seen = [data for _, data in await _sent(pair, spoilt)]
         sent = {number.to_bytes(8, "big") for number in range(COUNT)}
         assert len(seen) == COUNT
-        assert spoilt.bit == pytest.approx(80, abs=30)
+        assert spoilt.hits == pytest.approx(80, abs=30)
         assert sum(data not in sent for data in seen) > 10
 
     play(body)
@@ -100,7 +100,7 @@ def test_a_black_hole_swallows_what_is_large() -> None:
         one = await pair.a.dial(AT_B)
         await one.send_all(bytes(5_000))
         await trio.sleep(1.0)
-        assert hole.bit > COUNT
+        assert hole.hits > COUNT
 
     play(body)
 
@@ -120,7 +120,7 @@ def test_a_forgotten_connection_carries_nothing_and_a_new_one_does() -> None:
         old = await pair.a.dial(AT_B)
         await port.accept()
         (stream,) = pair.a.streams
-        swallowed = stream.forget()
+        swallowed = stream.blackhole()
         await old.send_all(b"lost")
         new = await pair.a.dial(AT_B)
         async with trio.open_nursery() as nursery:
@@ -134,13 +134,13 @@ def test_a_forgotten_connection_carries_nothing_and_a_new_one_does() -> None:
 def test_a_reset_cuts_a_message_in_two() -> None:
     async def body(pair: Pair) -> None:
         one, other = await pair.connected()
-        pair.fabric.impair(broken := Impairment(resets=1))
+        pair.fabric.add_impairment(broken := Impairment(resets=1))
         with pytest.raises(trio.BrokenResourceError):
             await one.send_all(b"halves")
         assert await other.receive_some() == b"hal"
         with pytest.raises(trio.BrokenResourceError):
             await other.receive_some()
-        assert (broken.resets, broken.bit) == (0, 1)
+        assert (broken.resets, broken.hits) == (0, 1)
 
     play(body)
 
@@ -148,11 +148,11 @@ def test_a_reset_cuts_a_message_in_two() -> None:
 def test_a_full_backlog_leaves_dials_unanswered() -> None:
     async def body(pair: Pair) -> None:
         await pair.b.bind(AT_B)
-        pair.fabric.impair(full := Impairment(full_backlog=True))
+        pair.fabric.add_impairment(full := Impairment(full_backlog=True))
         with pytest.raises(TimeoutError):
             await pair.a.dial(AT_B)
-        pair.fabric.repair(full)
+        pair.fabric.remove_impairment(full)
         await pair.a.dial(AT_B)
-        assert full.bit > 3
+        assert full.hits > 3
 
     play(body)

@@ -11,7 +11,7 @@ from gossipcache.model.ids import Address
 from gossipcache.system.env import BoundPort, ByteStream, DatagramRefused
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
-from sim.kernel.entropy import Streams
+from sim.kernel.entropy import RandomStreams
 from sim.kernel.trace import Trace
 from sim.network.fabric import Fabric, LinkProfile, SimHost
 from sim.network.impairment import Impairment
@@ -25,8 +25,8 @@ class Pair:
 
     def __init__(self, fabric: Fabric) -> None:
         self.fabric = fabric
-        self.a: SimHost = fabric.host("10.0.0.1")
-        self.b: SimHost = fabric.host("10.0.0.2")
+        self.a: SimHost = fabric.add_host("10.0.0.1")
+        self.b: SimHost = fabric.add_host("10.0.0.2")
 
     async def connected(self) -> tuple[ByteStream, ByteStream]:
         port = await self.b.bind(AT_B)
@@ -40,7 +40,7 @@ class Pair:
 def play(body: Callable[[Pair], Awaitable[None]], seed: int = 1) -> str:
     """Runs `body` in a world of two hosts; the trace's digest."""
 
-    async def main(clock: SimClock, streams: Streams) -> str:
+    async def main(clock: SimClock, streams: RandomStreams) -> str:
         trace = Trace(clock)
         await body(Pair(Fabric(clock, streams, trace, PROFILE)))
         return trace.close()
@@ -75,7 +75,7 @@ def test_bytes_take_latency_and_bandwidth() -> None:
 def test_two_senders_share_the_downlink_of_one_host() -> None:
     async def body(pair: Pair) -> None:
         port = await pair.b.bind(AT_B)
-        third = pair.fabric.host("10.0.0.3")
+        third = pair.fabric.add_host("10.0.0.3")
         started = trio.current_time()
 
         async def send(host: SimHost) -> None:
@@ -97,13 +97,13 @@ def test_two_senders_share_the_downlink_of_one_host() -> None:
 def test_a_lossy_stream_is_late_but_true() -> None:
     async def body(pair: Pair) -> None:
         loss = Impairment(loss=0.3)
-        pair.fabric.impair(loss)
+        pair.fabric.add_impairment(loss)
         one, other = await pair.connected()
         content = bytes(range(256)) * 8_000
         async with trio.open_nursery() as nursery:
             nursery.start_soon(send_and_end, one, content)
             assert await received(other) == content
-        assert loss.bit > 0
+        assert loss.hits > 0
 
     play(body)
 
@@ -111,7 +111,7 @@ def test_a_lossy_stream_is_late_but_true() -> None:
 def test_datagrams_are_lost_and_doubled() -> None:
     async def body(pair: Pair) -> None:
         one, other = await pair.ports()
-        pair.fabric.impair(Impairment(loss=0.2, duplication=0.2))
+        pair.fabric.add_impairment(Impairment(loss=0.2, duplication=0.2))
         for number in range(500):
             one.datagrams.send_to(number.to_bytes(2, "big"), other.address)
         seen: list[bytes] = []
@@ -128,14 +128,14 @@ def test_a_partition_holds_streams_and_swallows_datagrams_until_it_heals() -> No
     async def body(pair: Pair) -> None:
         one, other = await pair.connected()
         cut = Impairment(loss=1.0)
-        pair.fabric.impair(cut)
+        pair.fabric.add_impairment(cut)
         await one.send_all(b"held")
         with trio.move_on_after(20) as scope:
             await other.receive_some()
         assert scope.cancelled_caught
-        pair.fabric.repair(cut)
+        pair.fabric.remove_impairment(cut)
         assert await other.receive_some() == b"held"
-        assert cut.bit > 0
+        assert cut.hits > 0
 
     play(body)
 
@@ -143,7 +143,9 @@ def test_a_partition_holds_streams_and_swallows_datagrams_until_it_heals() -> No
 def test_a_cut_can_be_one_way() -> None:
     async def body(pair: Pair) -> None:
         one, other = await pair.connected()
-        pair.fabric.impair(Impairment(frozenset({pair.a.ip}), frozenset({pair.b.ip}), loss=1.0))
+        pair.fabric.add_impairment(
+            Impairment(frozenset({pair.a.ip}), frozenset({pair.b.ip}), loss=1.0)
+        )
         await other.send_all(b"through")
         assert await one.receive_some() == b"through"
         await one.send_all(b"not through")
@@ -158,10 +160,10 @@ def test_a_dial_into_a_partition_gives_up_or_gets_through_when_it_heals() -> Non
     async def body(pair: Pair) -> None:
         await pair.b.bind(AT_B)
         cut = Impairment(loss=1.0)
-        pair.fabric.impair(cut)
+        pair.fabric.add_impairment(cut)
         with pytest.raises(TimeoutError):
             await pair.a.dial(AT_B)
-        pair.fabric.clock.call_later(2.0, pair.fabric.repair, cut)
+        pair.fabric.clock.call_later(2.0, pair.fabric.remove_impairment, cut)
         await pair.a.dial(AT_B)
 
     play(body)
@@ -219,7 +221,7 @@ def test_a_machine_without_power_says_nothing_and_its_next_life_resets() -> None
         assert scope.cancelled_caught
         with pytest.raises(TimeoutError):
             await pair.a.dial(AT_B)
-        pair.fabric.host(pair.b.ip)
+        pair.fabric.add_host(pair.b.ip)
         await trio.sleep(2)
         with pytest.raises(trio.BrokenResourceError):
             await one.receive_some()
@@ -228,7 +230,7 @@ def test_a_machine_without_power_says_nothing_and_its_next_life_resets() -> None
 
 
 async def _chatter(pair: Pair) -> None:
-    pair.fabric.impair(Impairment(loss=0.1))
+    pair.fabric.add_impairment(Impairment(loss=0.1))
     one, other = await pair.connected()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(send_and_end, one, bytes(500_000))

@@ -12,24 +12,30 @@ from click.testing import CliRunner
 from gossipcache.errors import UsageError
 from sim.__main__ import main
 from sim.faults import Kill
-from sim.harness.registry import WHOLE, Cut, Drive, Report, run
-from sim.harness.scenario import Stage, play
+from sim.harness.registry import (
+    RUN_TO_COMPLETION,
+    RunContext,
+    RunReport,
+    StopCondition,
+    run_scenario,
+)
+from sim.harness.scenario import ScenarioContext, run_body
 from sim.runner.discovery import find
 from sim.runner.recording import Recording, again, read_recording, record, replay
 
 
 @pytest.fixture(scope="module")
-def report() -> Report:
-    return run(find("owner-death"), seed=3)
+def report() -> RunReport:
+    return run_scenario(find("owner-death"), seed=3)
 
 
-def test_a_replayed_run_is_the_run(report: Report, tmp_path: Path) -> None:
+def test_a_replayed_run_is_the_run(report: RunReport, tmp_path: Path) -> None:
     recording = read_recording(record(report, tmp_path))
     assert [type(fault) for fault in recording.faults or ()] == [Kill]
     assert replay(recording).digest == report.digest
 
 
-def test_a_fault_can_be_left_out_moved_or_changed(report: Report) -> None:
+def test_a_fault_can_be_left_out_moved_or_changed(report: RunReport) -> None:
     kill = msgspec.convert(report.schedule[0], Kill)
     quiet, later = (
         replay(Recording(scenario="owner-death", seed=3, nodes=5, faults=[fault]))
@@ -44,7 +50,7 @@ def test_a_fault_can_be_left_out_moved_or_changed(report: Report) -> None:
 def test_the_printed_line_replays_a_failing_run(tmp_path: Path) -> None:
     plans = [[Kill(node=f"n{number}")] for number in range(5)]
     # One of them is the only holder, without whom nobody can have the task.
-    runs = (run(find("owner-death"), seed=3, plan=plan) for plan in plans)
+    runs = (run_scenario(find("owner-death"), seed=3, plan=plan) for plan in plans)
     failing = next(each for each in runs if each.violations)
     path = record(failing, tmp_path)
     line = again(path)
@@ -80,22 +86,24 @@ def test_an_unknown_scenario_in_a_file_is_a_usage_error(tmp_path: Path) -> None:
     assert CliRunner().invoke(main, ["replay", str(path)]).exit_code == 2
 
 
-def test_what_a_plan_does_not_name_is_left_out(report: Report) -> None:
-    assert run(find("owner-death"), seed=3, plan=[]).faults == {}
+def test_what_a_plan_does_not_name_is_left_out(report: RunReport) -> None:
+    assert run_scenario(find("owner-death"), seed=3, plan=[]).faults == {}
     assert replay(Recording(scenario="owner-death", seed=3, nodes=5)).digest == report.digest
 
 
 def test_a_run_can_be_cut_short_at_a_violation_or_an_instant() -> None:
-    async def body(stage: Stage) -> None:
+    async def body(stage: ScenarioContext) -> None:
         for second in range(10):
             await trio.sleep(1)
-            stage.world.report(f"wrong {second}")
+            stage.cluster.report_violation(f"wrong {second}")
 
-    def play_to(cut: Cut) -> list[str]:
-        report = Report("test", seed=1, nodes=3)
-        play(body, Drive(report, cut=cut))
+    def play_to(cut: StopCondition) -> list[str]:
+        report = RunReport("test", seed=1, nodes=3)
+        run_body(body, RunContext(report, stop=cut))
         return report.violations
 
-    assert len(play_to(WHOLE)) == 10
-    assert play_to(Cut(at=lambda violation: violation == "wrong 1"))[1:] == ["2.000 s: wrong 1"]
-    assert "time limit" in play_to(Cut(after_s=1.5))[-1]
+    assert len(play_to(RUN_TO_COMPLETION)) == 10
+    assert play_to(StopCondition(on_violation=lambda violation: violation == "wrong 1"))[1:] == [
+        "2.000 s: wrong 1"
+    ]
+    assert "time limit" in play_to(StopCondition(after_s=1.5))[-1]

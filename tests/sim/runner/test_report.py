@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner
 
 from sim.__main__ import main
-from sim.cluster.event_log import Chronicle, Life, Message, Verb
+from sim.cluster.event_log import EventLog, MessageEvent, OperationEvent, ProcessEvent
 from sim.faults import AnyFault, Kill, Partition
-from sim.harness.registry import Report
+from sim.harness.registry import RunReport
 from sim.runner.recording import Recording, write
 from sim.runner.report import selection
 from sim.runner.report.document import page
@@ -20,25 +20,27 @@ from sim.runner.report.events import last_events
 from sim.runner.report.selection import select
 
 
-def chronicle() -> Chronicle:
-    found = Chronicle()
+def chronicle() -> EventLog:
+    found = EventLog()
     for number in range(3):
-        found.lived(0.0, f"n{number}", is_up=True)
-    found.carried(Message(1.0, 1.25, "n0", "n1", "gossip", 120, "n2 suspect, says <n0>"))
-    found.carried(Message(2.0, 2.5, "n1", "n2", "ping", 80, "", True))
-    found.viewed(1.5, "n1", "n2", "suspect")
-    found.worked(Verb("n1", "export", "a&b", 1.0, 3.0, "NotFound: nothing"))
-    found.lived(1.2, "n2", is_up=False)
+        found.record_process(0.0, f"n{number}", is_up=True)
+    found.record_message(
+        MessageEvent(1.0, 1.25, "n0", "n1", "gossip", 120, "n2 suspect, says <n0>")
+    )
+    found.record_message(MessageEvent(2.0, 2.5, "n1", "n2", "ping", 80, "", True))
+    found.record_view(1.5, "n1", "n2", "suspect")
+    found.record_operation(OperationEvent("n1", "export", "a&b", 1.0, 3.0, "NotFound: nothing"))
+    found.record_process(1.2, "n2", is_up=False)
     return found
 
 
-def report() -> Report:
+def report() -> RunReport:
     faults = [
         {"kind": "kill", "at_s": 1.2, "node": "n2"},
         None,
         {"kind": "partition", "at_s": 2.0, "island": ["n0"], "for_s": 9.0},
     ]
-    return Report(
+    return RunReport(
         "owner-death",
         7,
         3,
@@ -116,7 +118,7 @@ def test_the_last_events_before_the_violation_are_listed(html: str) -> None:
 
 
 def test_of_many_events_the_last_are_listed() -> None:
-    crowded = Chronicle(lives=[Life(float(second), "n0", True) for second in range(100)])
+    crowded = EventLog(processes=[ProcessEvent(float(second), "n0", True) for second in range(100)])
     events = last_events(crowded, [], until_s=50.0, count=3)
     assert [at_s for at_s, _ in events] == [48.0, 49.0, 50.0]
 
@@ -140,11 +142,11 @@ def test_of_many_messages_those_with_news_and_near_the_violation_are_drawn(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(selection, "MAX_MESSAGES", 3)
-    crowded = Chronicle(lives=[Life(0.0, name, True) for name in ("n0", "n1")])
+    crowded = EventLog(processes=[ProcessEvent(0.0, name, True) for name in ("n0", "n1")])
     for second in range(10):
         for kind, is_routine in (("gossip", False), ("ping", True)):
-            sent = Message(second, second + 0.1, "n0", "n1", kind, 9, "", is_routine)
-            crowded.carried(sent)
+            sent = MessageEvent(second, second + 0.1, "n0", "n1", kind, 9, "", is_routine)
+            crowded.record_message(sent)
     drawn = select(crowded, [], [], focus_s=6.0)
     assert [(each.sent_s, each.kind) for each in drawn.messages] == [
         (5, "gossip"), (6, "gossip"), (7, "gossip"),
@@ -153,7 +155,7 @@ def test_of_many_messages_those_with_news_and_near_the_violation_are_drawn(
 
 
 def test_of_many_nodes_those_that_are_named_are_drawn() -> None:
-    crowd = Chronicle(lives=[Life(0.0, f"n{number}", True) for number in range(100)])
+    crowd = EventLog(processes=[ProcessEvent(0.0, f"n{number}", True) for number in range(100)])
     faults: list[AnyFault] = [Kill(node="n70"), Partition(island=("n80",), for_s=1.0)]
     drawn = select(crowd, faults, ["1.0 s: n90 is wrong"], focus_s=1.0)
     assert len(drawn.nodes) == selection.MAX_NODES

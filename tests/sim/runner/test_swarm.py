@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from sim.cli.swarm import Progress
-from sim.harness.registry import Report, run
+from sim.harness.registry import RunReport, run_scenario
 from sim.runner.discovery import find
 from sim.runner.swarm import Summary
 
@@ -26,7 +26,7 @@ def test_one_seed_is_one_run_alone_among_many_and_whatever_the_hash_seed(tmp_pat
     (_, _, first), (name, seed, second) = found["digests"]
     assert (name, seed) == ("owner-death", 2)
     assert first != second
-    assert second == run(find("owner-death"), seed=2).digest
+    assert second == run_scenario(find("owner-death"), seed=2).digest
     assert list(tmp_path.iterdir()) == []
 
 
@@ -39,7 +39,7 @@ def test_progress_tells_failures_and_the_time_left() -> None:
 
 def test_a_summary_names_the_seeds_that_failed() -> None:
     summary = Summary("x")
-    summary.add(Report("x", 1, 3, violations=["wrong"], metrics={"s": 1.0}))
-    summary.add(Report("x", 2, 3, vacuous=True, metrics={"s": 3.0}))
+    summary.add(RunReport("x", 1, 3, violations=["wrong"], metrics={"s": 1.0}))
+    summary.add(RunReport("x", 2, 3, vacuous=True, metrics={"s": 3.0}))
     assert (summary.runs, summary.failed, summary.vacuous) == (2, [1], [2])
     assert summary.spread() == {"s": {"median": 2.0, "max": 3.0}}

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from sim.harness.registry import Report, run
+from sim.harness.registry import RunReport, run_scenario
 from sim.runner.discovery import find
 
 
-def played(name: str, nodes: int, seed: int) -> Report:
-    report = run(find(name), seed, nodes)
+def played(name: str, nodes: int, seed: int) -> RunReport:
+    report = run_scenario(find(name), seed, nodes)
     assert report.violations == []
     assert not report.vacuous
     return report

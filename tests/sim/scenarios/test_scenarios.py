@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from sim.__main__ import main
-from sim.harness.registry import run
+from sim.harness.registry import run_scenario
 from sim.runner.discovery import find, scenarios
 
 MOST_NODES = 8
@@ -32,7 +32,7 @@ APART = {"chaos", "broadcast"}
 def test_scenario(name: str) -> None:
     scenario = find(name)
     nodes = NODES.get(name, min(scenario.nodes, MOST_NODES))
-    report = run(scenario, seed=1, nodes=nodes)
+    report = run_scenario(scenario, seed=1, nodes=nodes)
     assert report.violations == []
     assert not report.vacuous
 
@@ -40,7 +40,7 @@ def test_scenario(name: str) -> None:
 @pytest.mark.parametrize("name", ["chaos", "chaos-one-machine"])
 def test_storm(name: str) -> None:
     """`make soak` plays storms of one theme too. Above, each of their faults strikes alone."""
-    report = run(find(name), seed=1, nodes=4)
+    report = run_scenario(find(name), seed=1, nodes=4)
     assert report.violations == []
     armed = sum(count["armed"] for count in report.faults.values())
     bit = sum(count["bit"] for count in report.faults.values())

@@ -134,7 +134,7 @@ def test_a_full_disk_raises_no_space_and_gives_room_back(disk: SimDisk) -> None:
 
 def test_rot_flips_a_bit_and_counts_when_it_is_read(disk: SimDisk) -> None:
     put(disk, "a", b"abc", sync=True)
-    disk.rot(HOME / "a", 1)
+    disk.flip_bit(HOME / "a", 1)
     assert disk.bites.get("rot", 0) == 0
     assert content(disk, "a") == b"acc"
     assert disk.bites["rot"] == 1
@@ -144,7 +144,7 @@ def test_rot_flips_a_bit_and_counts_when_it_is_read(disk: SimDisk) -> None:
 
 
 def test_an_armed_failure_is_raised_once(disk: SimDisk) -> None:
-    disk.fail("sync", errno.EIO)
+    disk.fail_next("sync", errno.EIO)
     file = disk.open(HOME / "a", "create")
     with pytest.raises(OSError, match="Input/output"):
         file.sync()

@@ -62,7 +62,7 @@ async def test_it_leaves_nothing_open_and_claims_no_piece_that_is_lost(
         assert isinstance(disk, SimDisk)
         open_before = disk.open_files
         with trio.CancelScope() as scope, suppress(OSError):
-            interrupt = scope.cancel if fault == "cancel" else partial(disk.fail, fault)
+            interrupt = scope.cancel if fault == "cancel" else partial(disk.fail_next, fault)
             trio.lowlevel.add_instrument(After(steps, interrupt))
             await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
         count = check_pieces(child.store)

@@ -253,7 +253,7 @@ async def test_a_failed_sync_ends_it_for_those_who_wait_for_the_end(
         await joined.wait_written()
         disk = bench.child.shop.disk
         assert isinstance(disk, SimDisk)
-        disk.fail("sync")
+        disk.fail_next("sync")
         settling.go_on()
         with pytest.raises(OSError):
             await joined.wait_durable()
@@ -307,7 +307,7 @@ async def test_who_comes_after_a_loss_in_the_midst_of_settling_begins_anew(
         store.remove(TASK, "deleted")
     else:
         assert isinstance(disk, SimDisk)
-        disk.rot(store.data_path(TASK), 0)
+        disk.flip_bit(store.data_path(TASK), 0)
         assert store.verify(TASK) == (0,)
     bench.swarm.assign(bench.parent_id)
     with trio.fail_after(60):

@@ -181,7 +181,7 @@ async def test_after_a_failed_sync_no_piece_counts_although_the_next_sync_succee
     shop = Shop(disk, PurePath("/home"))
     open_before = disk.open_files
     writer = await stored(shop)
-    disk.fail("sync")
+    disk.fail_next("sync")
     with pytest.raises(OSError, match="error"):
         await writer.checkpoint()
     if is_accepted:
@@ -196,7 +196,7 @@ async def test_what_the_last_sync_has_lost_does_not_count_although_the_next_one_
     shop = Shop(disk, PurePath("/home"))
     writer = await stored(shop)
     await writer.finalize()
-    disk.fail("sync")
+    disk.fail_next("sync")
     with pytest.raises(OSError, match="error"):
         await writer.sync()
     await writer.close(failed=False)
@@ -211,7 +211,7 @@ async def test_an_accepted_task_does_not_stay_complete_if_the_sync_at_the_end_fa
     shop = Shop(disk, PurePath("/home"))
     writer = await stored(shop)
     await writer.finalize()
-    disk.fail("sync")
+    disk.fail_next("sync")
     await writer.close(failed=failed)
     assert shop.store.require(TASK).have.count == 0
 
@@ -273,7 +273,7 @@ async def test_resumed_pieces_are_hashed_before_the_last_one_comes() -> None:
     shop = Shop(disk, PurePath("/home"))
     await (await stored(shop, pieces=4)).close(failed=False)
     writer = await stored(shop, pieces=5, check_digest=True)
-    disk.fail("read")
+    disk.fail_next("read")
     await writer.finalize()
     assert shop.store.require(TASK).digest_checked
     await writer.close(failed=False)

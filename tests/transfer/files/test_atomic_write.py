@@ -20,7 +20,7 @@ from gossipcache.transfer.files.atomic_write import (
     check_not_directory,
     overwrite_in_place,
 )
-from sim.storage.directory import SimFolder
+from sim.storage.directory import SimDirHandle
 from sim.storage.disk import SimDisk
 from tests.fakes.manifests import PIECE, TASK, content_of
 from tests.transfer.samples import Shop, put_out
@@ -95,14 +95,14 @@ def test_an_output_whose_name_does_not_become_durable_is_taken_back(
     disk.make_dirs(PurePath("/home"))
     shop = Shop(disk, PurePath("/home"))
     out = output(shop, sync=True)
-    sync = SimFolder.sync
+    sync = SimDirHandle.sync
 
-    def sync_hidden_only(folder: SimFolder) -> None:
+    def sync_hidden_only(folder: SimDirHandle) -> None:
         if "out" in folder.list_names():
             raise OSError(errno.EIO, "the disk failed")
         sync(folder)
 
-    monkeypatch.setattr(SimFolder, "sync", sync_hidden_only)
+    monkeypatch.setattr(SimDirHandle, "sync", sync_hidden_only)
     with pytest.raises(OSError, match="the disk failed"):
         out.commit()
     assert names(shop) == []
@@ -532,7 +532,7 @@ def test_an_export_by_link_to_another_file_system_is_a_copy() -> None:
     disk = SimDisk()
     shop = Shop(disk, PurePath("/home"))
     shop.keep(content_of(2 * PIECE))
-    disk.fail("link", errno.EXDEV)
+    disk.fail_next("link", errno.EXDEV)
     assert put_out(shop, shop.root / "out", link=True) != "link"
     assert shop.read(shop.root / "out") == content_of(2 * PIECE)
 

@@ -234,7 +234,7 @@ def test_a_file_that_cannot_be_linked_is_copied() -> None:
     disk = SimDisk()
     shop = Shop(disk, PurePath("/home"))
     path = shop.write_source("file", b"x")
-    disk.fail("link", errno.EXDEV)
+    disk.fail_next("link", errno.EXDEV)
     ingested = ingest(shop.disk, shop.store.stage(), path, piece_size=PIECE, link=True)
     assert ingested.method != "link"
     assert ingested.linked is None

@@ -369,7 +369,7 @@ def test_a_hole_that_fails_is_made_by_the_next_start_and_fails_nothing_else(disk
     shop = Shop(disk, HOME)
     shop.keep_packed(CONTENT, "one", "two", "a cid")
     before = disk.room(FILES / "1")
-    disk.fail("punch", count=3)
+    disk.fail_next("punch", count=3)
     assert shop.store.remove(derive_task_id("one", ""), "deleted") > 0
     assert shop.store.remove(derive_task_id("two", ""), "deleted") > 0
     assert disk.room(FILES / "1") == before
@@ -389,7 +389,7 @@ def test_a_task_that_is_here_already_takes_no_room_in_a_pack(disk: SimDisk) -> N
 
 def test_a_pack_whose_tasks_were_not_taken_goes(disk: SimDisk) -> None:
     shop = Shop(disk, HOME)
-    disk.fail("sync")
+    disk.fail_next("sync")
     with pytest.raises(OSError, match="error"):
         shop.keep_packed(CONTENT, "one", "two")
     assert disk.list_dir(FILES) == []
@@ -404,7 +404,7 @@ def test_a_removal_that_fails_does_not_keep_the_room_of_others(disk: SimDisk) ->
     with shop.store.using(TASK), shop.store.using(derive_task_id("one", "")):
         for cid in ("a cid", "one", "two"):
             shop.store.remove(derive_task_id(cid, ""), "deleted")
-    disk.fail("remove", count=1)
+    disk.fail_next("remove", count=1)
     shop.store.tidy()
     assert files(shop) == ["2"]
     shop.store.tidy()

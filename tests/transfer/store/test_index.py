@@ -105,7 +105,7 @@ def test_a_task_that_was_removed_since_its_use_does_not_come_back(shop: Shop) ->
 def test_a_removal_that_the_journal_refuses_is_written_later(disk: SimDisk, shop: Shop) -> None:
     shop.keep(b"x")
     shop.keep(b"x", cid="other")
-    disk.fail("write", errno.ENOSPC)
+    disk.fail_next("write", errno.ENOSPC)
     shop.store.remove(TASK, "deleted")
     assert shop.store.find(TASK) is None
     shop.store.pin(OTHER)  # takes the removal along
@@ -115,7 +115,7 @@ def test_a_removal_that_the_journal_refuses_is_written_later(disk: SimDisk, shop
 
 def test_a_change_that_the_journal_refuses_is_not_shown(disk: SimDisk, shop: Shop) -> None:
     shop.keep(b"x")
-    disk.fail("write", errno.EIO)
+    disk.fail_next("write", errno.EIO)
     with pytest.raises(OSError, match="error"):
         shop.store.pin(TASK)
     assert not shop.store.require(TASK).pinned
@@ -208,7 +208,7 @@ def test_deletions_in_another_cluster_are_forgotten(shop: Shop) -> None:
 
 def test_a_late_write_replaces_none_that_came_after_it(disk: SimDisk, shop: Shop) -> None:
     shop.keep(b"x")
-    disk.fail("write", errno.EIO)
+    disk.fail_next("write", errno.EIO)
     shop.store.keep_for(b"invite", [TASK])
     shop.store.pin(TASK)
     power_cut(shop)
@@ -254,7 +254,7 @@ def test_what_a_failed_sync_of_several_files_has_lost_is_written_again(
     """A second sync does not report it."""
     shop.keep(b"x")
     shop.store.keep_for(b"invite", [TASK])
-    disk.fail("sync")
+    disk.fail_next("sync")
     with pytest.raises(OSError, match="error"):
         shop.store.sync_together(lambda index: disk.sync_all([index]))
     shop.store.pin(TASK)
@@ -265,7 +265,7 @@ def test_what_a_failed_sync_of_several_files_has_lost_is_written_again(
 
 def test_a_deletion_that_the_journal_refuses_still_counts(disk: SimDisk, shop: Shop) -> None:
     shop.keep(b"x")
-    disk.fail("write", errno.EIO, count=2)
+    disk.fail_next("write", errno.EIO, count=2)
     tombstone = deleted("a cid")
     shop.store.remember_tombstone(tombstone)
     assert shop.store.find(TASK) is None

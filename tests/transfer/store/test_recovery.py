@@ -365,8 +365,8 @@ def test_what_a_disk_cannot_make_durable_at_the_start_is_tried_again() -> None:
 
 def test_a_piece_that_is_lost_shows_that_a_failed_sync_has_lost_more() -> None:
     shop, disk, task_id = killed_after_accept()
-    disk.rot(HOME / "store" / "content" / "2", 0)
-    disk.fail("sync", count=2)  # of the index, then of the content
+    disk.flip_bit(HOME / "store" / "content" / "2", 0)
+    disk.fail_next("sync", count=2)  # of the index, then of the content
     shop.reopen()
     assert shop.store.require(task_id).have.count == 0
 
@@ -572,9 +572,9 @@ def test_a_format_written_by_hand_is_enough() -> None:
 def test_a_store_whose_format_the_disk_cannot_read_opens_all_the_same() -> None:
     shop = prepared(do_import)
     assert isinstance(shop.disk, SimDisk)
-    shop.disk.fail("read", errno.EIO)
+    shop.disk.fail_next("read", errno.EIO)
     shop.reopen()
     assert shop.content() == OLD
-    shop.disk.fail("read", errno.EACCES)
+    shop.disk.fail_next("read", errno.EACCES)
     with pytest.raises(PermissionError):
         shop.reopen()

@@ -226,7 +226,7 @@ def test_bad_pieces_of_it_leave_what_is_durable(shop: Shop) -> None:
 def test_a_start_at_which_the_disk_does_not_sync_leaves_it_to_the_next_one(disk: SimDisk) -> None:
     shop, content = Shop(disk, PurePath("/home")), content_of(3 * PIECE)
     accepted(shop, content)
-    disk.fail("sync", count=10)
+    disk.fail_next("sync", count=10)
     shop.reopen()
     assert shop.store.require(TASK).complete
     assert not shop.store.require(TASK).settled
@@ -242,7 +242,7 @@ def test_a_failed_sync_makes_it_partial_again(code: int, error: type[Exception])
     disk = SimDisk()
     shop = Shop(disk, PurePath("/home"))
     accepted(shop, content_of(3 * PIECE))
-    disk.fail("sync", code, count=10)
+    disk.fail_next("sync", code, count=10)
     with pytest.raises(error):
         shop.store.settle(TASK)
     assert not shop.store.require(TASK).complete
@@ -305,7 +305,7 @@ def test_an_import_that_is_replaced_while_the_disk_syncs_it_changes_no_other(
             shop.write(new, signed, [0, 1])
             shop.store.accept(TASK)
             if is_lost:
-                disk.fail("sync", count=10)
+                disk.fail_next("sync", count=10)
 
     disk.medium.observer = replace_task
     with pytest.raises(OSError, match="error") if is_lost else nullcontext():
@@ -445,11 +445,11 @@ def test_a_task_stays_damaged_until_its_last_piece_is_mended(shop: Shop) -> None
 def test_only_pieces_that_the_disk_cannot_read_back_are_given_up(disk: SimDisk) -> None:
     shop = Shop(disk, PurePath("/home"))
     shop.keep(content_of(2 * PIECE))
-    disk.fail("read", errno.ENOMEM, count=2)
+    disk.fail_next("read", errno.ENOMEM, count=2)
     with pytest.raises(OSError, match="memory"):
         shop.store.verify(TASK)
     assert shop.store.require(TASK).complete
-    disk.fail("read", errno.EIO, count=2)
+    disk.fail_next("read", errno.EIO, count=2)
     assert shop.store.verify(TASK) == (0, 1)
 
 
@@ -796,7 +796,7 @@ def test_an_import_that_cannot_be_synced_leaves_nothing_and_can_be_repeated(disk
     shop.config = StoreConfig(quota_bytes=3 * PIECE)
     shop.reopen()
     for _ in range(3):
-        disk.fail("sync")
+        disk.fail_next("sync")
         with pytest.raises(OSError, match="error"):
             shop.keep(content)
         assert shop.store.find(TASK) is None
@@ -810,7 +810,7 @@ def test_a_copy_stays_if_its_replacement_cannot_be_synced(disk: SimDisk) -> None
     shop, content = Shop(disk, PurePath("/home")), content_of(2 * PIECE)
     shop.keep(content)
     for _ in range(2):
-        disk.fail("sync")
+        disk.fail_next("sync")
         with pytest.raises(OSError, match="error"):
             shop.keep(content)
         assert names(shop) == ["1", "1.manifests"]
@@ -830,7 +830,7 @@ def test_what_the_disk_does_not_remove_is_still_there(disk: SimDisk) -> None:
     shop, content = Shop(disk, PurePath("/home")), content_of(2 * PIECE)
     shop.keep(content)
     used_bytes = shop.store.used_bytes
-    disk.fail("remove")
+    disk.fail_next("remove")
     with pytest.raises(OSError, match="error"):
         shop.store.remove(TASK, "deleted")
     assert shop.store.used_bytes == used_bytes
@@ -847,7 +847,7 @@ def test_a_deletion_counts_even_if_the_disk_does_not_remove_the_content(
 ) -> None:
     shop = Shop(disk, PurePath("/home"))
     shop.keep(b"x")
-    disk.fail("remove")
+    disk.fail_next("remove")
     shop.store.remember_tombstone(tombstone_of(shop.store.require(TASK).signed, 50))
     assert shop.store.find(TASK) is None
     next_step(shop)
@@ -900,7 +900,7 @@ def test_a_linked_file_that_is_edited_after_its_check_gives_no_bad_piece(shop: S
 def test_a_task_that_is_replaced_while_it_is_copied_stays_replaced(disk: SimDisk) -> None:
     shop, old, new = Shop(disk, PurePath("/home")), content_of(PIECE), content_of(PIECE, seed=2)
     shop.keep_packed(old, "a cid", "other")
-    disk.rot(shop.store.data_path(TASK), 0)
+    disk.flip_bit(shop.store.data_path(TASK), 0)
     assert shop.store.verify(TASK) == (0,)
 
     def replace_task(kind: str, *_change: object) -> None:
@@ -969,10 +969,10 @@ def test_a_link_that_failed_does_not_stand_in_the_way_of_a_repair(disk: SimDisk)
     """A node without root's rights cannot write to a file that is read-only."""
     shop, content = Shop(disk, PurePath("/home")), content_of(PIECE)
     shop.keep(content)
-    disk.fail("write")
+    disk.fail_next("write")
     with pytest.raises(OSError, match="error"):
         shop.share(TASK)
-    disk.rot(shop.store.data_path(TASK), 0)
+    disk.flip_bit(shop.store.data_path(TASK), 0)
     assert shop.store.verify(TASK) == (0,)
     shop.store.begin(manifest_for(content), tree_of(content))
     stamp = disk.stat(shop.store.data_path(TASK))

@@ -355,7 +355,7 @@ async def test_a_task_that_the_disk_cannot_read_is_refused_for_a_while(
     parent.shop.keep(CONTENT)
     async with serving(parent) as channel:
         await opened(channel)
-        cast(SimDisk, parent.shop.disk).fail("read")
+        cast(SimDisk, parent.shop.disk).fail_next("read")
         await channel.send(request(1, 4))
         assert await is_cut_off(channel)
     assert parent.metrics.value("piece_read_errors") == 1
@@ -393,7 +393,7 @@ async def test_a_child_hears_why_a_task_cannot_be_opened(
     if cause == "damaged":
         disk.remove(path.with_name(f"{path.name}.manifests"))
     else:
-        disk.fail("read")
+        disk.fail_next("read")
     async with serving(parent) as channel:
         assert await opened(channel) == TaskRefused(code=cause)
 

@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from sim.__main__ import main
 from sim.faults import AnyFault, Delay, Duplication, Kill, Loss, Partition
 from sim.harness import registry
-from sim.harness.registry import Scenario, run
-from sim.harness.scenario import Stage, play
+from sim.harness.registry import Scenario, run_scenario
+from sim.harness.scenario import ScenarioContext, run_body
 from sim.runner.recording import Recording, read_recording, record, replay
 from sim.runner.shrinking.search import Budget, shrink
 
@@ -25,25 +25,25 @@ HARMLESS: list[AnyFault] = [
 AFTERWARDS = Partition(island=("n1",), for_s=1.0)
 
 
-async def lost_holder(stage: Stage) -> None:
+async def lost_holder(stage: ScenarioContext) -> None:
     """The only holder of a task dies in the midst of other faults."""
-    await stage.world.start_cluster(stage.nodes)
-    await stage.world.import_content("n0", "a", 1000)
+    await stage.cluster.start_cluster(stage.nodes)
+    await stage.cluster.import_content("n0", "a", 1000)
     for fault in [*HARMLESS, Kill(node="n0"), *HARMLESS]:
         await stage.faults.inject(fault)
-    await stage.world.export("n1", "a", timeout_s=3.0)
+    await stage.cluster.export("n1", "a", timeout_s=3.0)
     await stage.faults.inject(AFTERWARDS)
 
 
 @pytest.fixture(autouse=True)
 def planted(monkeypatch: pytest.MonkeyPatch) -> Scenario:
-    scenario = Scenario("lost-holder", "Planted.", 4, partial(play, lost_holder))
+    scenario = Scenario("lost-holder", "Planted.", 4, partial(run_body, lost_holder))
     monkeypatch.setitem(registry.SCENARIOS, scenario.name, scenario)
     return scenario
 
 
 def test_of_seven_faults_the_guilty_one_is_left(planted: Scenario, tmp_path: Path) -> None:
-    path = record(run(planted, seed=1), tmp_path)
+    path = record(run_scenario(planted, seed=1), tmp_path)
     result = CliRunner().invoke(main, ["shrink", str(path), "--json"])
     assert result.exit_code == 0
     found = json.loads(result.stdout)
