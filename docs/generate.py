@@ -165,7 +165,7 @@ def settings() -> str:
     ]
     flags = {flag.name: flag.help for flag in run_command.params if isinstance(flag, click.Option)}
     notes = flags | _field_notes(config.NodeConfig)
-    notes["idle_end_s"] = "A node that a command has started ends after so long without work."
+    notes["idle_timeout_s"] = "A node that was started automatically exits when idle this long."
     for item in fields(config.NodeConfig):
         if is_dataclass(item.default_factory):
             group = item.default_factory

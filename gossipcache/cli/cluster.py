@@ -409,7 +409,7 @@ def _own_home(options: GlobalOptions, command: str) -> Home:
     home = options.home
     if home.is_default and not home.is_locked() and not home.cluster_path.exists():
         client = ControlClient(home)
-        if client.is_listening() and client.is_to_machine:
+        if client.is_listening() and client.uses_system_node:
             raise NotPermitted(
                 "you use the node of this machine, and it joins a cluster only while its service is"
                 " stopped",

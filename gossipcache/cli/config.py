@@ -124,7 +124,7 @@ def _change_setting(options: GlobalOptions, key: str, value: str | None) -> None
             )
         else:
             options.notify("run `gossipcache node restart` to apply this to the running node")
-    elif client.is_listening() and client.is_to_machine:
+    elif client.is_listening() and client.uses_system_node:
         options.warn(
             f"this changed {home.config_path}, but your commands use the system-wide node,"
             " which has its own home; see docs/how-to/system-wide-node.md"

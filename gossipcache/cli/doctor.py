@@ -100,7 +100,7 @@ def report_lines(findings: Sequence[Finding]) -> Iterator[str]:
 def examine(home: Home) -> Iterator[Finding]:
     """Runs all checks that make sense, in order, also after a failure."""
     client = ControlClient(home)
-    if not (client.is_listening() and client.is_to_machine):
+    if not (client.is_listening() and client.uses_system_node):
         yield from _before_start(home)
     node = _run("node", lambda: _node(client))
     yield node

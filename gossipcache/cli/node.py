@@ -272,7 +272,7 @@ def stop_command(options: GlobalOptions) -> None:
     was_running, only_here = home.is_locked(), None
     if was_running:
         only_here = end_node(home, look=True)
-    elif client.is_listening() and client.is_to_machine:
+    elif client.is_listening() and client.uses_system_node:
         was_running, only_here = True, _end_machine_node(client)
     only_here = only_here or {"tasks": []}
     _tell_only_here(options, only_here)
@@ -286,7 +286,7 @@ def _end_machine_node(client: ControlClient) -> dict[str, Any] | None:
     """`end_node` for the node of the machine. Raises `NotPermitted` for most users."""
     answer = client.call("POST", "/v1/stop", body={"look": True}, timeout_s=END_WITHIN_S)
     deadline = time.monotonic() + END_WITHIN_S
-    while client.is_listening() and client.is_to_machine:
+    while client.is_listening() and client.uses_system_node:
         if time.monotonic() >= deadline:
             raise TimedOut(
                 "the node of this machine does not end", "run systemctl stop gossipcache"
@@ -393,7 +393,7 @@ def logs_command(options: GlobalOptions, lines: int, follow: bool) -> None:
 def _answering(client: ControlClient) -> dict[str, str]:
     """The socket of the node that answers, and why it is this one."""
     home = client.home
-    if client.is_to_machine:
+    if client.uses_system_node:
         return {
             "control": str(SYSTEM_SOCKET),
             "chosen": "machine",

@@ -90,7 +90,7 @@ class ControlClient:
         except OSError:
             connection.close()
             return False
-        self.uses_system_node = connection.is_to_machine
+        self.uses_system_node = connection.uses_system_node
         self._pool.release(connection)
         return True
 
@@ -277,7 +277,7 @@ class ControlClient:
         for _ in range(MAX_SEND_ATTEMPTS):
             connection = self._pool.acquire() or self._open_connection(socket_timeout_s)
             self._active.append(connection)
-            self.uses_system_node = connection.is_to_machine
+            self.uses_system_node = connection.uses_system_node
             try:
                 if self.is_aborted:
                     raise NodeUnreachable("the call was broken off")
@@ -429,7 +429,9 @@ class _ApiResponse:
     def close(self) -> None:
         if self._is_open:
             self._is_open = False
-            self._release(self._connection, self._response.whole and self._connection.reusable)
+            self._release(
+                self._connection, self._response.is_complete and self._connection.reusable
+            )
 
 
 class ContentStream:

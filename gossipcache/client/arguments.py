@@ -53,7 +53,7 @@ def find_checkout_root(home: Home) -> Path:
             directory = platformdirs.user_cache_dir("gossipcache", appauthor=False)
             if can_create_directory(directory):
                 return Path(directory)
-    return home.outputs_path
+    return home.checkouts_path
 
 
 def to_absolute_path(path: AnyPath) -> PurePath:

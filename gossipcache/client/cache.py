@@ -291,9 +291,9 @@ class Cache:
                 client, lambda _part: None, cid, query, OFFSET_PAST_END, OFFSET_PAST_END + 1
             )
 
-        if self._checkout_root != self._home.outputs_path:
+        if self._checkout_root != self._home.checkouts_path:
             with suppress(OSError):  # It exists already, or this user has no node.
-                self._home.outputs_link_path.symlink_to(self._checkout_root)
+                self._home.checkouts_link_path.symlink_to(self._checkout_root)
         checkouts, look_up = CheckoutCache(self._checkout_root), partial(look_up_tasks, client)
         info, deadline = fetch_info(), math.inf
         while True:

@@ -122,7 +122,7 @@ async def _prune_checkouts(home: Home, node: Node) -> None:
     """Prune the `Cache.get` outputs of the node's own user, who may never call again."""
     while True:
         await trio.sleep(PRUNE_CHECKOUTS_INTERVAL_S)
-        for path in (home.outputs_path, home.outputs_link_path):
+        for path in (home.checkouts_path, home.checkouts_link_path):
             checkouts = CheckoutCache(path)
             if found := await trio.to_thread.run_sync(checkouts.scan, abandon_on_cancel=True):
                 store = await node.look_up(list_task_ids(found))

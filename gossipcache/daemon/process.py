@@ -183,7 +183,7 @@ async def _serve(
                 run_and_log_errors, node.metrics, "telling that the node is ready", report_ready
             )
             if mode == "auto" and not settings.has_listeners:
-                nursery.start_soon(_stop_when_idle, control, settings["idle_end_s"], stopping)
+                nursery.start_soon(_stop_when_idle, control, settings["idle_timeout_s"], stopping)
             await stopping.wait()
             _log.info("stopping")
             nursery.cancel_scope.cancel()

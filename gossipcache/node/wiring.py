@@ -13,7 +13,7 @@ from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import LOOPBACK_CLUSTER, ClusterIdentity, TrustStore
 from gossipcache.dht.membership.service import MembershipService, keep_contacts
 from gossipcache.dht.membership.snapshot import FILE_NAME, LastMembers
-from gossipcache.dht.records.client import RecordService
+from gossipcache.dht.records.client import RING_BOOTSTRAP_DELAY_S, RecordService
 from gossipcache.dht.records.server import Surroundings
 from gossipcache.errors import TaskNotFound, UnsupportedVersion
 from gossipcache.model.config import NodeConfig
@@ -183,7 +183,6 @@ class NodeServices:
         )
         self._scheduler = SchedulerServer(
             env,
-            config.schedule,
             identity.node_id,
             cluster.cluster_id,
             transport,
@@ -195,7 +194,6 @@ class NodeServices:
         )
         announcer = SchedulerClient(
             env,
-            config.schedule,
             identity,
             cluster.cluster_id,
             transport,
@@ -218,7 +216,6 @@ class NodeServices:
         server = PieceServer(
             identity.node_id,
             env,
-            config.transfer,
             store,
             metrics,
             downloader.live_pieces,
@@ -403,7 +400,7 @@ class NodeServices:
         when the nodes meet. A copy of a member keeps no records: the schedulers count it and the
         member as one.
         """
-        with trio.move_on_after(self._config.records.join_wait_s):
+        with trio.move_on_after(RING_BOOTSTRAP_DELAY_S):
             await self._membership.settled.wait()
         while self._membership.is_copy:
             with trio.move_on_after(DUPLICATE_POLL_INTERVAL_S):

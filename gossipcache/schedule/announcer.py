@@ -13,7 +13,6 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.messages.schedule import (
     MAX_BATCH_ENTRIES,
@@ -26,6 +25,10 @@ from gossipcache.protocol.messages.schedule import (
 )
 from gossipcache.schedule.announced_set import AnnouncedSet
 
+LEASE_RENEWAL_INTERVAL_S = 5.0
+"""The longest that a holder or a running download stays silent towards a scheduler."""
+MAX_REANNOUNCE_DELAY_S = 0.5
+"""After a ring change, holders spread their announcements over this period."""
 PROGRESS_INTERVAL_S = 1.0
 """How often the number of pieces of a partial task is announced."""
 HEARTBEAT_GRACE_S = 1.0
@@ -71,12 +74,10 @@ class Announcer:
 
     def __init__(
         self,
-        config: ScheduleConfig,
         replicas_of: Callable[[TaskId], tuple[NodeId, ...]],
         is_alive: Callable[[NodeId], bool],
         rng: random.Random,
     ) -> None:
-        self._config = config
         self._replicas_of = replicas_of
         self._is_alive = is_alive
         self._rng = rng
@@ -118,7 +119,7 @@ class Announcer:
 
     def on_members_changed(self, now: float) -> None:
         """Members died or came back. Announcements move away from dead replicas."""
-        delay = self._rng.random() * self._config.reannounce_delay_s
+        delay = self._rng.random() * MAX_REANNOUNCE_DELAY_S
         for replica, queue in list(self._queues.items()):
             if not self._is_alive(replica):
                 self._queues[replica] = queue.fresh_copy()
@@ -129,7 +130,7 @@ class Announcer:
         """The ring has changed: the replicas of all tasks are looked up again."""
         self.on_members_changed(now)
         self._sweep = deque(dict.fromkeys([*self._sweep, *self._local_tasks]))
-        delay = self._rng.random() * self._config.reannounce_delay_s
+        delay = self._rng.random() * MAX_REANNOUNCE_DELAY_S
         self._sweep_at = min(self._sweep_at, now + delay)
 
     def on_response(
@@ -139,7 +140,7 @@ class Announcer:
         queue = self._queues.get(sent.replica, AnnounceQueue())
         if not queue.finish_request(sent.message):
             return []
-        queue.record_success(now + self._config.lease_interval_s * self._jitter())
+        queue.record_success(now + LEASE_RENEWAL_INTERVAL_S * self._jitter())
         if isinstance(sent.message, AnnounceBatch) and isinstance(response, AnnounceResponse):
             return self._on_batch_response(queue, sent.message, response, now)
         if isinstance(response, HeartbeatResponse) and response.resync:

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
-from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.bitmap import stripes_to_bitmap
 from gossipcache.protocol.messages.schedule import AnnouncedTask
@@ -23,6 +22,7 @@ from gossipcache.schedule.parent_selection import ParentCandidate, ParentScores,
 from gossipcache.schedule.swarm_state import ChildSession, ClusterState, TaskSwarm
 from gossipcache.schedule.zone_stripes import ZoneStripes
 
+MAX_PARENTS = 5
 MAX_CANDIDATES = 64
 """Possible parents in one review. If there are more, a random sample is taken."""
 MAX_CHILDREN = 8
@@ -58,12 +58,10 @@ class ParentAssigner:
 
     def __init__(
         self,
-        config: ScheduleConfig,
         cluster: ClusterState,
         holder_index: HolderIndex,
         rng: random.Random,
     ) -> None:
-        self._config = config
         self._cluster = cluster
         self._holder_index = holder_index
         self._rng = rng
@@ -90,9 +88,7 @@ class ParentAssigner:
         zone_stripes = self._zone_stripes.get((child.task_id, child.zone))
         stripes = zone_stripes.get_stripe_mask(child) if zone_stripes is not None else 0
         choose = partial(self._choose_parents, child, swarm, now)
-        chosen = choose(
-            same_zone, self._config.max_parents + self._count_extra_parents(child, swarm, now)
-        )
+        chosen = choose(same_zone, MAX_PARENTS + self._count_extra_parents(child, swarm, now))
         chosen = tuple(dict.fromkeys((*chosen, *self._choose_fallback_publisher(child, now))))
         remote_parents = (
             self._choose_cross_zone_parents(child, swarm, stripes, other_zones, now)

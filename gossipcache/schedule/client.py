@@ -11,7 +11,6 @@ from functools import partial
 import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TaskNotFound, TimedOut
-from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.manifest import SignedManifest
@@ -89,7 +88,6 @@ class SchedulerClient:
     def __init__(
         self,
         env: Env,
-        config: ScheduleConfig,
         identity: Identity,
         cluster_id: bytes,
         transport: RpcTransport,
@@ -101,7 +99,6 @@ class SchedulerClient:
         restore: Callable[[TaskId], Awaitable[None]],
     ) -> None:
         self._env = env
-        self._config = config
         self._identity = identity
         self._cluster_id = cluster_id
         self._transport = transport
@@ -110,7 +107,7 @@ class SchedulerClient:
         self._is_alive = is_alive
         self._on_deleted = on_deleted
         self._restore_record = restore
-        self._announcer = Announcer(config, self._replicas_of, is_alive, env.rng)
+        self._announcer = Announcer(self._replicas_of, is_alive, env.rng)
         self._wakeup = Wakeup()
         self._request_finished = trio.Event()
 
@@ -273,7 +270,6 @@ class SchedulerClient:
         )
         session = SchedulerSession(
             self._env,
-            self._config,
             self._transport,
             manifest,
             have,
@@ -359,7 +355,6 @@ class SchedulerSession:
     def __init__(
         self,
         env: Env,
-        config: ScheduleConfig,
         transport: RpcTransport,
         manifest: SignedManifest,
         have: Collection[int],
@@ -371,7 +366,6 @@ class SchedulerSession:
         self._transport = transport
         self._cid = manifest.manifest.cid
         self._state = SessionState(
-            config,
             manifest,
             have,
             session_id=session_id,

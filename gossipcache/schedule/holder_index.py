@@ -6,7 +6,6 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
-from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.messages.schedule import (
@@ -21,6 +20,9 @@ from gossipcache.protocol.messages.schedule import (
 from gossipcache.schedule.announced_set import AnnouncedSet
 from gossipcache.schedule.swarm_state import ClusterState
 
+LEASE_TTL_S = 30.0
+"""A holder or download that is silent for this long is forgotten."""
+MAX_TASKS_PER_PEER = 1_000_000
 MAX_TOTAL_ENTRIES = 4_000_000
 """Most tasks that all nodes together announce here. If there are more, each node may still announce
 as many as it could if all had equal shares."""
@@ -46,11 +48,10 @@ class _HolderLease:
 class HolderIndex:
     """Which nodes have announced which task.
 
-    Keeps at most `max_tasks_per_peer` entries for a node, and forgets nodes whose lease has ended.
+    Keeps at most `MAX_TASKS_PER_PEER` entries for a node, and forgets nodes whose lease has ended.
     """
 
-    def __init__(self, config: ScheduleConfig, node_id: NodeId, cluster: ClusterState) -> None:
-        self._config = config
+    def __init__(self, node_id: NodeId, cluster: ClusterState) -> None:
         self._node_id = node_id
         self._cluster = cluster
         self._leases: OrderedDict[NodeId, _HolderLease] = OrderedDict()
@@ -184,7 +185,7 @@ class HolderIndex:
 
     def _renew_lease(self, sender: NodeId, now: float) -> _HolderLease:
         lease = self._leases.setdefault(sender, _HolderLease())
-        lease.expires_at = now + self._config.lease_ttl_s
+        lease.expires_at = now + LEASE_TTL_S
         self._leases.move_to_end(sender)
         return lease
 
@@ -227,7 +228,7 @@ class HolderIndex:
     def _can_accept(self, lease: _HolderLease, task_id: TaskId) -> bool:
         if self._node_id not in self._cluster.replicas_of(task_id):
             return False
-        limit = self._config.max_tasks_per_peer
+        limit = MAX_TASKS_PER_PEER
         if self._entry_count >= MAX_TOTAL_ENTRIES:
             limit = min(limit, MAX_TOTAL_ENTRIES // len(self._leases))
         return task_id in lease.announced or len(lease.announced) < limit

@@ -18,7 +18,6 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from gossipcache.errors import Busy, ProtocolError
-from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.bitmap import full_bitmap, runs_to_bitmap
 from gossipcache.protocol.codec import encode, take_page
@@ -39,8 +38,9 @@ from gossipcache.protocol.messages.schedule import (
     ReportPiecesRequest,
     SessionResponse,
 )
-from gossipcache.schedule.assignments import ParentAssigner
-from gossipcache.schedule.holder_index import HolderIndex
+from gossipcache.schedule.assignments import MAX_PARENTS, ParentAssigner
+from gossipcache.schedule.holder_index import LEASE_TTL_S, HolderIndex
+from gossipcache.schedule.session import MIN_REPORT_INTERVAL_S
 from gossipcache.schedule.swarm_state import ChildSession, ClusterState, TaskSwarm
 
 REVIEW_INTERVAL_S = 1.0
@@ -81,17 +81,15 @@ class Scheduler:
 
     def __init__(
         self,
-        config: ScheduleConfig,
         node_id: NodeId,
         cluster: ClusterState,
         rng: random.Random,
     ) -> None:
-        self._config = config
         self._node_id = node_id
         self._cluster = cluster
         self._rng = rng
-        self._holder_index = HolderIndex(config, node_id, cluster)
-        self._assigner = ParentAssigner(config, cluster, self._holder_index, rng)
+        self._holder_index = HolderIndex(node_id, cluster)
+        self._assigner = ParentAssigner(cluster, self._holder_index, rng)
         self._sessions = SessionTable()
         self._reviews: list[tuple[float, NodeId, TaskId]] = []
         """A heap. An entry is void if the child's `review_at` has changed."""
@@ -225,7 +223,7 @@ class Scheduler:
             manifest_name=message.manifest_name,
             piece_count=message.piece_count,
             have=runs_to_bitmap(message.have, message.piece_count),
-            lease_until=now + self._config.lease_ttl_s,
+            lease_until=now + LEASE_TTL_S,
             registered_at=now if previous is None else previous.registered_at,
             last_progress_at=now,
             zone=self._cluster.zone_of(sender),
@@ -253,7 +251,7 @@ class Scheduler:
             return refusal
         if child is None:
             return SessionResponse(status="unregistered")
-        child.lease_until = now + self._config.lease_ttl_s
+        child.lease_until = now + LEASE_TTL_S
         for report in message.reports:
             parent = NodeId(report.parent)
             self._assigner.standings.record_transfer(
@@ -290,7 +288,7 @@ class Scheduler:
         self._sessions.get_swarm(child.task_id).add_uploader(child)
         child.is_complete = True
         child.depth = 0
-        child.lease_until = now + self._config.lease_ttl_s
+        child.lease_until = now + LEASE_TTL_S
         self._assigner.remove_child(child)
         self._schedule_review(child, child.lease_until)
         self._on_new_uploader(child.task_id, child.node_id, now)
@@ -402,9 +400,9 @@ class Scheduler:
             self._cluster.zone_of(uploader),
         )
         for child in self._sessions.get_swarm(task_id).children.values():
-            if child.is_complete or len(child.parents) >= self._config.max_parents:
+            if child.is_complete or len(child.parents) >= MAX_PARENTS:
                 continue
-            earliest = child.reviewed_at + self._config.report_interval_s
+            earliest = child.reviewed_at + MIN_REPORT_INTERVAL_S
             is_same_zone = child.zone == zone and child.node_id != uploader
             if free_slots > 0 and not child.parents and is_same_zone:
                 free_slots -= 1

@@ -9,7 +9,6 @@ from functools import partial
 import trio
 
 from gossipcache.errors import GossipcacheError, IntegrityError
-from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.messages.diagnostics import ListTransfersRequest, ListTransfersResponse
@@ -47,7 +46,6 @@ class SchedulerServer:
     def __init__(
         self,
         env: Env,
-        config: ScheduleConfig,
         me: NodeId,
         cluster_id: bytes,
         transport: RpcTransport,
@@ -67,7 +65,7 @@ class SchedulerServer:
         cluster = ClusterState(
             record_of, lambda task_id: ring().replicas(task_id), is_alive, zone_of
         )
-        self._scheduler = Scheduler(config, me, cluster, env.rng)
+        self._scheduler = Scheduler(me, cluster, env.rng)
         self._outbox: deque[PushAssignment] = deque()
         self._wakeup = Wakeup()
         transport.register_handler(AnnounceRequest, self._on_announce)

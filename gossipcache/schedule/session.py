@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from gossipcache.errors import IntegrityError, ProtocolError
-from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.bitmap import (
     bitmap_to_runs,
@@ -35,7 +34,10 @@ from gossipcache.protocol.messages.schedule import (
     SessionResponse,
 )
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, PieceReport
+from gossipcache.schedule.announcer import LEASE_RENEWAL_INTERVAL_S
 
+MIN_REPORT_INTERVAL_S = 0.25
+"""The shortest time between two progress reports of a download."""
 REQUEST_TIMEOUT_S = 2.0
 FIRST_ATTEMPT_TIMEOUT_S = 0.5
 """Timeout of the first try with each replica, so one that hangs does not hold up the others."""
@@ -70,7 +72,6 @@ class SessionState:
 
     def __init__(
         self,
-        config: ScheduleConfig,
         manifest: SignedManifest,
         have: Collection[int],
         *,
@@ -79,7 +80,6 @@ class SessionState:
         is_alive: Callable[[NodeId], bool],
         rng: random.Random,
     ) -> None:
-        self._config = config
         self._manifest = manifest
         self.task_id = manifest.task_id
         self._piece_count = manifest.manifest.piece_count
@@ -206,10 +206,8 @@ class SessionState:
     def _next_report_time(self) -> float:
         if self._is_urgent:
             return self._last_response_at
-        interval_s = self._config.lease_interval_s
-        return self._last_response_at + (
-            self._config.report_interval_s if self._has_updates else interval_s
-        )
+        interval_s = LEASE_RENEWAL_INTERVAL_S
+        return self._last_response_at + (MIN_REPORT_INTERVAL_S if self._has_updates else interval_s)
 
     def _list_live_replicas(self) -> list[NodeId]:
         known = dict.fromkeys((*self._redirects, *self._replicas_of(self.task_id)))
@@ -225,7 +223,7 @@ class SessionState:
     def _next_retry_time(self, now: float) -> float:
         backoffs = [self._backoffs.get(replica) for replica in self._list_live_replicas()]
         ends = [backoff.until for backoff in backoffs if backoff is not None]
-        return min(ends, default=now + self._config.lease_interval_s)
+        return min(ends, default=now + LEASE_RENEWAL_INTERVAL_S)
 
     def _back_off(
         self, replica: NodeId, now: float, min_delay_s: float = INITIAL_BACKOFF_S

@@ -15,6 +15,8 @@ from gossipcache.requests import LimitsChange, TaskLimitsChange
 from gossipcache.system.rate_limit import BandwidthLimits, RateLimiter
 from gossipcache.transfer.upload.slots import UploadSlots
 
+PIECE_TIMEOUT_S = 30.0
+"""The time allowed for one piece, on top of the time that its bytes take."""
 QUEUED_NOTICE_INTERVAL_S = 2.0
 """How often a parent tells waiting children that their requests are queued. So the children know
 that the parent is alive, and ask others meanwhile."""

@@ -9,7 +9,7 @@ SCHEDULE = (
         name="lost-holder-kept",
         breaks="children are sent for hours to a node that lost its disk",
         module="gossipcache.schedule.holder_index",
-        old="lease.expires_at = now + self._config.lease_ttl_s",
+        old="lease.expires_at = now + LEASE_TTL_S",
         new="lease.expires_at = now + 3600.0",
         scenarios=("wiped-holder",),
     ),

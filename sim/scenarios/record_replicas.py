@@ -6,9 +6,9 @@ from contextlib import suppress
 
 import trio
 
+from gossipcache.dht.records.client import WRITE_HEDGE_DELAY_S
 from gossipcache.dht.ring import Ring
 from gossipcache.errors import Conflict, NotReady, TaskNotFound, TimedOut
-from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.requests import ImportRequest
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
@@ -32,7 +32,7 @@ AWAY_S = 2.2
 """Long enough for a join, too short for a death."""
 RESTORED_S = 10.0
 """The others must notice the deaths and agree on the next ring before."""
-OWNER_WAIT_S = RecordConfig().write_budget_s
+OWNER_WAIT_S = WRITE_HEDGE_DELAY_S
 """How long a writer waits for a replica before it turns to the next."""
 RIVALS = 12
 _CIDS = tuple(f"name-{number}" for number in range(200))

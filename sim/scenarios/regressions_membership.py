@@ -34,10 +34,7 @@ HOUR_S = 3600.0
 SLOW = SwimConfig(
     probe_interval_s=60.0,
     probe_timeout_s=30.0,
-    gossip_interval_s=12.0,
-    sync_interval_s=1200.0,
-    reconnect_interval_s=300.0,
-    retain_dead_s=HOUR_S,
+    dead_member_ttl_s=HOUR_S,
 )
 """Sixty times slower than the defaults. The dead are kept for an hour, in the place of a day."""
 
@@ -152,7 +149,7 @@ async def dead_forgotten(stage: ScenarioContext) -> None:
     forget it later.
 
     foca (19) forgot its dead after minutes, so that the next stale rumour brought them back.
-    Here they are kept for `retain_dead_s`, 24 h by default (`View.declare_dead`).
+    Here they are kept for `dead_member_ttl_s`, 24 h by default (`View.declare_dead`).
     """
     world = stage.cluster
     await world.add_converged_nodes(stage.nodes, swim=SLOW)

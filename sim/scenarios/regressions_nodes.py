@@ -51,7 +51,7 @@ async def hung_member(stage: ScenarioContext) -> None:
     """The owner of a task hangs in the midst of an import by another: that goes on without it.
 
     In Olric (258) writes stood still while the coordinator hung. Here any replica coordinates a
-    write, the next is asked when one is slow (`write_budget_s`), and two copies are enough.
+    write, the next is asked when one is slow (`WRITE_HEDGE_DELAY_S`), and two copies are enough.
     """
     world = stage.cluster
     await world.start_cluster(stage.nodes)
@@ -73,8 +73,8 @@ async def unable_to_serve(stage: ScenarioContext) -> None:
     """The owner of a task answers pings and nothing else: its keys are served all the same.
 
     In Temporal (11108) requests went on to a member that was alive by gossip and hung. Here a
-    call that an owner does not answer goes to the next replica within a budget (`read_budget_s`,
-    `write_budget_s`), whatever gossip says of it.
+    call that an owner does not answer goes to the next replica within a budget (`READ_HEDGE_DELAY_S`,
+    `WRITE_HEDGE_DELAY_S`), whatever gossip says of it.
     """
     world = stage.cluster
     await world.start_cluster(stage.nodes)

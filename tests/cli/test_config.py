@@ -127,7 +127,7 @@ def test_limit_applies_to_running_node(run: Run, fake: Served) -> None:
 
 
 def test_update_keeps_all_changes_when_concurrent(home: Home) -> None:
-    keys = ["swim.gossip_fanout", "swim.max_members", "transfer.max_uploads", "gateway.copies"]
+    keys = ["swim.suspicion_factor", "store.quota_bytes", "transfer.max_uploads", "gateway.copies"]
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda key: update_config(home, {key: "7"}), keys))
     assert [read_settings(home, {})[key] for key in keys] == [7] * len(keys)
@@ -136,8 +136,7 @@ def test_update_keeps_all_changes_when_concurrent(home: Home) -> None:
 @pytest.mark.parametrize(
     ("text", "words", "hint"),
     [
-        ("", "unset gateway", "gateway.listen"),
-        ("", "set metrics off", "gossipcache config unset metrics"),
+        ("", "unset gateway.listn", "gateway.listen"),
         ("qouta = 1", "show", "gossipcache config unset qouta"),
     ],
 )

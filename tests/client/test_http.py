@@ -193,7 +193,7 @@ def test_lines_may_be_split_over_chunks_in_any_way(tmp_path: Path) -> None:
         connection.connect(10)
         answer = connection.send_request("GET", "/", None, {}, 10)
         assert [answer.read_line() for _ in range(4)] == [body, b"1}\n", b"z", b""]
-        assert answer.whole
+        assert answer.is_complete
         assert connection.reusable
         connection.close()
 
@@ -306,11 +306,11 @@ def test_the_node_of_the_machine_answers_while_the_user_runs_none(
             client.call("GET", "/health")
         except NodeUnreachable:
             return "none"
-        return "machine" if client.is_to_machine else "user"
+        return "machine" if client.uses_system_node else "user"
 
     own = Home(tmp_path / "own", is_default=True)
     with served(Home(tmp_path / "machine")) as fake:
-        monkeypatch.setattr("gossipcache.client.http.MACHINE_SOCKET", fake.home.control_path)
+        monkeypatch.setattr("gossipcache.client.http.SYSTEM_SOCKET", fake.home.control_path)
         assert asked(own) == "machine"
         assert asked(Home(own.path)) == "none", "the user has named this home"
         with served(own):

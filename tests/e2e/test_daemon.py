@@ -304,7 +304,7 @@ def test_a_node_that_is_just_starting_ends_in_order(home: Home) -> None:
 
 
 def test_a_lone_node_ends_when_idle(home: Home) -> None:
-    environment = os.environ | {"GOSSIPCACHE_IDLE_END_S": "200ms"}
+    environment = os.environ | {"GOSSIPCACHE_IDLE_TIMEOUT_S": "200ms"}
     done = subprocess.run(command(home, "ls"), env=environment, capture_output=True, check=False)
     assert done.returncode == 0
     assert home.wait_until_unlocked(LIMIT_S)

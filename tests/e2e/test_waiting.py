@@ -16,7 +16,7 @@ from gossipcache.cli.doctor import examine
 from gossipcache.errors import NodeUnreachable, TimedOut
 from tests.e2e.cluster import Cluster, Node, cluster_in, random_file
 
-QUICK = {"GOSSIPCACHE_TRANSFER_NO_PROGRESS_S": "2"}
+QUICK = {"GOSSIPCACHE_TRANSFER_NO_PROGRESS_TIMEOUT_S": "2"}
 
 
 @pytest.fixture(scope="module")

@@ -1,9 +1,10 @@
-"""Settings: flag > environment > file > default, with units, and clear words for mistakes."""
+"""Tests for the declaration, precedence and validation of settings."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from dataclasses import dataclass
 from pathlib import PurePath
 
 import pytest
@@ -11,8 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossipcache.errors import NotPermitted, UnsupportedVersion, UsageError
+from gossipcache.home import settings as settings_module
 from gossipcache.home.settings import Settings, check_exposure, load_settings, to_toml_value
 from gossipcache.model.ids import Address
+from gossipcache.model.setting_types import Count, Duration, Size, get_parser
 from gossipcache.model.units import format_size, parse_duration, parse_size
 
 
@@ -20,7 +23,40 @@ def load(text: str = "", environ: dict[str, str] | None = None, **flags: object)
     return load_settings(flags, environ or {}, text, "config.toml")
 
 
-def test_the_flag_beats_the_environment_beats_the_file_beats_the_default() -> None:
+@dataclass(frozen=True)
+class ExampleSection:
+    """A section whose field names suggest the wrong types."""
+
+    verbose: bool = True
+    greeting_s: str = "hello"
+    limit: Size | None = None
+    delay_bytes: Duration = 1.0
+    retry_rate: Count = 1
+
+
+def test_setting_is_parsed_by_declared_type(monkeypatch: pytest.MonkeyPatch) -> None:
+    specs = settings_module._SPECS | settings_module._declare_section("example", ExampleSection)
+    monkeypatch.setattr(settings_module, "_SPECS", specs)
+    monkeypatch.setitem(settings_module._SECTIONS, "example", ExampleSection)
+    assert load()["example.verbose"] is True
+
+    text = "[example]\ngreeting_s = 'hi'\nlimit = '1KiB'\ndelay_bytes = '2m'\nretry_rate = 3"
+    settings = load(text, {"GOSSIPCACHE_EXAMPLE_VERBOSE": "off"})
+    section = settings._build_section("example", ExampleSection)
+    assert section == ExampleSection(False, "hi", 1024, 120.0, 3)
+
+
+def test_get_parser_rejects_number_without_unit() -> None:
+    with pytest.raises(TypeError):
+        get_parser(int)
+
+
+def test_every_setting_has_supported_type() -> None:
+    for spec in settings_module._SPECS.values():
+        assert callable(get_parser(spec.type))
+
+
+def test_precedence_is_flag_environment_file_default() -> None:
     text, environ = 'name = "file"', {"GOSSIPCACHE_NAME": "environment"}
     assert load()["name"] is None
     assert load(text)["name"] == "file"
@@ -28,7 +64,7 @@ def test_the_flag_beats_the_environment_beats_the_file_beats_the_default() -> No
     assert load(text, environ, name="flag")["name"] == "flag"
 
 
-def test_each_setting_knows_where_it_came_from() -> None:
+def test_setting_records_origin() -> None:
     settings = load('name = "file"', {"GOSSIPCACHE_LISTEN": "127.0.0.1:7101"}, log_level="debug")
     origins = {setting.key: (setting.origin, setting.source) for setting in settings}
     assert origins["name"] == ("file", "config.toml")
@@ -38,7 +74,7 @@ def test_each_setting_knows_where_it_came_from() -> None:
 
 
 @pytest.mark.parametrize("flag", ["none", "0", 0])
-def test_a_flag_lifts_a_limit_of_the_config_file_also_after_a_restart(flag: object) -> None:
+def test_flag_removes_rate_limit_set_in_file(flag: object) -> None:
     text, key = "[transfer]\nupload_rate = '1MiB/s'", "transfer.upload_rate"
     started = load_settings({key: flag}, {}, text, "config.toml")
     assert started[key] is None
@@ -46,7 +82,7 @@ def test_a_flag_lifts_a_limit_of_the_config_file_also_after_a_restart(flag: obje
     assert load(saved)[key] is None
 
 
-def test_tables_hold_the_tunables_with_units() -> None:
+def test_section_values_are_parsed_with_units() -> None:
     text = """
     version = 1
     join = ["127.0.0.1:1", "[::1]:2"]
@@ -59,7 +95,7 @@ def test_tables_hold_the_tunables_with_units() -> None:
     task_upload_rate = 65536
     [swim]
     probe_interval_s = 0.5
-    indirect_probes = 5
+    suspicion_factor = 5
     """
     config = load(text).to_node_config(PurePath("/h"), host_name="box.example", networked=True)
     assert config.store.quota_bytes == 1_500_000_000
@@ -67,12 +103,12 @@ def test_tables_hold_the_tunables_with_units() -> None:
     assert config.swim.probe_interval_s == 0.5
     assert config.transfer.upload_rate == 100 * 2**20
     assert (config.transfer.download_rate, config.transfer.task_upload_rate) == (None, 65536)
-    assert config.swim.indirect_probes == 5
+    assert config.swim.suspicion_factor == 5
     assert config.join == (Address("127.0.0.1", 1), Address("::1", 2))
     assert config.name == "box"
 
 
-def test_the_environment_spells_lists_with_commas_and_tables_with_underscores() -> None:
+def test_environment_sets_lists_and_section_keys() -> None:
     environ = {
         "GOSSIPCACHE_JOIN": "127.0.0.1:1, 127.0.0.1:2",
         "GOSSIPCACHE_STORE_QUOTA_BYTES": "64KiB",
@@ -85,7 +121,7 @@ def test_the_environment_spells_lists_with_commas_and_tables_with_underscores() 
     assert settings["store.quota_bytes"] == 65536
 
 
-def test_a_node_without_network_has_no_address_and_joins_nobody() -> None:
+def test_node_config_has_no_addresses_when_not_networked() -> None:
     settings = load('listen = "127.0.0.1:1"\njoin = ["127.0.0.1:2"]')
     config = settings.to_node_config(PurePath("/h"), host_name="box", networked=False)
     assert config.listen is None
@@ -93,7 +129,7 @@ def test_a_node_without_network_has_no_address_and_joins_nobody() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "fragment"),
     [
         ("nmae = 'x'", "nmae"),
         ("[swim]\nprobe = 1", "swim.probe"),
@@ -112,28 +148,28 @@ def test_a_node_without_network_has_no_address_and_joins_nobody() -> None:
         ("= broken", "TOML"),
     ],
 )
-def test_mistakes_are_named_with_their_place(text: str, says: str) -> None:
-    with pytest.raises(UsageError, match=says) as caught:
+def test_error_names_file_and_invalid_value(text: str, fragment: str) -> None:
+    with pytest.raises(UsageError, match=fragment) as caught:
         load(text)
     assert "config.toml" in caught.value.message
     assert caught.value.hint
 
 
-def test_a_zone_is_short_and_printable() -> None:
+def test_zone_must_be_short_and_printable() -> None:
     assert load("zone = 'rack 7'")["zone"] == "rack 7"
     assert load("")["zone"] == ""
     for zone in ("z" * 33, "ü" * 17, "a\\u001bb"):
-        with pytest.raises(UsageError, match="32 printable bytes"):
+        with pytest.raises(UsageError, match="32 bytes"):
             load(f'zone = "{zone}"')
 
 
-def test_a_misspelt_key_gets_a_suggestion() -> None:
+def test_misspelled_key_gets_suggestion() -> None:
     with pytest.raises(UsageError) as caught:
         load("listne = '127.0.0.1:1'")
-    assert caught.value.hint == "did you mean listen"
+    assert "'listen'" in caught.value.hint
 
 
-def test_variables_of_a_service_named_gossipcache_are_ignored_with_one_warning() -> None:
+def test_service_link_variables_are_ignored_with_warning() -> None:
     environ = {
         "GOSSIPCACHE_SERVICE_HOST": "10.0.0.9",
         "GOSSIPCACHE_SERVICE_PORT": "7101",
@@ -149,20 +185,20 @@ def test_variables_of_a_service_named_gossipcache_are_ignored_with_one_warning()
     assert "did you mean" not in settings.warning
 
 
-def test_a_misspelt_variable_is_named_first_and_gets_a_suggestion() -> None:
+def test_misspelled_variable_is_listed_first_with_suggestion() -> None:
     service = {f"GOSSIPCACHE_PORT_{port}_TCP": "tcp://10.0.0.9:1" for port in range(9)}
     settings = load("", service | {"GOSSIPCACHE_STORE_QOUTA_BYTES": "1GiB"})
-    assert settings.warning.startswith("ignored GOSSIPCACHE_STORE_QOUTA_BYTES,")
+    assert ": GOSSIPCACHE_STORE_QOUTA_BYTES," in settings.warning
     assert settings.warning.endswith("did you mean GOSSIPCACHE_STORE_QUOTA_BYTES?")
 
 
-def test_an_empty_variable_sets_nothing() -> None:
+def test_empty_variable_is_ignored() -> None:
     settings = load("", {"GOSSIPCACHE_NAME": "", "GOSSIPCACHE_UNKNOWN": ""})
     assert settings["name"] is None
     assert not settings.warning
 
 
-def test_a_newer_config_file_is_refused() -> None:
+def test_newer_config_version_is_rejected() -> None:
     with pytest.raises(UnsupportedVersion, match="version 2"):
         load("version = 2\nunheard_of = 1")
 
@@ -171,7 +207,7 @@ def test_a_newer_config_file_is_refused() -> None:
     "text",
     ['listen = "0.0.0.0:7101"', 'join = ["10.0.0.1:7101"]', 'advertise = "10.0.0.1:7101"'],
 )
-def test_a_network_is_not_faced_without_a_cluster(text: str) -> None:
+def test_non_loopback_address_requires_cluster(text: str) -> None:
     with pytest.raises(NotPermitted) as caught:
         check_exposure(load(text), in_cluster=False)
     assert "cluster init" in caught.value.hint
@@ -179,20 +215,20 @@ def test_a_network_is_not_faced_without_a_cluster(text: str) -> None:
 
 
 @pytest.mark.parametrize("host", ["node.example.com", "0.0.0.0", "224.0.0.1"])
-def test_others_are_told_an_address_that_they_can_dial(host: str) -> None:
+def test_advertise_requires_unicast_ip_address(host: str) -> None:
     with pytest.raises(UsageError) as caught:
         load(f'advertise = "{host}:7101"')
-    assert caught.value.hint == "give this machine's IP address"
+    assert "IP address" in caught.value.hint
 
 
-def test_a_name_is_not_loopback_for_its_first_letters() -> None:
+def test_host_name_starting_with_127_is_not_loopback() -> None:
     with pytest.raises(NotPermitted):
         check_exposure(load('listen = "127.example.com:7101"'), in_cluster=False)
 
 
 @pytest.mark.parametrize("seed", ["10.0.0.1:7101", "dns:gossipcache:7101"])
-def test_a_node_that_its_seed_could_not_reach_is_refused(seed: str) -> None:
-    with pytest.raises(UsageError, match="could not reach this node") as caught:
+def test_remote_seed_is_rejected_when_listening_on_loopback(seed: str) -> None:
+    with pytest.raises(UsageError, match=r"127\.0\.0\.1 only") as caught:
         check_exposure(load(join=[seed]), in_cluster=True)
     assert "--listen 0.0.0.0:7101" in caught.value.hint
     tunnel = load(join=["10.0.0.1:7101"], advertise="10.0.0.2:7101")
@@ -200,17 +236,17 @@ def test_a_node_that_its_seed_could_not_reach_is_refused(seed: str) -> None:
     check_exposure(load(join=["127.0.0.1:7101"]), in_cluster=True)
 
 
-def test_the_http_token_does_not_travel_in_clear() -> None:
+def test_http_is_rejected_on_non_loopback_address() -> None:
     with pytest.raises(NotPermitted, match="token"):
         check_exposure(load('http = "10.0.0.1:80"'), in_cluster=True)
     check_exposure(load('http = "127.0.0.1:80"'), in_cluster=True)
 
 
-def test_a_gateway_is_not_open_to_everybody() -> None:
+def test_public_gateway_requires_tokens_and_tls() -> None:
     outside = '[gateway]\nlisten = "0.0.0.0:7811"\n'
-    with pytest.raises(NotPermitted, match="everybody"):
+    with pytest.raises(NotPermitted, match="without tokens"):
         check_exposure(load(outside, insecure_plaintext=True), in_cluster=True)
-    with pytest.raises(NotPermitted, match="in clear"):
+    with pytest.raises(NotPermitted, match="unencrypted"):
         check_exposure(load(outside + 'tokens = "/tokens"'), in_cluster=True)
     check_exposure(load(outside + 'tokens = "/tokens"\ncert = "/cert.pem"'), in_cluster=True)
     check_exposure(load('[gateway]\nlisten = "[::1]:7811"'), in_cluster=True)
@@ -221,17 +257,17 @@ def test_a_gateway_is_not_open_to_everybody() -> None:
     [("0", 0), ("4096", 4096), ("64KiB", 65536), ("64k", 65536), ("1.5GB", 1_500_000_000),
      ("10 MiB", 10 * 2**20), ("1TiB", 2**40)],
 )  # fmt: skip
-def test_sizes(text: str, count: int) -> None:
+def test_parse_size_accepts_units(text: str, count: int) -> None:
     assert parse_size(text) == count
 
 
 @pytest.mark.parametrize("text", ["", "-1", "1e9", "KiB", "1 parsec", "nan", "9" * 30, "１"])
-def test_what_is_no_size(text: str) -> None:
+def test_parse_size_rejects_invalid_text(text: str) -> None:
     with pytest.raises(UsageError):
         parse_size(text)
 
 
-def test_durations() -> None:
+def test_parse_duration_accepts_units_and_rejects_overflow() -> None:
     assert [parse_duration(text) for text in ("30s", "10m", "2h", "7d", "500ms", "0", "1.5")] == [
         30, 600, 7200, 604800, 0.5, 0, 1.5,
     ]  # fmt: skip
@@ -240,12 +276,12 @@ def test_durations() -> None:
 
 
 @given(st.integers(0, 2**62))
-def test_a_written_size_is_read_back(count: int) -> None:
+def test_size_round_trips_through_text(count: int) -> None:
     assert parse_size(str(count)) == count
     assert format_size(count)[-1] == "B"
 
 
-def test_settings_load_nothing_heavy() -> None:
+def test_settings_module_imports_no_heavy_packages() -> None:
     code = "import sys, gossipcache.home.settings; print(*sys.modules)"
     loaded = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True

@@ -9,7 +9,6 @@ from typing import Any, cast
 import trio
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
-from gossipcache.model.config import ScheduleConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.bitmap import bitmap_to_runs, indexes_to_bitmap
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, verify_tombstone
@@ -30,8 +29,6 @@ from gossipcache.system.metrics import Metrics
 from tests.fakes.env import fake_env
 from tests.fakes.identities import identity
 from tests.fakes.links import Switchboard
-
-CONFIG = ScheduleConfig()
 
 
 @dataclass(frozen=True)
@@ -72,7 +69,7 @@ class Replica:
             is_alive=lambda node_id: node_id not in self.dead,
             zone_of=lambda node_id: self.zones.get(node_id, ""),
         )
-        self.core = Scheduler(CONFIG, self.me, view, random.Random(1))
+        self.core = Scheduler(self.me, view, random.Random(1))
 
     def knows(self, *manifests: SignedManifest) -> None:
         """Puts records there."""
@@ -151,7 +148,7 @@ class Cast:
             self.restored.append((me, task_id))
 
         service = SchedulerClient(
-            fake_env(seed=number), CONFIG, node, LOOPBACK_CLUSTER.cluster_id, links, metrics,
+            fake_env(seed=number), node, LOOPBACK_CLUSTER.cluster_id, links, metrics,
             ring=lambda: self.ring, is_alive=self.is_alive,
             on_deleted=on_deleted, restore=restore,
         )  # fmt: skip
@@ -159,7 +156,7 @@ class Cast:
         await nursery.start(service.run)
         if replica:
             scheduler = SchedulerServer(
-                fake_env(seed=number), CONFIG, me, LOOPBACK_CLUSTER.cluster_id, links, metrics,
+                fake_env(seed=number), me, LOOPBACK_CLUSTER.cluster_id, links, metrics,
                 record_of=lambda task_id: cast(RecordView | None, records.get(task_id)),
                 ring=lambda: self.ring, is_alive=self.is_alive,
             )  # fmt: skip

@@ -20,8 +20,10 @@ from gossipcache.protocol.signing import Signed
 from gossipcache.schedule.announcer import (
     HEARTBEAT_GRACE_S,
     INITIAL_BACKOFF_S,
+    LEASE_RENEWAL_INTERVAL_S,
     MAX_BACKOFF_S,
     MAX_ENTRY_BACKOFF_S,
+    MAX_REANNOUNCE_DELAY_S,
     SWEEP_BATCH_SIZE,
     AnnounceQueue,
     Announcer,
@@ -32,7 +34,7 @@ from gossipcache.schedule.announcer import (
 )
 from tests.fakes.identities import identity
 from tests.fakes.manifests import manifest_named, tombstone_of
-from tests.schedule.fixtures import CONFIG, held_of
+from tests.schedule.fixtures import held_of
 
 ONE, TWO, THREE = (identity(number).node_id for number in (101, 102, 103))
 TASK = manifest_named("a")
@@ -48,7 +50,6 @@ class Holder:
         self.dead: set[NodeId] = set()
         self.now = 0.0
         self.core = Announcer(
-            CONFIG,
             lambda task_id: self.replicas.get(task_id, self.default),
             lambda node_id: node_id not in self.dead,
             random.Random(1),
@@ -239,7 +240,7 @@ def test_a_ring_that_changes_again_and_again_delays_no_task_for_ever() -> None:
     told: set[bytes] = set()
     for _ in range(2):
         holder.core.on_ring_changed(holder.now)
-        holder.now += CONFIG.reannounce_delay_s  # time for one slice of tasks
+        holder.now += MAX_REANNOUNCE_DELAY_S  # time for one slice of tasks
         sent = [batch for replica, batch in batches_in(holder.run(0.0)) if replica == THREE]
         told |= {held.task_id for batch in sent for held in batch.held}
     assert len(told) == 2 * SWEEP_BATCH_SIZE
@@ -378,7 +379,7 @@ def test_with_no_replica_nothing_is_settled() -> None:
 
 def test_a_task_counts_as_taken_only_while_its_replicas_answer(holder: Holder) -> None:
     assert holder.core.is_confirmed(TASK.task_id, holder.now)
-    later = holder.now + 2 * CONFIG.lease_interval_s
+    later = holder.now + 2 * LEASE_RENEWAL_INTERVAL_S
     assert not holder.core.is_confirmed(TASK.task_id, later), (
         "the node was suspended, or is cut off"
     )

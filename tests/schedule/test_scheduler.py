@@ -33,11 +33,13 @@ from gossipcache.schedule.assignments import (
     MAX_CANDIDATES,
     MAX_CHILDREN,
     MAX_CROSS_ZONE_PARENTS,
+    MAX_PARENTS,
     PUBLISHER_FALLBACK_DELAY_S,
     STRAGGLER_EXTRA_PARENTS,
 )
 from gossipcache.schedule.holder_index import (
     EVICTION_GRANT_TTL_S,
+    LEASE_TTL_S,
     MAX_LOST_HOLDERS,
     MAX_TOMBSTONE_BYTES,
 )
@@ -51,11 +53,12 @@ from gossipcache.schedule.scheduler import (
     STALL_TIMEOUT_S,
     PushAssignment,
 )
+from gossipcache.schedule.session import MIN_REPORT_INTERVAL_S
 from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S
 from gossipcache.schedule.zone_stripes import RELAY_STALL_TIMEOUT_S
 from tests.fakes.identities import identity
 from tests.fakes.manifests import PUBLISHER, manifest_named, tombstone_of
-from tests.schedule.fixtures import CONFIG, Record, Replica, held_of
+from tests.schedule.fixtures import Record, Replica, held_of
 
 TASK = manifest_named("a")
 LARGE = manifest_named("large", pieces=64)
@@ -284,7 +287,7 @@ class TestAnnouncements:
 
 class TestLeases:
     def test_a_silent_holder_is_forgotten(self, replica: Replica) -> None:
-        run(replica, CONFIG.lease_ttl_s - 1)
+        run(replica, LEASE_TTL_S - 1)
         assert holders(replica)
         run(replica, 1)
         assert holders(replica) == []
@@ -293,7 +296,7 @@ class TestLeases:
         other = held_of(manifest_named("b"))
         replica.announce(SEED, other)
         for _ in range(4):
-            run(replica, CONFIG.lease_ttl_s - 1)
+            run(replica, LEASE_TTL_S - 1)
             assert not heartbeat(replica, SEED, other, held_of(TASK)).resync
         assert holders(replica)
 
@@ -308,7 +311,7 @@ class TestLeases:
         replica.announce(silent, held_of(TASK))
         run(replica, 1)
         heartbeat(replica, SEED, held_of(TASK))
-        run(replica, CONFIG.lease_ttl_s - 1)
+        run(replica, LEASE_TTL_S - 1)
         assert holders(replica) == [(SEED.node_id, 8)]
 
     def test_a_holder_that_kept_its_copy_after_all_counts_again(self, replica: Replica) -> None:
@@ -622,7 +625,7 @@ class TestSessions:
         replica.knows(TASK)
         assert replica.register(CHILDREN[0], TASK).parents == ()
         replica.announce(SEED, held_of(TASK))
-        (push,) = run(replica, CONFIG.report_interval_s)
+        (push,) = run(replica, MIN_REPORT_INTERVAL_S)
         assert (push.child_id, push.message.parents) == (CHILDREN[0].node_id, (SEED.node_id,))
 
     def test_a_new_holder_is_given_at_once_to_as_many_as_it_has_room_for(self) -> None:
@@ -681,8 +684,8 @@ class TestSessions:
         siblings = {child.node_id for child in CHILDREN}
         for child in CHILDREN:
             mine = parents[child.node_id]
-            assert len(mine) == CONFIG.max_parents
-            assert len(mine & siblings) >= CONFIG.max_parents - 1
+            assert len(mine) == MAX_PARENTS
+            assert len(mine & siblings) >= MAX_PARENTS - 1
             assert child.node_id not in mine
         loads = [sum(child in mine for mine in parents.values()) for child in sorted(siblings)]
         assert max(loads) <= 6
@@ -763,12 +766,12 @@ class TestSessions:
         for number in range(3 * MAX_CANDIDATES):
             replica.announce(identity(400 + number), held_of(TASK))
         parents = replica.register(CHILDREN[0], TASK).parents
-        assert len(parents) == CONFIG.max_parents
+        assert len(parents) == MAX_PARENTS
         assert run(replica, 10 * REVIEW_INTERVAL_S) == []
         assert report(replica, CHILDREN[0]).parents == parents
 
     def test_a_child_with_a_slow_link_keeps_its_parents(self, replica: Replica) -> None:
-        for number in range(2 * CONFIG.max_parents):
+        for number in range(2 * MAX_PARENTS):
             replica.announce(identity(400 + number), held_of(TASK))
         quick, slow = CHILDREN[:2]
         for child, rate in ((quick, 90_000), (slow, 1000)):
@@ -785,7 +788,7 @@ class TestSessions:
             replica.register(child, TASK, number % 7)
         late = replica.register(identity(300), TASK)
         assert SEED.node_id not in late.parents
-        assert len(late.parents) == CONFIG.max_parents
+        assert len(late.parents) == MAX_PARENTS
 
     def test_a_child_that_fell_behind_gets_more_parents_than_others(self, replica: Replica) -> None:
         last = identity(300)
@@ -794,7 +797,7 @@ class TestSessions:
             replica.register(identity(200 + number), TASK, *range(6))
         run(replica, FREE_PARENT_WAIT_S + REVIEW_INTERVAL_S)
         reply = report(replica, last)
-        assert len(reply.parents) == CONFIG.max_parents + STRAGGLER_EXTRA_PARENTS
+        assert len(reply.parents) == MAX_PARENTS + STRAGGLER_EXTRA_PARENTS
 
     def test_a_full_parent_keeps_its_children(self, replica: Replica) -> None:
         for child in CHILDREN[:MAX_CHILDREN]:
@@ -855,15 +858,15 @@ class TestSessions:
         replica.register(CHILDREN[0], TASK)
         farewell = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
         replica.core.on_leave(farewell, CHILDREN[0].node_id, replica.now)
-        run(replica, CONFIG.lease_ttl_s)
+        run(replica, LEASE_TTL_S)
         assert holders(replica) == []
 
     def test_a_child_that_finishes_late_counts_for_a_whole_lease(self, replica: Replica) -> None:
         replica.register(CHILDREN[0], TASK)
-        run(replica, CONFIG.lease_ttl_s - 1)
+        run(replica, LEASE_TTL_S - 1)
         farewell = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
         replica.core.on_leave(farewell, CHILDREN[0].node_id, replica.now)
-        run(replica, CONFIG.lease_ttl_s - 1)
+        run(replica, LEASE_TTL_S - 1)
         assert holders(replica) == [(CHILDREN[0].node_id, 8)]
 
     def test_a_child_that_breaks_off_is_forgotten(self, replica: Replica) -> None:
@@ -878,7 +881,7 @@ class TestSessions:
 
     def test_a_silent_child_is_forgotten(self, replica: Replica) -> None:
         replica.register(CHILDREN[0], TASK, 1)
-        run(replica, CONFIG.lease_ttl_s + 1)
+        run(replica, LEASE_TTL_S + 1)
         assert report(replica, CHILDREN[0], 2).status == "unregistered"
         assert replica.core.next_timeout() is None
 

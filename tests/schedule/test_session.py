@@ -18,18 +18,19 @@ from gossipcache.protocol.messages.schedule import (
     SessionResponse,
 )
 from gossipcache.protocol.swarm import PieceReport
+from gossipcache.schedule.announcer import LEASE_RENEWAL_INTERVAL_S
 from gossipcache.schedule.session import (
     FIRST_ATTEMPT_TIMEOUT_S,
     INITIAL_BACKOFF_S,
     INVALID_PROOF_BACKOFF_S,
     MAX_BACKOFF_S,
+    MIN_REPORT_INTERVAL_S,
     REQUEST_TIMEOUT_S,
     SendSessionRequest,
     SessionState,
 )
 from tests.fakes.identities import identity
 from tests.fakes.manifests import manifest_named, tombstone_of
-from tests.schedule.fixtures import CONFIG
 
 TASK = manifest_named("a")
 OWNER, SECOND, THIRD, SEED, OTHER = (identity(n).node_id for n in (101, 102, 103, 2, 4))
@@ -42,7 +43,6 @@ class Talk:
         self.replicas: tuple[NodeId, ...] = (OWNER, SECOND, THIRD)
         self.dead: set[NodeId] = set()
         self.core = SessionState(
-            CONFIG,
             TASK,
             have,
             session_id=7,
@@ -75,11 +75,11 @@ def test_it_registers_with_the_owner_and_learns_its_parents() -> None:
 
 def test_what_came_in_is_reported_together() -> None:
     core = Talk().registered()
-    assert core.next_timeout() == CONFIG.lease_interval_s, "nothing to tell but that it lives"
+    assert core.next_timeout() == LEASE_RENEWAL_INTERVAL_S, "nothing to tell but that it lives"
     for piece in (1, 2, 4):
         core.report_pieces((piece,), (PieceReport(SEED, (piece,), 1024, 0.25, 0),))
-    assert core.next_timeout() == CONFIG.report_interval_s
-    asked = core.next_request(CONFIG.report_interval_s)
+    assert core.next_timeout() == MIN_REPORT_INTERVAL_S
+    asked = core.next_request(MIN_REPORT_INTERVAL_S)
     assert asked is not None
     assert isinstance(asked.message, ReportPiecesRequest)
     assert asked.message.have == (PieceRun(1, 2), PieceRun(4, 1))
@@ -114,7 +114,7 @@ def test_the_first_piece_is_told_at_once() -> None:
 def test_an_assignment_that_comes_late_does_not_replace_a_newer_one() -> None:
     talk = Talk()
     core = talk.registered()
-    talk.ask(CONFIG.lease_interval_s)
+    talk.ask(LEASE_RENEWAL_INTERVAL_S)
     pushed = AssignParents(task_id=TASK.task_id, session=7, version=3, parents=(OTHER,))
     core.on_assignment(pushed, OWNER)
     core.on_response(SessionResponse(status="assigned", version=2, parents=(SEED,)), 6.0)
@@ -137,7 +137,7 @@ def test_a_task_may_move_again_and_again() -> None:
     talk.replicas = (OWNER,)
     talk.registered()
     for number, further in enumerate((SECOND, THIRD, SEED), start=1):
-        now = number * CONFIG.lease_interval_s
+        now = number * LEASE_RENEWAL_INTERVAL_S
         talk.ask(now)
         talk.core.on_response(SessionResponse(status="not_replica", replicas=(further,)), now)
         assert talk.ask(now).replica == further
@@ -236,7 +236,7 @@ def test_only_the_present_replica_pushes_parents(sender: NodeId) -> None:
 def test_a_replica_that_forgot_the_session_gets_it_anew() -> None:
     talk = Talk()
     core = talk.registered()
-    assert isinstance(talk.ask(CONFIG.lease_interval_s).message, ReportPiecesRequest)
+    assert isinstance(talk.ask(LEASE_RENEWAL_INTERVAL_S).message, ReportPiecesRequest)
     core.on_response(SessionResponse(status="unregistered"), 5.0)
     asked = talk.ask(5.0)
     assert asked.replica == OWNER

@@ -52,7 +52,6 @@ class SwarmNode:
         self.server = PieceServer(
             self.node_id,
             env,
-            self.config,
             self.store,
             self.metrics,
             self.downloader.live_pieces,

@@ -17,6 +17,10 @@ from gossipcache.dht.membership.timers import Timers
 from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address, NodeId
 
+SYNC_PERIODS = 20
+"""The time between routine push-pull exchanges, in probe intervals."""
+RECONNECT_PERIODS = 5
+"""The time between attempts to reach dead members and seeds, in probe intervals."""
 FLOOD = 24
 """With this much news at once (many joins, a healed partition), push/pull is faster than gossip,
 since it sends only what the other side lacks."""
@@ -59,12 +63,12 @@ class AntiEntropy:
         self._seeds = seeds
         self._seed_nodes: dict[Address, NodeId] = {}
         self._unmet = {member.node_id: member for member in last_members}
-        self._unmet_until = now + config.retain_dead_s
+        self._unmet_until = now + config.dead_member_ttl_s
         self._is_closed = is_closed
         self._called_seeds = not seeds
         self._agreed = False
         """Whether another node had the same list since the last sync tick."""
-        timers.set("sync-tick", now + rng.random() * config.sync_interval_s)
+        timers.set("sync-tick", now + rng.random() * SYNC_PERIODS * config.probe_interval_s)
         timers.set("reconnect-tick", now)
 
     def seed_answered(self, address: Address, node: NodeId) -> None:
@@ -118,7 +122,7 @@ class AntiEntropy:
 
     def sync_tick(self, now: float) -> None:
         """Starts a push/pull if no ping has compared the lists since the last tick."""
-        self._timers.set("sync-tick", now + self._config.sync_interval_s)
+        self._timers.set("sync-tick", now + SYNC_PERIODS * self._config.probe_interval_s)
         agreed, self._agreed = self._agreed, False
         if not agreed:
             self._sync_with_any()
@@ -131,7 +135,7 @@ class AntiEntropy:
         """
         phase = self._table.me.phase
         alone, joining = self._table.is_alone, phase == "joining"
-        interval_s = self._config.reconnect_interval_s
+        interval_s = RECONNECT_PERIODS * self._config.probe_interval_s
         if alone or joining:
             interval_s = self._config.probe_interval_s
         self._timers.set("reconnect-tick", now + interval_s * (0.75 + self._rng.random() / 2))

@@ -12,11 +12,14 @@ from collections.abc import Callable
 from gossipcache.dht.membership.effects import Effect, SendDatagram
 from gossipcache.dht.membership.member import Member
 from gossipcache.dht.membership.table import MemberTable
-from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.protocol.messages.membership import Accusation, Datagram
 from gossipcache.protocol.signing import Signed
 
+GOSSIP_PERIODS = 0.2
+"""The time between gossip rounds, in probe intervals."""
+MAX_DATAGRAM_BYTES = 1400
+"""Small enough to avoid IP fragmentation on most networks."""
 RECORD_OVERHEAD_BYTES = 1 + 3 + 34 + 66
 """What a signed record adds to its payload: array head, length, key and signature."""
 ACCUSATION_BYTES = 1 + 17 + 9 + 8 + 17 + 66
@@ -180,14 +183,13 @@ class DatagramWriter:
 
     def __init__(
         self,
-        config: SwimConfig,
         cluster_id: bytes,
         table: MemberTable,
         queue: BroadcastQueue,
         proofs: Callable[[NodeId], tuple[Accusation, ...]],
         emit: Callable[[Effect], None],
     ) -> None:
-        self._room_bytes = config.max_datagram_bytes - SEAL_OVERHEAD_BYTES - HEADER_BYTES
+        self._room_bytes = MAX_DATAGRAM_BYTES - SEAL_OVERHEAD_BYTES - HEADER_BYTES
         self._cluster_id = cluster_id
         self._table = table
         self._queue = queue

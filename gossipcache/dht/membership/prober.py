@@ -20,6 +20,8 @@ from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.protocol.messages.membership import Ack, IndirectPing, Nack, Ping
 
+INDIRECT_PROBES = 3
+"""How many members are asked to probe a target that missed a direct probe."""
 MAX_RELAYS = 256
 _NACK_SHARE = 0.8
 """A helper gives up after this fraction of the probe timeout, so that its nack arrives in time."""
@@ -101,7 +103,7 @@ class Prober:
         self._timers.set(probe.timer, max(probe.fails_at, now + probe.rest_s))
         if self._table.get(probe.target) is None:
             return
-        count = 0 if alone else self._config.indirect_probes
+        count = 0 if alone else INDIRECT_PROBES
         helpers = self._table.sample(count, exclude=(probe.target,))
         probe.helpers = tuple(helper.node_id for helper in helpers)
         for helper in helpers:

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from gossipcache.dht.membership.broadcast import BroadcastQueue
+from gossipcache.dht.membership.broadcast import GOSSIP_PERIODS, BroadcastQueue
 from gossipcache.dht.membership.effects import (
     Effect,
     MemberChanged,
@@ -39,6 +39,7 @@ from gossipcache.protocol.messages.membership import Accusation, MemberPhase, Ve
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.system.metrics import Metrics
 
+MAX_MEMBERS = 20_000
 _KEY_CHECK_INTERVAL_S = 10.0
 _MAX_NEWER = 2
 _INVITE_SHARE = 0.75
@@ -175,7 +176,7 @@ class View:
         if incarnation > MAX_INCARNATION:
             self._metrics.count("gossip_incarnations_exhausted")
             return
-        self._refutable_at = now + self._config.gossip_interval_s
+        self._refutable_at = now + GOSSIP_PERIODS * self._config.probe_interval_s
         self._metrics.count("gossip_refutations")
         self._sign(incarnation, me.phase)
 
@@ -237,7 +238,7 @@ class View:
             self.queue.drop_suspicions(node)
         self._timers.cancel(("suspicion", node))
         self._put(held.in_state("dead"))
-        self._timers.set(("forget", node), now + self._config.retain_dead_s)
+        self._timers.set(("forget", node), now + self._config.dead_member_ttl_s)
 
     def forget(self, node: NodeId) -> None:
         """Removes members that were dead or gone for long enough."""
@@ -289,7 +290,7 @@ class View:
     def _welcome(self, member: Member, now: float, spread: bool) -> None:
         if member.state == "left":
             return
-        most = self._config.max_members
+        most = MAX_MEMBERS
         is_crowd = member.invite and self._came_by[member.invite] >= _INVITE_SHARE * most
         if is_crowd or len(self.table) >= most:
             self._metrics.count("members_refused")
@@ -309,7 +310,7 @@ class View:
         else:
             self.queue.drop(node)
         if not member.is_live:
-            self._timers.set(("forget", node), now + self._config.retain_dead_s)
+            self._timers.set(("forget", node), now + self._config.dead_member_ttl_s)
             return
         self._timers.cancel(("forget", node))
         if not held.is_live:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import math
 
+from gossipcache.dht.membership.prober import INDIRECT_PROBES
 from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.messages.membership import Accusation
 
+UNCONFIRMED_SUSPICION_FACTOR = 4.0
+"""How many times longer than the minimum a suspicion lasts if nobody confirms it."""
 DEATH_QUORUM = 2
 """A suspicion ends early when this many members accuse, at least one of them with the verdict
 "dead". So no single member can have another one declared dead."""
@@ -30,10 +33,10 @@ class Suspicion:
             * max(1.0, (1 + math.log10(live_count)) / 2)
             * config.probe_interval_s
         )
-        self._maximum_s = self._minimum_s * config.suspicion_max_factor
+        self._maximum_s = self._minimum_s * UNCONFIRMED_SUSPICION_FACTOR
         self._interval_s = config.probe_interval_s
         # This node and the subject itself do not count.
-        self._confirmations = max(0, min(config.indirect_probes, live_count - 2))
+        self._confirmations = max(0, min(INDIRECT_PROBES, live_count - 2))
         self._accusations: dict[NodeId, Accusation] = {}
         self._refused_at: float | None = None
         self._looked_at: float | None = None

@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from gossipcache.dht.membership import push_pull_codec
 from gossipcache.dht.membership.anti_entropy import FLOOD, AntiEntropy
-from gossipcache.dht.membership.broadcast import DatagramWriter
+from gossipcache.dht.membership.broadcast import GOSSIP_PERIODS, DatagramWriter
 from gossipcache.dht.membership.effects import (
     Effect,
     MemberChanged,
@@ -51,6 +51,12 @@ from gossipcache.system.rate_limit import (
     PerSourceRateLimiter,
 )
 
+MAX_TIMER_LAG_S = 0.1
+"""A timer that fires later than this means that we are slow, so deadlines are extended."""
+GOSSIP_FANOUT = 3
+"""How many members receive updates in each gossip round."""
+MAX_LOCAL_HEALTH_SCORE = 8
+"""Lifeguard's saturation limit: a slow node multiplies its timeouts by at most this plus one."""
 T = TypeVar("T", bound=Signed | Accusation)
 
 _UNCONFIRMED_PROBES = 4
@@ -97,7 +103,7 @@ class SwimCore:
         self._gave_way = False
         self._probes_successor = False
         self._timers = Timers()
-        self._health = LocalHealth(config.max_local_health)
+        self._health = LocalHealth(MAX_LOCAL_HEALTH_SCORE)
         emit = self._emit
         self.view = View(
             config, identity, profile, verifier, self._timers, self._health, metrics, rng,
@@ -106,7 +112,7 @@ class SwimCore:
         self.table = self.view.table
         self._queue = self.view.queue
         self._writer = DatagramWriter(
-            config, profile.cluster_id, self.table, self._queue, self.view.proofs, emit
+            profile.cluster_id, self.table, self._queue, self.view.proofs, emit
         )
         self._prober = Prober(
             config,
@@ -214,9 +220,9 @@ class SwimCore:
         """
         due = self._timers.next()
         late_s = 0.0 if due is None else now - due
-        self._gave_way = late_s > self._config.max_lag_s and not self._gave_way
+        self._gave_way = late_s > MAX_TIMER_LAG_S and not self._gave_way
         if self._gave_way:
-            self._timers.delay(late_s + self._config.max_lag_s)
+            self._timers.delay(late_s + MAX_TIMER_LAG_S)
             self._heard_at += late_s
             self._health.worsen()
             return self._finish(now)
@@ -373,7 +379,7 @@ class SwimCore:
             and self.table.live_count > 1
             and "gossip-tick" not in self._timers
         ):
-            self._timers.set("gossip-tick", now + self._config.gossip_interval_s)
+            self._timers.set("gossip-tick", now + GOSSIP_PERIODS * self._config.probe_interval_s)
         effects, self._effects = self._effects, []
         return effects
 
@@ -513,7 +519,7 @@ class SwimCore:
                 self._prober.start(member, now)
 
     def _gossip_tick(self) -> None:
-        for member in self.table.sample(self._config.gossip_fanout):
+        for member in self.table.sample(GOSSIP_FANOUT):
             if not self._queue.count:
                 break
             self._writer.post(Gossip, member.address, member)

@@ -58,6 +58,12 @@ from gossipcache.protocol.messages.records import (
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 
+READ_HEDGE_DELAY_S = 0.2
+"""How long a read waits for one replica before it also tries the next."""
+WRITE_HEDGE_DELAY_S = 0.5
+"""How long a write waits for one replica before it also tries the next."""
+RING_BOOTSTRAP_DELAY_S = 8.0
+"""How long a starting scheduler waits for other members before it creates a new ring."""
 MANY_TIMEOUT_S = 10.0
 RESTORE_TIMEOUT_S = 10.0
 AGAIN_S = 0.1
@@ -343,7 +349,7 @@ class RecordService:
         """
         if after is None:
             # A scheduler that has just started may be the only one. So it first gets its records.
-            with trio.move_on_after(self._config.join_wait_s):
+            with trio.move_on_after(RING_BOOTSTRAP_DELAY_S):
                 await self.wait_synced()
         asked = self._around.ring().members or tuple(self._around.schedulers())
         answers = await self._listed_by(asked, ListTasksRequest(prefix=prefix, after=after))
@@ -574,10 +580,10 @@ class RecordService:
 
         is_one_write = isinstance(request, WriteRecordsRequest) and len(request.changes) == 1
         if isinstance(request, ReadRecordsRequest):
-            task_id, wait_s = request.task_ids[0], config.read_budget_s
+            task_id, wait_s = request.task_ids[0], READ_HEDGE_DELAY_S
         else:  # A busy machine takes longer for many writes, and would do all of them twice.
             task_id = request.changes[0].task_id
-            wait_s = config.write_budget_s if is_one_write else config.request_timeout_s
+            wait_s = WRITE_HEDGE_DELAY_S if is_one_write else config.request_timeout_s
         async with trio.open_nursery() as nursery:
             nursery.cancel_scope.deadline = deadline
             while not outcomes:

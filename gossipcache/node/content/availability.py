@@ -231,7 +231,7 @@ async def judge(
     lost = await lost_copies(services, signed, known, faults)
     if holders is None and not lost:
         lost = [LostCopy("its schedulers", "do not tell who holds it")]
-    limit_s = services.config.transfer.no_progress_s
+    limit_s = services.config.transfer.no_progress_timeout_s
     # Partial holders that together have all pieces will give them.
     is_shared = holders is None or (
         holders.has_all_pieces and not any(one.complete for one in known)

@@ -55,8 +55,15 @@ from gossipcache.transfer.download.events import (
 )
 from gossipcache.transfer.download.picker import PiecePicker
 from gossipcache.transfer.download.progress import FaultCause, ParentFault
+from gossipcache.transfer.limits import PIECE_TIMEOUT_S
 from gossipcache.transfer.upload.super_seeding import OFFER_BATCH_PIECES
 
+PIPELINE_DEPTH = 4
+"""Piece requests in flight per connection."""
+CONNECTIONS_PER_PARENT = 2
+MAX_ACTIVE_PARENTS = 5
+PARENT_STALL_TIMEOUT_S = 5.0
+"""If a parent sends nothing for this long, its pieces are requested from other parents."""
 PARENT_OPEN_TIMEOUT_S = 10.0
 """A parent is given up if it has not opened the task after this long without sending a byte."""
 PARENT_QUEUE_TIMEOUT_S = 240.0
@@ -272,7 +279,6 @@ class DownloadCore:
     ) -> None:
         """`budget`: see `BufferBudgetChanged`. `pace`: how fast pieces may be asked for. `now`: when the
         download begins."""
-        self._config = config
         self._manifest = manifest
         self._budget = budget
         self._rng = rng
@@ -296,7 +302,7 @@ class DownloadCore:
         """Since when no parent is serving although pieces are missing."""
         self._may_request_unoffered = False
         """Whether super-seeding parents are asked for pieces that they did not offer."""
-        self._stall_detector = StallDetector(config.no_progress_s, now)
+        self._stall_detector = StallDetector(config.no_progress_timeout_s, now)
         self._fetch_all = True
         """Whether pieces are wanted for which no reader waits now."""
         self._is_opening_store = False
@@ -433,7 +439,7 @@ class DownloadCore:
     @property
     def _max_parents(self) -> int:
         """Most open parents. The owner assigns more to a download that has fallen behind."""
-        return max(self._config.max_active_parents, len(self._assigned))
+        return max(MAX_ACTIVE_PARENTS, len(self._assigned))
 
     def _open_parents(self, now: float) -> list[Effect]:
         """Opens assigned parents. Former parents stay open unless an assigned one needs their
@@ -448,12 +454,10 @@ class DownloadCore:
             effects += self._drop_parent(parent)
         # Two connections get the most from a single parent. Several parents have other children
         # too, and each piece takes longer if more connections share an uplink.
-        use_one_connection = (
-            self.missing_count <= self._config.pipeline_depth or len(self._assigned) > 1
-        )
-        connections = 1 if use_one_connection else self._config.connections_per_parent
+        use_one_connection = self.missing_count <= PIPELINE_DEPTH or len(self._assigned) > 1
+        connections = 1 if use_one_connection else CONNECTIONS_PER_PARENT
         for node in wanted:
-            window = self._config.pipeline_depth * connections
+            window = PIPELINE_DEPTH * connections
             self._parents[node] = ParentState(node, window, last_progress_at=now)
             effects.append(OpenParent(node, connections))
         return effects
@@ -529,7 +533,7 @@ class DownloadCore:
     def _silence_deadline(self, parent: ParentState) -> float:
         """When the parent has been silent for too long. The first time it counts as stalled, the
         second time it is given up."""
-        silence_s = self._config.piece_timeout_s if parent.is_stalled else self._config.stall_s
+        silence_s = PIECE_TIMEOUT_S if parent.is_stalled else PARENT_STALL_TIMEOUT_S
         return parent.last_progress_at + silence_s
 
     def _late_deadline(self, parent: ParentState) -> float:
@@ -538,7 +542,7 @@ class DownloadCore:
         if oldest is None:
             return inf
         rates = [item.throughput.rate for item in self._parents.values() if item.throughput.rate]
-        min_wait_s = self._config.stall_s if rates else self._config.piece_timeout_s
+        min_wait_s = PARENT_STALL_TIMEOUT_S if rates else PIECE_TIMEOUT_S
         expected_s = parent.window * oldest.size / min(rates) if rates else 0.0
         started_at = max(oldest.requested_at, parent.last_queued_at, parent.last_piece_at)
         return started_at + max(min_wait_s, _LATE_FACTOR * expected_s)

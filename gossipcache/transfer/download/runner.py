@@ -628,7 +628,7 @@ class _DownloadRunner:
 
     async def _checkpoint_loop(self) -> None:
         while True:
-            await trio.sleep(self._config.bitmap_interval_s)
+            await trio.sleep(self._config.checkpoint_interval_s)
             await self._writer.checkpoint()
 
     async def _report_loop(self) -> None:

@@ -10,7 +10,6 @@ from functools import partial
 import trio
 
 from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError, TaskNotFound
-from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import PieceChannel
 from gossipcache.protocol.bitmap import decode_have, make_have_messages
@@ -33,7 +32,7 @@ from gossipcache.system.env import WorkerPool
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.runner import LivePieces
-from gossipcache.transfer.limits import TransferLimits
+from gossipcache.transfer.limits import PIECE_TIMEOUT_S, TransferLimits
 from gossipcache.transfer.merkle import DigestTree, page_count
 from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store
@@ -126,7 +125,6 @@ class UploadSession:
         task: ServedTask,
         offers: OfferCoordinator | None,
         workers: WorkerPool,
-        config: TransferConfig,
         limits: TransferLimits,
         metrics: Metrics,
     ) -> None:
@@ -135,7 +133,6 @@ class UploadSession:
         self._offers = offers
         self._child = channel.peer.node_id
         self._workers = workers
-        self._config = config
         self._limits = limits
         self._limiter = limits.upload.create_limiter(task.task_id)
         self._metrics = metrics
@@ -265,7 +262,7 @@ class UploadSession:
     async def _send_message(self, message: Message) -> None:
         """Sends a message while no piece is on its way. Raises `NodeUnreachable` if the child does
         not take the message in."""
-        with trio.move_on_after(self._config.piece_timeout_s) as scope:
+        with trio.move_on_after(PIECE_TIMEOUT_S) as scope:
             await self._channel.send(message)
         if scope.cancelled_caught:
             raise NodeUnreachable("a child takes in no message")
@@ -284,7 +281,7 @@ class UploadSession:
     async def _send_piece(self, request_id: int, index: int) -> None:
         manifest = self._task.manifest
         offset, count = index * manifest.piece_size, manifest.piece_length(index)
-        timeout_s = self._config.piece_timeout_s + count / MIN_UPLOAD_BYTES_PER_S
+        timeout_s = PIECE_TIMEOUT_S + count / MIN_UPLOAD_BYTES_PER_S
         started_at = trio.current_time()
         with trio.move_on_after(timeout_s) as scope:
             throttle = partial(self._throttle, scope) if self._limiter.is_limited else None

@@ -8,7 +8,6 @@ from contextlib import ExitStack, contextmanager
 import trio
 
 from gossipcache.errors import IntegrityError, NodeUnreachable, ProtocolError, TaskNotFound
-from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import PieceChannel
 from gossipcache.protocol.messages.transfer import OpenTaskRequest, TaskRefusalCode, TaskRefused
@@ -39,7 +38,6 @@ class PieceServer:
         self,
         node_id: NodeId,
         env: Env,
-        config: TransferConfig,
         store: Store,
         metrics: Metrics,
         live_pieces: LivePieces,
@@ -51,7 +49,6 @@ class PieceServer:
         self._scheduler_time = scheduler_time
         self._node_id = node_id
         self._env = env
-        self._config = config
         self._store = store
         self._metrics = metrics
         self._live_pieces = live_pieces
@@ -134,7 +131,6 @@ class PieceServer:
                 opened,
                 offers,
                 self._env.workers,
-                self._config,
                 self._limits,
                 self._metrics,
             )

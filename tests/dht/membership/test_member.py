@@ -15,8 +15,8 @@ from gossipcache.dht.membership.member import (
     next_boot,
 )
 from gossipcache.errors import IntegrityError, ProtocolError
-from gossipcache.home.settings import MAX_ZONE_BYTES
 from gossipcache.model.ids import Address
+from gossipcache.model.setting_types import MAX_ZONE_BYTES
 from gossipcache.protocol.policy import MAX_ADMISSION_BYTES
 from gossipcache.protocol.signing import Signed
 from tests.dht.membership.harness import CLUSTER_ID, profile

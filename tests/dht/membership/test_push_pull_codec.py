@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from gossipcache.dht.membership import push_pull_codec
 from gossipcache.dht.membership.effects import RequestSync
-from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, encode
 from gossipcache.protocol.messages.membership import (
@@ -104,8 +105,11 @@ def test_the_dead_come_with_their_proofs_and_pending_never_hear_of_them() -> Non
     assert stale.state(1, 4) == "dead", "two members say so"
 
 
-def test_views_that_differ_after_gossip_came_to_rest_are_merged_within_seconds() -> None:
-    cluster = VirtualCluster(config=SwimConfig(sync_interval_s=1e6))
+def test_views_that_differ_after_gossip_came_to_rest_are_merged_within_seconds(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("gossipcache.dht.membership.anti_entropy.SYNC_PERIODS", 1e6)
+    cluster = VirtualCluster()
     cluster.grow(4)
     cluster.run(10)
     for core in cluster.cores.values():

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossipcache.dht.membership.broadcast import SEAL_OVERHEAD_BYTES
+from gossipcache.dht.membership.broadcast import GOSSIP_PERIODS, SEAL_OVERHEAD_BYTES
 from gossipcache.dht.membership.effects import (
     Effect,
     MemberChanged,
@@ -212,7 +212,7 @@ def test_helpers_that_are_refused_too_accuse_at_once(seed: int) -> None:
     cluster.grow(8)
     cluster.crash(3)
     cluster.act(0, cluster.cores[0].address_refused(profile(3).address, cluster.now))
-    cluster.run(cluster.config.gossip_interval_s + 0.05)
+    cluster.run(GOSSIP_PERIODS * cluster.config.probe_interval_s + 0.05)
     accusers = {one.accuser for one in cluster.cores[0].view.proofs(node_id(3))}
     assert node_id(0) in accusers
     assert len(accusers) >= 3
@@ -378,7 +378,7 @@ def test_few_merge_views_with_one_that_comes_back_alone() -> None:
 
 
 def test_the_dead_are_forgotten_in_time_and_stay_forgotten() -> None:
-    cluster = VirtualCluster(config=config(retain_dead_s=100.0))
+    cluster = VirtualCluster(config=config(dead_member_ttl_s=100.0))
     cluster.grow(4)
     cluster.crash(3)
     cluster.run(90)
@@ -390,7 +390,7 @@ def test_the_dead_are_forgotten_in_time_and_stay_forgotten() -> None:
 
 
 def test_a_member_that_comes_back_from_the_dead_is_not_forgotten() -> None:
-    cluster = VirtualCluster(config=config(retain_dead_s=100.0))
+    cluster = VirtualCluster(config=config(dead_member_ttl_s=100.0))
     cluster.grow(3)
     cluster.pause(2)
     cluster.run_until(lambda: cluster.state(0, 2) == "dead", limit_s=60)
@@ -401,7 +401,7 @@ def test_a_member_that_comes_back_from_the_dead_is_not_forgotten() -> None:
 
 
 def test_a_dead_member_that_is_revoked_is_forgotten_once() -> None:
-    cluster = VirtualCluster(config=config(retain_dead_s=100.0))
+    cluster = VirtualCluster(config=config(dead_member_ttl_s=100.0))
     cluster.grow(3)
     cluster.crash(2)
     cluster.run_until(lambda: cluster.state(0, 2) == "dead", limit_s=60)
@@ -418,7 +418,7 @@ def test_a_dead_member_that_is_revoked_is_forgotten_once() -> None:
 
 
 def test_a_node_that_is_alone_calls_its_last_members_without_end() -> None:
-    cluster = VirtualCluster(config=config(retain_dead_s=100.0))
+    cluster = VirtualCluster(config=config(dead_member_ttl_s=100.0))
     cluster.start(0, last_members=(LastMember(node_id(1), profile(1).address, was_alive=True),))
     cluster.run(200)
     cluster.start(1)
@@ -446,7 +446,7 @@ def test_a_member_refutes_a_second_suspicion_that_follows_at_once() -> None:
         doubted = core.me.incarnation
         doubt = accuse(identity(1), CLUSTER_ID, node_id(3), doubted, "suspect")
         cluster.act(3, core.receive(gossip(1, accusations=(doubt,)), HERE, cluster.now))
-    cluster.run(core._config.gossip_interval_s)
+    cluster.run(GOSSIP_PERIODS * core._config.probe_interval_s)
     assert core.me.incarnation > doubted
 
 
@@ -699,8 +699,9 @@ def test_an_ack_by_another_than_the_target_or_its_helpers_does_not_count() -> No
     assert ("probe", ping.sequence) in core._timers
 
 
-def test_the_table_does_not_grow_beyond_its_limit() -> None:
-    cluster = VirtualCluster(config=config(max_members=10))
+def test_the_table_does_not_grow_beyond_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossipcache.dht.membership.state.MAX_MEMBERS", 10)
+    cluster = VirtualCluster()
     core = cluster.start(0)
     records = tuple(profile(n).sign(identity(n), 5, "active").record for n in range(1, 30))
     core.absorb(records, [], cluster.now)
@@ -708,8 +709,9 @@ def test_the_table_does_not_grow_beyond_its_limit() -> None:
     assert cluster.metrics.value("members_refused") == 20
 
 
-def test_the_nodes_of_one_invite_leave_places_to_others() -> None:
-    cluster = VirtualCluster(config=config(max_members=40))
+def test_the_nodes_of_one_invite_leave_places_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossipcache.dht.membership.state.MAX_MEMBERS", 40)
+    cluster = VirtualCluster()
     core = cluster.start(0)
     for invite, numbers, places in ((b"12345", range(1, 40), 30), (b"other", range(40, 50), 9)):
         before = len(core.table)
@@ -720,8 +722,11 @@ def test_the_nodes_of_one_invite_leave_places_to_others() -> None:
         assert len(core.table) == before + places
 
 
-def test_a_forgotten_member_leaves_its_place_to_others_of_its_invite() -> None:
-    cluster = VirtualCluster(config=config(max_members=8, retain_dead_s=10.0))
+def test_a_forgotten_member_leaves_its_place_to_others_of_its_invite(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("gossipcache.dht.membership.state.MAX_MEMBERS", 8)
+    cluster = VirtualCluster(config=config(dead_member_ttl_s=10.0))
     core = cluster.start(0)
 
     def say(number: int, incarnation: int, phase: MemberPhase) -> None:

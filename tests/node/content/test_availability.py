@@ -142,7 +142,7 @@ def test_a_holder_that_comes_back_in_time_is_waited_for_although_another_is_gone
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report", sync=True)
         await world.kill("n1")
-        await trio.sleep(TransferConfig().no_progress_s + 15)
+        await trio.sleep(TransferConfig().no_progress_timeout_s + 15)
         await world.kill("n0")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.export, "n2", "report")

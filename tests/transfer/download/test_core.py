@@ -14,6 +14,8 @@ from gossipcache.transfer.download.core import (
     OFFER_TIMEOUT_S,
     PARENT_OPEN_TIMEOUT_S,
     PARENT_QUEUE_TIMEOUT_S,
+    PARENT_STALL_TIMEOUT_S,
+    PIPELINE_DEPTH,
     DownloadCore,
     InFlightRequest,
     ParentState,
@@ -47,6 +49,7 @@ from gossipcache.transfer.download.events import (
     StoreReady,
     SuperSeedingAnnounced,
 )
+from gossipcache.transfer.limits import PIECE_TIMEOUT_S
 from tests.fakes.manifests import PIECE
 from tests.transfer.swarms import BUDGET, FakeParent, Swarm
 
@@ -480,9 +483,9 @@ def test_a_parent_that_offers_is_asked_for_anything_while_others_let_requests_wa
 def test_a_parent_that_offers_gives_all_while_another_one_says_it_has_all_and_gives_nothing(
     trickles: bool,
 ) -> None:
-    core, config = offered_by_a(B), TransferConfig()
+    core = offered_by_a(B)
     assert {one.parent for one in fetches(core.handle(ParentHasPieces(B, 0b11111111), 0.0))} == {B}
-    late_s = config.piece_timeout_s if trickles else config.stall_s
+    late_s = PIECE_TIMEOUT_S if trickles else PARENT_STALL_TIMEOUT_S
     if trickles:
         core.handle(ParentProgressed(B, 1), late_s - 1.0)
     core.handle_timeout(late_s)
@@ -565,7 +568,7 @@ def test_a_piece_whose_turn_has_come_is_asked_of_others_only_once_it_is_late() -
     assert core.handle(ParentHasPieces(A, 0b0001), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
     core.handle(RequestQueued(A, 1), 0.0)
     core.handle(RequestQueued(A, 1, is_dequeued=True), 2.0)
-    late_at = 2.0 + TransferConfig().piece_timeout_s
+    late_at = 2.0 + PIECE_TIMEOUT_S
     assert core.handle(ParentHasPieces(B, 0b0001), 3.0) == []
     assert core.handle(RequestQueued(A, 1), 4.0) == [], "it does not wait a second time"
     assert core.handle(ParentProgressed(A), late_at - 1.0) == []
@@ -574,7 +577,7 @@ def test_a_piece_whose_turn_has_come_is_asked_of_others_only_once_it_is_late() -
 
 
 def test_a_parent_whose_pieces_are_late_is_asked_for_no_more_of_them() -> None:
-    core, late_at = opened(A, total=40), TransferConfig().piece_timeout_s
+    core, late_at = opened(A, total=40), PIECE_TIMEOUT_S
     core.handle(BufferBudgetChanged(2), 0.0)
     assert pieces_asked(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
     core.handle(ParentProgressed(A), late_at - 1.0)
@@ -584,20 +587,18 @@ def test_a_parent_whose_pieces_are_late_is_asked_for_no_more_of_them() -> None:
 
 
 def test_a_parent_that_no_longer_says_that_requests_are_queued_has_stalled() -> None:
-    core, config = queued_by_a(), TransferConfig()
+    core = queued_by_a()
     core.handle(RequestQueued(A, 1), 8.0)
-    assert core.next_timeout() == 8.0 + config.stall_s
-    assert dropped_by(core.handle_timeout(8.0 + config.stall_s)) == []
-    dropped = core.handle_timeout(8.0 + config.piece_timeout_s)
+    assert core.next_timeout() == 8.0 + PARENT_STALL_TIMEOUT_S
+    assert dropped_by(core.handle_timeout(8.0 + PARENT_STALL_TIMEOUT_S)) == []
+    dropped = core.handle_timeout(8.0 + PIECE_TIMEOUT_S)
     assert dropped_by(dropped) == [DropParent(A, "it stopped sending")]
     assert not any(isinstance(effect, OpenParent) for effect in dropped), "there is a pause"
-    assert [fault.cause for fault in core.collect_faults(8.0 + config.piece_timeout_s)] == [
-        "silent"
-    ]
+    assert [fault.cause for fault in core.collect_faults(8.0 + PIECE_TIMEOUT_S)] == ["silent"]
 
 
 def test_a_sign_of_life_does_not_end_the_wait_in_a_queue() -> None:
-    core, stall_s = queued_by_a(B), TransferConfig().stall_s
+    core, stall_s = queued_by_a(B), PARENT_STALL_TIMEOUT_S
     core.handle_timeout(stall_s)
     core.handle(ParentProgressed(A), stall_s + 1.0)
     assert pieces_asked(core.handle(ParentHasPieces(B, 0b1111), stall_s + 1.0)) == [0, 1]
@@ -637,7 +638,7 @@ def test_parents_that_queue_requests_for_ever_delay_nobody_with_an_honest_one() 
 
 @pytest.mark.parametrize("answer", [PieceReceived(1), RequestRejected(A, 1)])
 def test_a_parent_that_answers_again_after_a_stall_is_asked_again(answer: Event) -> None:
-    core, stall_s = opened(A, total=40), TransferConfig().stall_s
+    core, stall_s = opened(A, total=40), PARENT_STALL_TIMEOUT_S
     core.handle(BufferBudgetChanged(2), 0.0)
     assert pieces_asked(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
     core.handle_timeout(stall_s)
@@ -647,19 +648,19 @@ def test_a_parent_that_answers_again_after_a_stall_is_asked_again(answer: Event)
 
 
 def test_a_parent_that_was_asked_for_nothing_for_long_has_time_to_answer() -> None:
-    core, config = opened(A), TransferConfig()
+    core = opened(A)
     core.handle(ParentHasPieces(A, 0b0001), 0.0)
     core.handle(PieceReceived(1), 1.0)
     core.handle(PieceChecked(1, valid=True), 1.0)
     assert pieces_asked(core.handle(ParentHasPieces(A, 0b0010), 30.0)) == [1]
-    assert dropped_by(core.handle_timeout(29.0 + config.piece_timeout_s)) == []
+    assert dropped_by(core.handle_timeout(29.0 + PIECE_TIMEOUT_S)) == []
 
 
 def dropped_by(effects: list[Effect]) -> list[DropParent]:
     return [effect for effect in effects if isinstance(effect, DropParent)]
 
 
-LIMIT_S = TransferConfig().no_progress_s
+LIMIT_S = TransferConfig().no_progress_timeout_s
 
 
 @pytest.mark.parametrize(
@@ -672,7 +673,7 @@ LIMIT_S = TransferConfig().no_progress_s
 )
 def test_a_download_ends_when_nobody_gives_for_too_long(parent: FakeParent, cause: str) -> None:
     swarm = Swarm(3, {A: parent}).start().run()
-    assert swarm.given_up_at == pytest.approx(LIMIT_S, abs=TransferConfig().stall_s)
+    assert swarm.given_up_at == pytest.approx(LIMIT_S, abs=PARENT_STALL_TIMEOUT_S)
     assert [(fault.parent, fault.cause) for fault in swarm.core.collect_faults(swarm.now)] == [
         (A, cause)
     ]
@@ -847,7 +848,7 @@ def test_a_piece_that_trickles_in_is_asked_of_others_once_it_is_late() -> None:
     swarm = among_quick(loris, pieces=300).run(until=0.0)
     asked = list(loris.requests.values())
     assert asked
-    swarm.run(until=TransferConfig().stall_s + 1.0)
+    swarm.run(until=PARENT_STALL_TIMEOUT_S + 1.0)
     assert swarm.finished_at is None
     assert all(swarm.present >> index & 1 for index in asked)
 
@@ -891,7 +892,7 @@ def test_a_parent_is_asked_for_a_few_pieces_at_a_time_also_if_readers_wait_for_m
     core, everything = opened(A, B, total=40), (1 << 40) - 1
     core.handle(DemandChanged(everything, fetch_all=False), 0.0)
     asked = pieces_asked(core.handle(ParentHasPieces(A, everything), 0.0))
-    assert len(asked) == TransferConfig().pipeline_depth
+    assert len(asked) == PIPELINE_DEPTH
 
 
 def test_a_reader_does_not_wait_for_a_busy_parent_if_another_has_the_piece() -> None:
@@ -902,7 +903,7 @@ def test_a_reader_does_not_wait_for_a_busy_parent_if_another_has_the_piece() -> 
 
 
 def test_a_reader_does_not_wait_for_a_silent_parent_if_another_has_the_piece() -> None:
-    core, stall_s = opened(A, B, total=40), TransferConfig().stall_s
+    core, stall_s = opened(A, B, total=40), PARENT_STALL_TIMEOUT_S
     core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)
     core.handle_timeout(stall_s)
     assert pieces_asked(core.handle(DemandChanged(1 << 39), stall_s)) == []
@@ -937,4 +938,4 @@ def test_a_reader_that_gets_nothing_learns_it_also_if_nobody_wants_the_rest() ->
     swarm.at(20.0, DemandChanged(1, fetch_all=False))
     swarm.run()
     assert swarm.given_up_at is not None
-    assert swarm.given_up_at > 20.0 + TransferConfig().no_progress_s - 1
+    assert swarm.given_up_at > 20.0 + TransferConfig().no_progress_timeout_s - 1

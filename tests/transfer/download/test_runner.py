@@ -449,7 +449,9 @@ async def test_progress_is_durable_while_it_runs(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent = holder(board, "a", Wire(piece_s=1.0))
-    child.downloader.config = dataclasses.replace(child.downloader.config, bitmap_interval_s=1.0)
+    child.downloader.config = dataclasses.replace(
+        child.downloader.config, checkpoint_interval_s=1.0
+    )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(child.downloader.download, SIGNED, FakeSwarm(parent.node_id))
         await trio.sleep(10.5)

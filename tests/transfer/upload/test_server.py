@@ -34,6 +34,7 @@ from gossipcache.protocol.signing import Identity
 from gossipcache.requests import LimitsChange
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.files.ingest import IngestResult
+from gossipcache.transfer.limits import PIECE_TIMEOUT_S
 from gossipcache.transfer.merkle import MAX_PAGE_BYTES, DigestTree
 from gossipcache.transfer.upload import server
 from gossipcache.transfer.upload.channel import CHANNEL_IDLE_TIMEOUT_S
@@ -560,7 +561,7 @@ async def test_a_child_that_reads_nothing_loses_its_channel(
         await opened(channel)
         wire.frozen = True
         await channel.send(request(1, 0))
-        await trio.sleep(parent.config.piece_timeout_s + 10)
+        await trio.sleep(PIECE_TIMEOUT_S + 10)
         assert await is_cut_off(channel)
 
 
@@ -574,7 +575,7 @@ async def test_a_child_that_does_not_read_the_answer_holds_no_slot_and_no_channe
         await opened(channel)
         wire.frozen = True
         await channel.send(question)
-        await trio.sleep(parent.config.piece_timeout_s + 10)
+        await trio.sleep(PIECE_TIMEOUT_S + 10)
         assert not parent.limits.slots.has_uploads_for(CHILD)
         with trio.fail_after(1):
             assert await is_cut_off(channel)
@@ -584,7 +585,7 @@ async def test_a_child_is_not_blamed_for_the_rate_limit_of_its_parent(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
-    takes_s = 3 * parent.config.piece_timeout_s
+    takes_s = 3 * PIECE_TIMEOUT_S
     parent.limits.update(LimitsChange(upload_rate=int(PIECE / takes_s)))
     async with serving(parent) as channel:
         await opened(channel)
