@@ -143,7 +143,7 @@ class Fleet:
         with instance.process_context():
             self._nursery.start_soon(instance.run, partial(self._on_node_failure, name))
         await instance.started.wait()
-        if not instance.is_ending:
+        if not instance.is_stopping:
             self.on_start(instance)
 
     def _check_served_bytes(self, name: str, file: DiskFile, offset: int, data: bytes) -> None:
@@ -173,7 +173,7 @@ class Fleet:
     def _end_process(self, name: str, *, silent: bool) -> bool:
         machine = self.machines[name]
         instance = machine.instance
-        if instance is None or instance.is_ending:
+        if instance is None or instance.is_stopping:
             return False
         instance.kill(silent=silent)
         self.killed_machines.append(replace(machine))
@@ -205,7 +205,7 @@ class Fleet:
         assert instance is not None
         await instance.call(lambda node: node.leave())
         instance.cancel()
-        await instance.ended.wait()
+        await instance.exited.wait()
         instance.host.kill(silent=False)
         self._log_process_event(name, is_up=False)
 
@@ -275,10 +275,10 @@ class Fleet:
             scope.cancel()
         for machine in [*self.machines.values(), *self.killed_machines]:
             instance = machine.instance
-            if instance is not None and not instance.ended.is_set():
+            if instance is not None and not instance.exited.is_set():
                 if not instance.host.is_dead:
                     instance.host.kill(silent=True)
-                instance.is_ending = True
+                instance.is_stopping = True
                 instance.process.force_resume()
                 instance.cancel()
         return digest

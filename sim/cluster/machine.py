@@ -248,7 +248,7 @@ class SimMachine:
     @property
     def is_up(self) -> bool:
         """Whether its node runs (paused ones do)."""
-        return self.instance is not None and not self.instance.is_ending
+        return self.instance is not None and not self.instance.is_stopping
 
     @property
     def has_started(self) -> bool:

@@ -50,7 +50,7 @@ class Wiretap:
         self._name_of = name_of
         self._streams: dict[str, _FrameParser] = {}
 
-    def arrived(self, kind: str, where: str, data: bytes, sent_s: float, now: float) -> None:
+    def on_delivery(self, kind: str, where: str, data: bytes, sent_s: float, now: float) -> None:
         """A datagram or a segment of a stream arrived; `where` is `source>target`."""
         source, _, target = where.partition(">")
         if kind == "datagram":

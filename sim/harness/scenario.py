@@ -115,7 +115,7 @@ async def _run_and_check(body: ScenarioBody, ctx: ScenarioContext, stop: StopCon
                 if stop.on_violation(violation):
                     nursery.cancel_scope.cancel()
 
-            ctx.cluster.on_wrong = on_violation
+            ctx.cluster.on_violation = on_violation
             nursery.start_soon(monitor_invariants, ctx.cluster)
             await body(ctx)
             await final_checks.check_final_state(ctx.cluster)
@@ -129,7 +129,7 @@ def _fill_report(report: RunReport, cluster: SimCluster, injector: Injector, tra
     report.virtual_s = round(cluster.clock.now, 6)
     report.events = trace.events
     report.digest = cluster.shutdown()
-    report.violations += [str(violation) for violation in cluster.wrong]
+    report.violations += [str(violation) for violation in cluster.violations]
     report.faults = {kind: asdict(count) for kind, count in counts.items()}
     report.vacuous = any(count.bit < count.armed for count in counts.values())
     report.metrics = dict(sorted(cluster.metrics.items()))

@@ -100,7 +100,7 @@ class SimDatagramSocket(DatagramSocket):
         self._fabric.trace.record_delivery("datagram", self._label(address), data, sent_s)
         port = target.ports.get(address.port)
         if port is None:
-            target.missed += 1
+            target.missed_packets += 1
             refuse = partial(self._on_port_unreachable, address)
             self._fabric.send_control_packet(target, self._host.ip, refuse, "datagram")
             return

@@ -212,8 +212,8 @@ class Fabric:
     def find_reachable_host(self, ip: str) -> SimHost | None:
         """The host whose kernel answers at `ip`; None if the machine is off."""
         host = self.hosts.get(ip)
-        if host is not None and host.is_silent:
-            host.missed += 1
+        if host is not None and host.is_powered_off:
+            host.missed_packets += 1
             return None
         return host
 
@@ -302,7 +302,7 @@ class SimHost:
             for wait_s in _SYN_RETRY_S:
                 attempt.send_syn()
                 with trio.move_on_after(wait_s):
-                    await attempt.answered.wait()
+                    await attempt.responded.wait()
                     return attempt.outcome()
         except BaseException:
             attempt.abandon()
@@ -357,7 +357,7 @@ class _ConnectAttempt:
             return
         port = target.ports.get(self._remote.port)
         if port is None:
-            target.missed += 1
+            target.missed_packets += 1
             self._fabric.send_control_packet(target, self._source.ip, self.responded.set)
             return
         back = Packet(target.ip, self._source.ip, _CONTROL_PACKET_BYTES, "stream")

@@ -160,7 +160,7 @@ class Pipe:
             self._stalled.append(segment)
             self._fabric.mark_stalled(self)
         elif self.is_reader_closed or host is not self._target or host.is_dead:
-            host.missed += 1
+            host.missed_packets += 1
             self._fabric.send_control_packet(host, self.source.ip, self.on_reset_needed)
         else:
             self._deliver(segment)

@@ -98,7 +98,7 @@ class SimStream(ByteStream):
         if len(data) < count:
             raise OSError(errno.EIO, f"the file ends {count - len(data)} bytes early")
         self._host.on_serve(file, offset, data)
-        for tamper in self._host.lies:
+        for tamper in self._host.tamperers:
             data = tamper(data)
         return data
 
@@ -145,7 +145,7 @@ class SimStream(ByteStream):
     async def aclose(self) -> None:
         """Closes both directions; a second call does nothing."""
         if not self._closed:
-            self._closed = self._outbound.is_left = True
+            self._closed = self._outbound.is_writer_closed = True
             self._hang_up()
             self._inbound.wake()
             self._outbound.wake()
@@ -155,7 +155,7 @@ class SimStream(ByteStream):
         """Closes with a reset."""
         self._closed = True
         self._host.streams.pop(self, None)
-        self._inbound.is_abandoned = True
+        self._inbound.is_reader_closed = True
         self._ended = True
         self._outbound.push_reset(self._on_reset)
 
@@ -171,7 +171,7 @@ class SimStream(ByteStream):
             self.abort()
             return
         self._host.streams.pop(self, None)
-        self._inbound.is_abandoned = True
+        self._inbound.is_reader_closed = True
         if not self._ended and not self._outbound.is_reset:
             self._ended = True
             self._outbound.push_end()
@@ -197,13 +197,13 @@ class SimStream(ByteStream):
         """A firewall on the path forgets the connection; gives how many segments it dropped."""
         pipes = self._outbound, self._inbound
         for pipe in pipes:
-            pipe.is_forgotten = True
-        return lambda: sum(pipe.swallowed for pipe in pipes)
+            pipe.is_blackholed = True
+        return lambda: sum(pipe.blackholed_segments for pipe in pipes)
 
     @property
     def is_blackholed(self) -> bool:
         """Whether `forget` was called at one of its ends."""
-        return self._outbound.is_forgotten
+        return self._outbound.is_blackholed
 
     def _on_reset(self) -> None:
         self._outbound.reset()

@@ -25,7 +25,7 @@ async def join_storm(stage: ScenarioContext) -> None:
         machine = world.add_machine(join=seeds)
         seeds = seeds or (Address(machine.ip, PORT),)
     dead: list[str] = []
-    world.on_change.append(
+    world.view_listeners.append(
         lambda _viewer, subject, member: dead.append(subject) if member.state == "dead" else None
     )
     await world.start_all(world.machines)

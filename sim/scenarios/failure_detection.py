@@ -170,5 +170,5 @@ def _deaths(world: SimCluster, sick: set[str], blind: Container[str] = ()) -> li
             dead.add((viewer, subject))
             found.append(f"{subject} in the view of {viewer} at {world.clock.now:.1f} s")
 
-    world.on_change.append(look)
+    world.view_listeners.append(look)
     return found

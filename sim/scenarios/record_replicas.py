@@ -268,7 +268,7 @@ async def rival_imports(stage: ScenarioContext) -> None:
         for name in (cut_off, near):
             stored = world.node(name).services.store.find(derive_task_id(cid, ""))
             if stored is not None and stored.published:
-                world.witness.begin_import((cid, ""), _said_by(name, cid))
+                world.oracle.begin_import((cid, ""), _said_by(name, cid))
 
 
 def _said_by(name: str, cid: str) -> bytes:

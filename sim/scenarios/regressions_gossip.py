@@ -108,7 +108,7 @@ async def cloned_key(stage: ScenarioContext) -> None:
     await world.add_converged_nodes(stage.nodes)
     await trio.sleep(2)
     lost: list[str] = []
-    world.on_change.append(
+    world.view_listeners.append(
         lambda viewer, name, member: (
             None if name == "n4" or member.is_live else lost.append(f"{name} on {viewer}")
         )

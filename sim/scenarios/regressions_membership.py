@@ -186,7 +186,7 @@ async def phantom_members(stage: ScenarioContext) -> None:
         elif (viewer, name) in buried and not world.machines[name].is_up:
             revived.add(name)
 
-    world.on_change.append(look)
+    world.view_listeners.append(look)
     for _ in range(3):
         world.spawn(stage.faults.inject, FlashJoin(count=stage.nodes, for_s=6.0))
         await trio.sleep(5.0)

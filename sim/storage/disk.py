@@ -76,7 +76,7 @@ class SimDisk(DiskFaultState):
         """
         self._dead = True
         survivor = SimDisk(medium=self.medium)
-        survivor.bites = self.fault_hits
+        survivor.fault_hits = self.fault_hits
         if power_loss:
             survivor.lose_unsynced(rng)
         return survivor

@@ -52,7 +52,7 @@ def in_cluster(
                 await test(world)
             finally:
                 world.shutdown()
-            assert not world.wrong, world.wrong
+            assert not world.violations, world.violations
 
     try:
         engine.run(main, seed=1, limit_s=600.0)

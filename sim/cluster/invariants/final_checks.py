@@ -26,9 +26,9 @@ async def check_final_state(cluster: SimCluster) -> None:
     pieces are there; what was deleted is found nowhere."""
     for name in cluster.running_names():
         await check_store(cluster, name)
-    for task in list(cluster.witness.model.acknowledged):
+    for task in list(cluster.oracle.model.acknowledged):
         await _check_retrievable(cluster, task)
-    for cid, tag in cluster.witness.model.deleted:
+    for cid, tag in cluster.oracle.model.deleted:
         for name in cluster.running_names():
             await _check_not_found(cluster, name, TaskQuery(cid, tag))
 
@@ -60,7 +60,7 @@ def _check_pieces(cluster: SimCluster, name: str) -> None:
     store, disk = cluster.node(name).services.store, cluster.machines[name].disk
     for stored in store.tasks(unpublished=True):
         manifest = stored.signed.manifest
-        expected = cluster.witness.model.stored.get(manifest.task_id.hex())
+        expected = cluster.oracle.model.stored.get(manifest.task_id.hex())
         path = store.data_path(stored.task_id)
         stat = disk.stat(path)
         if stat is None or (stored.linked is not None and LinkStamp.of(stat) != stored.linked):

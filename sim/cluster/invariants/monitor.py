@@ -61,7 +61,7 @@ async def monitor_invariants(cluster: SimCluster) -> None:
                 _check_deleted(cluster)
                 _check_last_copy_kept(cluster, nodes.values())
             for monitored in nodes.values():
-                if not monitored.instance.is_ending:
+                if not monitored.instance.is_stopping:
                     _check_resource_bounds(cluster, monitored)
             await trio.sleep(interval_s)
 
@@ -82,7 +82,7 @@ async def _watch_view(cluster: SimCluster, instance: NodeInstance) -> None:
     before: tuple[Member, ...] = ()
     while True:
         version = await membership.wait_change(version)
-        if instance.is_ending:
+        if instance.is_stopping:
             return
         now = membership.members()
         _check_view_change(cluster, instance, before, now)
@@ -93,7 +93,7 @@ async def _watch_view(cluster: SimCluster, instance: NodeInstance) -> None:
         if ring.epoch != epoch:
             epoch = ring.epoch
             replicas = tuple(ring.replicas(task_id, 3) for task_id in SAMPLE_TASK_IDS)
-            cluster.witness.check_ring_agreement(instance.process.name, epoch.hex(), replicas)
+            cluster.oracle.check_ring_agreement(instance.process.name, epoch.hex(), replicas)
 
 
 def _check_view_change(
@@ -112,9 +112,9 @@ def _check_view_change(
             cluster.report_violation(f"on {viewer} the {what} of {name} went back")
         if previous is None or member.incarnation > previous.incarnation:
             _check_incarnation_was_claimed(cluster, viewer, name, member)
-        if cluster.chronicle is not None:
-            cluster.chronicle.record_view(cluster.clock.now, viewer, name, member.state)
-        for listener in cluster.on_change:
+        if cluster.event_log is not None:
+            cluster.event_log.record_view(cluster.clock.now, viewer, name, member.state)
+        for listener in cluster.view_listeners:
             listener(viewer, name, member)
 
 
@@ -126,12 +126,12 @@ def _check_incarnation_was_claimed(
     cluster: SimCluster, viewer: str, name: str, member: Member
 ) -> None:
     """No incarnation is one that the member never claimed."""
-    oracle, node_id = cluster.witness, member.node_id.hex()
+    oracle, node_id = cluster.oracle, member.node_id.hex()
     if member.incarnation <= oracle.record_incarnation(node_id, 0):
         return
     instances = _instances_with_id(cluster, node_id)
     # One that is dead by now may have claimed more than was ever looked at.
-    if all(monitored.started.is_set() and not monitored.is_ending for monitored in instances):
+    if all(monitored.started.is_set() and not monitored.is_stopping for monitored in instances):
         own_incarnation = max((_own_incarnation(monitored) for monitored in instances), default=0)
         if member.incarnation > oracle.record_incarnation(node_id, own_incarnation):
             cluster.report_violation(f"on {viewer} {name} has an incarnation it never claimed")
@@ -153,7 +153,7 @@ def _own_incarnation(instance: NodeInstance) -> int:
 
 def _check_deleted(cluster: SimCluster) -> None:
     """A node that confirmed a deletion does not show the task again."""
-    deleted = cluster.witness.model.deleted
+    deleted = cluster.oracle.model.deleted
     for instance in _running_instances(cluster):
         name = instance.process.name
         if instance.disk.has_failed:
@@ -172,14 +172,14 @@ def _check_last_copy_kept(cluster: SimCluster, nodes: Iterable[_MonitoredNode]) 
     last = {monitored.instance.process.name: monitored for monitored in nodes}
     dropped: list[tuple[str, TaskKey]] = []
     for name, monitored in last.items():
-        if not monitored.instance.is_ending:
+        if not monitored.instance.is_stopping:
             now = _complete_tasks(monitored.instance.node)
             if monitored.instance.disk.is_intact:
                 dropped += [(name, task) for task in monitored.complete if task not in now]
             monitored.complete = now
     for name, task in dropped:
         elsewhere = any(task in monitored.complete for monitored in last.values())
-        if task in cluster.witness.model.acknowledged and not elsewhere:
+        if task in cluster.oracle.model.acknowledged and not elsewhere:
             cluster.report_violation(f"{name} dropped the last complete copy of {task[0]!r}")
 
 

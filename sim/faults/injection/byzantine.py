@@ -66,7 +66,7 @@ async def _serve_wrong_bytes(strike: Strike, fault: LyingParent) -> Bites:
     life = strike.life(fault.node)
     if life is None:
         return nothing
-    told, lies = [0], life.host.lies
+    told, lies = [0], life.host.tamperers
 
     def lie(data: bytes) -> bytes:
         told[0] += 1
@@ -122,7 +122,7 @@ def _serve_through(
     life = strike.life(name)
     if life is None:
         return nothing
-    liars, lies = life.liars, list[str]()
+    liars, lies = life.byzantine_handlers, list[str]()
     pool = _pool_of(life.node)
     honest: ChannelHandler = pool._channel_handler
 
@@ -284,7 +284,7 @@ async def _forge_incarnations(strike: Strike, fault: ForgedIncarnation) -> Bites
     liar = world.machines[fault.node]
     record = forged_gossip.from_the_future(liar.identity, me)
     refuted = _counted(strike, "gossip_refutations", fault.node)
-    world.witness.record_incarnation(me.node_id.hex(), me.incarnation + forged_gossip.FAR_AHEAD)
+    world.oracle.record_incarnation(me.node_id.hex(), me.incarnation + forged_gossip.FAR_AHEAD)
     await forged_gossip.gossip(
         world, liar, (record,), (forged_gossip.death(liar, victim, ahead=True),)
     )

@@ -125,8 +125,8 @@ async def _vanish(strike: Strike, fault: VanishedFile) -> Bites:
 
 def _bites(disk: SimDisk, kind: str) -> Bites:
     """How often a fault of `kind` took effect from now on."""
-    before = disk.bites.get(kind, 0)
-    return lambda: disk.bites.get(kind, 0) - before
+    before = disk.fault_hits.get(kind, 0)
+    return lambda: disk.fault_hits.get(kind, 0) - before
 
 
 def _is_file(disk: SimDisk, path: str) -> bool:

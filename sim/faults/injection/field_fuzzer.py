@@ -57,7 +57,7 @@ async def _attack(strike: Strike, fault: ExtremeValues) -> Bites:
     for machine in nodes:
         machine.is_temporary = True
         machine.security_factory = partial(_ExtremeSecurity, share=fault.share, counts=counts)
-        world.witness.record_incarnation(machine.identity.node_id.hex(), HIGHEST_CLAIM)
+        world.oracle.record_incarnation(machine.identity.node_id.hex(), HIGHEST_CLAIM)
     with trio.move_on_after(fault.for_s):
         async with trio.open_nursery() as nursery:
             for machine in nodes:
@@ -82,9 +82,9 @@ async def _work(world: SimCluster, machine: SimMachine) -> None:
 
 async def _use(world: SimCluster, machine: SimMachine, cid: str, node: SimNode) -> None:
     content = world.streams.create(cid).randbytes(SIZE)
-    world.witness.begin_import((cid, ""), content)
+    world.oracle.begin_import((cid, ""), content)
     path, own = machine.put_file(cid, content), TaskQuery(cid)
-    tasks = [own, *(TaskQuery(known) for known, _ in world.witness.model.acknowledged)]
+    tasks = [own, *(TaskQuery(known) for known, _ in world.oracle.model.acknowledged)]
     verbs: list[Callable[[], Awaitable[object]]] = [
         lambda: node.import_file(ImportRequest(path=path, cid=cid)),
         lambda: node.list_cluster("", None),

@@ -44,9 +44,9 @@ async def kill(world: SimCluster, name: str, *, power_loss: str = "") -> Bites:
     life = machine.instance if machine is not None else None
     if life is None:
         return nothing
-    open_streams = 0 if life.is_ending else len(life.host.streams)
+    open_streams = 0 if life.is_stopping else len(life.host.streams)
     await world.kill(name, power_loss=bool(power_loss), lose_all=power_loss == "all")
-    return lambda: open_streams + life.host.missed
+    return lambda: open_streams + life.host.missed_packets
 
 
 async def start(world: SimCluster, name: str) -> None:
@@ -87,7 +87,7 @@ async def _restore(strike: Strike, fault: OldSnapshot) -> Bites:
     while world.machines[name].is_up:  # another fault may start it at this instant
         await world.kill(name)
     world.machines[name].disk = SimDisk(medium=image)
-    world.witness.record_disk_rollback(name)
+    world.oracle.record_disk_rollback(name)
     await start(world, name)
     return lambda: 1
 
@@ -107,7 +107,7 @@ async def _pause(strike: Strike, fault: Pause) -> Bites:
         return nothing
     life.process.suspend()
     strike.ends(fault.for_s, life.process.resume)
-    return lambda: life.process.held_wakeups
+    return lambda: life.process.deferred_wakeups
 
 
 @applies(Stall)
@@ -122,7 +122,7 @@ async def _stall(strike: Strike, fault: Stall) -> Bites:
 
     for turn in range(max(1, int(fault.for_s / fault.every_s))):
         strike.begins(turn * fault.every_s, stall)
-    return lambda: life.process.held_wakeups
+    return lambda: life.process.deferred_wakeups
 
 
 @applies(SlowCpu)
@@ -132,7 +132,7 @@ async def _slow_cpu(strike: Strike, fault: SlowCpu) -> Bites:
         return nothing
     machine = strike.world.machines[fault.node]
     strike.stands(machine.step_delays_s, fault.step_s, fault.for_s, machine.apply_cpu_slowdown)
-    return lambda: life.process.late_steps
+    return lambda: life.process.delayed_steps
 
 
 @applies(RollingRestart)
@@ -204,7 +204,7 @@ async def _clone(strike: Strike, fault: ClonedKey) -> Bites:
     assert life is not None
     await trio.sleep(fault.for_s)
     for each in (life, strike.life(fault.node)):
-        if each is not None and not each.is_ending:
+        if each is not None and not each.is_stopping:
             confused += int(each.node.metrics.value("gossip_refutations"))
     for name in world.running_names():
         membership = world.node(name).services.membership

@@ -46,7 +46,7 @@ async def run_chaos(
         await trio.sleep(cooldown_s)
         workload.stop()
         await heal_cluster(ctx)
-    cluster.metrics["verbs done"] = workload.done
+    cluster.metrics["verbs done"] = workload.succeeded
     cluster.metrics["verbs failed"] = workload.failed
     cluster.metrics["faults at once on a machine"] = _max_concurrent_faults(ctx.faults.schedule())
     await check_liveness(cluster)
@@ -91,14 +91,14 @@ async def check_liveness(cluster: SimCluster) -> None:
     await cluster.expect_eventually(
         "all records are on all their replicas",
         lambda: all(
-            _is_fully_replicated(cluster, cid) for cid, _ in cluster.witness.model.acknowledged
+            _is_fully_replicated(cluster, cid) for cid, _ in cluster.oracle.model.acknowledged
         ),
         REPLICATION_TIMEOUT_S,
     )
     await cluster.expect_eventually(
         "what was deleted is nowhere",
         lambda: (
-            not any(_is_stored_anywhere(cluster, cid) for cid, _ in cluster.witness.model.deleted)
+            not any(_is_stored_anywhere(cluster, cid) for cid, _ in cluster.oracle.model.deleted)
         ),
         REPLICATION_TIMEOUT_S,
     )

@@ -110,7 +110,7 @@ class FaultPicker:
 
     def cid(self) -> str:
         """A task whose import was acknowledged."""
-        return self._choose([cid for cid, _ in self._cluster.witness.model.acknowledged])
+        return self._choose([cid for cid, _ in self._cluster.oracle.model.acknowledged])
 
     def data_path(self, name: str) -> str:
         """The path of a file that a node's store keeps content in."""
@@ -145,4 +145,4 @@ class FaultPicker:
 
 def _is_serving(cluster: SimCluster, name: str) -> bool:
     instance = cluster.machines[name].instance
-    return instance is not None and instance.started.is_set() and not instance.is_ending
+    return instance is not None and instance.started.is_set() and not instance.is_stopping

@@ -55,7 +55,7 @@ class Workload:
     async def run_burst(self) -> None:
         """Each running node imports a task that all others want at once, and everybody looks at
         everything."""
-        known = [cid for cid, _ in self._cluster.witness.model.acknowledged]
+        known = [cid for cid, _ in self._cluster.oracle.model.acknowledged]
         async with trio.open_nursery() as nursery:
             residents = [
                 n
@@ -121,11 +121,11 @@ class Workload:
         await self._cluster.stat(name, self._choose_cid())
 
     async def _delete(self, name: str) -> None:
-        if len(self._cluster.witness.model.acknowledged) > _MIN_TASKS:
+        if len(self._cluster.oracle.model.acknowledged) > _MIN_TASKS:
             await self._cluster.delete(name, self._choose_cid(), timeout_s=OPERATION_TIMEOUT_S)
 
     def _choose_cid(self) -> str:
-        known = [cid for cid, _ in self._cluster.witness.model.acknowledged]
+        known = [cid for cid, _ in self._cluster.oracle.model.acknowledged]
         return self._rng.choice(known) if known else "none"
 
     def _new_cid(self) -> str:

@@ -242,7 +242,7 @@ def test_a_deletion_while_the_content_comes_wins() -> None:
             return answer
 
         for one in range(4):
-            world.witness.begin_delete((f"task {one}", ""))
+            world.oracle.begin_delete((f"task {one}", ""))
         answering(world, "n0", after_the_deletion)
         for outcome in await export_all(world, "n1", 4):
             if isinstance(outcome, GossipcacheError):

@@ -77,7 +77,7 @@ async def hold(cluster: Governed, liar: SimMachine, lie: SignedManifest, content
         announce(node.services, lie.task_id)
         await trio.sleep(1)
 
-    cluster.world.witness.model.stored.pop(lie.task_id.hex(), None)  # It may send other bytes.
+    cluster.world.oracle.model.stored.pop(lie.task_id.hex(), None)  # It may send other bytes.
     await cluster.world.run_on(liar.name, announce_it)
 
 

@@ -65,8 +65,8 @@ def test_an_output_that_is_there_in_part_is_a_violation() -> None:
     async def body(stage: ScenarioContext) -> None:
         world = stage.cluster
         machine = world.add_machine()
-        world.witness.begin_import(("a", ""), b"all of it")
-        with world.witness.track_output(machine.name, DATA_DIR / "out", ("a", "")):
+        world.oracle.begin_import(("a", ""), b"all of it")
+        with world.oracle.track_output(machine.name, DATA_DIR / "out", ("a", "")):
             machine.put_file("out", b"all of")
 
     assert any("missing bytes" in violation for violation in play(body).violations)
@@ -109,8 +109,8 @@ def test_a_task_that_returns_after_its_deletion_is_a_violation() -> None:
         world = stage.cluster
         await world.start_cluster(stage.nodes)
         await world.import_content("n0", "a", 1000)
-        world.witness.begin_delete(("a", ""))
-        world.witness.acknowledge_delete(("a", ""), {"n0"})  # as if it had been; it has not
+        world.oracle.begin_delete(("a", ""))
+        world.oracle.acknowledge_delete(("a", ""), {"n0"})  # as if it had been; it has not
         await trio.sleep(1)
 
     violations = play(body).violations
@@ -124,7 +124,7 @@ def test_a_wrong_tree_is_a_violation() -> None:
         await world.start_cluster(stage.nodes)
         await world.import_tree("n0", "t", {"a": b"1", "b/c": b"2", "d": None, "e": "a"})
         await world.export("n1", "t")
-        world.witness.model.trees["t", ""]["b/c"] = b"3"
+        world.oracle.model.trees["t", ""]["b/c"] = b"3"
         await world.export("n2", "t")
 
     violations = play(body).violations
@@ -188,7 +188,7 @@ def test_a_piece_that_was_stored_unverified_is_a_violation() -> None:
         world = stage.cluster
         await world.start_cluster(stage.nodes)
         await world.import_content("n0", "a", 1000)
-        stored = world.witness.model.stored
+        stored = world.oracle.model.stored
         stored.update({task: bytes(1000) for task in stored})
 
     assert any("says that it has piece 0" in violation for violation in play(body).violations)

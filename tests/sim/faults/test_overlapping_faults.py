@@ -61,9 +61,9 @@ def conditions(world: SimCluster) -> list[object]:
         *machine.disk.medium.defects,
         *machine.wall_clock.errors,
         *machine.step_delays_s,
-        *life.host.lies,
-        *life.liars,
-        *["held"] * life.process._holds,
+        *life.host.tamperers,
+        *life.byzantine_handlers,
+        *["held"] * life.process._suspend_count,
     ]
 
 
@@ -156,6 +156,6 @@ def test_who_hangs_up_on_a_liar_is_not_blamed_if_a_firewall_swallows_that() -> N
             nursery.start_soon(faults.inject, CborBomb(node="n0", victim="n1"))
             await trio.sleep(3.75)  # The nonsense is sent, and the answer is on its way.
             await faults.inject(HalfOpen(node="n0"))
-        assert world.wrong == []
+        assert world.violations == []
 
     in_cluster(test, nodes=2)

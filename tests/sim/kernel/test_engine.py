@@ -166,7 +166,7 @@ def test_the_steps_of_a_slow_process_take_time_one_after_the_other() -> None:
             CURRENT_PROCESS.reset(token)
             await trio.sleep(1.2)
             process.slow_down(clock, 0.0)
-        assert process.late_steps == 3
+        assert process.delayed_steps == 3
         return ends
 
     assert engine.run(main, seed=0) == [1.0, 1.2]

@@ -181,7 +181,7 @@ def test_a_killed_process_hangs_up_and_is_refused() -> None:
         mine.datagrams.send_to(b"?", AT_B)
         with pytest.raises(DatagramRefused):
             await mine.datagrams.receive()
-        assert pair.b.missed >= 2
+        assert pair.b.missed_packets >= 2
 
     play(body)
 

@@ -129,18 +129,18 @@ def test_a_full_disk_raises_no_space_and_gives_room_back(disk: SimDisk) -> None:
     assert disk.free_bytes(HOME) == 1_000
     disk.remove(HOME / "b")
     assert disk.free_bytes(HOME) == 10_000
-    assert disk.bites["no_space"] == 2
+    assert disk.fault_hits["no_space"] == 2
 
 
 def test_rot_flips_a_bit_and_counts_when_it_is_read(disk: SimDisk) -> None:
     put(disk, "a", b"abc", sync=True)
     disk.flip_bit(HOME / "a", 1)
-    assert disk.bites.get("rot", 0) == 0
+    assert disk.fault_hits.get("rot", 0) == 0
     assert content(disk, "a") == b"acc"
-    assert disk.bites["rot"] == 1
+    assert disk.fault_hits["rot"] == 1
     disk.open(HOME / "a", "write").write_at(0, b"abc")
     assert content(disk, "a") == b"abc"
-    assert disk.bites["rot"] == 1
+    assert disk.fault_hits["rot"] == 1
 
 
 def test_an_armed_failure_is_raised_once(disk: SimDisk) -> None:
@@ -149,7 +149,7 @@ def test_an_armed_failure_is_raised_once(disk: SimDisk) -> None:
     with pytest.raises(OSError, match="Input/output"):
         file.sync()
     file.sync()
-    assert disk.bites["sync_error"] == 1
+    assert disk.fault_hits["sync_error"] == 1
 
 
 def test_work_costs_virtual_time(disk: SimDisk) -> None:

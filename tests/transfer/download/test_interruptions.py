@@ -67,7 +67,7 @@ async def test_it_leaves_nothing_open_and_claims_no_piece_that_is_lost(
             await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
         count = check_pieces(child.store)
         outcomes.add(count)
-        assert not (count and "sync_error" in disk.bites), "a second sync finds no fault"
+        assert not (count and "sync_error" in disk.fault_hits), "a second sync finds no fault"
         assert disk.open_files == open_before
         assert not child.store.files.in_use()
         assert child.downloader.live_pieces.get_bitmap(TASK) is None
