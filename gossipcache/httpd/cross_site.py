@@ -19,7 +19,9 @@ def check_host(request: HttpRequest, address: Address) -> None:
     is_wildcard = is_ip_address(address.host) and not is_unicast(address.host)
     if is_wildcard and is_ip_address(host.rpartition(":")[0].strip("[]")):
         return  # Rebinding needs a name.
-    raise NotPermitted(f"invalid Host header: {host!r}", "use the address in `node status`")
+    raise NotPermitted(
+        f"invalid Host header: {host!r}", "use the address shown by 'gossipcache node status'"
+    )
 
 
 def check_same_origin(request: HttpRequest, *, allow_links: bool = False) -> None:
@@ -46,6 +48,6 @@ def check_same_origin(request: HttpRequest, *, allow_links: bool = False) -> Non
     is_prefetch = "sec-purpose" in headers
     if is_foreign or is_prefetch or (is_cross_site and not (allow_links and is_link)):
         raise NotPermitted(
-            "cannot serve the request: a page of another site sent it",
+            "cross-site requests are not allowed",
             "paste the address into the browser's address bar, or use another client",
         )

@@ -47,38 +47,34 @@ from gossipcache.system.fork_safety import close_in_children
 MAX_HEAD_BYTES = 32 * 1024
 MAX_TARGET_BYTES = 16 * 1024
 MAX_QUERY_PARAMS = 64
-"""Most names in a query."""
 MAX_JSON_BYTES = 64 * 1024
 MAX_INT_DIGITS = 20
-"""Of a number in a request."""
 MAX_CONNECTIONS = 256
 MAX_UNAUTHENTICATED = 256
-"""TCP connections without valid credentials. They do not count against `MAX_CONNECTIONS`."""
+"""Limit on TCP connections without valid credentials, separate from `MAX_CONNECTIONS`."""
 AUTH_FAILURE_DELAY_S = 0.5
 RECEIVE_SIZE_BYTES = 256 * 1024
 BODY_BUFFER_BYTES = 4 * 2**20
-"""What an upload hands over at once, unless this takes longer than `BODY_FILL_TIMEOUT_S`."""
+"""A request body is yielded in buffers of this size, unless `BODY_FILL_TIMEOUT_S` expires first."""
 BODY_FILL_TIMEOUT_S = 0.05
 TLS_BODY_BATCH_BYTES = 2**20
-"""What an upload over TLS hands over at once. TLS gives 16 KiB at a time, and each part costs a
-thread."""
+"""TLS yields 16 KiB at a time. We batch the records because each part costs a thread hop."""
 MAX_CHUNK_HEADER_BYTES = 64
 MIN_SEND_PROGRESS_BYTES = 256 * 1024
-"""What a client over TCP must take within `IDLE_TIMEOUT_S`."""
+"""A TCP client must accept at least this much per `IDLE_TIMEOUT_S`."""
 UNIX_SEND_BUFFER_BYTES = 2**20
-"""For a Unix socket, so that both sides can work at the same time."""
+"""SO_SNDBUF for Unix sockets: large enough for the server and the client to work in parallel."""
 IDLE_TIMEOUT_S = 60.0
 SLOT_TIMEOUT_S = 10.0
-"""How long a new connection waits while all others are busy."""
+"""How long a new connection waits for a slot when all of them are busy."""
 STALL_GRACE_S = 5.0
-"""A client over TCP that neither sends nor takes anything for this long gives its place to a new
-one, if there is none left."""
+"""A TCP client that stalls mid-request for this long can lose its slot to a new connection."""
 FIRST_REQUEST_TIMEOUT_S = 10.0
-"""How long a TCP connection may take for its first request, since its token is not known yet."""
+"""Shorter than the idle timeout, because a new TCP connection is not yet authenticated."""
 SHUTDOWN_TIMEOUT_S = 0.5
-"""How long a stopping server tries to tell its clients."""
+"""Time allowed for sending a final error response before the connection is closed."""
 DRAIN_TIMEOUT_S = 1.0
-"""After an early answer, the rest of the body is read for this long, so that the answer arrives."""
+"""How long to discard an unread request body, so that a TCP reset does not destroy the response."""
 
 _STATUS_BY_ERROR_CODE = {
     "usage": 400,
@@ -103,7 +99,7 @@ _log = logging.getLogger("gossipcache.daemon")
 
 _CONTROL_CHARS = re.compile(rb"[\x00-\x1f\x7f]")
 _CHUNK_HEADER = re.compile(rb"\r\n([0-9A-Fa-f]{1,16})[ \t]*(;[^\r\n]*)?\r\n")
-"""The end of a chunk, and the length of the next one. No proxy must read another length."""
+"""The previous chunk's CRLF and a chunk size line. Strict, to prevent request smuggling."""
 
 DISCONNECT_ERRORS = (trio.BrokenResourceError, trio.ClosedResourceError, h11.ProtocolError)
 
@@ -114,57 +110,55 @@ Headers = Sequence[tuple[str, str]]
 
 @dataclass(frozen=True, slots=True)
 class HttpRequest:
-    """The head of a request."""
+    """A parsed request line and its headers."""
 
     method: str
     path: tuple[str, ...]
-    """The decoded segments, so that a `/` in a cid is data. Without a slash at the end."""
+    """The percent-decoded segments, so a segment may contain `/`. A trailing slash is dropped."""
     query_items: tuple[tuple[str, str], ...]
-    """The query, decoded. A name can stand there several times."""
+    """The decoded query parameters, in order. Names may repeat."""
     headers: dict[str, str]
-    """By their names in small letters."""
+    """Keyed by lowercase name."""
     user: int | None
-    """The id of the user who sent it over a Unix socket. None: it came over TCP."""
+    """The client's uid on a Unix socket, or None on TCP."""
     target: str = "/"
-    """The path and the query as they were sent, for signatures over them."""
+    """The raw request target, which request signatures cover."""
     scheme: str = "http"
-    """`https` if it came over TLS."""
 
     @property
     def query(self) -> dict[str, str]:
-        """The last value of each name in the query."""
+        """The query parameters. The last value of a repeated name wins."""
         return dict(self.query_items)
 
     @property
     def has_trailing_slash(self) -> bool:
-        """Whether the path ends with a slash."""
         return self.target.partition("?")[0].endswith("/")
 
     @property
     def is_unix_socket(self) -> bool:
-        """Whether it came over a Unix socket, so that open files can travel with it."""
+        """Whether the request arrived on a Unix socket, which can carry file descriptors."""
         return self.user is not None
 
 
 class Exchange:
-    """One request and its answer."""
+    """A request and the means to read its body and send its response."""
 
     def __init__(self, connection: ServerConnection, request: HttpRequest) -> None:
         self._connection = connection
         self.request = request
-        # What comes from now on belongs to the next request, which may be read ahead.
+        # Descriptors that arrive later belong to the next, pipelined request.
         self._fds, connection.files = connection.files, []
         self.body_done = trio.Event()
         self.response_started = False
         self.is_ndjson = False
-        """Whether the last line of the answer can still report an error."""
+        """Whether the response is line-based, so that its last line can still report an error."""
 
     def take_fd(self) -> int | None:
-        """The descriptor that came with the request, for the caller to close; None if none came."""
+        """Return the file descriptor sent with the request, if any. The caller must close it."""
         return self._fds.pop(0) if self._fds else None
 
     async def close_fds(self) -> None:
-        """Closes the files that nobody took."""
+        """Close any received file descriptors that the handler did not take."""
         await close_fds(self._fds)
 
     async def authenticate(self, verify: Callable[[], R], *, has_credentials: bool = True) -> R:
@@ -188,32 +182,33 @@ class Exchange:
         return result
 
     async def read_some(self) -> bytes:
-        """The next part of the request's body; b"" at its end."""
+        """Return the next part of the request body, or b"" at its end."""
         while not self.body_done.is_set():
             with self._connection.client_timeout():
                 event = await self._connection.next_event()
             if isinstance(event, h11.EndOfMessage):
                 self.body_done.set()
             elif not isinstance(event, h11.Data):
-                raise trio.BrokenResourceError("the client went away")
+                raise trio.BrokenResourceError("client disconnected")
             elif event.data:
                 return bytes(event.data)
         return b""
 
     async def send_continue(self) -> None:
-        """Asks for the body if the client waits for this. Not possible after the answer has
-        begun."""
+        """Send 100 Continue if the client expects it. Call this before starting the response."""
         await self._connection.send_continue()
 
     async def send_interim_response(self) -> None:
-        """Tells the client that the answer comes later. Clients give up when nothing comes for some
-        seconds, and each takes this status, which says nothing (RFC 9110, 15.2). HTTP/1.0, as nginx
-        speaks it to other servers, does not have it."""
+        """Send 100 Continue to keep the client from timing out while it waits for the response.
+
+        Every HTTP/1.1 client must accept unexpected 1xx responses (RFC 9110, 15.2). HTTP/1.0
+        clients, such as nginx acting as a proxy, do not, so they get none.
+        """
         if not self._connection.is_http10:
             await self._connection.send(h11.InformationalResponse(status_code=100, headers=[]))
 
     async def iter_body(self) -> AsyncGenerator[Buffer, None]:
-        """The request's body as it arrives. Each part is valid until the next one."""
+        """Yield the request body as it arrives. Each buffer is valid only until the next one."""
         await self.send_continue()
         headers = self.request.headers
         size = int(headers["content-length"]) if "content-length" in headers else None
@@ -234,19 +229,22 @@ class Exchange:
             yield batch
 
     async def read_body(self, limit_bytes: int = MAX_JSON_BYTES) -> bytes:
-        """The whole body. Raises `UsageError` beyond the limit."""
+        """Read the entire request body. Raises `UsageError` if it exceeds `limit_bytes`."""
         await self.send_continue()
         body = bytearray()
         while part := await self.read_some():
             body += part
             if len(body) > limit_bytes:
                 raise UsageError(
-                    "the request's body is too large", f"send at most {limit_bytes // 1024} KiB"
+                    "request body too large", f"send at most {limit_bytes // 1024} KiB"
                 )
         return bytes(body)
 
     async def respond(self, status: int, data: bytes, headers: Headers) -> None:
-        """Sends a whole answer. If `body` was not read to its end, no other request can follow."""
+        """Send a complete response.
+
+        If `iter_body` stopped part of the way through the body, the connection is then closed.
+        """
         self.response_started = True
         length = ("content-length", str(len(data)))
         close_header = [("connection", "close")] if self._connection.is_in_body else []
@@ -258,33 +256,33 @@ class Exchange:
     async def start_response(
         self, status: int, headers: Headers, *, is_ndjson: bool = False
     ) -> None:
-        """Sends the head of an answer. Without a content-length the body is sent in chunks."""
+        """Send the status and headers. Without Content-Length, the body uses chunked encoding."""
         self.response_started, self.is_ndjson = True, is_ndjson
         await self._connection.send(self._build_head(status, headers))
 
     def _build_head(self, status: int, headers: Headers) -> h11.Response:
-        """A client that waits to send its body may leave it out now, or not (RFC 9110, 10.1.1). So
-        it is not known where its next request would begin."""
+        # A client that is still waiting for 100 Continue may or may not send its body now (RFC
+        # 9110, 10.1.1), so we cannot tell where its next request starts.
         close_header = [("connection", "close")] if self._connection.expects_continue else []
         return build_response_head(status, [*headers, *close_header])
 
     async def write(self, data: bytes, fd: int | None = None) -> None:
-        """A part of the answer's body. An open `file` goes along with it."""
+        """Send part of the response body, passing `fd` along with it if given."""
         if data:
             await self._connection.send(h11.Data(data=data), fd=fd)
 
     async def finish(self) -> None:
-        """The end of the answer."""
+        """Complete the response."""
         await self._connection.send(h11.EndOfMessage())
 
     async def watch_disconnect(self, cancel: Callable[[], None]) -> None:
-        """Calls `cancel` when the client goes away after it has sent its request."""
+        """Call `cancel` if the client disconnects after sending its request."""
         await self.body_done.wait()
         if await self._connection.read_ahead() == b"":
             cancel()
 
     async def drain(self) -> None:
-        """Reads the rest of the body for a moment."""
+        """Discard the rest of the request body, for at most `DRAIN_TIMEOUT_S`."""
         with trio.move_on_after(DRAIN_TIMEOUT_S):
             while await (
                 self._connection.discard_some() if self._connection.is_in_body else self.read_some()
@@ -297,13 +295,12 @@ ErrorHandler = Callable[[Exchange, GossipcacheError], Awaitable[None]]
 
 
 class _ConnectionLimiter:
-    """The places for connections of one user."""
+    """The connection slots of one user. Idle connections are evicted when the slots run out."""
 
     def __init__(self, limit: int) -> None:
         self._limiter = trio.CapacityLimiter(limit)
         self._idle: dict[trio.CancelScope, float] = {}
-        """Connections that wait for their clients, the longest idle first. Each keeps its place
-        until this time (monotonic s)."""
+        """Idle connections, oldest first, with the Trio time at which each becomes evictable."""
 
     async def acquire(self, borrower: object) -> None:
         """Take a slot, from an idle connection if necessary. Raises `Busy`."""
@@ -311,7 +308,7 @@ class _ConnectionLimiter:
         with suppress(trio.WouldBlock):
             limiter.acquire_on_behalf_of_nowait(borrower)
             return
-        # Each waiting connection takes a descriptor.
+        # Bound the queue, because each waiting connection holds a file descriptor.
         if self.close_longest_idle() or self.waiter_count < limiter.total_tokens:
             with trio.move_on_after(SLOT_TIMEOUT_S):
                 await limiter.acquire_on_behalf_of(borrower)
@@ -322,7 +319,7 @@ class _ConnectionLimiter:
         self._limiter.release_on_behalf_of(borrower)
 
     def close_longest_idle(self) -> bool:
-        """False if all connections are busy."""
+        """Evict the connection that has been idle longest. Return False if none is evictable."""
         now = trio.current_time()
         for scope, grace_deadline in self._idle.items():
             if grace_deadline <= now:
@@ -333,13 +330,15 @@ class _ConnectionLimiter:
 
     @property
     def waiter_count(self) -> int:
-        """How many connections wait for a place."""
+        """The number of connections waiting for a slot."""
         return self._limiter.statistics().tasks_waiting
 
     @contextmanager
     def idle_scope(self, timeout_s: float, grace_s: float = 0.0) -> Iterator[trio.CancelScope]:
-        """Waits for a client, at most `limit_s`. Makes room if another connection waits, but not
-        before `kept_s`."""
+        """Mark the connection as idle within the block, and cancel the block after `timeout_s`.
+
+        Once `grace_s` has passed, the block is also cancelled if another connection needs the slot.
+        """
         now = trio.current_time()
         scope = trio.CancelScope(deadline=now + timeout_s)
         self._idle[scope] = now + grace_s
@@ -353,14 +352,14 @@ class _ConnectionLimiter:
 
 
 class _UnauthenticatedPool:
-    """Connections without a slot. A new one always gets in, so stalled ones keep nobody out."""
+    """Connections without a slot. New ones are always admitted, so slow clients block nobody."""
 
     def __init__(self) -> None:
         self._hosts: dict[ServerConnection, str] = {}
         """The client address of each connection, oldest first."""
 
     def add(self, connection: ServerConnection) -> None:
-        """Add `wire`. If the pool is full, abort the oldest connection of the busiest address."""
+        """Add a connection. If the pool is full, abort the oldest one of the busiest address."""
         self.discard(connection)
         if len(self._hosts) >= MAX_UNAUTHENTICATED:
             counts = Counter(self._hosts.values())
@@ -374,15 +373,13 @@ class _UnauthenticatedPool:
 
 
 class HttpServer:
-    """Runs `handler` for each request until cancelled. `on_error` answers its errors.
+    """An HTTP/1.1 server that calls `handler` for each request and `on_error` if it raises.
 
-    Each user of a Unix socket may have `max_connections`, so that nobody keeps others out. If there
-    are as many, a new connection replaces the one that has been idle longest.
+    On a Unix socket, `max_connections` applies per user, so that one user cannot starve the others.
+    At the limit, a new connection replaces the one that has been idle longest.
 
-    Over TCP, a connection counts against this limit only once `handler` has called
-    `Exchange.authenticate` for its current request.
-
-    `tls`: the certificate, if clients speak HTTPS.
+    A TCP connection counts against the limit only once `handler` has called `Exchange.authenticate`
+    for its current request. Pass `tls` to serve HTTPS.
     """
 
     def __init__(
@@ -397,7 +394,7 @@ class HttpServer:
         self._max_connections = max_connections
         self._tls = tls
         self._limiters: dict[int | None, _ConnectionLimiter] = {}
-        """By user; None for all who call over TCP."""
+        """Keyed by uid. All TCP clients share the key None."""
         self._unauthenticated = _UnauthenticatedPool()
 
     async def serve(
@@ -407,7 +404,7 @@ class HttpServer:
         is_unix_socket: bool,
         task_status: trio.TaskStatus[None],
     ) -> None:
-        """Accepts connections on `listener`. Started when it listens."""
+        """Accept connections on `listener` until cancelled."""
 
         async def handle_stream(stream: trio.SocketStream) -> None:
             close_in_children(stream.socket)
@@ -425,7 +422,7 @@ class HttpServer:
                 await trio.aclose_forcefully(stream)
                 await close_fds(wire.files)
 
-        close_in_children(listener.socket)  # a program that runs a node can have workers
+        close_in_children(listener.socket)  # An embedding application may fork workers.
         async with trio.open_nursery() as nursery:
             await nursery.start(trio.serve_listeners, handle_stream, [listener])
             task_status.started()
@@ -447,18 +444,19 @@ class HttpServer:
         except DISCONNECT_ERRORS:
             pass
         except Exception:
-            _log.exception("a connection failed")  # and nobody else's
+            _log.exception("connection handler failed")  # Keep serving the other connections.
 
     async def _receive_head(self, wire: ServerConnection, timeout_s: float) -> h11.Request | None:
-        """The next head; None if the client goes, takes longer than `limit_s`, or has to make room.
+        """Return the next request head, or None on disconnect, timeout or eviction.
 
-        The client may be sending a request at this moment. The status 408 says that nobody read it.
+        The client may be sending a request just as we close the connection. A 408 response tells it
+        that the request was not processed and can be retried.
         """
         event: object = None
         try:
             with wire.idle_scope(timeout_s) as waiting:
                 event = await wire.next_event()
-        except trio.Cancelled:  # the server stops
+        except trio.Cancelled:  # The server is shutting down.
             await wire.reject(408)
             raise
         if waiting.cancelled_caught:
@@ -468,13 +466,15 @@ class HttpServer:
     async def _serve_request(
         self, wire: ServerConnection, user: int | None, timeout_s: float
     ) -> bool:
-        """Serves the next request. Its head must arrive within `limit_s`. Returns whether another
-        request can follow."""
+        """Serve one request, and return whether the connection can be reused.
+
+        `timeout_s` limits only the wait for the request head.
+        """
         head = await self._receive_head(wire, timeout_s)
         if head is None:
             return False
         if user is None:
-            # A proxy sends the requests of different clients over one connection.
+            # Authenticate every request, because a proxy shares a connection between clients.
             wire.release_slot()
             self._unauthenticated.add(wire)
         exchange = Exchange(wire, parse_request(head, user, wire.scheme))
@@ -496,7 +496,7 @@ class HttpServer:
         try:
             await self._run_handler_reporting_errors(exchange)
         except DISCONNECT_ERRORS:
-            _log.debug("a client went away")
+            _log.debug("client disconnected")
 
     async def _run_handler_reporting_errors(self, exchange: Exchange) -> None:
         try:
@@ -509,21 +509,23 @@ class HttpServer:
         except DISCONNECT_ERRORS:
             raise
         except OSError as error:
-            _log.warning("the system refused", exc_info=error)
+            _log.warning("request failed with an OS error", exc_info=error)
             await self._on_error(exchange, from_os_error(error))
         except Exception as error:
-            _log.exception("a request failed")
-            internal_error = GossipcacheError(f"the node met an unexpected {type(error).__name__}")
+            _log.exception("request handler failed")
+            internal_error = GossipcacheError(f"internal error in the node: {type(error).__name__}")
             await self._on_error(exchange, internal_error)
-        except BaseException:  # cancelled, alone or as a group out of a nursery
-            stopping = Interrupted("the node is stopping", "start it again and repeat the command")
+        except BaseException:  # Cancelled, possibly wrapped in a group by a nursery.
+            stopping = Interrupted(
+                "the node is shutting down", "run 'gossipcache node start', then try again"
+            )
             with trio.move_on_after(SHUTDOWN_TIMEOUT_S, shield=True), suppress(*DISCONNECT_ERRORS):
                 await self._on_error(exchange, stopping)
             raise
 
 
 class ServerConnection:
-    """An h11 connection over a stream."""
+    """The server side of a connection: an h11 state machine bound to a socket."""
 
     def __init__(
         self,
@@ -536,14 +538,14 @@ class ServerConnection:
         self._socket = stream.socket
         self.cancel_scope = trio.CancelScope()
         self.host = ""
-        """The address of a TCP client."""
+        """The client's IP address, or "" on a Unix socket."""
         if not is_unix_socket:
             with suppress(OSError):  # The client has already reset the connection.
                 self.host = self._socket.getpeername()[0]
         self._stream: trio.abc.Stream = stream
         self.scheme = "http"
         if tls is not None:
-            # The handshake is a part of the first `_receive`, and of its time limit.
+            # The handshake happens in the first `_receive`, so that call's timeout covers it.
             self._stream = trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
             self.scheme = "https"
         self._is_unix_socket = is_unix_socket
@@ -551,18 +553,17 @@ class ServerConnection:
         self._has_slot = False
         self._unauthenticated = unauthenticated
         self.fds: list[int] = []
-        """The descriptor that came with the next request. Further ones are closed, so that a user
-        cannot take all descriptors of the node."""
+        """The descriptor received for the next request. Any extra ones are closed, so that a client
+        cannot exhaust our descriptors."""
         self._h11 = _new_h11_connection()
         self.is_reading_raw_body = False
-        """Whether `content` has read a part of a body, and not all of it."""
+        """Whether `iter_raw_body` has started but not finished reading a body."""
         self._after_body: bytes | None = None
-        """What followed a body that `content` has read to its end."""
+        """Bytes that `iter_raw_body` read beyond the end of the body."""
         self._buffered_body_bytes = 0
-        """So much of this body had come before, and is still in the buffer of h11."""
+        """How much of the body is still in h11's buffer, because it arrived with the head."""
         self._unsent = b""
-        """The bytes that a cancelled `send` has not sent. The next `send` begins with them, or the
-        client would get half a message."""
+        """Left over from a cancelled `send`. The next one sends it first, to keep the framing."""
 
     async def acquire_slot(self) -> None:
         """Count the connection as authenticated. Raises `Busy`."""
@@ -600,20 +601,24 @@ class ServerConnection:
 
     @contextmanager
     def client_timeout(self) -> Iterator[None]:
-        """Waits for the client in the middle of a request. Over TCP this has an end, or such
-        clients could take all places. Raises `BrokenResourceError`."""
+        """Raise `BrokenResourceError` if a TCP client stalls within the block.
+
+        Without this, slow clients could hold every slot (a Slowloris attack).
+        """
         if self._is_unix_socket:
             yield
             return
         with self.idle_scope(IDLE_TIMEOUT_S, STALL_GRACE_S) as scope:
             yield
         if scope.cancelled_caught:
-            raise trio.BrokenResourceError("the client took too long")
+            raise trio.BrokenResourceError("client timed out")
 
     async def iter_raw_body(self, size: int | None) -> AsyncGenerator[memoryview, None]:
-        """The content of a body of this size, or in chunks if that is None. It reads past h11,
-        which copies each byte several times. Of a chunked body that has begun to come it gives
-        nothing."""
+        """Yield the request body straight from the socket, because h11 copies it several times.
+
+        `size` is None for a chunked body. If h11 has already buffered part of a chunked body, yield
+        nothing; the caller must then read it through h11.
+        """
         buffered = self._h11.trailing_data[0]
         if size is None and buffered:
             return
@@ -629,16 +634,16 @@ class ServerConnection:
                     await trio.lowlevel.wait_readable(self._socket)
         self.is_reading_raw_body = False
         if size is None:
-            self._h11.receive_data(b"0\r\n" + body.rest)  # h11 reads what follows.
+            self._h11.receive_data(b"0\r\n" + body.unparsed)  # Let h11 parse the trailers.
         else:
             self._after_body, self._buffered_body_bytes = bytes(body.rest), len(buffered)
 
     async def discard_some(self) -> bytes:
-        """Reads and forgets what comes next."""
+        """Read from the socket without passing the data to h11."""
         return await self._receive()
 
     async def _receive(self) -> bytes:
-        """Some bytes; b"" at the end. Keeps open files that come with them."""
+        """Return some bytes, or b"" at EOF. Received descriptors are added to `fds`."""
         if not self._is_unix_socket:
             return bytes(await self._stream.receive_some(RECEIVE_SIZE_BYTES))
         flags = socket.MSG_CMSG_CLOEXEC
@@ -647,7 +652,7 @@ class ServerConnection:
                 RECEIVE_SIZE_BYTES, FD_ANCILLARY_BYTES, flags
             )
         except OSError as error:
-            raise trio.BrokenResourceError("the connection broke") from error
+            raise trio.BrokenResourceError("connection lost") from error
         self.fds += unpack_fds(ancillary)
         if len(self.fds) > 1:
             excess, self.fds = self.fds[1:], self.fds[:1]
@@ -660,9 +665,9 @@ class ServerConnection:
         return event
 
     async def read_ahead(self) -> bytes:
-        """Reads what follows the request: b"" if the client has gone."""
+        """Read past the end of the current request. Return b"" if the client has disconnected."""
         if self._after_body or len(self._h11.trailing_data[0]) > self._buffered_body_bytes:
-            # The next request is here. Who sends ever more of them at once must not fill memory.
+            # Stop reading, so that a client that pipelines requests cannot exhaust our memory.
             await trio.sleep_forever()
         try:
             data = await self._receive()
@@ -672,8 +677,10 @@ class ServerConnection:
         return data
 
     async def send(self, *events: h11.Event, fd: int | None = None) -> None:
-        """Sends all in one write, so that the other side wakes up once. An open `file` goes along
-        with the first byte."""
+        """Send `events` in one write, so that the client wakes up only once.
+
+        If given, `fd` is passed along with the first byte.
+        """
         parts = [
             part for event in events for part in self._h11.send_with_data_passthrough(event) or ()
         ]
@@ -692,23 +699,22 @@ class ServerConnection:
             self._unsent = bytes(data[sent:])
 
     async def _send_some(self, data: memoryview, fd: int | None) -> int:
-        """Returns how many bytes were sent."""
+        """Send a prefix of `data` and return its length."""
         if self.scheme == "https":
-            await self._stream.send_all(data)  # If this is cancelled, the stream is broken.
+            await self._stream.send_all(data)  # Cancelling this breaks the TLS stream.
             return len(data)
         try:
             return await self._socket.sendmsg([data], [] if fd is None else pack_fd(fd))
         except OSError as error:
-            raise trio.BrokenResourceError("the connection broke") from error
+            raise trio.BrokenResourceError("connection lost") from error
 
     @property
     def is_http10(self) -> bool:
-        """Whether the client speaks HTTP/1.0."""
         return self._h11.their_http_version == b"1.0"
 
     @property
     def expects_continue(self) -> bool:
-        """Whether the client waits to be asked for the body of its request."""
+        """Whether the client is waiting for 100 Continue before it sends the body."""
         return self._h11.they_are_waiting_for_100_continue
 
     async def send_continue(self) -> None:
@@ -716,7 +722,7 @@ class ServerConnection:
             await self.send(h11.InformationalResponse(status_code=100, headers=[]))
 
     async def reject(self, status: int, body: bytes = b"") -> None:
-        """Answers a broken or unread request, if that is still possible."""
+        """Send an error response to a malformed or unread request, unless a response has begun."""
         if self._h11.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
             return
         headers = [("content-length", str(len(body))), ("connection", "close")]
@@ -733,12 +739,13 @@ class ServerConnection:
         return self._h11.our_state in (h11.DONE, h11.MUST_CLOSE)
 
     def start_next_cycle(self) -> bool:
-        if self._unsent:  # The client did not take the whole answer in time.
+        """Prepare for the next request, and return whether the connection can be reused."""
+        if self._unsent:  # The client did not read the whole response in time.
             return False
         if self._after_body is not None and self._h11.our_state is h11.DONE:
             pipelined = self._after_body + self._h11.trailing_data[0][self._buffered_body_bytes :]
             self._h11, self._after_body, self._buffered_body_bytes = _new_h11_connection(), None, 0
-            if pipelined:  # No bytes would mean that the client has gone.
+            if pipelined:  # h11 would treat b"" as EOF.
                 self._h11.receive_data(pipelined)
             return True
         if self._h11.our_state is not h11.DONE or self._h11.their_state is not h11.DONE:
@@ -752,9 +759,15 @@ def _new_h11_connection() -> h11.Connection:
 
 
 class RawBodyReader:
-    """Reads the content of a body from a socket. To be called in threads: a socket gives little at
-    a time, and the event loop would wake up for each part. `size`: None for a body in chunks (RFC
-    9112, 7.1). `begun`: what was read of a body with a size."""
+    """A blocking reader for a request body, to be run in a worker thread.
+
+    A socket yields little data at a time, and the event loop would have to wake up for every read.
+
+    Args:
+        fd: A non-blocking socket.
+        size: The Content-Length, or None for chunked encoding (RFC 9112, 7.1).
+        buffered: Bytes of a fixed-length body that have already been read from the socket.
+    """
 
     def __init__(self, fd: int, size: int | None, buffered: bytes) -> None:
         self._fd = fd
@@ -762,16 +775,19 @@ class RawBodyReader:
         self._poller.register(fd, select.POLLIN)
         self._is_chunked = size is None
         self.unparsed = bytearray(b"\r\n" if size is None else buffered)
-        """What was read and not used yet. A line break ends each chunk, and the next one begins
-        behind it."""
+        """Bytes read but not yet consumed. For a chunked body this starts as CRLF, so that the
+        first chunk header looks like the others."""
         self._remaining_bytes = size or 0
-        """Missing bytes of the body, or of the current chunk."""
+        """Bytes left in the body, or in the current chunk."""
         self._deadline = 0.0
         self.at_eof = False
 
     def read_into(self, buffer: memoryview) -> int:
-        """Fills `buffer`. Returns the number of bytes, which is smaller at the end of the body, or
-        if the content comes slowly. Raises `BrokenResourceError`, `RemoteProtocolError`."""
+        """Fill `buffer` and return the number of bytes read.
+
+        The count is short at the end of the body, or after `BODY_FILL_TIMEOUT_S`. Raises
+        `trio.BrokenResourceError` or `h11.RemoteProtocolError`.
+        """
         filled, self._deadline = 0, time.monotonic() + BODY_FILL_TIMEOUT_S
         with suppress(BlockingIOError):
             while filled < len(buffer) and self._has_more():
@@ -786,7 +802,7 @@ class RawBodyReader:
         return filled
 
     def _has_more(self) -> bool:
-        """Whether more content follows. Reads the length of the next chunk if needed."""
+        """Return whether the body has more data, reading the next chunk header if necessary."""
         while not self._remaining_bytes and not self.at_eof:
             if not self._is_chunked:
                 self.at_eof = True
@@ -795,14 +811,14 @@ class RawBodyReader:
                 self.at_eof = not self._remaining_bytes
                 del self.unparsed[:end]
             elif len(self.unparsed) > MAX_CHUNK_HEADER_BYTES:
-                raise h11.RemoteProtocolError("a chunk without a length")
+                raise h11.RemoteProtocolError("chunk header too long")
             else:
                 head = memoryview(bytearray(MAX_CHUNK_HEADER_BYTES))
                 self.unparsed += head[: self._receive_into(head)]
         return not self.at_eof
 
     def _receive_into(self, buffer: memoryview) -> int:
-        """Raises `BlockingIOError` if the time is over and nothing has come."""
+        """Read into `buffer`. Raises `BlockingIOError` if nothing arrives before the deadline."""
         while True:
             try:
                 count = os.readv(self._fd, [buffer])
@@ -811,10 +827,10 @@ class RawBodyReader:
                 if left_s <= 0 or not self._poller.poll(1000 * left_s):
                     raise
             except OSError as error:
-                raise trio.BrokenResourceError("the connection broke") from error
+                raise trio.BrokenResourceError("connection lost") from error
             else:
                 if not count:
-                    raise trio.BrokenResourceError("the client went away")
+                    raise trio.BrokenResourceError("client disconnected")
                 return count
 
 
@@ -826,8 +842,11 @@ def _first_of(error: Exception) -> Exception:
 
 
 async def close_in_thread(close: Callable[[], object]) -> None:
-    """Closes a file that came from a user. Its file system can keep close(2) waiting for ever, as
-    with FUSE. So this happens in a thread, and a cancelled caller does not wait for it."""
+    """Call `close` in a thread, and abandon the thread if cancelled.
+
+    Use this for files received from a client: on a file system such as FUSE, close(2) can block
+    forever.
+    """
     closed, token = trio.Event(), trio.lowlevel.current_trio_token()
 
     def notify(_result: object) -> None:
@@ -844,23 +863,22 @@ async def close_fds(fds: list[int]) -> None:
 
 
 def add_default_port(host: str, scheme: str) -> str:
-    """A host as it stands in a request or an origin, with its port. Clients leave out the usual one
-    (RFC 9110, 7.2)."""
+    """Append the scheme's default port to `host` unless it has a port (RFC 9110, 7.2)."""
     default_port = "443" if scheme == "https" else "80"
     return host if re.search(r":\d+$", host) else f"{host}:{default_port}"
 
 
 def _parse_chunk_size(header: bytes) -> int:
-    """The length in the line before a chunk, which follows the end of the chunk before."""
     match = _CHUNK_HEADER.fullmatch(header)
     if match is None:
-        raise h11.RemoteProtocolError("a chunk without a length")
+        raise h11.RemoteProtocolError("invalid chunk header")
     return int(match[1], 16)
 
 
 def parse_request(head: h11.Request, user: int | None, scheme: str) -> HttpRequest:
+    """Convert an h11 event to an `HttpRequest`. Raises `h11.RemoteProtocolError`."""
     if len(head.target) > MAX_TARGET_BYTES:
-        raise h11.RemoteProtocolError("a target that is too long", error_status_hint=414)
+        raise h11.RemoteProtocolError("request target too long", error_status_hint=414)
     target = bytes(head.target).decode("ascii", "replace")
     raw_path, _, query = target.partition("?")
     try:
@@ -869,7 +887,7 @@ def parse_request(head: h11.Request, user: int | None, scheme: str) -> HttpReque
         )
         path = tuple(unquote(part, errors="strict") for part in raw_path.strip("/").split("/"))
     except ValueError as error:
-        raise h11.RemoteProtocolError("a malformed target") from error
+        raise h11.RemoteProtocolError("malformed request target") from error
     # Repeated lines form one list (RFC 9110, 5.3). Keeping only the last would drop a condition.
     lines: dict[bytes, list[bytes]] = {}
     for name, value in head.headers:
@@ -878,14 +896,14 @@ def parse_request(head: h11.Request, user: int | None, scheme: str) -> HttpReque
         name.decode("ascii"): b",".join(values).decode("latin-1") for name, values in lines.items()
     }
     if {"content-length", "transfer-encoding"} <= headers.keys():
-        # A proxy that goes by the other one would take a part of the body for the next request.
-        raise h11.RemoteProtocolError("a body with two lengths")
+        # A proxy might honor the other header, which would allow request smuggling.
+        raise h11.RemoteProtocolError("both Content-Length and Transfer-Encoding are present")
     method = bytes(head.method).decode("ascii")
     return HttpRequest(method, path, tuple(pairs), headers, user, target, scheme)
 
 
 def build_response_head(status: int, headers: Headers) -> h11.Response:
-    """The head of an answer. Some clients ignore an error without a reason phrase."""
+    """Build a response head with a reason phrase, without which some clients ignore errors."""
     encoded = [(name.encode(), _encode_header_value(text)) for name, text in headers]
     return h11.Response(
         status_code=status, headers=encoded, reason=HTTPStatus(status).phrase.encode()
@@ -893,26 +911,25 @@ def build_response_head(status: int, headers: Headers) -> h11.Response:
 
 
 def _encode_header_value(text: str) -> bytes:
-    """The value of a header. Users choose some of them, such as the type of a file, and not all
-    that they can choose has a place in a header."""
+    """Encode a header value, replacing illegal characters because users control some values."""
     return _CONTROL_CHARS.sub(b" ", text.encode("latin-1", "replace")).strip()
 
 
 def parse_uint(text: str | None) -> int | None:
-    """The number that a client gave. None: it is no number, or longer than any that has a use."""
+    """Parse an untrusted non-negative integer. Return None if it is malformed or too long."""
     return int(text) if text and text.isdecimal() and len(text) <= MAX_INT_DIGITS else None
 
 
 def decode_json(data: Buffer, kind: type[T]) -> T:
-    """The value in JSON that others have written. Raises `msgspec.DecodeError`."""
+    """Decode untrusted JSON as `kind`. Raises `msgspec.DecodeError`."""
     try:
         return msgspec.json.decode(data, type=kind)
     except RecursionError as error:
-        raise msgspec.DecodeError("it is nested too deeply") from error
+        raise msgspec.DecodeError("JSON is nested too deeply") from error
 
 
 def status_for_error(error: GossipcacheError) -> int:
-    """The status of an answer that reports `error`."""
+    """Return the HTTP status code for `error`."""
     return _STATUS_BY_ERROR_CODE.get(error.code, 500)
 
 
@@ -923,10 +940,11 @@ async def send_content(
     headers: Headers,
     open_range: Callable[[int, int], AbstractAsyncContextManager[AsyncIterator[bytes]]],
 ) -> None:
-    """Answers GET or HEAD with content of `size` bytes, or with the range that the client wants.
-    `chunks` gives the bytes from one offset to before another.
+    """Respond to GET or HEAD with `size` bytes of content, honoring the Range header.
 
-    An error before the first bytes is the answer. An error after them breaks the answer off.
+    `open_range(start, stop)` provides the bytes of a half-open range. The headers are held back
+    until the first chunk is available, so an early failure still gets a proper error response. A
+    later failure aborts the response.
     """
     headers = [("etag", etag), ("accept-ranges", "bytes"), *headers]
     requested = requested_range(exchange.request, size, etag)
@@ -950,17 +968,19 @@ async def send_content(
 
 
 def requested_range(request: HttpRequest, size: int, etag: str) -> tuple[int, int] | None:
-    """The range that the client wants of `size` bytes; see `parse_range`. None: all of it, also if
-    the client has begun to read other content (RFC 9110, 13.1.5)."""
+    """Return the range to serve (see `parse_range`), or None to serve everything.
+
+    The Range header is ignored if If-Range does not match `etag` (RFC 9110, 13.1.5).
+    """
     is_same = request.headers.get("if-range") in (None, etag)
     return parse_range(request.headers.get("range"), size) if is_same else None
 
 
 def parse_range(header: str | None, size: int) -> tuple[int, int] | None:
-    """The single range (start, stop) that `header` asks of `size` bytes (RFC 9110, 14.1.2).
+    """Parse a Range header into a half-open range within `size` bytes (RFC 9110, 14.1.2).
 
-    None: no range, or one of a form that may be ignored. An empty range (start == stop) means
-    that nothing of it can be had.
+    Return None if the header is absent, malformed or lists several ranges; a server may ignore
+    those. Return an empty range if it is unsatisfiable.
     """
     unit, _, spec = (header or "").partition("=")
     first, dash, last = spec.strip().partition("-")
@@ -978,7 +998,7 @@ def parse_range(header: str | None, size: int) -> tuple[int, int] | None:
 
 
 class ProgressWriter:
-    """Writes the latest progress from time to time."""
+    """A writer of progress lines, throttled to one per `PROGRESS_INTERVAL_S`."""
 
     def __init__(self, write: Callable[[bytes], Awaitable[None]]) -> None:
         self._write = write
@@ -987,12 +1007,12 @@ class ProgressWriter:
         self._finished = trio.Event()
 
     def report(self, progress: Progress) -> None:
-        """Notes the latest progress."""
+        """Queue `progress`, replacing any update that has not been written yet."""
         self._latest = progress
         self._wakeup.set()
 
     async def run(self, operation: Callable[[ProgressCallback], Awaitable[R]]) -> R:
-        """Runs `verb`, writes its progress, and returns its result. Raises its errors."""
+        """Run `operation` and return its result, writing its progress meanwhile."""
         failed: Exception | None = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write_lines)
@@ -1023,7 +1043,7 @@ class ProgressWriter:
 
 
 class OutcomeWriter:
-    """Writes the results of a batch, several lines at once if possible."""
+    """A writer of one line per batch entry. Lines that are ready together share one write."""
 
     def __init__(self, write: Callable[[bytes], Awaitable[None]]) -> None:
         self._write = write
@@ -1033,7 +1053,7 @@ class OutcomeWriter:
         self.failed = 0
 
     def report(self, index: int, outcome: BatchItemResult) -> None:
-        """The entry with this number has ended."""
+        """Queue the result or error of the entry at `index`."""
         self.count += 1
         if isinstance(outcome, GossipcacheError):
             self.failed += 1
@@ -1045,7 +1065,7 @@ class OutcomeWriter:
     async def run(
         self, operation: Callable[[Callable[[int, BatchItemResult], None]], Awaitable[None]]
     ) -> None:
-        """Runs `verb`, and writes what it notes."""
+        """Run `operation`, writing each outcome that it reports."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write_lines)
             await operation(self.report)
@@ -1065,15 +1085,15 @@ class OutcomeWriter:
 
 
 def encode_line(value: object) -> bytes:
-    """`value` as one line of JSON. It may contain structs and dataclasses."""
+    """Encode `value`, which may contain structs and dataclasses, as one line of JSON."""
     try:
         return msgspec.json.encode(value) + b"\n"
-    except UnicodeEncodeError:  # a path that is no text
+    except UnicodeEncodeError:  # A path that is not valid UTF-8.
         return json.dumps(msgspec.to_builtins(value)).encode() + b"\n"
 
 
 def encode_error_line(error: GossipcacheError) -> bytes:
-    """An error as one line of JSON, as clients expect it."""
+    """Encode `error` as a line of the form `{"error": {"code", "message", "hint"}}`."""
     return encode_line({"error": _error_fields(error)})
 
 
