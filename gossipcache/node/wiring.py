@@ -32,16 +32,17 @@ from gossipcache.node.cluster.policy_sync import Decisions, trust_in
 from gossipcache.node.commands.delete import accept_tombstone, handle_drop, tombstone_repair_loop
 from gossipcache.node.commands.drain import handle_successor_request
 from gossipcache.node.commands.follow import TaskFollower
-from gossipcache.node.commands.import_ import (
+from gossipcache.node.content.availability import handle_ask_cause, judge
+from gossipcache.node.content.eviction import drop_if_over, handle_show_copy
+from gossipcache.node.content.fetch import announce
+from gossipcache.node.content.import_recovery import (
     note_unpublished,
     publish_taken,
     settle_all,
     settle_unpublished,
     take_along,
 )
-from gossipcache.node.content.availability import handle_ask_cause, judge
-from gossipcache.node.content.eviction import drop_if_over, handle_show_copy
-from gossipcache.node.content.fetch import announce, handle_get_contents
+from gossipcache.node.content.inline_fetch import handle_get_contents
 from gossipcache.node.content.maintenance import keep_in_order, scrub
 from gossipcache.node.content.replication import keep_copies
 from gossipcache.node.content.replication_queue import Deliveries

@@ -26,17 +26,14 @@ from gossipcache.model.results import FetchResult
 from gossipcache.model.units import format_size
 from gossipcache.node.content.availability import is_replaced
 from gossipcache.node.content.fetch import (
-    Small,
     announce,
     fetch,
     find_current,
     find_local,
-    find_many,
-    find_one,
     is_surely_valid,
-    keep,
     note_progress,
 )
+from gossipcache.node.content.inline_fetch import Small, find_many, find_one, keep
 from gossipcache.node.context import OMIT_LOCAL_HINT, NodeContext, ProgressTracker, not_found_error
 from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, FetchRequest

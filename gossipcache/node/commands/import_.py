@@ -16,7 +16,6 @@ from pathlib import PurePath
 import msgspec
 import trio
 
-from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.dht.records.client import Published
 from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import (
@@ -29,11 +28,17 @@ from gossipcache.errors import (
     TimedOut,
 )
 from gossipcache.model.config import TransferConfig
-from gossipcache.model.ids import MAX_CID_BYTES, NodeId, TaskId, derive_task_id
+from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import ImportResult
 from gossipcache.node.audit import log_task_event
 from gossipcache.node.content.eviction import apply_tombstone, drop_here, make_room, with_room
 from gossipcache.node.content.fetch import announce
+from gossipcache.node.content.import_recovery import (
+    PUBLISH_TIMEOUT_S,
+    end_interrupted,
+    note_outcome,
+    withdraw,
+)
 from gossipcache.node.content.replication import (
     Spread,
     answering_holders,
@@ -57,7 +62,6 @@ from gossipcache.protocol.manifest import (
     validate_manifest,
 )
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest
-from gossipcache.system.concurrency import log_errors
 from gossipcache.system.filesystem import Buffer, DiskFile
 from gossipcache.transfer.files.ingest import (
     IngestResult,
@@ -68,23 +72,17 @@ from gossipcache.transfer.files.ingest import (
 from gossipcache.transfer.files.ingest_tree import TreeStreamIngester
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.blobs import Staging
-from gossipcache.transfer.store.index import COMING, StoredTask, coming_id
+from gossipcache.transfer.store.index import COMING, coming_id
 from gossipcache.transfer.store.scrub import matching_tree
-from gossipcache.transfer.store.store import Store, same_pieces
+from gossipcache.transfer.store.store import Store
 
-PUBLISH_TIMEOUT_S = 30.0
 ANNOUNCE_TIMEOUT_S = 5.0
-CLOCK_TIMEOUT_S = 5.0
-CLOCK_MARGIN_MS = 2000
 REPLACED_AFTER_S = 1.0
 """If no scheduler takes the announcement for this long, the content may have been replaced."""
 _LARGE_BYTES, _HUGE_BYTES = 2 * 2**30, 64 * 2**30
-SETTLE_RETRY_S = 5.0
 ASK_AGAIN_S = 0.5
 MAX_COPIED_BYTES = 16 * 1024 * 1024
 """A file up to this size is copied before the record is read, since the copy takes less time."""
-WRITE_S = 10.0
-"""A scheduler has ended the write of a record by this time after its last request."""
 
 
 @dataclass(frozen=True)
@@ -475,7 +473,7 @@ async def _prepared_record(services: NodeContext, content: Content) -> TaskRecor
         record = await services.records.read(task_id, timeout_s=PUBLISH_TIMEOUT_S)
         coming = store.find(coming_id(task_id))
         is_other = coming and coming.signed.manifest.root != content.ingested.tree.root
-        if coming and is_other and not await _end_interrupted(services, coming, record):
+        if coming and is_other and not await end_interrupted(services, coming, record):
             await trio.sleep(ASK_AGAIN_S)
             continue
         stored = store.find(task_id)
@@ -527,17 +525,6 @@ def _check_condition(
         raise Conflict(f"{name} has other content already: {found}, by {who}", hint)
     if found != digest:
         check_write_permission(services, standing, "replace", request.user)
-
-
-def note_outcome(services: NodeContext, task_id: TaskId) -> None:
-    """Call this after each import, however it ended. Announces the task, or leaves it to
-    `settle_unpublished`."""
-    stored = services.store.find(task_id)
-    if stored is not None and not stored.published:
-        services.interrupted_imports[task_id] = trio.current_time() + WRITE_S
-    else:
-        services.interrupted_imports.pop(task_id, None)
-        announce(services, task_id)
 
 
 def described(
@@ -622,14 +609,6 @@ def _is_as_good(store: Store, content: Content) -> bool:
     return matching_tree(stored.signed.manifest, data) is not None
 
 
-async def withdraw(services: NodeContext, task_id: TaskId) -> None:
-    """Drops this node's copy if it is not published."""
-    stored = services.store.find(task_id)
-    if stored is not None and not stored.published:
-        with trio.CancelScope(shield=True):
-            await services.env.workers.run(lambda: services.store.remove(task_id, "unpublished"))
-
-
 async def _announce(services: NodeContext, signed: SignedManifest, *, pinned: bool) -> None:
     """Returns when the schedulers know of this copy, or when others have replaced the content
     already."""
@@ -643,173 +622,3 @@ async def _announce(services: NodeContext, signed: SignedManifest, *, pinned: bo
         standing = await services.records.manifest(task_id, timeout_s=ANNOUNCE_TIMEOUT_S)
         if standing is not None and standing.hash == signed.hash:
             await services.announcer.flush(task_id, ANNOUNCE_TIMEOUT_S)
-
-
-async def take_along(services: NodeContext) -> list[SignedManifest]:
-    """Sign the tasks that this node imported before it joined its cluster, for this cluster.
-
-    Of another cluster's tasks, only those that this node published are included. Returns the
-    manifests, for `publish_taken`.
-
-    The new generations come from the schedulers' clock. Otherwise content that the cluster has
-    under the same name could seem later, and this node would drop what may be the only copy.
-    """
-    cluster_id, run = services.cluster.cluster_id, services.env.workers.run
-    if cluster_id == LOOPBACK_CLUSTER.cluster_id:
-        return []
-    foreign = await run(
-        lambda: [
-            one for one in services.store.tasks() if one.signed.manifest.cluster_id != cluster_id
-        ]
-    )
-    if not foreign:
-        return []
-    with suppress(TimedOut):  # A node must start even if no scheduler responds.
-        await services.records.sync_clock(CLOCK_TIMEOUT_S)
-    return await run(partial(_sign_for_cluster, services, foreign))
-
-
-def _sign_for_cluster(services: NodeContext, foreign: list[StoredTask]) -> list[SignedManifest]:
-    cluster_id, store = services.cluster.cluster_id, services.store
-    # Reported times are rounded down, and a new generation must exceed every existing one.
-    generation = services.records.next_version() + CLOCK_MARGIN_MS
-    taken = []
-    for stored in foreign:
-        manifest = stored.signed.manifest
-        with log_errors(services.metrics, "taking a task along into the cluster"):
-            is_own = stored.signed.publisher == services.identity.node_id
-            if stored.complete and (is_own or manifest.cluster_id == LOOPBACK_CLUSTER.cluster_id):
-                ours = msgspec.structs.replace(
-                    manifest, cluster_id=cluster_id, generation=generation
-                )
-                signed = sign_manifest(ours, services.identity)
-                _take_over(store, signed)
-                taken.append(signed)
-            elif not (stored.complete or stored.suspect or stored.found_bad):
-                # Nobody here can continue this download, and no import could take its name.
-                store.remove(stored.task_id, "incomplete")
-    return taken
-
-
-async def publish_taken(services: NodeContext, taken: list[SignedManifest]) -> None:
-    """Publishes what `take_along` returned. Where the cluster has other content under the same
-    name, the task of this node gets a new name."""
-    published = await services.records.publish_many(taken)
-    left = {signed.task_id: signed.manifest for signed in taken if signed.task_id not in published}
-    renamed = []
-    for task_id, record in (await services.records.read_many(list(left))).items():
-        mine, standing = left[task_id], None if record is None else record.manifest
-        if standing is not None and standing.manifest.digest != mine.digest:
-            with log_errors(services.metrics, "renaming a task that came along"):
-                signed = sign_manifest(_renamed(mine), services.identity)
-                rename = partial(services.store.rename, task_id, signed)
-                await services.env.workers.run(rename)
-                services.renamed_cids[format_task_name(mine.cid, mine.tag)] = signed.manifest.cid
-                renamed.append(signed)
-                announce(services, task_id)
-    await services.records.publish_many(renamed)
-    for signed in renamed:
-        announce(services, signed.task_id)
-
-
-def _renamed(manifest: Manifest) -> Manifest:
-    """The same content under a name that no other content has."""
-    digits = manifest.digest.partition(":")[2][:8]
-    cid = f"{manifest.cid}-{digits}"
-    if len(cid.encode()) > MAX_CID_BYTES:
-        cid = digits
-    return msgspec.structs.replace(manifest, cid=cid, task_id=derive_task_id(cid, manifest.tag))
-
-
-def note_unpublished(services: NodeContext) -> None:
-    """Notes the imports that the last run of this node did not finish. Call this once, before any
-    import."""
-    for stored in services.store.tasks(unpublished=True):
-        if not stored.published and stored.earlier_of is None:
-            note_outcome(services, stored.task_id)
-
-
-async def settle_unpublished(services: NodeContext) -> None:
-    """Finishes imports that a crash, a timeout or Ctrl-C interrupted. Runs for as long as the node.
-    A task is published if the record names its content, and dropped if not.
-
-    Other nodes hear of a copy when it is durable. If the disk refused that at the start of this
-    node, the copy is announced when the disk works again."""
-    while True:
-        await settle_all(services)
-        for task_id in list(services.store.unsettled):
-            with suppress(GossipcacheError, OSError):
-                await services.env.workers.run(partial(services.store.write_again, task_id))
-                announce(services, task_id)
-        await trio.sleep(SETTLE_RETRY_S)
-
-
-async def settle_all(services: NodeContext) -> None:
-    """Tries once to finish each interrupted import."""
-    for task_id in list(services.interrupted_imports):
-        with log_errors(services.metrics, "ending an interrupted import"):
-            async with services.publish_lock(_place_of(services, task_id)):
-                await _settle(services, task_id)
-
-
-def _place_of(services: NodeContext, task_id: TaskId) -> TaskId:
-    """The task for which this content was imported."""
-    stored = services.store.find(task_id)
-    return task_id if stored is None else stored.coming_for or task_id
-
-
-def _is_of(stored: StoredTask, standing: SignedManifest) -> bool:
-    """Whether the record names the content of an unpublished copy. Another node may have imported
-    it."""
-    is_later = stored.generation > standing.manifest.generation
-    return same_pieces(stored.signed, standing) and not is_later
-
-
-def _take_over(store: Store, standing: SignedManifest) -> None:
-    """Publishes this node's copy under the manifest in the record. Raises `IntegrityError` if the
-    copy is damaged."""
-    try:
-        tree = store.tree(standing)
-    except IntegrityError:
-        store.verify(standing.task_id)  # This restores the tree if the content is good.
-        tree = store.tree(standing)
-    store.begin(standing, tree)
-    store.mark_published(standing.task_id)
-
-
-async def _settle(services: NodeContext, task_id: TaskId) -> None:
-    stored, place = services.store.find(task_id), _place_of(services, task_id)
-    if stored is not None and not stored.published:
-        try:
-            record = await services.records.read(place, timeout_s=PUBLISH_TIMEOUT_S)
-        except GossipcacheError:
-            return
-        if not await _end_interrupted(services, stored, record):
-            return
-    services.interrupted_imports.pop(task_id, None)
-    announce(services, place)
-
-
-async def _end_interrupted(
-    services: NodeContext, stored: StoredTask, record: TaskRecord | None
-) -> bool:
-    """Publishes the content of an interrupted import if the record names it, or else drops it.
-    Returns False if this is not decided yet: a scheduler may still be writing the record."""
-    standing = None if record is None else record.manifest
-
-    def publish(standing: SignedManifest) -> None:
-        if stored.coming_for is None:
-            _take_over(services.store, standing)
-        else:
-            services.store.take_place(stored, standing, stored.user)
-
-    if standing is not None and _is_of(stored, standing):
-        try:
-            await services.env.workers.run(partial(publish, standing))
-        except IntegrityError:
-            await withdraw(services, stored.task_id)
-    elif trio.current_time() < services.interrupted_imports.get(stored.task_id, 0.0):
-        return False
-    else:
-        await withdraw(services, stored.task_id)
-    return True

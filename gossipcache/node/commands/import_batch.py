@@ -22,17 +22,15 @@ from gossipcache.model.results import BatchItemResult, ImportResult
 from gossipcache.node.audit import log_task_event
 from gossipcache.node.commands.import_ import (
     ANNOUNCE_TIMEOUT_S,
-    PUBLISH_TIMEOUT_S,
     Content,
     described,
     import_file,
     named,
-    note_outcome,
     piece_size,
     signed_for,
     with_copies,
-    withdraw,
 )
+from gossipcache.node.content.import_recovery import PUBLISH_TIMEOUT_S, note_outcome, withdraw
 from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest, sign_manifests
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ImportRequest

@@ -21,7 +21,8 @@ from gossipcache.errors import (
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import DirectoryFile, DownloadSource
 from gossipcache.node.content.availability import is_replaced
-from gossipcache.node.content.fetch import find_current, find_one, joined, keep
+from gossipcache.node.content.fetch import find_current, joined
+from gossipcache.node.content.inline_fetch import find_one, keep
 from gossipcache.node.context import (
     OMIT_LOCAL_HINT,
     NodeContext,

@@ -29,7 +29,8 @@ from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import Peer
 from gossipcache.node.content.availability import RECORD_TIMEOUT_S
 from gossipcache.node.content.eviction import make_room, take_renewal
-from gossipcache.node.content.fetch import Small, fetch, find_many, keep, may_be_small
+from gossipcache.node.content.fetch import fetch
+from gossipcache.node.content.inline_fetch import Small, find_many, keep, may_be_small
 from gossipcache.node.context import NodeContext, ProgressTracker
 from gossipcache.protocol.manifest import Manifest, SignedManifest, is_digest_cid, verify_manifest
 from gossipcache.protocol.messages.replication import ReplicateRequest, ReplicateResponse

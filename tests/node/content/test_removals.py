@@ -42,8 +42,8 @@ def test_only_known_callers_remove_tasks() -> None:
         "node.content.eviction:apply_tombstone",
         "node.content.eviction:evict",
         "node.content.fetch:joined",
-        "node.commands.import_:_sign_for_cluster",
-        "node.commands.import_:withdraw",
+        "node.content.import_recovery:_sign_for_cluster",
+        "node.content.import_recovery:withdraw",
         "transfer.store.recovery:_sweep",
     }
 
