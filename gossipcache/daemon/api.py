@@ -33,19 +33,16 @@ from gossipcache.errors import (
     TimedOut,
     UsageError,
 )
-from gossipcache.httpd.server import (
+from gossipcache.httpd.connection import close_in_thread
+from gossipcache.httpd.exchange import Exchange, HttpRequest, status_for_error
+from gossipcache.httpd.ndjson import (
     NDJSON_HEADER,
-    Exchange,
-    HttpRequest,
     OutcomeWriter,
     ProgressWriter,
-    close_in_thread,
     encode_error_line,
     encode_line,
-    requested_range,
-    send_content,
-    status_for_error,
 )
+from gossipcache.httpd.ranges import requested_range, send_content
 from gossipcache.model.config import Role
 from gossipcache.model.ids import parse_address
 from gossipcache.model.results import (

@@ -19,7 +19,7 @@ from gossipcache.daemon.api import JSON_HEADER, ControlApi
 from gossipcache.errors import GossipcacheError, NotPermitted, TaskNotFound, UsageError
 from gossipcache.gateway.auth import Right, require_token
 from gossipcache.gateway.frontend import Dialect, Shared
-from gossipcache.httpd.server import Exchange, HttpRequest
+from gossipcache.httpd.exchange import Exchange, HttpRequest
 
 ALLOWED_PATHS = frozenset(("changes", "members", "ring", "status", "tasks", "transfers"))
 """The paths of the control API that the page may use."""

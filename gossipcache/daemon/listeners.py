@@ -23,7 +23,8 @@ from gossipcache.errors import NotPermitted, TaskNotFound, UsageError
 from gossipcache.gateway.auth import Right, check_token_length, has_credentials, read_tokens
 from gossipcache.home.directory import Home, short_socket_path
 from gossipcache.httpd.cross_site import check_host, check_same_origin
-from gossipcache.httpd.server import Exchange, HttpRequest, HttpServer
+from gossipcache.httpd.exchange import Exchange, HttpRequest
+from gossipcache.httpd.server import HttpServer
 from gossipcache.model.config import GatewayConfig
 from gossipcache.model.ids import Address
 from gossipcache.node.audit import current_user

@@ -19,7 +19,7 @@ from typing import Literal, get_args
 
 from gossipcache.errors import NotPermitted, Unauthenticated, UsageError
 from gossipcache.httpd.cross_site import check_host, check_same_origin
-from gossipcache.httpd.server import HttpRequest
+from gossipcache.httpd.exchange import HttpRequest
 from gossipcache.model.ids import Address
 
 Right = Literal["read", "write", "admin"]

@@ -43,7 +43,8 @@ from gossipcache.gateway.auth import Access, Right, has_credentials, require_tok
 from gossipcache.gateway.objects.blobs import Contents
 from gossipcache.gateway.objects.gc import Room
 from gossipcache.gateway.objects.refs import OCTETS, Content, Names, Value
-from gossipcache.httpd.server import Exchange, Headers, HttpRequest, status_for_error
+from gossipcache.httpd.connection import Headers
+from gossipcache.httpd.exchange import Exchange, HttpRequest, status_for_error
 from gossipcache.node.node import Node
 
 READING = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND"))

@@ -25,7 +25,7 @@ from gossipcache.errors import (
 from gossipcache.gateway.frontend import Dialect, challenge
 from gossipcache.gateway.objects.blobs import SANDBOX, Upload
 from gossipcache.gateway.objects.refs import OCTETS, Content
-from gossipcache.httpd.server import (
+from gossipcache.httpd.exchange import (
     Exchange,
     HttpRequest,
     decode_json,

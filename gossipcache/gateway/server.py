@@ -17,7 +17,7 @@ from gossipcache.gateway.objects.refs import Names
 from gossipcache.gateway.oci import Registry
 from gossipcache.gateway.s3.api import S3
 from gossipcache.gateway.webdav import PlainHttp
-from gossipcache.httpd.server import Exchange, HttpRequest
+from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.ids import Address
 from gossipcache.node.node import Node
 

@@ -14,7 +14,7 @@ from gossipcache.errors import GossipcacheError, TaskNotFound, UsageError
 from gossipcache.gateway.frontend import Dialect, names_etag
 from gossipcache.gateway.objects.gc import BUILD_CONTENT
 from gossipcache.gateway.objects.refs import OCTETS, Entry, Value
-from gossipcache.httpd.server import Exchange
+from gossipcache.httpd.exchange import Exchange
 from gossipcache.model.ids import derive_task_id
 
 HTML = ("content-type", "text/html; charset=utf-8")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gossipcache.errors import NotPermitted
-from gossipcache.httpd.server import HttpRequest, add_default_port
+from gossipcache.httpd.exchange import HttpRequest, add_default_port
 from gossipcache.model.ids import Address, is_ip_address, is_unicast
 
 

@@ -131,7 +131,7 @@ def test_a_call_that_waits_for_a_place_gets_the_first_that_is_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
-    monkeypatch.setattr("gossipcache.httpd.server.SLOT_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("gossipcache.httpd.connection.SLOT_TIMEOUT_S", 60.0)
     with served(Home(tmp_path / "home")) as fake, ThreadPoolExecutor(1) as pool:
         waiting: list[Future[dict[str, object]]] = []
 
@@ -149,7 +149,7 @@ def test_a_call_is_refused_while_all_places_are_busy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
-    monkeypatch.setattr("gossipcache.httpd.server.SLOT_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("gossipcache.httpd.connection.SLOT_TIMEOUT_S", 0.01)
     with served(Home(tmp_path / "home")) as fake:
 
         def parts() -> Iterator[bytes]:

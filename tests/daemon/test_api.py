@@ -29,7 +29,8 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.home.directory import Home
-from gossipcache.httpd.server import BODY_BUFFER_BYTES, HttpRequest
+from gossipcache.httpd.body import BODY_BUFFER_BYTES
+from gossipcache.httpd.exchange import HttpRequest
 from gossipcache.model.ids import Address
 from gossipcache.requests import (
     DeleteRequest,
@@ -124,7 +125,7 @@ def test_upload_streams_the_parts(fake: Served, client: ControlClient) -> None:
 def test_an_upload_may_have_chunks_of_any_size(
     fake: Served, waits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossipcache.httpd.server.BODY_FILL_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("gossipcache.httpd.body.BODY_FILL_TIMEOUT_S", 60.0)
     parts = [bytes([size % 251]) * size for size in (1, 63, 64, 65, BODY_BUFFER_BYTES + 1, 2, 3)]
     connection = raw_connection(fake)
     head = b"POST /v1/tasks?cid=x HTTP/1.1\r\nHost: x\r\nContent-Type: application/octet-stream\r\n"

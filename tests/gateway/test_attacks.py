@@ -21,7 +21,8 @@ import trio.testing
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.gateway.s3.sigv4 import read_claim
-from gossipcache.httpd.server import Exchange, HttpRequest, HttpServer
+from gossipcache.httpd.exchange import Exchange, HttpRequest
+from gossipcache.httpd.server import HttpServer
 from gossipcache.testing import cluster
 from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, Door
 from tests.gateway.test_auth import bearer
@@ -397,7 +398,7 @@ def test_clients_that_take_or_send_nothing_lose_their_places_to_others(
         await stream.send_all(b"GET /1 HTTP/1.1\r\nHost: x\r\n\r\n")
         assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
 
-    monkeypatch.setattr("gossipcache.httpd.server.STALL_GRACE_S", 0.0)
+    monkeypatch.setattr("gossipcache.httpd.connection.STALL_GRACE_S", 0.0)
     serve(client)
 
 
@@ -416,7 +417,7 @@ def test_a_client_that_takes_or_sends_nothing_is_left_in_the_end(
                 received += len(part)
             assert received < 100_000_000
 
-    monkeypatch.setattr("gossipcache.httpd.server.IDLE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("gossipcache.httpd.connection.IDLE_TIMEOUT_S", 0.1)
     serve(client)
 
 

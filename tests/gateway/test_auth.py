@@ -11,7 +11,7 @@ import pytest
 
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError
 from gossipcache.gateway.auth import Access, read_tokens
-from gossipcache.httpd.server import HttpRequest
+from gossipcache.httpd.exchange import HttpRequest
 from gossipcache.model.ids import Address
 from gossipcache.testing import cluster
 from tests.gateway.conftest import (

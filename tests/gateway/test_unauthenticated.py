@@ -16,13 +16,9 @@ import trio.testing
 
 from gossipcache.errors import GossipcacheError, Unauthenticated
 from gossipcache.home.directory import Home
-from gossipcache.httpd.server import (
-    AUTH_FAILURE_DELAY_S,
-    MAX_UNAUTHENTICATED,
-    Exchange,
-    HttpServer,
-    status_for_error,
-)
+from gossipcache.httpd.connection import MAX_UNAUTHENTICATED
+from gossipcache.httpd.exchange import AUTH_FAILURE_DELAY_S, Exchange, status_for_error
+from gossipcache.httpd.server import HttpServer
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
 from tests.gateway.conftest import LIMIT_S, READ_TOKEN, Door, write_token_file
@@ -61,8 +57,8 @@ class Connector:
 @asynccontextmanager
 async def run_server(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Connector]:
     """Serve `/public` to everybody and `/private` to the token "right", with small limits."""
-    monkeypatch.setattr("gossipcache.httpd.server.MAX_UNAUTHENTICATED", LIMIT)
-    monkeypatch.setattr("gossipcache.httpd.server.AUTH_FAILURE_DELAY_S", 2 * LIMIT_S)
+    monkeypatch.setattr("gossipcache.httpd.connection.MAX_UNAUTHENTICATED", LIMIT)
+    monkeypatch.setattr("gossipcache.httpd.exchange.AUTH_FAILURE_DELAY_S", 2 * LIMIT_S)
     large = bytes(16 * 2**20)
 
     async def handle(exchange: Exchange) -> None:
@@ -122,8 +118,8 @@ async def test_server_drops_oldest_connection_of_busiest_address(
 async def test_server_reports_busy_when_authenticated_requests_take_all_slots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("gossipcache.httpd.server.SLOT_TIMEOUT_S", 0.0)
-    monkeypatch.setattr("gossipcache.httpd.server.STALL_GRACE_S", LIMIT_S)
+    monkeypatch.setattr("gossipcache.httpd.connection.SLOT_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("gossipcache.httpd.connection.STALL_GRACE_S", LIMIT_S)
     async with run_server(monkeypatch) as server:
         for _ in range(LIMIT):
             await server.connect(VALID[:-2] + b"Content-Length: 1\r\n\r\n")

@@ -7,12 +7,12 @@ from unittest.mock import patch
 
 import pytest
 import trio
-from gossipcache.node.content.inline_fetch import find_one
 
 from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import Conflict
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import TaskId
+from gossipcache.node.content.inline_fetch import find_one
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from tests.node.commands.test_replace import content, move, seen_by

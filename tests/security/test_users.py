@@ -73,7 +73,7 @@ def test_a_user_who_keeps_all_places_busy_keeps_no_other_user_out(
     users = count(1000)
     monkeypatch.setattr("gossipcache.httpd.server.user_of", lambda _option: next(users))
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
-    monkeypatch.setattr("gossipcache.httpd.server.SLOT_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("gossipcache.httpd.connection.SLOT_TIMEOUT_S", 0.01)
     with served(Home(tmp_path / "home")) as fake:
 
         def parts() -> Iterator[bytes]:

@@ -59,9 +59,9 @@ from gossipcache.gateway.huggingface.mirror import Mirror, Revision
 from gossipcache.gateway.huggingface.single_flight import CLAIM
 from gossipcache.gateway.huggingface.upstream import Origin
 from gossipcache.gateway.objects.refs import OCTETS, Content, Value
-from gossipcache.httpd.server import (
+from gossipcache.httpd.connection import Headers
+from gossipcache.httpd.exchange import (
     Exchange,
-    Headers,
     HttpRequest,
     decode_json,
     parse_uint,

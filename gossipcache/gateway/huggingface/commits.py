@@ -9,7 +9,7 @@ from typing import Any, Literal
 import msgspec
 
 from gossipcache.errors import TaskNotFound, UsageError
-from gossipcache.httpd.server import decode_json
+from gossipcache.httpd.exchange import decode_json
 
 USER = "gossipcache"
 """Owns the repositories whose id has no owner, such as `gpt2`."""

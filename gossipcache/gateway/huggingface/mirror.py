@@ -39,7 +39,9 @@ from gossipcache.gateway.huggingface.single_flight import CLAIM, Claims
 from gossipcache.gateway.huggingface.upstream import Origin
 from gossipcache.gateway.objects.blobs import SANDBOX
 from gossipcache.gateway.objects.refs import Standing, Value, unless_gone
-from gossipcache.httpd.server import Exchange, Headers, send_content
+from gossipcache.httpd.connection import Headers
+from gossipcache.httpd.exchange import Exchange
+from gossipcache.httpd.ranges import send_content
 from gossipcache.model.ids import derive_task_id
 from gossipcache.node.commands.read import TaskReader
 from gossipcache.requests import TaskQuery

@@ -32,7 +32,7 @@ from gossipcache.gateway.huggingface.commits import (
     check_path,
     start_git_hash,
 )
-from gossipcache.httpd.server import decode_json
+from gossipcache.httpd.exchange import decode_json
 
 if TYPE_CHECKING:
     import httpx2

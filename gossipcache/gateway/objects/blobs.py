@@ -25,7 +25,9 @@ from gossipcache.errors import (
 from gossipcache.gateway.objects.batcher import Small
 from gossipcache.gateway.objects.gc import Room
 from gossipcache.gateway.objects.refs import Content, unless_gone
-from gossipcache.httpd.server import Exchange, Headers, send_content
+from gossipcache.httpd.connection import Headers
+from gossipcache.httpd.exchange import Exchange
+from gossipcache.httpd.ranges import send_content
 from gossipcache.model.ids import TaskId
 from gossipcache.model.results import ImportResult
 from gossipcache.node.node import Node

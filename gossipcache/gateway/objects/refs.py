@@ -28,7 +28,7 @@ from gossipcache.errors import (
 )
 from gossipcache.gateway.objects.batcher import Small
 from gossipcache.gateway.objects.gc import Room
-from gossipcache.httpd.server import decode_json
+from gossipcache.httpd.exchange import decode_json
 from gossipcache.model.ids import NodeId, derive_task_id, encode_task_name
 from gossipcache.model.results import ClusterTask
 from gossipcache.node.commands.read import LOOKUP_TIMEOUT_S

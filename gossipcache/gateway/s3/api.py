@@ -48,14 +48,14 @@ from gossipcache.gateway.s3.sigv4 import (
     read_claim,
     read_url_claim,
 )
-from gossipcache.httpd.server import (
+from gossipcache.httpd.exchange import (
     Exchange,
     HttpRequest,
     decode_json,
-    parse_range,
     parse_uint,
     status_for_error,
 )
+from gossipcache.httpd.ranges import parse_range
 from gossipcache.model.ids import TaskId, derive_task_id
 from gossipcache.model.units import format_utc
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES

@@ -14,7 +14,7 @@ from typing import Literal
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.gateway.s3.chunked import CHECKSUM_HEADERS
-from gossipcache.httpd.server import HttpRequest
+from gossipcache.httpd.exchange import HttpRequest
 
 Resource = Literal["service", "bucket", "object"]
 Allowlist = Mapping[str, str]

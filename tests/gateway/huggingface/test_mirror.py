@@ -22,7 +22,8 @@ from gossipcache.gateway.huggingface.commits import Commit, File, NotInHub, Repo
 from gossipcache.gateway.huggingface.single_flight import CLAIM, _signs_of
 from gossipcache.gateway.objects.gc import BUILD_CONTENT
 from gossipcache.gateway.server import Gateway
-from gossipcache.httpd.server import Exchange, Headers, HttpRequest
+from gossipcache.httpd.connection import Headers
+from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.config import ALL_ROLES, GatewayConfig, Role, WritePolicy
 from gossipcache.model.ids import Address
 from sim.cluster.client import SimNode

@@ -24,7 +24,8 @@ from gossipcache.errors import GossipcacheError, NodeUnreachable, NotPermitted
 from gossipcache.gateway.huggingface import upstream as origin_module
 from gossipcache.gateway.huggingface.commits import File, Repository
 from gossipcache.gateway.huggingface.upstream import TRIES, Origin, check_target
-from gossipcache.httpd.server import Exchange, HttpServer
+from gossipcache.httpd.exchange import Exchange
+from gossipcache.httpd.server import HttpServer
 from gossipcache.testing import LocalNode, cluster
 from tests.gateway.conftest import Door
 from tests.gateway.huggingface.test_api import commit, commit_id, git_id, small

@@ -21,7 +21,7 @@ import pytest
 from gossipcache.errors import IntegrityError, UsageError
 from gossipcache.gateway.s3.chunked import AwsChunks
 from gossipcache.gateway.s3.sigv4 import ChunkSignatures, canonical, read_claim, read_url_claim
-from gossipcache.httpd.server import HttpRequest
+from gossipcache.httpd.exchange import HttpRequest
 from gossipcache.model.units import format_utc
 from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, Answer, Door
 

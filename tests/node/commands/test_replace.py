@@ -10,11 +10,11 @@ from unittest.mock import DEFAULT, patch
 
 import pytest
 import trio
-from gossipcache.node.content.inline_fetch import find_one
 
 from gossipcache.errors import Conflict, TimedOut
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.results import ImportResult
+from gossipcache.node.content.inline_fetch import find_one
 from sim.cluster.client import SimNode
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.machine import NodeKilled

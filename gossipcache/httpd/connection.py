@@ -1,0 +1,388 @@
+"""Server-side connections: h11 framing, descriptor passing, timeouts and connection limits."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import ssl
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from contextlib import (
+    AbstractContextManager,
+    contextmanager,
+    suppress,
+)
+from functools import partial
+from http import HTTPStatus
+
+import h11
+import trio
+
+from gossipcache.errors import Busy
+from gossipcache.httpd.body import BODY_BUFFER_BYTES, RawBodyReader
+from gossipcache.system.fd_passing import FD_ANCILLARY_BYTES, pack_fd, unpack_fds
+
+MAX_HEAD_BYTES = 32 * 1024
+MAX_UNAUTHENTICATED = 256
+"""Limit on TCP connections without valid credentials, separate from `MAX_CONNECTIONS`."""
+RECEIVE_SIZE_BYTES = 256 * 1024
+MIN_SEND_PROGRESS_BYTES = 256 * 1024
+"""A TCP client must accept at least this much per `IDLE_TIMEOUT_S`."""
+IDLE_TIMEOUT_S = 60.0
+SLOT_TIMEOUT_S = 10.0
+"""How long a new connection waits for a slot when all of them are busy."""
+STALL_GRACE_S = 5.0
+"""A TCP client that stalls mid-request for this long can lose its slot to a new connection."""
+SHUTDOWN_TIMEOUT_S = 0.5
+"""Time allowed for sending a final error response before the connection is closed."""
+
+_CONTROL_CHARS = re.compile(rb"[\x00-\x1f\x7f]")
+
+DISCONNECT_ERRORS = (trio.BrokenResourceError, trio.ClosedResourceError, h11.ProtocolError)
+Headers = Sequence[tuple[str, str]]
+
+
+class ConnectionLimiter:
+    """The connection slots of one user. Idle connections are evicted when the slots run out."""
+
+    def __init__(self, limit: int) -> None:
+        self._limiter = trio.CapacityLimiter(limit)
+        self._idle: dict[trio.CancelScope, float] = {}
+        """Idle connections, oldest first, with the Trio time at which each becomes evictable."""
+
+    async def acquire(self, borrower: object) -> None:
+        """Take a slot, from an idle connection if necessary. Raises `Busy`."""
+        limiter = self._limiter
+        with suppress(trio.WouldBlock):
+            limiter.acquire_on_behalf_of_nowait(borrower)
+            return
+        # Bound the queue, because each waiting connection holds a file descriptor.
+        if self.close_longest_idle() or self.waiter_count < limiter.total_tokens:
+            with trio.move_on_after(SLOT_TIMEOUT_S):
+                await limiter.acquire_on_behalf_of(borrower)
+                return
+        raise Busy(f"cannot accept the request: {limiter.borrowed_tokens} are already running")
+
+    def release(self, borrower: object) -> None:
+        self._limiter.release_on_behalf_of(borrower)
+
+    def close_longest_idle(self) -> bool:
+        """Evict the connection that has been idle longest. Return False if none is evictable."""
+        now = trio.current_time()
+        for scope, grace_deadline in self._idle.items():
+            if grace_deadline <= now:
+                del self._idle[scope]
+                scope.cancel()
+                return True
+        return False
+
+    @property
+    def waiter_count(self) -> int:
+        """The number of connections waiting for a slot."""
+        return self._limiter.statistics().tasks_waiting
+
+    @contextmanager
+    def idle_scope(self, timeout_s: float, grace_s: float = 0.0) -> Iterator[trio.CancelScope]:
+        """Mark the connection as idle within the block, and cancel the block after `timeout_s`.
+
+        Once `grace_s` has passed, the block is also cancelled if another connection needs the slot.
+        """
+        now = trio.current_time()
+        scope = trio.CancelScope(deadline=now + timeout_s)
+        self._idle[scope] = now + grace_s
+        if self.waiter_count:
+            self.close_longest_idle()
+        try:
+            with scope:
+                yield scope
+        finally:
+            self._idle.pop(scope, None)
+
+
+class UnauthenticatedPool:
+    """Connections without a slot. New ones are always admitted, so slow clients block nobody."""
+
+    def __init__(self) -> None:
+        self._hosts: dict[ServerConnection, str] = {}
+        """The client address of each connection, oldest first."""
+
+    def add(self, connection: ServerConnection) -> None:
+        """Add a connection. If the pool is full, abort the oldest one of the busiest address."""
+        self.discard(connection)
+        if len(self._hosts) >= MAX_UNAUTHENTICATED:
+            counts = Counter(self._hosts.values())
+            victim = max(self._hosts, key=lambda other: counts[other.host])
+            self.discard(victim)
+            victim.abort()
+        self._hosts[connection] = connection.host
+
+    def discard(self, connection: ServerConnection) -> None:
+        self._hosts.pop(connection, None)
+
+
+class ServerConnection:
+    """The server side of a connection: an h11 state machine bound to a socket."""
+
+    def __init__(
+        self,
+        stream: trio.SocketStream,
+        is_unix_socket: bool,
+        limiter: ConnectionLimiter,
+        unauthenticated: UnauthenticatedPool,
+        tls: ssl.SSLContext | None,
+    ) -> None:
+        self._socket = stream.socket
+        self.cancel_scope = trio.CancelScope()
+        self.host = ""
+        """The client's IP address, or "" on a Unix socket."""
+        if not is_unix_socket:
+            with suppress(OSError):  # The client has already reset the connection.
+                self.host = self._socket.getpeername()[0]
+        self._stream: trio.abc.Stream = stream
+        self.scheme = "http"
+        if tls is not None:
+            # The handshake happens in the first `_receive`, so that call's timeout covers it.
+            self._stream = trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
+            self.scheme = "https"
+        self._is_unix_socket = is_unix_socket
+        self._limiter = limiter
+        self._has_slot = False
+        self._unauthenticated = unauthenticated
+        self.fds: list[int] = []
+        """The next request's descriptor. Extras are closed, or a client could exhaust ours."""
+        self._h11 = _new_h11_connection()
+        self.is_reading_raw_body = False
+        """Whether `iter_raw_body` has started but not finished reading a body."""
+        self._after_body: bytes | None = None
+        """Bytes that `iter_raw_body` read beyond the end of the body."""
+        self._buffered_body_bytes = 0
+        """How much of the body is still in h11's buffer, because it arrived with the head."""
+        self._unsent = b""
+        """Left over from a cancelled `send`. The next one sends it first, to keep the framing."""
+
+    async def acquire_slot(self) -> None:
+        """Count the connection as authenticated. Raises `Busy`."""
+        self._unauthenticated.discard(self)
+        try:
+            await self._limiter.acquire(self)
+        except Busy:
+            if not self._is_unix_socket:
+                self._unauthenticated.add(self)
+            raise
+        self._has_slot = True
+
+    def release_slot(self) -> None:
+        """Stop counting the connection against any limit."""
+        self._unauthenticated.discard(self)
+        if self._has_slot:
+            self._has_slot = False
+            self._limiter.release(self)
+
+    def abort(self) -> None:
+        """Close the connection without waiting for the client."""
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)  # so that even a shielded send fails
+        self.cancel_scope.cancel()
+
+    def idle_scope(
+        self, timeout_s: float, grace_s: float = 0.0
+    ) -> AbstractContextManager[trio.CancelScope]:
+        """Bound a wait for the client. See `ConnectionLimiter.idle_scope`."""
+        return (
+            self._limiter.idle_scope(timeout_s, grace_s)
+            if self._has_slot
+            else trio.move_on_after(timeout_s)
+        )
+
+    @contextmanager
+    def client_timeout(self) -> Iterator[None]:
+        """Raise `BrokenResourceError` if a TCP client stalls within the block.
+
+        Without this, slow clients could hold every slot (a Slowloris attack).
+        """
+        if self._is_unix_socket:
+            yield
+            return
+        with self.idle_scope(IDLE_TIMEOUT_S, STALL_GRACE_S) as scope:
+            yield
+        if scope.cancelled_caught:
+            raise trio.BrokenResourceError("client timed out")
+
+    async def iter_raw_body(self, size: int | None) -> AsyncGenerator[memoryview, None]:
+        """Yield the request body straight from the socket, because h11 copies it several times.
+
+        `size` is None for a chunked body. If h11 has already buffered part of a chunked body, yield
+        nothing; the caller must then read it through h11.
+        """
+        buffered = self._h11.trailing_data[0]
+        if size is None and buffered:
+            return
+        self.is_reading_raw_body = True
+        body = RawBodyReader(self._socket.fileno(), size, buffered)
+        buffer_bytes = BODY_BUFFER_BYTES if size is None else min(max(size, 1), BODY_BUFFER_BYTES)
+        buffer = memoryview(bytearray(buffer_bytes))
+        while not body.has_ended:
+            if count := await trio.to_thread.run_sync(body.read_into, buffer):
+                yield buffer[:count]
+            elif not body.has_ended:
+                with self.client_timeout():
+                    await trio.lowlevel.wait_readable(self._socket)
+        self.is_reading_raw_body = False
+        if size is None:
+            self._h11.receive_data(b"0\r\n" + body.unparsed)  # Let h11 parse the trailers.
+        else:
+            self._after_body, self._buffered_body_bytes = bytes(body.unparsed), len(buffered)
+
+    async def discard_some(self) -> bytes:
+        """Read from the socket without passing the data to h11."""
+        return await self._receive()
+
+    async def _receive(self) -> bytes:
+        """Return some bytes, or b"" at EOF. Received descriptors are added to `fds`."""
+        if not self._is_unix_socket:
+            return bytes(await self._stream.receive_some(RECEIVE_SIZE_BYTES))
+        flags = socket.MSG_CMSG_CLOEXEC
+        try:
+            data, ancillary, _, _ = await self._socket.recvmsg(
+                RECEIVE_SIZE_BYTES, FD_ANCILLARY_BYTES, flags
+            )
+        except OSError as error:
+            raise trio.BrokenResourceError("connection lost") from error
+        self.fds += unpack_fds(ancillary)
+        if len(self.fds) > 1:
+            excess, self.fds = self.fds[1:], self.fds[:1]
+            await close_fds(excess)
+        return data
+
+    async def next_event(self) -> object:
+        while (event := self._h11.next_event()) is h11.NEED_DATA:
+            self._h11.receive_data(await self._receive())
+        return event
+
+    async def read_ahead(self) -> bytes:
+        """Read past the end of the current request. Return b"" if the client has disconnected."""
+        if self._after_body or len(self._h11.trailing_data[0]) > self._buffered_body_bytes:
+            # Stop reading, so that a client that pipelines requests cannot exhaust our memory.
+            await trio.sleep_forever()
+        try:
+            data = await self._receive()
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            return b""
+        self._h11.receive_data(data)
+        return data
+
+    async def send(self, *events: h11.Event, fd: int | None = None) -> None:
+        """Send `events` in one write, so that the client wakes up only once.
+
+        If given, `fd` is passed along with the first byte.
+        """
+        parts = [
+            part for event in events for part in self._h11.send_with_data_passthrough(event) or ()
+        ]
+        if self._unsent:
+            parts.insert(0, self._unsent)
+        data, sent = memoryview(parts[0] if len(parts) == 1 else b"".join(parts)), 0
+        step = len(data) if self._is_unix_socket else MIN_SEND_PROGRESS_BYTES
+        try:
+            while sent < len(data):
+                stop = min(sent + step, len(data))
+                with self.client_timeout():
+                    while sent < stop:
+                        sent += await self._send_some(data[sent:stop], fd)
+                        fd = None
+        finally:
+            self._unsent = bytes(data[sent:])
+
+    async def _send_some(self, data: memoryview, fd: int | None) -> int:
+        """Send a prefix of `data` and return its length."""
+        if self.scheme == "https":
+            await self._stream.send_all(data)  # Cancelling this breaks the TLS stream.
+            return len(data)
+        try:
+            return await self._socket.sendmsg([data], [] if fd is None else pack_fd(fd))
+        except OSError as error:
+            raise trio.BrokenResourceError("connection lost") from error
+
+    @property
+    def is_http10(self) -> bool:
+        return self._h11.their_http_version == b"1.0"
+
+    @property
+    def expects_continue(self) -> bool:
+        """Whether the client is waiting for 100 Continue before it sends the body."""
+        return self._h11.they_are_waiting_for_100_continue
+
+    async def send_continue(self) -> None:
+        if self.expects_continue:
+            await self.send(h11.InformationalResponse(status_code=100, headers=[]))
+
+    async def reject(self, status: int, body: bytes = b"") -> None:
+        """Send an error response to a malformed or unread request, unless a response has begun."""
+        if self._h11.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
+            return
+        headers = [("content-length", str(len(body))), ("connection", "close")]
+        head = build_response_head(status, headers)
+        with trio.move_on_after(SHUTDOWN_TIMEOUT_S, shield=True), suppress(*DISCONNECT_ERRORS):
+            await self.send(head, h11.Data(data=body), h11.EndOfMessage())
+
+    def has_body(self, head: h11.Request) -> bool:
+        names = {bytes(name) for name, _ in head.headers}
+        return bool(names & {b"content-length", b"transfer-encoding"})
+
+    @property
+    def is_response_complete(self) -> bool:
+        return self._h11.our_state in (h11.DONE, h11.MUST_CLOSE)
+
+    def start_next_cycle(self) -> bool:
+        """Prepare for the next request, and return whether the connection can be reused."""
+        if self._unsent:  # The client did not read the whole response in time.
+            return False
+        if self._after_body is not None and self._h11.our_state is h11.DONE:
+            pipelined = self._after_body + self._h11.trailing_data[0][self._buffered_body_bytes :]
+            self._h11, self._after_body, self._buffered_body_bytes = _new_h11_connection(), None, 0
+            if pipelined:  # h11 would treat b"" as EOF.
+                self._h11.receive_data(pipelined)
+            return True
+        if self._h11.our_state is not h11.DONE or self._h11.their_state is not h11.DONE:
+            return False
+        self._h11.start_next_cycle()
+        return True
+
+
+def _new_h11_connection() -> h11.Connection:
+    return h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
+
+
+async def close_in_thread(close: Callable[[], object]) -> None:
+    """Call `close` in a thread, and abandon the thread if cancelled.
+
+    Use this for files received from a client: on a file system such as FUSE, close(2) can block
+    forever.
+    """
+    closed, token = trio.Event(), trio.lowlevel.current_trio_token()
+
+    def notify(_result: object) -> None:
+        with suppress(trio.RunFinishedError):
+            token.run_sync_soon(closed.set)
+
+    trio.lowlevel.start_thread_soon(close, notify)
+    await closed.wait()
+
+
+async def close_fds(fds: list[int]) -> None:
+    while fds:
+        await close_in_thread(partial(os.close, fds.pop()))
+
+
+def build_response_head(status: int, headers: Headers) -> h11.Response:
+    """Build a response head with a reason phrase, without which some clients ignore errors."""
+    encoded = [(name.encode(), _encode_header_value(text)) for name, text in headers]
+    return h11.Response(
+        status_code=status, headers=encoded, reason=HTTPStatus(status).phrase.encode()
+    )
+
+
+def _encode_header_value(text: str) -> bytes:
+    """Encode a header value, replacing illegal characters because users control some values."""
+    return _CONTROL_CHARS.sub(b" ", text.encode("latin-1", "replace")).strip()

@@ -1,0 +1,285 @@
+"""The request and response interface that handlers use."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import AsyncGenerator, Callable
+from contextlib import (
+    aclosing,
+)
+from dataclasses import dataclass
+from typing import TypeVar
+from urllib.parse import parse_qsl, unquote
+
+import h11
+import msgspec
+import trio
+
+from gossipcache.errors import GossipcacheError, UsageError
+from gossipcache.httpd.connection import Headers, ServerConnection, build_response_head, close_fds
+from gossipcache.system.filesystem import Buffer
+
+MAX_TARGET_BYTES = 16 * 1024
+MAX_QUERY_PARAMS = 64
+MAX_JSON_BYTES = 64 * 1024
+MAX_INT_DIGITS = 20
+AUTH_FAILURE_DELAY_S = 0.5
+TLS_BODY_BATCH_BYTES = 2**20
+"""TLS yields 16 KiB at a time. We batch the records because each part costs a thread hop."""
+DRAIN_TIMEOUT_S = 1.0
+"""How long to discard an unread request body, so that a TCP reset does not destroy the response."""
+
+_STATUS_BY_ERROR_CODE = {
+    "usage": 400,
+    "token": 401,
+    "not_permitted": 403,
+    "not_found": 404,
+    "conflict": 409,
+    "condition": 412,
+    "integrity": 422,
+    "timeout": 504,
+    "no_space": 507,
+    "interrupted": 503,
+    "unreachable": 503,
+    "busy": 503,
+    "not_ready": 503,
+}
+
+_log = logging.getLogger("gossipcache.daemon")
+
+R = TypeVar("R")
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class HttpRequest:
+    """A parsed request line and its headers."""
+
+    method: str
+    path: tuple[str, ...]
+    """The percent-decoded segments, so a segment may contain `/`. A trailing slash is dropped."""
+    query_items: tuple[tuple[str, str], ...]
+    """The decoded query parameters, in order. Names may repeat."""
+    headers: dict[str, str]
+    """Keyed by lowercase name."""
+    user: int | None
+    """The client's uid on a Unix socket, or None on TCP."""
+    target: str = "/"
+    """The raw request target, which request signatures cover."""
+    scheme: str = "http"
+
+    @property
+    def query(self) -> dict[str, str]:
+        """The query parameters. The last value of a repeated name wins."""
+        return dict(self.query_items)
+
+    @property
+    def has_trailing_slash(self) -> bool:
+        return self.target.partition("?")[0].endswith("/")
+
+    @property
+    def is_unix_socket(self) -> bool:
+        """Whether the request arrived on a Unix socket, which can carry file descriptors."""
+        return self.user is not None
+
+
+class Exchange:
+    """A request and the means to read its body and send its response."""
+
+    def __init__(self, connection: ServerConnection, request: HttpRequest) -> None:
+        self._connection = connection
+        self.request = request
+        # Descriptors that arrive later belong to the next, pipelined request.
+        self._fds, connection.files = connection.files, []
+        self.body_done = trio.Event()
+        self.response_started = False
+        self.is_ndjson = False
+        """Whether the response is line-based, so that its last line can still report an error."""
+
+    def take_fd(self) -> int | None:
+        """Return the file descriptor sent with the request, if any. The caller must close it."""
+        return self._fds.pop(0) if self._fds else None
+
+    async def close_fds(self) -> None:
+        """Close any received file descriptors that the handler did not take."""
+        await close_fds(self._fds)
+
+    async def authenticate(self, verify: Callable[[], R], *, has_credentials: bool = True) -> R:
+        """Return the result of `verify`, which raises unless the request's credentials are valid.
+
+        Until this succeeds, a TCP connection can be dropped in favour of newer ones. A failure is
+        logged and delayed if the request `has_credentials`; many clients first try without any.
+        Raises `Busy` if too many authenticated requests are running.
+        """
+        try:
+            result = verify()
+        except GossipcacheError:
+            if has_credentials:
+                _log.warning(
+                    "authentication failed", extra={"fields": {"client": self._connection.host}}
+                )
+                # Delay only this response: blocking the address would lock out its other clients.
+                await trio.sleep(AUTH_FAILURE_DELAY_S)
+            raise
+        await self._connection.acquire_slot()
+        return result
+
+    async def read_some(self) -> bytes:
+        """Return the next part of the request body, or b"" at its end."""
+        while not self.body_done.is_set():
+            with self._connection.client_timeout():
+                event = await self._connection.next_event()
+            if isinstance(event, h11.EndOfMessage):
+                self.body_done.set()
+            elif not isinstance(event, h11.Data):
+                raise trio.BrokenResourceError("client disconnected")
+            elif event.data:
+                return bytes(event.data)
+        return b""
+
+    async def send_continue(self) -> None:
+        """Send 100 Continue if the client expects it. Call this before starting the response."""
+        await self._connection.send_continue()
+
+    async def send_interim_response(self) -> None:
+        """Send 100 Continue to keep the client from timing out while it waits for the response.
+
+        Every HTTP/1.1 client must accept unexpected 1xx responses (RFC 9110, 15.2). HTTP/1.0
+        clients, such as nginx acting as a proxy, do not, so they get none.
+        """
+        if not self._connection.is_http10:
+            await self._connection.send(h11.InformationalResponse(status_code=100, headers=[]))
+
+    async def iter_body(self) -> AsyncGenerator[Buffer, None]:
+        """Yield the request body as it arrives. Each buffer is valid only until the next one."""
+        await self.send_continue()
+        headers = self.request.headers
+        size = int(headers["content-length"]) if "content-length" in headers else None
+        is_plain = self._connection.scheme == "http"
+        if is_plain and (size is not None or headers.get("transfer-encoding") == "chunked"):
+            async with aclosing(self._connection.iter_raw_body(size)) as contents:
+                async for content in contents:
+                    yield content  # noqa: ASYNC119 (no cancel scope)
+            if size is not None:
+                self.body_done.set()
+        batch, min_bytes = bytearray(), 1 if is_plain else TLS_BODY_BATCH_BYTES
+        while part := await self.read_some():
+            batch += part
+            if len(batch) >= min_bytes:
+                yield batch
+                batch = bytearray()
+        if batch:
+            yield batch
+
+    async def read_body(self, limit_bytes: int = MAX_JSON_BYTES) -> bytes:
+        """Read the entire request body. Raises `UsageError` if it exceeds `limit_bytes`."""
+        await self.send_continue()
+        body = bytearray()
+        while part := await self.read_some():
+            body += part
+            if len(body) > limit_bytes:
+                raise UsageError(
+                    "request body too large", f"send at most {limit_bytes // 1024} KiB"
+                )
+        return bytes(body)
+
+    async def respond(self, status: int, data: bytes, headers: Headers) -> None:
+        """Send a complete response.
+
+        If `iter_body` stopped part of the way through the body, the connection is then closed.
+        """
+        self.response_started = True
+        length = ("content-length", str(len(data)))
+        close_header = [("connection", "close")] if self._connection.is_in_body else []
+        events: list[h11.Event] = [self._build_head(status, [*headers, length, *close_header])]
+        if self.request.method != "HEAD":
+            events.append(h11.Data(data=data))
+        await self._connection.send(*events, h11.EndOfMessage())
+
+    async def start_response(
+        self, status: int, headers: Headers, *, is_ndjson: bool = False
+    ) -> None:
+        """Send the status and headers. Without Content-Length, the body uses chunked encoding."""
+        self.response_started, self.is_ndjson = True, is_ndjson
+        await self._connection.send(self._build_head(status, headers))
+
+    def _build_head(self, status: int, headers: Headers) -> h11.Response:
+        # A client that is still waiting for 100 Continue may or may not send its body now (RFC
+        # 9110, 10.1.1), so we cannot tell where its next request starts.
+        close_header = [("connection", "close")] if self._connection.expects_continue else []
+        return build_response_head(status, [*headers, *close_header])
+
+    async def write(self, data: bytes, fd: int | None = None) -> None:
+        """Send part of the response body, passing `fd` along with it if given."""
+        if data:
+            await self._connection.send(h11.Data(data=data), fd=fd)
+
+    async def finish(self) -> None:
+        """Complete the response."""
+        await self._connection.send(h11.EndOfMessage())
+
+    async def watch_disconnect(self, cancel: Callable[[], None]) -> None:
+        """Call `cancel` if the client disconnects after sending its request."""
+        await self.body_done.wait()
+        if await self._connection.read_ahead() == b"":
+            cancel()
+
+    async def drain(self) -> None:
+        """Discard the rest of the request body, for at most `DRAIN_TIMEOUT_S`."""
+        with trio.move_on_after(DRAIN_TIMEOUT_S):
+            while await (
+                self._connection.discard_some() if self._connection.is_in_body else self.read_some()
+            ):
+                pass
+
+
+def add_default_port(host: str, scheme: str) -> str:
+    """Append the scheme's default port to `host` unless it has a port (RFC 9110, 7.2)."""
+    default_port = "443" if scheme == "https" else "80"
+    return host if re.search(r":\d+$", host) else f"{host}:{default_port}"
+
+
+def parse_request(head: h11.Request, user: int | None, scheme: str) -> HttpRequest:
+    """Convert an h11 event to an `HttpRequest`. Raises `h11.RemoteProtocolError`."""
+    if len(head.target) > MAX_TARGET_BYTES:
+        raise h11.RemoteProtocolError("request target too long", error_status_hint=414)
+    target = bytes(head.target).decode("ascii", "replace")
+    raw_path, _, query = target.partition("?")
+    try:
+        pairs = parse_qsl(
+            query, keep_blank_values=True, errors="strict", max_num_fields=MAX_QUERY_PARAMS
+        )
+        path = tuple(unquote(part, errors="strict") for part in raw_path.strip("/").split("/"))
+    except ValueError as error:
+        raise h11.RemoteProtocolError("malformed request target") from error
+    # Repeated lines form one list (RFC 9110, 5.3). Keeping only the last would drop a condition.
+    lines: dict[bytes, list[bytes]] = {}
+    for name, value in head.headers:
+        lines.setdefault(bytes(name), []).append(value)
+    headers = {
+        name.decode("ascii"): b",".join(values).decode("latin-1") for name, values in lines.items()
+    }
+    if {"content-length", "transfer-encoding"} <= headers.keys():
+        # A proxy might honor the other header, which would allow request smuggling.
+        raise h11.RemoteProtocolError("both Content-Length and Transfer-Encoding are present")
+    method = bytes(head.method).decode("ascii")
+    return HttpRequest(method, path, tuple(pairs), headers, user, target, scheme)
+
+
+def parse_uint(text: str | None) -> int | None:
+    """Parse an untrusted non-negative integer. Return None if it is malformed or too long."""
+    return int(text) if text and text.isdecimal() and len(text) <= MAX_INT_DIGITS else None
+
+
+def decode_json(data: Buffer, kind: type[T]) -> T:
+    """Decode untrusted JSON as `kind`. Raises `msgspec.DecodeError`."""
+    try:
+        return msgspec.json.decode(data, type=kind)
+    except RecursionError as error:
+        raise msgspec.DecodeError("JSON is nested too deeply") from error
+
+
+def status_for_error(error: GossipcacheError) -> int:
+    """Return the HTTP status code for `error`."""
+    return _STATUS_BY_ERROR_CODE.get(error.code, 500)

@@ -1,0 +1,122 @@
+"""Newline-delimited JSON responses, used for progress updates and batch results."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+import msgspec
+import trio
+
+from gossipcache.errors import GossipcacheError
+from gossipcache.model.results import BatchItemResult, Progress, ProgressCallback
+
+NDJSON_HEADER = ("content-type", "application/x-ndjson")
+PROGRESS_INTERVAL_S = 0.1
+
+R = TypeVar("R")
+
+
+class ProgressWriter:
+    """A writer of progress lines, throttled to one per `PROGRESS_INTERVAL_S`."""
+
+    def __init__(self, write: Callable[[bytes], Awaitable[None]]) -> None:
+        self._write = write
+        self._latest: Progress | None = None
+        self._wakeup = trio.Event()
+        self._finished = trio.Event()
+
+    def report(self, progress: Progress) -> None:
+        """Queue `progress`, replacing any update that has not been written yet."""
+        self._latest = progress
+        self._wakeup.set()
+
+    async def run(self, operation: Callable[[ProgressCallback], Awaitable[R]]) -> R:
+        """Run `operation` and return its result, writing its progress meanwhile."""
+        failed: Exception | None = None
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._write_lines)
+            try:
+                result = await operation(self.report)
+            except Exception as error:
+                failed = error
+            self._finished.set()
+            self._wakeup.set()
+        if failed is not None:
+            raise failed
+        return result
+
+    async def _write_lines(self) -> None:
+        while True:
+            await self._wakeup.wait()
+            self._wakeup = trio.Event()
+            progress, self._latest = self._latest, None
+            if progress is not None:
+                try:
+                    await self._write(encode_line({"progress": progress}))
+                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                    return
+            if self._finished.is_set():
+                return
+            with trio.move_on_after(PROGRESS_INTERVAL_S):
+                await self._finished.wait()
+
+
+class OutcomeWriter:
+    """A writer of one line per batch entry. Lines that are ready together share one write."""
+
+    def __init__(self, write: Callable[[bytes], Awaitable[None]]) -> None:
+        self._write = write
+        self._pending: list[bytes] = []
+        self._wakeup = trio.Event()
+        self.count = 0
+        self.failed = 0
+
+    def report(self, index: int, outcome: BatchItemResult) -> None:
+        """Queue the result or error of the entry at `index`."""
+        self.count += 1
+        if isinstance(outcome, GossipcacheError):
+            self.failed += 1
+            self._pending.append(encode_line({"entry": index, "error": _error_fields(outcome)}))
+        else:
+            self._pending.append(encode_line({"entry": index, "result": outcome}))
+        self._wakeup.set()
+
+    async def run(
+        self, operation: Callable[[Callable[[int, BatchItemResult], None]], Awaitable[None]]
+    ) -> None:
+        """Run `operation`, writing each outcome that it reports."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._write_lines)
+            await operation(self.report)
+            nursery.cancel_scope.cancel()
+        await self._flush()
+
+    async def _write_lines(self) -> None:
+        while True:
+            await self._wakeup.wait()
+            self._wakeup = trio.Event()
+            with trio.CancelScope(shield=True):
+                await self._flush()
+
+    async def _flush(self) -> None:
+        ready, self._pending = self._pending, []
+        await self._write(b"".join(ready))
+
+
+def encode_line(value: object) -> bytes:
+    """Encode `value`, which may contain structs and dataclasses, as one line of JSON."""
+    try:
+        return msgspec.json.encode(value) + b"\n"
+    except UnicodeEncodeError:  # A path that is not valid UTF-8.
+        return json.dumps(msgspec.to_builtins(value)).encode() + b"\n"
+
+
+def encode_error_line(error: GossipcacheError) -> bytes:
+    """Encode `error` as a line of the form `{"error": {"code", "message", "hint"}}`."""
+    return encode_line({"error": _error_fields(error)})
+
+
+def _error_fields(error: GossipcacheError) -> dict[str, str]:
+    return {"code": error.code, "message": error.message, "hint": error.hint}

@@ -1,0 +1,75 @@
+"""Range requests (RFC 9110, section 14)."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import (
+    AbstractAsyncContextManager,
+)
+
+from gossipcache.httpd.connection import Headers
+from gossipcache.httpd.exchange import Exchange, HttpRequest, parse_uint
+
+
+async def send_content(
+    exchange: Exchange,
+    size: int,
+    etag: str,
+    headers: Headers,
+    open_range: Callable[[int, int], AbstractAsyncContextManager[AsyncIterator[bytes]]],
+) -> None:
+    """Respond to GET or HEAD with `size` bytes of content, honoring the Range header.
+
+    `open_range(start, stop)` provides the bytes of a half-open range. The headers are held back
+    until the first chunk is available, so an early failure still gets a proper error response. A
+    later failure aborts the response.
+    """
+    headers = [("etag", etag), ("accept-ranges", "bytes"), *headers]
+    requested = requested_range(exchange.request, size, etag)
+    start, stop = requested or (0, size)
+    if requested is not None and start == stop:
+        await exchange.respond(416, b"", [("content-range", f"bytes */{size}")])
+        return
+    if requested is not None:
+        headers.append(("content-range", f"bytes {start}-{stop - 1}/{size}"))
+    headers.append(("content-length", str(stop - start)))
+    status = 200 if requested is None else 206
+    if exchange.request.method != "HEAD":
+        async with open_range(start, stop) as parts:
+            async for part in parts:
+                if not exchange.started:
+                    await exchange.start_response(status, headers)
+                await exchange.write(part)
+    if not exchange.started:
+        await exchange.start_response(status, headers)
+    await exchange.finish()
+
+
+def requested_range(request: HttpRequest, size: int, etag: str) -> tuple[int, int] | None:
+    """Return the range to serve (see `parse_range`), or None to serve everything.
+
+    The Range header is ignored if If-Range does not match `etag` (RFC 9110, 13.1.5).
+    """
+    is_same = request.headers.get("if-range") in (None, etag)
+    return parse_range(request.headers.get("range"), size) if is_same else None
+
+
+def parse_range(header: str | None, size: int) -> tuple[int, int] | None:
+    """Parse a Range header into a half-open range within `size` bytes (RFC 9110, 14.1.2).
+
+    Return None if the header is absent, malformed or lists several ranges; a server may ignore
+    those. Return an empty range if it is unsatisfiable.
+    """
+    unit, _, spec = (header or "").partition("=")
+    first, dash, last = spec.strip().partition("-")
+    if unit.strip().lower() != "bytes" or not dash:
+        return None
+    start, end = parse_uint(first), parse_uint(last)
+    if (first and start is None) or (last and end is None):
+        return None
+    if start is None:
+        return None if end is None else (max(0, size - end), size)
+    if end is not None and end < start:
+        return None
+    stop = size if end is None else min(size, end + 1)
+    return (start, stop) if start < stop else (size, size)
