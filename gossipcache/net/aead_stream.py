@@ -1,13 +1,13 @@
-"""AES-256-GCM records over a TCP socket, for the connections that carry pieces.
+"""An AES-256-GCM record layer over TCP, used for piece channels.
 
-`ssl` hands out 16 KiB at a time, and each hand-over takes the interpreter. Here a thread of its own
-seals or opens up to 512 KiB at once, and the event loop hears of a whole piece. The keys come from
-inside a TLS 1.3 connection (`gossipcache.net.tls`), so they are as secret as what TLS carries.
+The `ssl` module returns at most 16 KiB per call and reacquires the GIL each time, which is too slow
+for bulk data. Here a worker thread encrypts or decrypts records of up to 512 KiB and wakes the
+event loop once per piece. The keys are exchanged inside TLS 1.3 (see `gossipcache.net.tls`).
 
 A record is `length (4 bytes) ‖ ciphertext ‖ tag (16 bytes)`, with the length as associated data.
-The nonce is the record's number, which is never sent (as in RFC 8446, section 5.3). So a record
-that was changed, repeated, left out or moved does not open, and the connection ends. A cut at the
-end shows by the missing close frame of the websocket inside.
+The nonce is derived from an implicit sequence number, as in RFC 8446, section 5.3, so a modified,
+replayed, dropped or reordered record fails authentication. Truncation is detected one layer up, by
+the missing WebSocket close frame.
 """
 
 from __future__ import annotations
@@ -28,29 +28,29 @@ from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.sockets import TcpStream
 
 MAX_RECORD_BYTES = 512 * 1024
-"""The longest plaintext of a record."""
+"""Maximum plaintext size of a record."""
 RECORDS_PER_KEY = 2**17
-"""After 64 GiB in one direction its key is replaced."""
+"""Rekey after this many records, which is at most 64 GiB per direction."""
 _LENGTH_BYTES, _TAG_BYTES, _NONCE_BYTES, _KEY_BYTES = 4, 16, 12, 32
 _SMALL_IO_BYTES = 64 * 1024
-"""A shorter read is not worth a thread, and a shorter write not a call of its own."""
+"""Smaller reads skip the worker thread, and smaller writes are coalesced with the next record."""
 _READ_AHEAD_BYTES = 4 * 1024
-"""What is read with the end of a record: the next length, and the head of the next piece."""
+"""Extra bytes to read after a record, enough for the next length and the next piece header."""
 _POLL_TIMEOUT_MS = 20
-"""How long a thread waits for the socket before the event loop waits instead."""
+"""How long a worker thread polls the socket before handing the wait back to the event loop."""
 _THREAD_TIME_SLICE_S = 0.1
-"""How long a thread may work before a cancellation is looked at."""
+"""How long a worker thread may keep waiting for data before we check for cancellation."""
 _PROGRESS_INTERVAL_S = 1.0
-"""How often it is told what has come of a record, which takes long on a slow line."""
+"""How often to update the byte count of a partial record, so a slow link does not look stalled."""
 
 
 _MAX_POOLED_BUFFERS = 4
 _buffer_pool: list[tuple[memoryview, memoryview]] = []
-"""For a part of a file and its record. New memory costs as much as sealing what it holds."""
+"""Reusable (plaintext, ciphertext) buffers. Allocating one costs as much as encrypting it."""
 
 
 class _RecordCipher:
-    """The key of one direction, and the number of its next record."""
+    """The key, IV and sequence number for one direction of a stream."""
 
     def __init__(self, secret: bytes) -> None:
         self._secret = secret
@@ -70,25 +70,24 @@ class _RecordCipher:
         return nonce
 
     def encrypt(self, plaintext: memoryview, record: memoryview) -> None:
-        """Makes `record`, which is as long as it must be, of `plain`."""
+        """Encrypt `plaintext` into `record`, which must have exactly the record's size."""
         length = record[:_LENGTH_BYTES]
         length[:] = len(plaintext).to_bytes(_LENGTH_BYTES)
         self._cipher.encrypt_into(self._next_nonce(), plaintext, length, record[_LENGTH_BYTES:])
 
     def decrypt(self, record: memoryview, plaintext: memoryview) -> None:
-        """Opens `record` into `plain`. Raises `BrokenResourceError` if it is not the next one."""
+        """Decrypt `record` into `plaintext`, or raise `BrokenResourceError` if the tag is wrong."""
         length, ciphertext = record[:_LENGTH_BYTES], record[_LENGTH_BYTES:]
         try:
             self._cipher.decrypt_into(self._next_nonce(), ciphertext, length, plaintext)
         except InvalidTag as error:
-            raise trio.BrokenResourceError("what came in was changed on the way") from error
+            raise trio.BrokenResourceError("record authentication failed") from error
 
 
 class AeadStream(ByteStream):
-    """Records over `raw`, which the stream owns."""
+    """An encrypted stream that wraps and takes ownership of a TCP stream."""
 
     def __init__(self, raw: TcpStream, send_secret: bytes, receive_secret: bytes) -> None:
-        """`sending`, `receiving`: the secrets of both directions."""
         self.local, self.remote = raw.local, raw.remote
         self._raw = raw
         self._send_cipher, self._receive_cipher = (
@@ -97,11 +96,11 @@ class AeadStream(ByteStream):
         )
         self._ciphertext = bytearray(_SMALL_IO_BYTES)
         self._start = self._end = 0
-        """Where the bytes stand in `_incoming` that have not been opened yet."""
+        """The range of `_ciphertext` that has not been decrypted yet."""
         self._plaintext = EMPTY_BUFFER
-        """What was opened and not taken yet."""
+        """Decrypted bytes that the caller has not read yet."""
 
-    # Sending. The websocket above sends one frame at a time.
+    # Sending. No lock is needed, because the WebSocket layer sends one frame at a time.
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         view = memoryview(data)
@@ -112,9 +111,7 @@ class AeadStream(ByteStream):
         await self._raw.wait_send_all_might_not_block()
 
     async def send_file(self, file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
-        self._raw.set_unsent_limit(
-            2 * MAX_RECORD_BYTES
-        )  # more would delay a piece that a reader needs
+        self._raw.set_unsent_limit(2 * MAX_RECORD_BYTES)  # a longer queue would delay urgent pieces
         end = offset + count
         unsent = memoryview(self._encrypt_record(memoryview(head)) if head else b"")
         buffers = _buffer_pool.pop() if _buffer_pool else _allocate_buffers()
@@ -136,13 +133,16 @@ class AeadStream(ByteStream):
         records: memoryview,
         fd: int,
     ) -> tuple[int, memoryview]:
-        """Sends until the socket takes no more; what is left of the file, and of a record."""
+        """Encrypt and write until the socket would block. Runs in a worker thread.
+
+        Returns the new file offset and the unsent tail of the current record.
+        """
         while unsent or offset < end:
             if offset < end and len(unsent) < _SMALL_IO_BYTES:
-                # What is left, or the head of the piece, goes out with the next record.
+                # Coalesce the piece header, or the tail of the last record, with the next record.
                 part = plaintext[: end - offset]
                 if file.read_into(offset, part) != len(part):
-                    raise OSError("the file ended before the piece did")
+                    raise OSError("unexpected end of file while sending a piece")
                 start = len(unsent)
                 records[:start] = unsent
                 unsent = records[: start + _record_size(len(part))]
@@ -193,8 +193,10 @@ class AeadStream(ByteStream):
                 await self._raw.wait_readable()
 
     def _decrypt_into(self, buffer: memoryview, fd: int) -> int | None:
-        """Opens records into `buffer`: how many bytes, 0 at the end of the stream, None if there is
-        no whole record yet."""
+        """Read and decrypt records into `buffer`. Runs in a worker thread.
+
+        Returns the number of bytes written, 0 at EOF, or None if no complete record has arrived.
+        """
         filled, deadline = 0, time.monotonic() + _THREAD_TIME_SLICE_S
         while filled < len(buffer):
             if missing := self._count_missing_bytes():
@@ -222,25 +224,26 @@ class AeadStream(ByteStream):
         return filled
 
     def _count_missing_bytes(self) -> int:
-        """How much of the next record is still to come; 0 if it is whole.
+        """Return how many more bytes are needed to complete the next record.
 
-        Raises `BrokenResourceError` if it says a length that no record has."""
+        Raises `BrokenResourceError` if the record's length field is out of range.
+        """
         buffered = self._end - self._start
         if buffered < _LENGTH_BYTES:
             return _LENGTH_BYTES - buffered
         if not 0 < self._peek_plaintext_size() <= MAX_RECORD_BYTES:
-            raise trio.BrokenResourceError("a record of a length that none has")
+            raise trio.BrokenResourceError(f"invalid record length: {self._peek_plaintext_size()}")
         return max(0, _record_size(self._peek_plaintext_size()) - buffered)
 
     def _peek_plaintext_size(self) -> int:
         return int.from_bytes(self._ciphertext[self._start : self._start + _LENGTH_BYTES])
 
     def _reserve_buffer(self, count: int) -> memoryview:
-        """Where the next `count` bytes are received."""
+        """Return a writable view for the next `count` bytes, compacting or growing the buffer."""
         if self._end + count > len(self._ciphertext):
             buffered = self._ciphertext[self._start : self._end]
             if len(buffered) + count > len(self._ciphertext):
-                # A new one, since a view of the old one may still be in use.
+                # Allocate instead of resizing, because a view of the old buffer may still exist.
                 self._ciphertext = bytearray(len(buffered) + count)
             self._ciphertext[: len(buffered)] = buffered
             self._start, self._end = 0, len(buffered)
@@ -256,7 +259,7 @@ class AeadStream(ByteStream):
 
     def _handle_eof(self) -> bytes:
         if self._start != self._end:
-            raise trio.BrokenResourceError("the connection ended in the middle of a record")
+            raise trio.BrokenResourceError("connection closed in the middle of a record")
         return b""
 
     async def aclose(self) -> None:
@@ -273,13 +276,13 @@ def _record_size(plaintext_size: int) -> int:
 
 
 def _try_io(syscall: Callable[[], int]) -> int | None:
-    """How many bytes went through the socket; None if it would block."""
+    """Run a non-blocking read or write and return its byte count, or None if it would block."""
     try:
         return syscall()
     except BlockingIOError:
         return None
     except OSError as error:
-        raise trio.BrokenResourceError(f"the connection failed ({error})") from error
+        raise trio.BrokenResourceError(f"socket error: {error}") from error
 
 
 def _poll_socket(fd: int, event: int) -> bool:
@@ -289,5 +292,5 @@ def _poll_socket(fd: int, event: int) -> bool:
 
 
 def _hkdf_expand(secret: bytes, label: bytes) -> bytes:
-    """HKDF-Expand (RFC 5869) to one block of 32 bytes."""
+    """Derive 32 bytes from `secret` with a single block of HKDF-Expand (RFC 5869)."""
     return hmac.digest(secret, b"gossipcache " + label + b"\x01", "sha256")

@@ -1,6 +1,7 @@
-"""One websocket connection between two nodes that have proved who they are.
+"""Establish and run a single authenticated WebSocket connection between two nodes.
 
-Control messages travel over a `Connection` (`net.control`), pieces over a `WebSocketPieceChannel`.
+`run_connection` performs the handshake and produces a `NodeConnection`. On top of that,
+`gossipcache.net.rpc` runs RPCs and `WebSocketPieceChannel` transfers pieces.
 """
 
 from __future__ import annotations
@@ -50,8 +51,7 @@ from gossipcache.system.metrics import Metrics
 HANDSHAKE_TIMEOUT_S = 5.0
 CLOSE_TIMEOUT_S = 0.5
 _MASK_BATCH_SIZE = 64
-"""To draw them one by one costs a system call for each message, in which another thread may take
-the interpreter."""
+"""Masking keys to generate at a time, to avoid a system call and a GIL release per message."""
 _LENGTH_BYTES = 2
 _GREETING_TYPES: Any = Hello | HandshakeRefusal
 _CHANNEL_MESSAGE_TYPES: Any = PieceMessage
@@ -66,23 +66,23 @@ _CONNECTION_ERRORS = (
 
 Side = Literal["dialler", "acceptor"]
 EnrollmentHandler = Callable[[ByteStream], Awaitable[None]]
-"""Answers a newcomer that has no certificate yet."""
+"""Serves a joining node, which has no certificate yet."""
 
 
 class ConnectionLayers(TransportSecurity, Protocol):
-    """The connections between nodes below their messages."""
+    """The security and framing layers of a connection, which the simulator can replace."""
 
     stream_class: type[WebSocketStream]
-    """Carries messages and pieces over a secured stream."""
+    """The class that frames messages and pieces on a secured stream."""
 
 
 @dataclass(frozen=True, slots=True)
 class HandshakeParams:
-    """What one node brings to every connection."""
+    """The local node's identity and dependencies, shared by all of its handshakes."""
 
     own_key: PublicKey
     run_id: bytes
-    """See `Hello`."""
+    """A random value that identifies this process; see `Hello`."""
     security: ConnectionLayers
     trust: TrustStore
     entropy: Callable[[int], bytes]
@@ -91,7 +91,7 @@ class HandshakeParams:
 
 
 class NodeConnection:
-    """An open connection to `peer`; what is sent and received are whole messages."""
+    """A message-oriented connection to an authenticated node."""
 
     def __init__(
         self,
@@ -105,37 +105,41 @@ class NodeConnection:
     ) -> None:
         self.peer, self.purpose, self.stream = peer, purpose, stream
         self.local = local
-        """The address of this machine that the connection uses."""
+        """The local address of the socket."""
         self.admitted = admitted
-        """What the node's certificate says. A later decision of the schedulers can revoke it."""
+        """The claims in the peer's certificate, which a later cluster policy may revoke."""
         self.closed_gracefully = False
-        """Whether the remote node said goodbye. Requests without an answer then had no effect."""
+        """Whether the peer sent a close frame, in which case pending requests had no effect."""
         self._websocket = websocket
         self._entropy = entropy
         self._unused_masks = b""
-        """What was drawn for masks, and not used yet."""
         self._closed = False
         self._ping_count = 0
 
     @property
     def is_client(self) -> bool:
-        """Whether this side dialled. On an `upload` connection: whether it was dialled, since the
-        websocket's sides are exchanged there."""
+        """Whether this side is the WebSocket client.
+
+        That is the side that dialled, except on `upload` connections, where the roles are swapped.
+        """
         return bool(self._websocket.is_client)
 
     async def send(self, *messages: bytes) -> None:
-        """Sends messages. A cancellation may break the connection. Raises `NodeUnreachable`."""
+        """Send messages, raising `NodeUnreachable` on failure.
+
+        Cancelling this call may abort the connection.
+        """
         try:
             await self.stream.send_messages(messages, self._generate_masks(len(messages)))
         except _CONNECTION_ERRORS as error:
             raise self._make_unreachable_error() from error
 
     def send_nowait(self, message: bytes) -> bool:
-        """Sends a message without waiting; False if it goes by the next `flush` only."""
+        """Send a message without blocking. Return False if it was buffered and needs a `flush`."""
         return self.stream.send_nowait((message,), self._generate_masks(1))
 
     async def flush(self) -> None:
-        """Returns when all that was posted has been sent. Raises `NodeUnreachable`."""
+        """Send all buffered messages, raising `NodeUnreachable` on failure."""
         await self.send()
 
     def _generate_masks(self, count: int) -> Sequence[bytes]:
@@ -150,17 +154,17 @@ class NodeConnection:
         return [used[at : at + MASK_BYTES] for at in range(0, len(used), MASK_BYTES)]
 
     async def receive(self) -> bytes:
-        """The next message; raises as `PieceChannel.receive` does."""
+        """Return the next message. Raises the same errors as `PieceChannel.receive`."""
         try:
             message = await self.stream.receive_message()
         except trio.EndOfChannel as error:
             raise self._make_close_error() from error
         if not message:
-            raise ProtocolError("an empty message")
+            raise ProtocolError("received an empty message")
         return message
 
     async def ping(self) -> None:
-        """Returns when the remote has answered. Raises `NodeUnreachable`."""
+        """Send a ping and wait for the pong, raising `NodeUnreachable` on failure."""
         self._ping_count += 1
         try:
             await self._websocket.ping(self._ping_count.to_bytes(4, "big"))
@@ -168,7 +172,7 @@ class NodeConnection:
             raise self._make_unreachable_error() from error
 
     async def aclose(self) -> None:
-        """Says goodbye, and takes and gives nothing after it."""
+        """Cancel all expected pieces and send a close frame."""
         self._closed = True
         self.stream.cancel_all_pieces()
         with trio.move_on_after(CLOSE_TIMEOUT_S):
@@ -178,9 +182,9 @@ class NodeConnection:
                 pass
 
     def _make_close_error(self) -> Exception:
-        """Why no further message comes."""
+        """Return the exception that explains why the message stream ended."""
         if self._closed:
-            return trio.ClosedResourceError("the connection was closed here")
+            return trio.ClosedResourceError("connection is closed")
         if self.stream.failure is not None:
             return self.stream.failure
         code = None if self._websocket.closed is None else self._websocket.closed.code
@@ -191,14 +195,13 @@ class NodeConnection:
 
     def _make_unreachable_error(self) -> NodeUnreachable:
         return NodeUnreachable(
-            f"the connection to {self.peer.node_id.hex()} at {self.peer.remote} broke",
-            "it is made anew when it is needed",
+            f"lost connection to {self.peer.node_id.hex()} at {self.peer.remote}",
+            "try again; the node reconnects automatically",
         )
 
 
 class WebSocketPieceChannel:
-    """Carries pieces, and the messages about them, over one connection. Implements
-    `gossipcache.net.interface.PieceChannel`."""
+    """A `PieceChannel` backed by a `NodeConnection`. See the protocol for the methods."""
 
     def __init__(self, connection: NodeConnection) -> None:
         self.peer = connection.peer
@@ -208,23 +211,18 @@ class WebSocketPieceChannel:
 
     @property
     def received_bytes(self) -> int:
-        """Bytes that have come in so far."""
         return self._stream.received_bytes
 
     async def send(self, message: Message) -> None:
-        """Sends one message. Raises `NodeUnreachable`, or `ProtocolError` if it is too large."""
         await self._connection.send(_encode_channel_message(message))
 
     def send_nowait(self, message: Message) -> bool:
-        """Sends one message without waiting; see `PieceChannel.send_nowait`."""
         return self._connection.send_nowait(_encode_channel_message(message))
 
     async def flush(self) -> None:
-        """Returns when all that was posted has been sent. Raises `NodeUnreachable`."""
         await self._connection.flush()
 
     async def receive(self) -> Message:
-        """The next message; see `PieceChannel.receive`."""
         while True:
             data = await self._connection.receive()
             if not is_piece_message(data):
@@ -233,12 +231,9 @@ class WebSocketPieceChannel:
             self._stream.accept_small_piece(data)
 
     def expect_piece(self, request_id: int, buffer: memoryview, on_received: PieceCallback) -> None:
-        """Registers where the bytes of the piece `request_id` are to be received."""
         self._stream.expect_piece(request_id, buffer, on_received)
 
     def cancel_piece(self, request_id: int) -> None:
-        """Withdraws `expect`. Of a piece that is under way some bytes may be written to the buffer
-        for a moment yet."""
         self._stream.cancel_piece(request_id)
 
     async def send_piece(
@@ -249,26 +244,21 @@ class WebSocketPieceChannel:
         count: int,
         throttle: Throttle | None = None,
     ) -> None:
-        """Sends a piece; only the parent, who was dialled, may. Raises `NodeUnreachable`, and
-        `OSError` if the file cannot be read."""
         if self._connection.is_client:
-            raise ProtocolError("only the side that was dialled sends pieces")
+            raise ProtocolError("cannot send piece: only the parent side of a channel sends pieces")
         try:
             await self._stream.send_piece(request_id, file, offset, count, throttle)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise NodeUnreachable(
-                f"a piece was not sent to {self.peer.remote} ({error})"
-            ) from error
+            raise NodeUnreachable(f"cannot send piece to {self.peer.remote}: {error}") from error
 
     async def aclose(self) -> None:
-        """Closes the channel. Nobody is told of a piece after this."""
         try:
             await self._connection.aclose()
         finally:
             self._closed.set()
 
     async def wait_closed(self) -> None:
-        """Returns when either side has closed the channel."""
+        """Wait until either side closes the channel."""
         async with trio.open_nursery() as nursery:
             for event in (self._closed, self._stream.ended):
                 nursery.start_soon(_cancel_when_set, event, nursery.cancel_scope)
@@ -277,7 +267,7 @@ class WebSocketPieceChannel:
 def _encode_channel_message(message: Message) -> bytes:
     data = encode(message)
     if len(data) > MAX_MESSAGE_BYTES:
-        raise ProtocolError(f"a message of {len(data)} bytes for a piece channel")
+        raise ProtocolError(f"message too large: {len(data)} bytes (limit {MAX_MESSAGE_BYTES})")
     return data
 
 
@@ -298,10 +288,11 @@ async def run_connection(
     purpose: ConnectionPurpose = "control",
     expected_node: NodeId | None = None,
 ) -> None:
-    """Opens the connection on `raw` within 5 s, runs `body` over it, closes it in order.
+    """Perform the handshake on `raw`, run `handler` on the connection, and then close it.
 
-    Raises the `GossipcacheError` that ended the opening or the body. Whatever the remote does,
-    nothing else comes out.
+    Raises:
+        GossipcacheError: The handshake failed or timed out, or `handler` failed. Errors that the
+            peer can provoke are always translated to this type.
     """
     handshake = _Handshake(raw, side, params, purpose, expected_node)
     failure: GossipcacheError | None = None
@@ -316,9 +307,9 @@ async def run_connection(
                 failure = handshake.translate_error(error)
             nursery.cancel_scope.cancel()
     except* Exception as group:
-        # The websocket library lets some violations out of its reader.
+        # trio-websocket's reader task lets some protocol violations escape as exceptions.
         params.metrics.count("link_websocket_errors")
-        failure = failure or ProtocolError(f"a websocket error: {group.exceptions[0]!r}")
+        failure = failure or ProtocolError(f"WebSocket error: {group.exceptions[0]!r}")
     finally:
         await handshake.close()
     if failure is not None:
@@ -326,7 +317,7 @@ async def run_connection(
 
 
 class _Handshake:
-    """The way from a raw stream to a `Connection`, and back."""
+    """The setup and teardown of one connection: TLS, the greeting and the WebSocket upgrade."""
 
     def __init__(
         self,
@@ -341,20 +332,20 @@ class _Handshake:
         self._stream: WebSocketStream | None = None
         self._is_websocket = False
         self._is_client = side == "dialler"
-        """Which side of the websocket this is. Only a server sends pieces."""
+        """Whether we are the WebSocket client. Only the server side can send pieces."""
 
     async def run(self, nursery: trio.Nursery) -> NodeConnection | None:
-        """The connection. None if a newcomer was answered, which has no other rights."""
+        """Return the established connection, or None if it only served a joining node."""
         with trio.move_on_after(HANDSHAKE_TIMEOUT_S) as scope:
             return await self._open(nursery, scope)
         stream = self._stream
         if stream is not None and stream.ended.is_set():
             raise self.translate_error(None)
         self._params.metrics.count("link_rejected", reason="timeout")
-        raise NodeUnreachable(f"no handshake with {self._raw.remote} within 5 s")
+        raise NodeUnreachable(f"cannot connect to {self._raw.remote}: handshake timed out")
 
     def translate_error(self, error: BaseException | None) -> GossipcacheError:
-        """The error of a connection that ended before its work did."""
+        """Return the error to report for a connection that closed unexpectedly."""
         if self._stream is not None and self._stream.failure is not None:
             return self._stream.failure
         cause = f" ({error})" if error is not None and str(error) else ""
@@ -415,8 +406,11 @@ class _Handshake:
         )
 
     async def _send_hello(self, secured: SecureSession) -> frozenset[str]:
-        """Tells the dialler whether it is welcome, since TLS does not. Returns its roles: none for
-        a newcomer, which is not greeted."""
+        """Authorize the dialler, tell it the outcome, and return its roles.
+
+        TLS alone does not tell a client whether it was accepted. A joining node gets no greeting
+        and has no roles.
+        """
         if secured.admitted is None:
             return frozenset()
         try:
@@ -429,11 +423,11 @@ class _Handshake:
             raise
         await _send_greeting(secured.stream, Hello(run=self._params.run_id))
         if secured.public_key == self._params.own_key:
-            raise ProtocolError("a node with this node's own key connected")
+            raise ProtocolError("peer is using this node's key")
         return roles
 
     async def _receive_hello(self, secured: SecureSession) -> frozenset[str]:
-        """Waits for the acceptor's greeting, and checks who it is. Returns its roles."""
+        """Receive the acceptor's greeting, verify its identity, and return its roles."""
         assert secured.admitted is not None
         greeting = await _receive_greeting(secured.stream)
         if isinstance(greeting, HandshakeRefusal):
@@ -441,10 +435,10 @@ class _Handshake:
             raise from_code(greeting.code, REFUSAL_PREFIX + greeting.message, hint)
         if secured.public_key == self._params.own_key:
             if greeting.run == self._params.run_id:
-                raise SelfConnection("this is the node's own address")
-            raise DuplicateNodeKey(REFUSAL_PREFIX + "another node runs with the same key")
+                raise SelfConnection("address belongs to this node")
+            raise DuplicateNodeKey(REFUSAL_PREFIX + "another node is running with the same key")
         if self._expected_node not in (None, secured.admitted.node_id):
-            raise NodeUnreachable("another node answers at this address")
+            raise NodeUnreachable("a different node is listening at this address")
         return self._params.trust.authorize(secured.admitted)
 
 
@@ -456,7 +450,7 @@ async def _send_greeting(stream: ByteStream, greeting: Hello | HandshakeRefusal)
 async def _receive_greeting(stream: ByteStream) -> Hello | HandshakeRefusal:
     size = int.from_bytes(await _receive_exactly(stream, _LENGTH_BYTES))
     if size > MAX_GREETING_BYTES:
-        raise ProtocolError("a greeting that is too long")
+        raise ProtocolError(f"greeting too long: {size} bytes")
     greeting: Hello | HandshakeRefusal = decode(
         await _receive_exactly(stream, size), _GREETING_TYPES
     )
@@ -468,6 +462,6 @@ async def _receive_exactly(stream: ByteStream, size: int) -> bytes:
     while len(data) < size:
         chunk = await stream.receive_some(size - len(data))
         if not chunk:
-            raise trio.BrokenResourceError("it gave no reason")
+            raise trio.BrokenResourceError("unexpected EOF during handshake")
         data += chunk
     return data

@@ -1,10 +1,13 @@
-"""Datagrams encrypted between two nodes (NaCl Box: X25519, XSalsa20-Poly1305).
+"""Encrypt datagrams between two nodes with NaCl Box (X25519, XSalsa20-Poly1305).
 
-    sender's public key 32 | nonce: run 15, side 1, number 8 | tag 16, ciphertext
+A datagram has this layout, with sizes in bytes:
 
-The number grows with each datagram, and `run` is random and new for each run of a node. So no nonce
-is used twice, and the receiver drops a datagram that comes again. After its own start a node can
-take an older datagram once. No message does harm then: all news is signed and versioned.
+    sender's public key 32 | nonce: run ID 15, direction 1, sequence number 8 | tag 16, ciphertext
+
+The run ID is chosen at random when a node starts and the sequence number increases with every
+datagram, so nonces never repeat and the receiver can reject replays. The replay window is not
+persisted, so a restarted node may accept an old datagram once. That is harmless because membership
+updates are signed and versioned.
 """
 
 from __future__ import annotations
@@ -22,13 +25,13 @@ from gossipcache.protocol.signing import Identity, PublicKey
 _KEY_BYTES, _NONCE_BYTES = 32, 24
 _RUN_ID_BYTES, _SEQUENCE_BYTES = 15, 8
 REPLAY_WINDOW_SIZE = 1024
-"""Datagrams that are older than the newest one by this many are dropped."""
+"""Datagrams that trail the highest sequence number by this much or more are rejected."""
 _MAX_REPLAY_WINDOWS = 4096
 _BOX_CACHE_SIZE = 1024
 
 
 class DatagramCipher:
-    """Seals and opens the datagrams of one node."""
+    """Datagram encryption and replay protection for one node."""
 
     def __init__(self, identity: Identity, entropy: Callable[[int], bytes]) -> None:
         self._own_key = identity.public_key
@@ -38,10 +41,9 @@ class DatagramCipher:
             identity.make_box
         )
         self._replay_windows: OrderedDict[tuple[PublicKey, bytes], tuple[int, int]] = OrderedDict()
-        """By sender and run: the highest number, and which of the last ones came (bits)."""
+        """Maps (sender, run ID) to the highest sequence number and a bitmap of recent ones."""
 
     def encrypt_datagram(self, data: bytes, receiver: PublicKey) -> bytes:
-        """A datagram for `receiver`."""
         self._sequence_number += 1
         nonce = (
             self._run_id
@@ -51,17 +53,17 @@ class DatagramCipher:
         return self._own_key + bytes(self._get_box(receiver).encrypt(data, nonce))
 
     def decrypt_datagram(self, datagram: bytes) -> tuple[PublicKey, bytes]:
-        """The sender's key and the data. Raises `IntegrityError`."""
+        """Return the sender's public key and the plaintext, or raise `IntegrityError`."""
         sender, encrypted = datagram[:_KEY_BYTES], datagram[_KEY_BYTES:]
         nonce = encrypted[:_NONCE_BYTES]
         if sender == self._own_key:
-            raise IntegrityError("a datagram of another machine with this node's key")
+            raise IntegrityError("datagram sender is using this node's key")
         try:
             data = self._get_box(sender).decrypt(encrypted)
         except (nacl.exceptions.CryptoError, ValueError, TypeError) as error:
-            raise IntegrityError("a datagram that no node has sealed for this one") from error
+            raise IntegrityError("cannot decrypt datagram: authentication failed") from error
         if nonce[_RUN_ID_BYTES : _RUN_ID_BYTES + 1] != self._direction_byte(sender, self._own_key):
-            raise IntegrityError("a datagram of this node that was sent back")
+            raise IntegrityError("datagram was reflected back to its sender")
         self._check_replay(
             (sender, nonce[:_RUN_ID_BYTES]), int.from_bytes(nonce[_RUN_ID_BYTES + 1 :])
         )
@@ -69,7 +71,7 @@ class DatagramCipher:
 
     @staticmethod
     def _direction_byte(sender: PublicKey, receiver: PublicKey) -> bytes:
-        """Both directions share one key, so each has nonces of its own."""
+        """Return the byte that keeps nonces distinct between two directions that share a key."""
         return b"\1" if sender > receiver else b"\0"
 
     def _check_replay(self, sender_run: tuple[PublicKey, bytes], sequence_number: int) -> None:
@@ -85,4 +87,4 @@ class DatagramCipher:
         if len(self._replay_windows) > _MAX_REPLAY_WINDOWS:
             self._replay_windows.popitem(last=False)
         if not is_new:
-            raise IntegrityError("a datagram that came before")
+            raise IntegrityError("datagram is replayed or too old")

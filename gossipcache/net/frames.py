@@ -1,9 +1,11 @@
-"""A scanner of the websocket frames that come in (RFC 6455), below the websocket library.
+"""A sans-I/O scanner for incoming WebSocket frames (RFC 6455).
 
-It bounds what the library does not (the number and pace of frames, half messages, pings), puts
-messages together, and finds the piece frames, whose bytes go straight to their buffers. The
-HTTP head and control frames are handed on to the library untouched. Sans-IO: bytes and the time
-go in by `feed`, events come out of `next_event`.
+The scanner sits below trio-websocket and enforces limits that the library lacks: frame rate, ping
+rate, fragment count and a deadline for partial messages. It reassembles messages and detects piece
+frames, so that their payload can be received directly into the destination buffer. The HTTP
+handshake and control frames pass through to the library unchanged.
+
+As with h11, pass bytes to `FrameScanner.feed` and then call `FrameScanner.next_event`.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ MAX_PREFIX_BYTES = len(_PIECE_MARKER) + 9 + 9
 
 
 class FrameError(Exception):
-    """The remote broke the framing rules or a limit. `reason` is short, for counting."""
+    """The peer violated the framing rules or exceeded a limit. `reason` is a metric label."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -36,35 +38,38 @@ class FrameError(Exception):
 
 
 class FrameLimits(Struct, frozen=True):
-    """What one remote may send. Rates are per second; bursts are what may come at once."""
+    """Per-connection limits on incoming frames. Rates are per second."""
 
     opening_bytes: int = 8 * 1024
-    """The HTTP head that opens the websocket."""
+    """Maximum size of the HTTP head in the opening handshake."""
     message_bytes: int = MAX_MESSAGE_BYTES
     frames_per_message: int = 64
     assembly_s: float = 10.0
-    """From the first byte of a message to its last."""
+    """Maximum time between the first and last byte of a message."""
     frame_rate: float = 20_000.0
     byte_rate: float = 64.0 * 2**20
-    """Above these rates reading pauses, so that the remote is slowed down, not dropped."""
+    """Exceeding the frame or byte rate pauses reading instead of closing the connection."""
     ping_rate: float = 10.0
     ping_burst: float = 100.0
 
 
 class PassthroughData(Struct, frozen=True):
-    """Bytes for the websocket library, as they came."""
+    """Raw bytes to hand to trio-websocket: the HTTP head or a control frame."""
 
     data: bytes
 
 
 class MessageReceived(Struct, frozen=True):
-    """A whole binary message, from however many fragments; unmasked."""
+    """A complete binary message, reassembled and unmasked."""
 
     data: bytes
 
 
 class PieceStarted(Struct, frozen=True):
-    """`size` bytes of the piece `request_id` follow; take them by `read_buffered_body`/`advance_body`."""
+    """The next `size` bytes are the body of a piece.
+
+    Consume them with `FrameScanner.read_buffered_body` and `FrameScanner.advance_body`.
+    """
 
     request_id: int
     size: int
@@ -79,18 +84,21 @@ class _FrameHeader(NamedTuple):
 
 
 class FrameScanner:
-    """Scans one direction of one connection, from its HTTP head on."""
+    """The parser for the incoming side of one connection, starting at the HTTP head.
+
+    Args:
+        allow_pieces: Treat unmasked frames above the message size limit as pieces, not as errors.
+        expect_masked: Whether the peer is a client, which must mask its frames. A server must not.
+    """
 
     def __init__(self, *, allow_pieces: bool, expect_masked: bool, limits: FrameLimits) -> None:
-        """`pieces`: whether unmasked frames above the message limit are pieces, or an error.
-        `masked`: whether the remote must mask its frames, as whoever dials does, or must not."""
         self.body_remaining_bytes = 0
-        """Bytes of the present piece still to come."""
+        """Bytes of the current piece that have not been consumed yet."""
         self._allow_pieces, self._expect_masked, self._limits = allow_pieces, expect_masked, limits
         self._buffer = bytearray()
         self._in_handshake, self._close_received = True, False
         self._pending_header: _FrameHeader | None = None
-        """Admitted, but its payload is not whole yet."""
+        """The header of a validated frame whose payload is still incomplete."""
         self._fragment_payloads: list[bytes] = []
         self._fragment_count = 0
         self._message_bytes = 0
@@ -101,12 +109,12 @@ class FrameScanner:
         self._uncharged_frames = 0
 
     def feed(self, data: bytes | bytearray | memoryview) -> None:
-        """More bytes from the remote; nothing counts after its goodbye."""
+        """Buffer received bytes. Anything after a close frame is ignored."""
         if not self._close_received:
             self._buffer += data
 
     def next_event(self, now: float) -> PassthroughData | MessageReceived | PieceStarted | None:
-        """What comes next, or None until more bytes are fed. Raises `FrameError`."""
+        """Return the next event, or None if more data is needed. Raises `FrameError`."""
         if self._in_handshake:
             return self._scan_http_head(now)
         while (header := self._pending_header or self._parse_header()) is not None:
@@ -133,24 +141,24 @@ class FrameScanner:
         return None
 
     def read_buffered_body(self) -> bytes:
-        """The bytes of the present piece that have been fed already."""
+        """Consume and return the part of the current piece that is already buffered."""
         data = self._consume(self.body_remaining_bytes)
         self.body_remaining_bytes -= len(data)
         return data
 
     def advance_body(self, count: int) -> None:
-        """`count` bytes of the present piece went past the scanner."""
+        """Record that the caller read `count` bytes of the current piece from the socket."""
         self.body_remaining_bytes -= count
 
     def charge_rate_limits(self, byte_count: int, now: float) -> float:
-        """Accounts `byte_count` ordinary bytes; how long to wait before reading on, seconds."""
+        """Charge non-piece traffic to the rate limits and return the seconds to pause reading."""
         frames, self._uncharged_frames = self._uncharged_frames, 0
         return max(
             self._frame_bucket.consume(frames, now), self._byte_bucket.consume(byte_count, now)
         )
 
     def next_timeout(self) -> float | None:
-        """When a half message that has begun must have ended."""
+        """Return the deadline for completing the partial message, if there is one."""
         return (
             None
             if self._message_started_at is None
@@ -158,18 +166,18 @@ class FrameScanner:
         )
 
     def handle_timeout(self, now: float) -> None:
-        """Raises `FrameError` if `next_timeout` has passed."""
+        """Raise `FrameError` if the partial message has missed its deadline."""
         deadline = self.next_timeout()
         if deadline is not None and now >= deadline:
-            raise FrameError("slow", "a message took too long to arrive")
+            raise FrameError("slow", "timed out waiting for the rest of a message")
 
     def _scan_http_head(self, now: float) -> PassthroughData | None:
         if self._buffer and not self._buffer.startswith((b"G", b"H")):
-            raise FrameError("opening", "neither an HTTP request (GET) nor an answer (HTTP)")
+            raise FrameError("opening", "expected an HTTP GET request or an HTTP response")
         end = self._buffer.find(_HTTP_HEAD_END, 0, self._limits.opening_bytes)
         self._in_handshake = end < 0
         if self._in_handshake and len(self._buffer) >= self._limits.opening_bytes:
-            raise FrameError("opening", "the HTTP head is too long")
+            raise FrameError("opening", "HTTP head too long")
         head = (
             None
             if self._in_handshake
@@ -184,7 +192,7 @@ class FrameScanner:
         return data
 
     def _reassemble(self, header: _FrameHeader, frame: bytes) -> bytes | None:
-        """The message that ends with this data frame, None if it goes on."""
+        """Add a data frame and return the complete message, or None if more fragments follow."""
         payload = frame[header.size :]
         if header.masked:
             payload = apply_mask(payload, frame[header.size - MASK_BYTES : header.size])
@@ -201,7 +209,7 @@ class FrameScanner:
         if len(buffer) < 2:
             return None
         if buffer[0] & _RESERVED:
-            raise FrameError("reserved_bits", "a frame with reserved bits set")
+            raise FrameError("reserved_bits", "frame has reserved bits set")
         is_masked, length_code = bool(buffer[1] & _MASKED), buffer[1] & 0x7F
         width = {126: 2, 127: 8}.get(length_code, 0)
         size = 2 + width + (MASK_BYTES if is_masked else 0)
@@ -209,23 +217,23 @@ class FrameScanner:
             return None
         payload_size = int.from_bytes(buffer[2 : 2 + width], "big") if width else length_code
         if (width == 2 and payload_size < 126) or (width == 8 and payload_size < 2**16):
-            raise FrameError("length", "a frame length that is not in its shortest form")
+            raise FrameError("length", "frame length is not minimally encoded")
         return _FrameHeader(bool(buffer[0] & _FIN), buffer[0] & 0x0F, is_masked, size, payload_size)
 
     def _start_piece(self, header: _FrameHeader, now: float) -> PieceStarted | None:
         is_unfragmented = header.final and header.opcode == BINARY and not self._fragment_count
         if not self._allow_pieces or header.masked or not is_unfragmented:
-            raise FrameError("too_large", f"a frame of {header.payload_size} bytes")
+            raise FrameError("too_large", f"frame too large: {header.payload_size} bytes")
         try:
             head = self._buffer[header.size : header.size + MAX_PREFIX_BYTES]
             prefix = parse_piece_prefix(head)
         except ValueError as error:
-            raise FrameError("piece", f"a large frame that is no piece: {error}") from error
+            raise FrameError("piece", f"oversized frame is not a valid piece: {error}") from error
         if prefix is None:
             self._update_message_timer(now)
             return None
         if prefix.prefix_size + prefix.size != header.payload_size:
-            raise FrameError("piece", "a piece whose length is not its frame's")
+            raise FrameError("piece", "piece length does not match frame length")
         del self._buffer[: header.size + prefix.prefix_size]
         self.body_remaining_bytes = prefix.size
         self._message_started_at = None
@@ -234,18 +242,18 @@ class FrameScanner:
     def _validate_frame(self, header: _FrameHeader, now: float) -> None:
         self._uncharged_frames += 1
         if header.masked != self._expect_masked:
-            raise FrameError("mask", "a masked frame of a server, or an unmasked one of a client")
+            raise FrameError("mask", "client frames must be masked and server frames must not be")
         if header.opcode in (CLOSE, PING, PONG):
             if header.payload_size > 125 or not header.final:
-                raise FrameError("control_frame", "a control frame that is long or in parts")
+                raise FrameError("control_frame", "control frame is fragmented or too long")
             if header.opcode != CLOSE and self._ping_bucket.consume(1, now):
                 raise FrameError("ping_flood", "too many pings")
         elif header.opcode in (BINARY, CONTINUATION):
             self._validate_data_frame(header)
         elif header.opcode == TEXT:
-            raise FrameError("text", "a text message where only binary ones are allowed")
+            raise FrameError("text", "text messages are not supported")
         else:
-            raise FrameError("opcode", f"a frame of unknown kind {header.opcode}")
+            raise FrameError("opcode", f"invalid opcode: {header.opcode}")
         if not self._fragment_count:
             self._message_started_at = None
 
@@ -255,9 +263,9 @@ class FrameScanner:
         self._fragment_count += 1
         self._message_bytes += header.payload_size
         if self._fragment_count > self._limits.frames_per_message:
-            raise FrameError("fragments", "a message in too many fragments")
+            raise FrameError("fragments", "message has too many fragments")
         if self._message_bytes > self._limits.message_bytes:
-            raise FrameError("too_large", "a message above the size limit")
+            raise FrameError("too_large", "message too large")
         if header.final:
             self._fragment_count = self._message_bytes = 0
 
@@ -269,29 +277,28 @@ class FrameScanner:
 
 
 def apply_mask(data: bytes, mask: bytes) -> bytes:
-    """`data` with `mask` over it, or without it again (RFC 6455 section 5.3)."""
+    """Mask or unmask `data` (RFC 6455, section 5.3)."""
     size = len(data)
     repeated = int.from_bytes((mask * (size // MASK_BYTES + 1))[:size])
     return (int.from_bytes(data) ^ repeated).to_bytes(size)
 
 
 class PiecePrefix(NamedTuple):
-    """What stands before the bytes of a piece in its message `["piece", request_id, bytes]`.
+    """The CBOR bytes that precede the body in a `["piece", request_id, body]` message.
 
-    The bytes stand last. So a sender writes the prefix and then the file itself, and a receiver
-    that has read the prefix knows where the rest belongs. To other CBOR libraries the message is an
-    ordinary value (RFC 8949, core deterministic encoding).
+    Because the body comes last, a sender can write the prefix and then stream the file, and a
+    receiver can pick the destination buffer before reading the body. The complete message is still
+    valid CBOR in core deterministic encoding (RFC 8949).
     """
 
     request_id: int
     size: int
-    """Length of the piece, bytes."""
+    """Length of the piece body in bytes."""
     prefix_size: int
-    """Length of what stands before it, bytes."""
+    """Length of the prefix in bytes."""
 
 
 def encode_piece_prefix(request_id: int, size: int) -> bytes:
-    """What stands before the `size` bytes of the piece `request_id`."""
     return (
         _PIECE_MARKER
         + _encode_cbor_head(_CBOR_UINT, request_id)
@@ -300,17 +307,17 @@ def encode_piece_prefix(request_id: int, size: int) -> bytes:
 
 
 def is_piece_message(message: bytes) -> bool:
-    """Whether a message claims to be a piece."""
+    """Return whether `message` starts like a piece, without validating the rest."""
     return message.startswith(_PIECE_MARKER)
 
 
 def parse_piece_prefix(data: bytes | bytearray) -> PiecePrefix | None:
-    """The prefix at the start of `data`, or None while `data` is too short to tell.
+    """Parse the prefix at the start of `data`, or return None if more bytes are needed.
 
-    Raises `ValueError` if `data` does not begin with a canonical prefix.
+    Raises `ValueError` if `data` does not start with a canonically encoded prefix.
     """
     if data[: len(_PIECE_MARKER)] != _PIECE_MARKER[: len(data)]:
-        raise ValueError("not a piece")
+        raise ValueError("invalid piece prefix")
     request = _decode_cbor_head(data, len(_PIECE_MARKER), _CBOR_UINT)
     if request is None:
         return None
@@ -325,7 +332,7 @@ def parse_piece_prefix(data: bytes | bytearray) -> PiecePrefix | None:
 def _encode_cbor_head(major: int, value: int) -> bytes:
     if value < 24:
         return bytes((major << 5 | value,))
-    # The shortest of 1, 2, 4 and 8 bytes.
+    # Deterministic encoding requires the shortest of 1, 2, 4 and 8 bytes.
     exponent = ((value.bit_length() - 1) // 8).bit_length()
     return bytes((major << 5 | 24 + exponent,)) + value.to_bytes(1 << exponent, "big")
 
@@ -335,7 +342,7 @@ def _decode_cbor_head(data: bytes | bytearray, start: int, major: int) -> tuple[
         return None
     info = data[start] & 0x1F
     if data[start] >> 5 != major or (info > 23 and info not in _CBOR_ARGUMENT_WIDTHS):
-        raise ValueError("not a piece")
+        raise ValueError("invalid piece prefix")
     if info < 24:
         return info, start + 1
     end = start + 1 + _CBOR_ARGUMENT_WIDTHS[info]
@@ -343,5 +350,5 @@ def _decode_cbor_head(data: bytes | bytearray, start: int, major: int) -> tuple[
         return None
     value = int.from_bytes(data[start + 1 : end], "big")
     if _encode_cbor_head(major, value) != data[start:end]:
-        raise ValueError("a number that is not in its shortest form")
+        raise ValueError("CBOR integer is not minimally encoded")
     return value, end

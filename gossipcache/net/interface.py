@@ -1,7 +1,6 @@
-"""What the services see of the connections between nodes.
+"""The networking interfaces that the rest of the node depends on.
 
-`gossipcache.net.pool.ConnectionManager` is the implementation; services are written, and tested with
-fakes, against these protocols.
+`gossipcache.net.pool.ConnectionManager` is the real implementation. Tests substitute fakes.
 """
 
 from __future__ import annotations
@@ -36,86 +35,99 @@ class Peer:
 
 @dataclass(frozen=True, slots=True)
 class SecureSession:
-    """A connection whose other side has proved its key. What travels on `stream` is encrypted."""
+    """An encrypted stream and the peer identity that its handshake established."""
 
     stream: ByteStream
     purpose: ConnectionPurpose
     public_key: PublicKey
-    """Empty for a newcomer, which has no certificate yet."""
+    """Empty for a joining node, which has no certificate yet."""
     admitted: NodeClaims | None
 
 
 class TransportSecurity(Protocol):
-    """Encrypts between nodes, and proves who they are. `gossipcache.net.tls.TlsSecurity` is the
-    implementation; the simulator has cheap ones, whose runs can be repeated."""
+    """Encryption and mutual authentication between nodes.
+
+    `gossipcache.net.tls.TlsSecurity` is the real implementation. The simulator uses cheaper,
+    deterministic ones.
+    """
 
     async def connect(self, raw: ByteStream, purpose: ConnectionPurpose) -> SecureSession:
-        """Secures a connection that this node has dialled. Raises `trio.BrokenResourceError`, or a
-        `GossipcacheError` that says why not."""
+        """Perform the client side of the handshake.
+
+        Raises `trio.BrokenResourceError`, or a `GossipcacheError` if the cause is known.
+        """
 
     async def accept(self, raw: ByteStream) -> SecureSession:
-        """The same for an accepted connection."""
+        """Perform the server side of the handshake. Raises the same errors as `connect`."""
 
     def update_credentials(self, credentials: Credentials) -> None:
-        """Uses another certificate for new connections."""
+        """Use `credentials` for new connections. Existing connections are not affected."""
 
     def encrypt_datagram(self, data: bytes, receiver: PublicKey) -> bytes:
-        """A datagram that only the node with the key `receiver` can open."""
+        """Encrypt `data` so that only the node with the public key `receiver` can read it."""
 
     def decrypt_datagram(self, datagram: bytes) -> tuple[PublicKey, bytes]:
-        """The sender's key and the data. Raises `IntegrityError` for a datagram that was changed,
-        repeated, or is not for this node."""
+        """Return the sender's public key and the plaintext.
+
+        Raises `IntegrityError` if the datagram was modified, replayed or meant for another node.
+        """
 
 
 MessageHandler = Callable[[Peer, M], Awaitable[Message | None]]
-"""Answers one request. A `GossipcacheError` it raises is sent to the caller by its code and
-raised there again; None answers a notification."""
+"""Handles a request and returns the response, or handles a notification and returns None.
+
+A `GossipcacheError` raised by a request handler is re-raised on the calling node.
+"""
 
 
 Throttle = Callable[[int], Awaitable[None]]
-"""Returns when so many bytes may be sent."""
+"""Waits until the rate limit allows sending the given number of bytes."""
 
 
 PieceCallback = Callable[[], None]
-"""Told, on the event loop, that a piece stands whole in its buffer."""
+"""Called on the event loop once a piece has been fully received into its buffer."""
 
 
 class PieceChannel(Protocol):
-    """A connection of its own for pieces, so that bulk data never delays a control message."""
+    """A dedicated connection for piece transfers, so that bulk data never delays an RPC."""
 
     peer: Peer
 
     @property
     def received_bytes(self) -> int:
-        """Bytes that have come in so far, those of an unfinished piece too: tells slow from
-        stalled."""
+        """Total bytes received, including partial pieces, to tell a slow peer from a stall."""
 
     async def send(self, message: Message) -> None:
-        """Sends one message (at most 66 KiB encoded)."""
+        """Send a message, which must encode to at most 66 KiB."""
 
     def send_nowait(self, message: Message) -> bool:
-        """Sends one message without waiting; False if it goes by the next `flush` only."""
+        """Send a message without blocking. Return False if it was buffered and needs a `flush`."""
 
     async def flush(self) -> None:
-        """Returns when all that was posted has been sent."""
+        """Send all messages that `send_nowait` has buffered."""
 
     async def receive(self) -> Message:
-        """The next message, in the order sent.
+        """Return the next message.
 
-        Raises `trio.EndOfChannel` when the other side closed in order, `NodeUnreachable` when
-        the connection broke, `ProtocolError` when it sent garbage.
+        Raises:
+            trio.EndOfChannel: The peer closed the channel gracefully.
+            NodeUnreachable: The connection was lost.
+            ProtocolError: The peer sent invalid data.
         """
 
     def expect_piece(self, request_id: int, buffer: memoryview, on_received: PieceCallback) -> None:
-        """Registers where the bytes of the piece `request_id` are to be received, and who is told
-        when they have; before `receive` returns a message that was sent after the piece.
+        """Register the buffer that will receive the piece for `request_id`.
 
-        A piece whose id is not registered, or whose length is not the buffer's, is a
-        `ProtocolError` of the sender.
+        `on_received` is called before `receive` returns any message that was sent after the piece.
+        A piece with an unregistered ID, or whose length differs from the buffer's, is a
+        `ProtocolError`.
         """
 
     def cancel_piece(self, request_id: int) -> None:
-        """Withdraws `expect`; the piece, should it still come, is discarded."""
+        """Undo `expect_piece`, and discard the piece if it still arrives.
+
+        If the piece is already arriving, the buffer may briefly continue to be written to.
+        """
 
     async def send_piece(
         self,
@@ -125,51 +137,58 @@ class PieceChannel(Protocol):
         count: int,
         throttle: Throttle | None = None,
     ) -> None:
-        """Sends `count` bytes of `file` as the piece `request_id`, by sendfile where it can.
+        """Send `count` bytes of `file` as the piece for `request_id`, using sendfile if possible.
 
-        With `pay` in slices, each of which goes when `pay(size_bytes)` has returned. Raises
-        `NodeUnreachable`, and `OSError` if the file cannot be read; the channel is then closed.
+        Only the parent's side of a channel can send pieces. If `throttle` is given, the piece is
+        sent in slices and `throttle` is awaited before each one.
+
+        Raises:
+            NodeUnreachable: The connection was lost.
+            OSError: The file could not be read. The channel is closed as a result.
         """
 
     async def aclose(self) -> None:
-        """Closes the channel, in order if it can. A cancelled call closes it too."""
+        """Close the channel, gracefully if possible. It is closed even if the call is cancelled."""
 
 
 ChannelHandler = Callable[[PieceChannel], Awaitable[None]]
 
 
 class RpcTransport(Protocol):
-    """Request, reply and notification between this node and any other.
+    """Requests and notifications between this node and other nodes.
 
-    Connections are dialled on demand, kept, and used in both directions: a message to a node
-    that has dialled us goes over its connection.
+    Connections are opened on demand, pooled, and used in both directions regardless of which side
+    dialled.
     """
 
     def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
-        """Names who answers messages of `kind`; once each, before the node serves."""
+        """Set the handler for `message_type`. Call once per type, before the node starts."""
 
     def register_channel_handler(self, handler: ChannelHandler) -> None:
-        """Names who serves inbound piece channels; it runs until the channel ends."""
+        """Set the handler for inbound piece channels. It runs for the lifetime of a channel."""
 
     async def request(
         self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
     ) -> R:
-        """Sends `message` to `node` and returns its answer.
+        """Send a request to `node` and return the response.
 
-        Raises the error the remote answered with, `TimedOut`, or `NodeUnreachable`.
+        Raises `TimedOut`, `NodeUnreachable`, or the error that the remote handler raised.
         """
 
     async def request_address(
         self, address: Address, message: Message, response_type: type[R], timeout_s: float
     ) -> tuple[Peer, R]:
-        """The same to whoever listens at `address`: for seeds, whose id is not known yet."""
+        """Send a request to `address`, such as a seed whose node ID is not known yet."""
 
     def is_reachable(self, node: NodeId) -> bool:
-        """Whether `node` can certainly be reached: this node dialled an open connection to it, and
-        `node` has just answered over one. False if a question is needed to know."""
+        """Return whether `node` is known to be reachable without probing it.
+
+        This requires an open outbound connection and recent traffic from the node. False means that
+        we do not know.
+        """
 
     async def notify(self, node: NodeId, message: Message) -> None:
-        """Sends `message` without waiting for an answer. Raises `NodeUnreachable`."""
+        """Send a one-way message to `node`. Raises `NodeUnreachable`."""
 
     async def open_channel(self, node: NodeId) -> PieceChannel:
-        """Dials a new piece channel to `node`. Raises `NodeUnreachable`."""
+        """Open a new piece channel to `node`. Raises `NodeUnreachable`."""

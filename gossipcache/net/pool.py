@@ -1,4 +1,8 @@
-"""All connections of one node: dialled on demand, accepted, kept, reused, given up."""
+"""Manage a node's connections: dial on demand, accept, reuse and evict.
+
+A node behind a firewall is reached by a *reverse dial*: we ask one of the schedulers that it stays
+connected to, and the scheduler tells the node to dial us.
+"""
 
 from __future__ import annotations
 
@@ -58,47 +62,55 @@ R = TypeVar("R", bound=Message)
 T = TypeVar("T")
 
 MAX_INBOUND_CONNECTIONS_PER_NODE = 8
-"""Those that this node has dialled itself do not count."""
+"""Limit on the RPC connections that we accept from one node."""
 MAX_CHANNELS_PER_NODE = 128
 MAX_PENDING_HANDSHAKES = 128
 MAX_PENDING_HANDSHAKES_PER_HOST = 64
 REVERSE_DIAL_DELAY_S = 0.5
-"""If a host has not accepted a connection by then, its node is asked to dial this one."""
+"""Head start of a direct dial before we also request a reverse dial."""
 REVERSE_DIAL_REQUEST_TIMEOUT_S = 1.0
 FIREWALLED_TTL_S = 60.0
-"""For this long after a node could not be dialled but has dialled itself, it is asked at once."""
+"""How long after a successful reverse dial we skip direct dials for a node's piece channels."""
 TRIGGERED_DIALS_PER_S, TRIGGERED_DIALS_BURST = 10.0, 100
-"""How often one node may have others dial it."""
+"""Rate limit on the dials that one node can make other nodes perform."""
 
 _log = logging.getLogger(__name__)
 
 
 class _PendingDial:
-    """A dial of a control connection that several requests wait for."""
+    """An outbound RPC connection attempt, shared by all requests that are waiting for it."""
 
     def __init__(self) -> None:
         self.done = trio.Event()
-        self.outcome: RpcConnection | GossipcacheError = NodeUnreachable("the dial was stopped")
+        self.outcome: RpcConnection | GossipcacheError = NodeUnreachable(
+            "connection attempt was cancelled"
+        )
 
 
 class NodeResolver(Protocol):
-    """What connections need to know of the other nodes."""
+    """The part of the membership service that the connection manager needs."""
 
     def resolve(self, node_id: NodeId, /) -> Address | None:
-        """The address of a node."""
+        """Return the node's address, or None if it is unknown."""
 
     def lease_schedulers(self, node_id: NodeId, /) -> Sequence[NodeId]:
-        """The schedulers to which a node keeps connections. They can ask it to dial another one."""
+        """Return the schedulers that the node stays connected to, which can relay a dial."""
 
     def report_refused(self, node_id: NodeId, /) -> None:
-        """The host of a node refused or reset a dial, so the node may have died."""
+        """Report that a dial was refused or reset, which suggests that the node has died."""
 
 
 class ConnectionManager:
-    """Implements `gossipcache.net.interface.RpcTransport`; works while `serve` runs."""
+    """The `RpcTransport` that owns all of a node's connections. Usable while `serve` is running.
+
+    Args:
+        trust: Authorizes peers and determines their roles.
+        signature_limiter: Limits how many invalid signatures one node can make us verify.
+        enrollment_handler: Serves joining nodes, which have no certificate yet.
+    """
 
     members: NodeResolver
-    """Set this before `serve`."""
+    """Must be set before calling `serve`."""
 
     def __init__(
         self,
@@ -110,8 +122,6 @@ class ConnectionManager:
         signature_limiter: PerSourceRateLimiter | None = None,
         enrollment_handler: EnrollmentHandler | None = None,
     ) -> None:
-        """`trust` judges who connects. `budget` bounds the signatures checked for one node. `admit`
-        answers newcomers."""
         self._signature_limiter = signature_limiter or PerSourceRateLimiter()
         self._env, self._metrics = env, metrics
         self._trust = trust
@@ -134,11 +144,11 @@ class ConnectionManager:
         self._pending_handshakes = HandshakeLimiter()
         self._connections: dict[trio.CancelScope, NodeConnection] = {}
         self._reverse_dial_events: dict[NodeId, trio.Event] = {}
-        """The nodes that were asked to dial this one."""
+        """For each pending reverse dial, an event that is set when the node connects."""
         self._reverse_channel_waiters: dict[
             NodeId, list[trio.MemorySendChannel[WebSocketPieceChannel]]
         ] = {}
-        """Who waits for a piece channel that a node opens to this one."""
+        """Callers waiting for a firewalled node to open a piece channel to us."""
         self._firewalled_until: dict[NodeId, float] = {}
         self._dial_limiter = PerSourceRateLimiter(TRIGGERED_DIALS_BURST, TRIGGERED_DIALS_PER_S)
         self.register_handler(ReverseDialRequest, self._relay_dial_request)
@@ -146,20 +156,18 @@ class ConnectionManager:
         self.register_handler(ReverseUploadNotification, self._on_reverse_channel_request)
 
     def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
-        """Names who answers messages of `kind`."""
         self._handlers.add(message_type, handler)
 
     def register_channel_handler(self, handler: ChannelHandler) -> None:
-        """Names who serves inbound piece channels."""
         self._channel_handler = handler
 
     async def serve(
         self, port: BoundPort | None, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Accepts on `port` and keeps all connections until it is cancelled.
+        """Accept connections on `port` and run all connections until cancelled.
 
-        Raises `GossipcacheError` if the system takes the listening socket away: without it the
-        other members would take this node for dead.
+        Raises `GossipcacheError` if the listening socket fails. This is fatal because other members
+        would declare the node dead.
         """
         try:
             async with trio.open_nursery() as nursery:
@@ -175,24 +183,22 @@ class ConnectionManager:
     async def request(
         self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
     ) -> R:
-        """Sends `message` to `node` and returns its answer; see `RpcTransport.request`."""
         with trio.move_on_after(timeout_s):
             return (
                 await self._request_with_retry(
                     partial(self._connect_to_node, node), message, response_type
                 )
             )[1]
-        raise TimedOut(f"{node.hex()} did not answer within {timeout_s:g} s")
+        raise TimedOut(f"request to {node.hex()} timed out after {timeout_s:g} s")
 
     async def request_address(
         self, address: Address, message: Message, response_type: type[R], timeout_s: float
     ) -> tuple[Peer, R]:
-        """The same to whoever listens at `address`."""
         with trio.move_on_after(timeout_s):
             return await self._request_with_retry(
                 partial(self._connect_to_address, address), message, response_type
             )
-        raise TimedOut(f"{address} did not answer within {timeout_s:g} s")
+        raise TimedOut(f"request to {address} timed out after {timeout_s:g} s")
 
     async def _request_with_retry(
         self,
@@ -204,32 +210,29 @@ class ConnectionManager:
         try:
             return rpc.peer, await rpc.request(message, response_type)
         except NodeUnreachable:
-            # It closed an idle connection just when the request went out: not yet heard.
+            # If the peer closed an idle connection as we sent the request, it is safe to retry.
             if not rpc.closed_gracefully:
                 raise
         rpc = await get_connection()
         return rpc.peer, await rpc.request(message, response_type)
 
     def is_reachable(self, node: NodeId) -> bool:
-        """See `RpcTransport.is_reachable`."""
         connections = [rpc for rpc in self._rpc_by_node.get(node, ()) if rpc.is_open]
         return any(rpc.is_outbound for rpc in connections) and any(
             rpc.is_responsive for rpc in connections
         )
 
     async def notify(self, node: NodeId, message: Message) -> None:
-        """Sends `message` without waiting for an answer."""
         await (await self._connect_to_node(node)).notify(message)
 
     async def open_channel(self, node: NodeId) -> PieceChannel:
-        """Opens a new piece channel to `node`."""
         address = self._resolve_address(node)
         if self._firewalled_until.get(node, 0.0) > trio.current_time():
             return await self._open_reverse_channel(node)
         dial = partial(self._require_nursery().start, self._run_outbound_channel, node, address)
         return await self._dial_with_fallback(node, dial, partial(self._open_reverse_channel, node))
 
-    # --- trust
+    # Revocation and eviction
 
     def close_unauthorized(self) -> None:
         """Close the connections of nodes that were revoked or have lost a role."""
@@ -246,12 +249,14 @@ class ConnectionManager:
             raise NotPermitted("cannot keep connection: the node's roles have changed")
 
     def on_local_address_lost(self, host: str) -> None:
-        """This machine has lost the address `host`. Closes the connections that use it, since
-        nothing else would end them for a while."""
+        """Close connections bound to a local address that this machine no longer has.
+
+        They would otherwise linger until they time out.
+        """
         self._close_stale(lambda connection: connection.local.host == host)
 
     def on_peer_address_changed(self, node: NodeId, host: str) -> None:
-        """`node` has the address `host` now. Closes its connections from before."""
+        """Close connections to `node` that use an address other than its new `host`."""
         self._close_stale(
             lambda connection: (
                 connection.peer.node_id == node and connection.peer.remote.host != host
@@ -266,7 +271,7 @@ class ConnectionManager:
 
     @contextmanager
     def _track_connection(self, connection: NodeConnection) -> Iterator[None]:
-        self._check_roles(connection)  # the node may be revoked since the greeting
+        self._check_roles(connection)  # it may have been revoked during the handshake
         if len(self._connections) >= self._env.max_connections:
             self._evict_connection()
         with trio.CancelScope() as scope:
@@ -277,7 +282,7 @@ class ConnectionManager:
                 del self._connections[scope]
 
     def _evict_connection(self) -> None:
-        """Closes the oldest connection of the node that has the most."""
+        """Close the oldest connection of the node with the most connections."""
         owners = {
             scope: connection.peer.node_id
             for scope, connection in self._connections.items()
@@ -287,17 +292,17 @@ class ConnectionManager:
             self._metrics.count("link_displaced")
             next(scope for scope, node in owners.items() if node == busiest).cancel()
 
-    # --- dialling
+    # Outbound connections
 
     def _require_nursery(self) -> trio.Nursery:
         if self._nursery is None:
-            raise NodeUnreachable("this node's links do not run")
+            raise NodeUnreachable("cannot connect: networking is not running on this node")
         return self._nursery
 
     def _resolve_address(self, node: NodeId) -> Address:
         address = self.members.resolve(node)
         if address is None:
-            raise NodeUnreachable(f"no address of node {node.hex()} is known")
+            raise NodeUnreachable(f"cannot connect to node {node.hex()}: address unknown")
         return address
 
     async def _connect_to_node(self, node: NodeId) -> RpcConnection:
@@ -316,7 +321,7 @@ class ConnectionManager:
         return rpc
 
     async def _dial_shared(self, address: Address, expected_node: NodeId | None) -> RpcConnection:
-        """Dials, or waits for the dial under way; a caller's cancellation does not stop it."""
+        """Start a dial or join the one in progress. Cancelling the caller does not cancel it."""
         nursery = self._require_nursery()
         dial = self._pending_dials.get((expected_node, address))
         if dial is None:
@@ -342,7 +347,7 @@ class ConnectionManager:
         except GossipcacheError as error:
             dial.outcome = error
         except Exception as error:
-            log_failure(self._metrics, f"the connection to {address}", error)
+            log_failure(self._metrics, f"connecting to {address}", error)
         finally:
             del self._pending_dials[expected_node, address]
             dial.done.set()
@@ -350,18 +355,18 @@ class ConnectionManager:
     async def _connect_tcp(
         self, address: Address, expected_node: NodeId | None, tcp_done: trio.Event
     ) -> ByteStream:
-        """`tried` is set when the host has accepted or refused."""
+        """Open a TCP connection, and set `tcp_done` when the attempt succeeds or fails."""
         try:
             with trio.fail_after(HANDSHAKE_TIMEOUT_S):
                 return await self._env.network.dial(address)
         except trio.TooSlowError as error:
-            raise NodeUnreachable(f"{address} cannot be reached within 5 s") from error
+            raise NodeUnreachable(f"cannot connect to {address}: timed out") from error
         except OSError as error:
             refused = isinstance(error, ConnectionRefusedError | ConnectionResetError)
             if refused and expected_node is not None:
                 self.members.report_refused(expected_node)
             raise NodeUnreachable(
-                f"{address} cannot be reached ({error.strerror or error})"
+                f"cannot connect to {address}: {error.strerror or error}"
             ) from error
         finally:
             tcp_done.set()
@@ -435,7 +440,7 @@ class ConnectionManager:
                 raise
             self._log_connection_error(error)
 
-    # --- nodes that cannot be dialled
+    # Reverse dials, for nodes behind a firewall
 
     async def _dial_with_fallback(
         self,
@@ -443,8 +448,10 @@ class ConnectionManager:
         dial: Callable[[trio.Event], Awaitable[T]],
         reverse_dial: Callable[[], Awaitable[T]],
     ) -> T:
-        """The result of `dial`. If a firewall seems to stop the dial, `ask` has `node` dial this
-        one, and the first result counts. Raises the error of `dial`."""
+        """Run `dial`, racing it against `reverse_dial` if a firewall seems to block it.
+
+        Returns the first successful result. If both fail, raises the error from `dial`.
+        """
         results: list[T] = []
         failure: GossipcacheError | None = None
         tcp_done, dial_finished = trio.Event(), trio.Event()
@@ -475,7 +482,7 @@ class ConnectionManager:
         raise failure
 
     async def _reverse_dial(self, node: NodeId) -> RpcConnection:
-        """The connection that `node` opens when a scheduler asks it. Raises `NodeUnreachable`."""
+        """Have a scheduler tell `node` to dial us, and return the resulting connection."""
         connected = self._reverse_dial_events.setdefault(node, trio.Event())
         try:
             await self._request_reverse_dial(node)
@@ -485,19 +492,19 @@ class ConnectionManager:
             self._reverse_dial_events.pop(node, None)
         rpc = self._find_open_connection(node)
         if rpc is None:
-            raise NodeUnreachable(f"{node.hex()} was asked to dial this node, and did not")
+            raise NodeUnreachable(f"cannot connect to {node.hex()}: reverse dial timed out")
         self._metrics.count("link_dialled_on_request")
         return rpc
 
     async def _request_reverse_dial(self, node: NodeId) -> None:
         for scheduler in self.members.lease_schedulers(node):
             with trio.move_on_after(REVERSE_DIAL_REQUEST_TIMEOUT_S), suppress(GossipcacheError):
-                # Not by `_connect_to_node`, which would ask further schedulers about this one.
+                # Avoid `_connect_to_node`, which could recurse into another reverse dial.
                 rpc = self._find_open_connection(scheduler)
                 rpc = rpc or await self._connect_to_address(self._resolve_address(scheduler))
                 await rpc.request(ReverseDialRequest(node=node), ReverseDialResponse)
                 return
-        raise NodeUnreachable(f"no scheduler is connected to {node.hex()}")
+        raise NodeUnreachable(f"cannot connect to {node.hex()}: no scheduler can reach it")
 
     async def _relay_dial_request(
         self, peer: Peer, message: ReverseDialRequest
@@ -507,7 +514,7 @@ class ConnectionManager:
             self._find_open_connection(NodeId(message.node)),
         )
         if address is None or rpc is None:
-            raise NodeUnreachable("the node has no connection to this scheduler")
+            raise NodeUnreachable("target node is not connected to this scheduler")
         self._check_dial_limit(peer.node_id)
         self._dial_limiter.charge(peer.node_id, 1, trio.current_time())
         await rpc.notify(
@@ -517,8 +524,10 @@ class ConnectionManager:
 
     @contextmanager
     def _limit_failed_dials(self, node: NodeId) -> Iterator[None]:
-        """Around a dial of `node` that it has caused itself. A member could name the address of
-        somebody who has no part in this. So dials that fail are limited. Raises `Busy`."""
+        """Rate-limit failed dials that `node` triggered, raising `Busy` once over the limit.
+
+        A malicious member could otherwise advertise a third party's address and have us flood it.
+        """
         self._check_dial_limit(node)
         try:
             yield
@@ -528,16 +537,16 @@ class ConnectionManager:
 
     def _check_dial_limit(self, node: NodeId) -> None:
         if self._dial_limiter.is_exhausted(node, trio.current_time()):
-            raise Busy("the node has others dial it too often")
+            raise Busy("too many reverse dial requests")
 
     async def _on_dial_node(self, peer: Peer, message: ReverseDialNotification) -> None:
         if "scheduler" not in peer.roles:
-            raise NotPermitted("only a scheduler may have a node dial another one")
+            raise NotPermitted("only a scheduler can relay a reverse dial request")
         node = NodeId(message.node)
         await self._dial_shared(Address(message.host, message.port), node)
 
     async def _open_reverse_channel(self, node: NodeId) -> WebSocketPieceChannel:
-        """A piece channel that `node` opens to this one. Raises `NodeUnreachable`."""
+        """Ask `node` to open a piece channel to us, and wait for it."""
         rpc = await self._connect_to_node(node)
         sender, receiver = trio.open_memory_channel[WebSocketPieceChannel](1)
         queue = self._reverse_channel_waiters.setdefault(node, [])
@@ -552,12 +561,12 @@ class ConnectionManager:
             if not self._reverse_channel_waiters.get(node):
                 self._reverse_channel_waiters.pop(node, None)
         self._firewalled_until.pop(node, None)
-        raise NodeUnreachable(f"{node.hex()} was asked for a piece channel, and opened none")
+        raise NodeUnreachable(f"cannot open piece channel to {node.hex()}: reverse dial timed out")
 
     async def _accept_reverse_channel(self, connection: NodeConnection) -> None:
         queue = self._reverse_channel_waiters.get(connection.peer.node_id)
         if not queue:
-            raise ProtocolError("a piece channel that nobody has asked for")
+            raise ProtocolError("unsolicited piece channel")
         channel = WebSocketPieceChannel(connection)
         queue.pop(0).send_nowait(channel)
         await channel.wait_closed()
@@ -569,7 +578,7 @@ class ConnectionManager:
             self._serve_reverse_channel, peer.node_id, self._resolve_address(peer.node_id)
         )
         self._require_nursery().start_soon(
-            run_and_log_errors, self._metrics, "an upload on request", work
+            run_and_log_errors, self._metrics, "reverse upload", work
         )
 
     async def _serve_reverse_channel(self, node: NodeId, address: Address) -> None:
@@ -591,7 +600,7 @@ class ConnectionManager:
         except GossipcacheError as error:
             self._log_connection_error(error)
 
-    # --- accepting
+    # Inbound connections
 
     async def _accept_loop(self, port: BoundPort, nursery: trio.Nursery) -> None:
         while True:
@@ -599,13 +608,13 @@ class ConnectionManager:
                 stream = await port.accept()
             except OSError as error:
                 raise GossipcacheError(
-                    f"the node lost its listening socket {port.address} ({error})",
-                    "start the node again",
+                    f"cannot accept connections on {port.address}: {error}",
+                    "run 'gossipcache node start'",
                 ) from error
             nursery.start_soon(
                 run_and_log_errors,
                 self._metrics,
-                "an accepted connection",
+                "inbound connection",
                 self._run_inbound,
                 stream,
             )
@@ -638,7 +647,7 @@ class ConnectionManager:
     def _reserve_channel_slot(self, node: NodeId) -> Iterator[None]:
         served = self._channel_counts.get(node, 0)
         if served >= MAX_CHANNELS_PER_NODE:
-            raise Busy("too many piece channels of one node")
+            raise Busy("too many piece channels from one node")
         self._channel_counts[node] = served + 1
         try:
             yield
@@ -649,16 +658,16 @@ class ConnectionManager:
 
     async def _serve_channel(self, channel: WebSocketPieceChannel) -> None:
         if self._channel_handler is None:
-            raise ProtocolError("this node serves no pieces")
+            raise ProtocolError("this node does not serve pieces")
         try:
             await self._channel_handler(channel)
         except (trio.EndOfChannel, trio.ClosedResourceError, GossipcacheError) as error:
-            _log.debug("a piece channel ended: %r", error)
+            _log.debug("piece channel closed: %r", error)
         except Exception:
-            _log.exception("the handler of a piece channel failed")
+            _log.exception("piece channel handler failed")
             self._metrics.count("link_handler_errors")
 
-    # --- open links
+    # Established RPC connections
 
     def _make_rpc_connection(self, connection: NodeConnection) -> RpcConnection:
         return RpcConnection(connection, self._handlers, self._metrics, self._signature_limiter)
@@ -668,7 +677,7 @@ class ConnectionManager:
         connections = self._rpc_by_node.setdefault(node, [])
         accepted = sum(not other.is_outbound for other in connections)
         if accepted >= MAX_INBOUND_CONNECTIONS_PER_NODE and not rpc.is_outbound:
-            raise Busy("too many connections of one node")
+            raise Busy("too many connections from one node")
         connections.append(rpc)
         if node in self._reverse_dial_events:
             self._reverse_dial_events[node].set()
@@ -684,21 +693,24 @@ class ConnectionManager:
                 self._rpc_by_node.pop(node, None)
 
     async def _redial(self, node: NodeId) -> None:
-        """Dials a node whose connection broke. If the node has ended, its host refuses the dial. A
-        node that has only restarted accepts, and is not suspected."""
+        """Redial a node after losing its connection, to detect a crash quickly.
+
+        If the process has died, the dial is refused and reported to membership. A node that has
+        already restarted accepts the dial and is not suspected.
+        """
         with suppress(GossipcacheError), self._limit_failed_dials(node):
             await self._connect_to_node(node)
 
     def _log_connection_error(self, error: Exception) -> None:
         if not isinstance(error, GossipcacheError):
-            log_failure(self._metrics, "a connection", error)
+            log_failure(self._metrics, "connection", error)
             return
         self._metrics.count("link_ended", error=error.code)
-        _log.debug("a connection ended: %s", error)
+        _log.debug("connection closed: %s", error)
 
 
 def is_firewall_error(error: GossipcacheError) -> bool:
-    """Whether a dial failed though the node may well run: its host did not refuse it."""
+    """Return whether a dial timed out or was unroutable, as opposed to being refused."""
     cause = error.__cause__
     is_refusal = isinstance(cause, ConnectionRefusedError | ConnectionResetError)
     return isinstance(cause, trio.TooSlowError | OSError) and not is_refusal
@@ -706,17 +718,17 @@ def is_firewall_error(error: GossipcacheError) -> bool:
 
 @dataclass(eq=False, slots=True)
 class PendingHandshake:
-    """A connection before its handshake; `evict` ends it."""
+    """An inbound connection that has not authenticated yet. Calling `evict` closes it."""
 
     host: str
     evict: Callable[[], None]
 
 
 class HandshakeLimiter:
-    """The connections whose handshake is under way, oldest first.
+    """A cap on concurrent unauthenticated connections, in total and per host.
 
-    If there is no room, the address with the most such connections loses its oldest one. Honest
-    nodes need milliseconds, so a crowd of slow strangers pushes out its own connections.
+    At the cap, we evict the oldest handshake of the host that has the most. A legitimate handshake
+    takes milliseconds, so a slowloris attacker mostly evicts its own connections.
     """
 
     def __init__(
@@ -732,7 +744,7 @@ class HandshakeLimiter:
         return self._count
 
     def add(self, handshake: PendingHandshake) -> bool:
-        """Lets `stranger` in; whether another one was evicted for it."""
+        """Track `handshake` and return whether another one was evicted to admit it."""
         evicted = False
         if len(self._by_host.get(handshake.host, ())) >= self._limit_per_host:
             self._evict_oldest(handshake.host)
@@ -745,7 +757,7 @@ class HandshakeLimiter:
         return evicted
 
     def discard(self, handshake: PendingHandshake) -> None:
-        """`stranger` has proved who it is, or has gone; a second call does nothing."""
+        """Stop tracking `handshake`, if it is still tracked."""
         queue = self._by_host.get(handshake.host, [])
         if handshake in queue:
             queue.remove(handshake)
@@ -760,9 +772,10 @@ class HandshakeLimiter:
 
 
 class LoopbackTransport:
-    """Implements `RpcTransport`: `me` is served by this node's own handlers, all others by `links`.
+    """An `RpcTransport` wrapper that dispatches messages for the local node in process.
 
-    A node is often a replica of its own tasks. So its services can address all replicas alike.
+    A node is often a record replica for its own tasks, and this lets services treat all replicas
+    alike.
     """
 
     def __init__(self, transport: RpcTransport, local_peer: Peer) -> None:
@@ -771,51 +784,44 @@ class LoopbackTransport:
         self._handlers: dict[type[Message], MessageHandler[Any]] = {}
 
     def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
-        """Names who answers messages of `kind`, from this node and from others."""
         self._handlers[message_type] = handler
         self._transport.register_handler(message_type, handler)
 
     def register_channel_handler(self, handler: ChannelHandler) -> None:
-        """Names who serves inbound piece channels; a node opens none to itself."""
         self._transport.register_channel_handler(handler)
 
     async def request(
         self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
     ) -> R:
-        """Sends `message` to `node` and returns its answer; see `RpcTransport.request`."""
         if node != self._local_peer.node_id:
             return await self._transport.request(node, message, response_type, timeout_s)
         with trio.move_on_after(timeout_s):
             response = await self._dispatch_locally(message)
             if not isinstance(response, response_type):
-                raise ProtocolError(f"an answer of kind {type(response).__name__}")
+                raise ProtocolError(f"unexpected response type: {type(response).__name__}")
             return response
-        raise TimedOut(f"this node did not answer itself within {timeout_s:g} s")
+        raise TimedOut(f"request to the local node timed out after {timeout_s:g} s")
 
     async def request_address(
         self, address: Address, message: Message, response_type: type[R], timeout_s: float
     ) -> tuple[Peer, R]:
-        """Asks whoever listens at `address`."""
         return await self._transport.request_address(address, message, response_type, timeout_s)
 
     def is_reachable(self, node: NodeId) -> bool:
-        """See `RpcTransport.is_reachable`."""
         return node == self._local_peer.node_id or self._transport.is_reachable(node)
 
     async def notify(self, node: NodeId, message: Message) -> None:
-        """Sends `message` to `node` without waiting for an answer."""
         if node == self._local_peer.node_id:
             await self._dispatch_locally(message)
         else:
             await self._transport.notify(node, message)
 
     async def open_channel(self, node: NodeId) -> PieceChannel:
-        """Dials a new piece channel to another node."""
         return await self._transport.open_channel(node)
 
     async def _dispatch_locally(self, message: Message) -> Message | None:
         handler = self._handlers.get(type(message))
         if handler is None:
-            raise NodeUnreachable("this node does not have the role that is asked for")
+            raise NodeUnreachable("this node lacks the role to handle the request")
         await trio.lowlevel.checkpoint()
         return await handler(self._local_peer, message)

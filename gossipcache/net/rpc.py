@@ -1,8 +1,7 @@
-"""A control connection: many requests, replies and notices at once, both ways.
+"""Bidirectional, multiplexed RPC over a single connection.
 
-Each side numbers its own requests. `RpcProtocol` judges what comes in: which handler it is for, how
-many requests may run at once, and whether somebody still waits for a reply. `RpcConnection` moves the
-bytes and runs the handlers.
+Each side assigns its own call IDs. `RpcProtocol` is the sans-I/O state machine, which matches
+responses to requests and limits concurrency. `RpcConnection` performs the I/O and runs handlers.
 """
 
 from __future__ import annotations
@@ -49,20 +48,20 @@ from gossipcache.system.rate_limit import PerSourceRateLimiter
 R = TypeVar("R", bound=Message)
 
 IDLE_TIMEOUT_S = 60.0
-"""A connection that carries nothing for this long is closed by the side that dialled."""
+"""The dialling side closes a connection after this long without traffic."""
 KEEPALIVE_INTERVAL_S = 10.0
-"""How often a connection is looked at: whether it is idle, or half-open while somebody waits."""
+"""How often to check for a half-open connection while calls are outstanding."""
 PONG_TIMEOUT_S = 5.0
 RESPONSIVE_WINDOW_S = 1.0
-"""For this long after an answer, a node counts as one that answers."""
+"""How long after its last message a peer is still considered responsive."""
 OUTBOX_SIZE = 32
 WRITE_BATCH_BYTES = 16 * 1024
-"""So many bytes of messages go out by one write, and the message that passes it."""
+"""Queued messages are coalesced into one write until it reaches this size."""
 
 MAX_INBOUND_CALLS = 256
-"""Requests of the remote that run at once on one connection; further ones are `Busy`."""
+"""Concurrent requests that we serve per connection. Additional ones fail with `Busy`."""
 MAX_OUTBOUND_CALLS = 4096
-"""Own requests that wait for an answer on one connection."""
+"""Requests that may be awaiting a response on one connection."""
 
 _ENVELOPE_TYPES: Any = RpcEnvelope
 MessageTypes = dict[str, type[Message]]
@@ -71,46 +70,46 @@ _log = logging.getLogger(__name__)
 
 
 class RequestReceived(Struct, frozen=True):
-    """The remote asks `message`; answer by `reply` or `fail`."""
+    """The peer sent a request. Respond with `RpcProtocol.send_response` or `send_error`."""
 
     call_id: int
     message: Message
 
 
 class NotificationReceived(Struct, frozen=True):
-    """The remote told `message`."""
+    """The peer sent a one-way message."""
 
     message: Message
 
 
 class RequestCancelled(Struct, frozen=True):
-    """The remote no longer waits for the answer to `call_id`."""
+    """The peer cancelled one of its requests."""
 
     call_id: int
 
 
 class ResponseReceived(Struct, frozen=True):
-    """The own request `call_id` was answered."""
+    """One of our requests succeeded."""
 
     call_id: int
     message: Message
 
 
 class RequestFailed(Struct, frozen=True):
-    """The own request `call_id` failed."""
+    """One of our requests failed."""
 
     call_id: int
     error: GossipcacheError
 
 
 class SendData(Struct, frozen=True):
-    """Bytes of one message for the remote."""
+    """An encoded message that should be sent to the peer."""
 
     data: bytes
 
 
 class MessageDropped(Struct, frozen=True):
-    """Something was ignored; `reason` is for counting."""
+    """An incoming message was discarded. `reason` is a metric label."""
 
     reason: str
 
@@ -127,30 +126,35 @@ RpcEvent = (
 
 
 def get_wire_tag(message_type: type[Message]) -> str:
-    """The tag that stands for `kind` on the wire."""
     return str(message_type.__struct_config__.tag)
 
 
 class RpcProtocol:
-    """The state of one connection's requests."""
+    """The sans-I/O state machine for the calls on one connection.
+
+    `message_types` maps wire tags to the message types that have a handler. It is not copied, so
+    handlers can still be added until the first message arrives.
+    """
 
     def __init__(self, message_types: MessageTypes) -> None:
-        """`kinds`: the messages that have a handler, by tag; may grow until it is first used."""
         self._message_types = message_types
         self._last_id = 0
         self._outbound_calls: dict[int, type[Message]] = {}
         self._inbound_calls: dict[int, bool] = {}
-        """The remote's requests whose work here is not done, and whether an answer is wanted."""
+        """Maps each unfinished inbound call to whether the peer still wants its response."""
 
     @property
     def has_active_calls(self) -> bool:
-        """Whether a request runs in either direction."""
+        """Whether a call is in progress in either direction."""
         return bool(self._outbound_calls or self._inbound_calls)
 
     def start_request(self, message: Message, response_type: type[Message]) -> tuple[int, bytes]:
-        """A new request: its id, and its bytes. Raises `Busy` or `ProtocolError` (too large)."""
+        """Register an outbound request and return its call ID and encoded bytes.
+
+        Raises `Busy` if too many are outstanding, or `ProtocolError` if the message is too large.
+        """
         if len(self._outbound_calls) >= MAX_OUTBOUND_CALLS:
-            raise Busy("too many requests to one node are waiting")
+            raise Busy("too many outstanding requests to one node")
         call_id = self._last_id + 1
         data = _encode_envelope(RpcRequest(id=call_id, body=_to_body(message)))
         self._last_id = call_id
@@ -158,19 +162,21 @@ class RpcProtocol:
         return call_id, data
 
     def encode_notification(self, message: Message) -> bytes:
-        """The bytes of a notice. Raises `ProtocolError` if it is too large."""
+        """Encode a notification, raising `ProtocolError` if it is too large."""
         return _encode_envelope(RpcNotification(body=_to_body(message)))
 
     def cancel_request(self, call_id: int) -> list[RpcEvent]:
-        """Nobody waits for `call_id` any more."""
+        """Cancel an outbound request, unless it has already completed."""
         if self._outbound_calls.pop(call_id, None) is None:
             return []
         return [SendData(encode_unsigned(RpcCancel(id=call_id)))]
 
     def send_response(self, call_id: int, message: Message | None) -> list[RpcEvent]:
-        """The handler's answer to the remote's request `call_id`; it counts until `done`."""
+        """Respond to an inbound request. The call keeps its slot until `finish_call`."""
         if message is None:
-            return self.send_error(call_id, GossipcacheError("the node gave no answer"))
+            return self.send_error(
+                call_id, GossipcacheError("request handler returned no response")
+            )
         try:
             data = _encode_envelope(RpcResponse(id=call_id, body=_to_body(message)))
         except ProtocolError as error:
@@ -178,17 +184,19 @@ class RpcProtocol:
         return self._send_unless_cancelled(call_id, data)
 
     def send_error(self, call_id: int, error: GossipcacheError) -> list[RpcEvent]:
-        """The handler's error for the remote's request `call_id`."""
+        """Respond to an inbound request with an error."""
         return self._send_unless_cancelled(call_id, _encode_error(call_id, error))
 
     def finish_call(self, call_id: int) -> None:
-        """The answer to `call_id` is on its way, or its work has ended without one. Until then
-        it counts against the limit, abandoned or not: a remote that reads no answers, or takes
-        its requests back, cannot heap up work."""
+        """Release an inbound call's slot once its response is queued or its handler has exited.
+
+        Cancelled calls hold their slot until then too, so a peer cannot pile up work by cancelling
+        requests or by not reading responses.
+        """
         self._inbound_calls.pop(call_id, None)
 
     def receive(self, data: bytes) -> list[RpcEvent]:
-        """One message. Raises `ProtocolError`, after which the connection must end."""
+        """Process an incoming message. After a `ProtocolError`, the connection must be closed."""
         envelope: RpcEnvelope = decode_unsigned(data, _ENVELOPE_TYPES)
         match envelope:
             case RpcRequest():
@@ -205,9 +213,9 @@ class RpcProtocol:
 
     def _on_request(self, request: RpcRequest) -> list[RpcEvent]:
         if request.id in self._inbound_calls:
-            raise ProtocolError("a request id that is in use")
+            raise ProtocolError(f"duplicate request ID: {request.id}")
         if len(self._inbound_calls) >= MAX_INBOUND_CALLS:
-            error = Busy("the node runs too many requests of this connection")
+            error = Busy("too many concurrent requests on this connection")
             return [MessageDropped("busy"), SendData(_encode_error(request.id, error))]
         try:
             message = self._parse_body(request.body)
@@ -224,7 +232,7 @@ class RpcProtocol:
 
     def _on_response(self, response: RpcResponse | RpcFailure) -> list[RpcEvent]:
         if response.id > self._last_id:
-            raise ProtocolError("an answer to a request that was never made")
+            raise ProtocolError(f"response to unknown request ID: {response.id}")
         message_type = self._outbound_calls.pop(response.id, None)
         if message_type is None:
             return [MessageDropped("late_answer")]
@@ -240,7 +248,7 @@ class RpcProtocol:
         tag = body.get("t")
         message_type = self._message_types.get(tag) if isinstance(tag, str) else None
         if message_type is None:
-            raise ProtocolError(f"this node does not answer {str(tag)[:32]!r}")
+            raise ProtocolError(f"unsupported message type: {str(tag)[:32]!r}")
         return convert(body, message_type)
 
     def _send_unless_cancelled(self, call_id: int, data: bytes) -> list[RpcEvent]:
@@ -255,7 +263,7 @@ def _to_body(message: Message) -> RpcBody:
 def _encode_envelope(envelope: Message) -> bytes:
     data = encode_unsigned(envelope)
     if len(data) > MAX_MESSAGE_BYTES:
-        raise ProtocolError(f"a message of {len(data)} bytes, the limit is {MAX_MESSAGE_BYTES}")
+        raise ProtocolError(f"message too large: {len(data)} bytes (limit {MAX_MESSAGE_BYTES})")
     return data
 
 
@@ -270,26 +278,25 @@ def _encode_error(call_id: int, error: GossipcacheError) -> bytes:
 
 
 class HandlerRegistry:
-    """Who answers which message; filled before the node serves."""
+    """The handler for each message type, populated before the node starts serving."""
 
     def __init__(self) -> None:
         self.message_types: dict[str, type[Message]] = {}
         self._handlers: dict[type[Message], MessageHandler[Message]] = {}
 
     def add(self, message_type: type[R], handler: MessageHandler[R]) -> None:
-        """Names the one `handler` of `kind`."""
+        """Register `handler`, raising `ValueError` if the message type already has one."""
         if get_wire_tag(message_type) in self.message_types:
             raise ValueError(f"{message_type.__name__} already has a handler")
         self.message_types[get_wire_tag(message_type)] = message_type
         self._handlers[message_type] = cast("MessageHandler[Message]", handler)
 
     def get_handler(self, message: Message) -> MessageHandler[Message]:
-        """The handler of `message`."""
         return self._handlers[type(message)]
 
 
 class _ResponseFuture:
-    """One own request that waits for its answer."""
+    """The eventual response to an outbound request, or its error."""
 
     def __init__(self) -> None:
         self.done = trio.Event()
@@ -301,7 +308,11 @@ class _ResponseFuture:
 
 
 class RpcConnection:
-    """Requests, replies and notices with one node, both ways."""
+    """A connection that carries requests and notifications to and from one node.
+
+    While the peer is over its limit in `signature_limiter`, its messages are rejected without
+    running a handler.
+    """
 
     def __init__(
         self,
@@ -310,7 +321,6 @@ class RpcConnection:
         metrics: Metrics,
         signature_limiter: PerSourceRateLimiter,
     ) -> None:
-        """`budget` says whether signatures of the peer are still checked."""
         self.peer = connection.peer
         self._signature_limiter = signature_limiter
         self._connection, self._handlers, self._metrics = connection, handlers, metrics
@@ -321,9 +331,9 @@ class RpcConnection:
         self._last_used_at = trio.current_time()
         self._last_received_at = self._last_used_at
         self._awaiting_traffic = False
-        """Whether nothing came since something was last asked or told."""
+        """Whether nothing has been received since our last request or notification."""
         self._keepalive_timer = trio.CancelScope()
-        """In which its replica sleeps until there may be something to do."""
+        """The scope that the keepalive loop sleeps in. Moving its deadline wakes the loop."""
         self._closing = False
         self._failure: GossipcacheError | None = None
         self._peer_label = f"{self.peer.node_id.hex()} at {self.peer.remote}"
@@ -331,17 +341,17 @@ class RpcConnection:
 
     @property
     def is_open(self) -> bool:
-        """Whether requests can be made."""
+        """Whether the connection accepts new requests."""
         return not self._closing and not self._connection.stream.ended.is_set()
 
     @property
     def is_outbound(self) -> bool:
-        """Whether this side dialled."""
+        """Whether this node dialled the connection."""
         return self._connection.is_client
 
     @property
     def is_responsive(self) -> bool:
-        """Whether the remote was heard within the last second, and after the last request."""
+        """Whether the peer sent something recently, and since our last request."""
         return (
             not self._awaiting_traffic
             and trio.current_time() - self._last_received_at <= RESPONSIVE_WINDOW_S
@@ -349,11 +359,11 @@ class RpcConnection:
 
     @property
     def closed_gracefully(self) -> bool:
-        """See `NodeConnection.closed_gracefully`."""
+        """Whether the peer sent a close frame."""
         return self._connection.ended_in_order
 
     async def run(self) -> None:
-        """Serves until the connection ends. Raises `NodeUnreachable`, `ProtocolError`."""
+        """Serve the connection until it closes. Raises `NodeUnreachable` or `ProtocolError`."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -362,7 +372,7 @@ class RpcConnection:
         finally:
             self._closing = True
             lost = NodeUnreachable(
-                f"the connection to {self._peer_label} ended", "try again in a moment"
+                f"lost connection to {self._peer_label}", "try again in a moment"
             )
             for waiter in self._waiters.values():
                 waiter.set(lost)
@@ -370,7 +380,7 @@ class RpcConnection:
             raise self._failure
 
     async def _run_then_close(self, loop: Callable[[], Awaitable[None]]) -> None:
-        """Runs one of the three tasks whose end, by return or by error, is the link's end."""
+        """Run `loop` and shut down the connection when it returns or fails."""
         try:
             await loop()
         except GossipcacheError as error:
@@ -378,7 +388,10 @@ class RpcConnection:
         self._nursery.cancel_scope.cancel()
 
     async def request(self, message: Message, response_type: type[R]) -> R:
-        """The remote's answer. Raises its error, `NodeUnreachable`, `Busy` or `ProtocolError`."""
+        """Send a request and return the response.
+
+        Raises `NodeUnreachable`, `Busy`, `ProtocolError`, or the remote handler's error.
+        """
         self._prepare_send()
         call_id, data = self._protocol.start_request(message, response_type)
         waiter = self._waiters[call_id] = _ResponseFuture()
@@ -393,13 +406,13 @@ class RpcConnection:
         return cast(R, waiter.outcome)
 
     async def notify(self, message: Message) -> None:
-        """Tells the remote `message`. Raises `NodeUnreachable`."""
+        """Send a one-way message. Raises `NodeUnreachable`."""
         self._prepare_send()
         await self._enqueue(self._protocol.encode_notification(message))
 
     def _prepare_send(self) -> None:
         if not self.is_open:
-            raise NodeUnreachable(f"the connection to {self._peer_label} has ended")
+            raise NodeUnreachable(f"connection to {self._peer_label} is closed")
         self._awaiting_traffic = True
         self._keepalive_timer.deadline = min(
             self._keepalive_timer.deadline, trio.current_time() + KEEPALIVE_INTERVAL_S
@@ -413,23 +426,23 @@ class RpcConnection:
             except trio.WouldBlock:
                 await self._outbox.send(data)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise NodeUnreachable(f"the connection to {self._peer_label} has ended") from error
+            raise NodeUnreachable(f"connection to {self._peer_label} is closed") from error
 
     async def _write_loop(self) -> None:
-        # A task of its own, so that no caller's cancellation can cut a frame in two.
+        # All writes happen in this task, so that cancelling a caller cannot truncate a frame.
         with self._outgoing:
             async for data in self._outgoing:
-                await trio.lowlevel.checkpoint()  # what others say just now goes with it
+                await trio.lowlevel.checkpoint()  # let other tasks add to this batch
                 try:
                     await self._connection.send(data, *self._dequeue_batch(len(data)))
                 except NodeUnreachable:
-                    break  # the reader learns why
+                    break  # the read loop reports the cause
                 if self._closing and not self._outgoing.statistics().current_buffer_used:
                     return
         await trio.sleep_forever()
 
     def _dequeue_batch(self, size: int) -> list[bytes]:
-        """What else waits to be written, as far as it is short; `size` bytes are taken already."""
+        """Dequeue more messages for a write that already contains `size` bytes."""
         batch: list[bytes] = []
         while size < WRITE_BATCH_BYTES:
             try:
@@ -474,7 +487,7 @@ class RpcConnection:
             waiter.set(outcome)
 
     def _send_or_drop(self, data: bytes) -> None:
-        """For what the reader must say: it may not wait for a remote that does not read."""
+        """Queue `data` or drop it, because the read loop must not block on a slow peer."""
         try:
             self._outbox.send_nowait(data)
         except (trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError):
@@ -497,22 +510,25 @@ class RpcConnection:
             response = await self._handlers.get_handler(message)(self.peer, message)
         except GossipcacheError as error:
             self._penalize_bad_signature(error)
-            # The peer is a copy of a node. What others send to that node must not come to the copy.
+            # The peer is a clone of another node. Close, so that it gets none of that node's
+            # traffic.
             self._closing = self._closing or isinstance(error, DuplicateNodeKey)
             return self._protocol.send_error(call_id, error)
         except Exception:
-            _log.exception("a handler of %s failed", type(message).__name__)
+            _log.exception("handler for %s failed", type(message).__name__)
             self._metrics.count("link_handler_errors")
-            return self._protocol.send_error(call_id, GossipcacheError("the node failed inside"))
+            return self._protocol.send_error(
+                call_id, GossipcacheError("internal error on the remote node")
+            )
         return self._protocol.send_response(call_id, response)
 
     def _check_signature_limit(self) -> None:
         if self._signature_limiter.is_exhausted(self.peer.node_id, trio.current_time()):
             self._metrics.count("link_dropped", reason="unpaid")
-            raise Busy("too many signatures of this node did not hold")
+            raise Busy("too many invalid signatures from this node")
 
     def _penalize_bad_signature(self, error: GossipcacheError) -> None:
-        """What the peer sent was no statement of whom it named."""
+        """Charge the peer if it sent a message that failed signature verification."""
         if isinstance(error, IntegrityError):
             self._signature_limiter.penalize(self.peer.node_id, 1, trio.current_time())
 
@@ -529,18 +545,20 @@ class RpcConnection:
             await self._handlers.get_handler(message)(self.peer, message)
         except GossipcacheError as error:
             self._penalize_bad_signature(error)
-            _log.debug("a notice of %s was refused: %s", self.peer.node_id.hex(), error)
+            _log.debug("rejected notification from %s: %s", self.peer.node_id.hex(), error)
         except Exception:
-            _log.exception("a handler of %s failed", type(message).__name__)
+            _log.exception("handler for %s failed", type(message).__name__)
             self._metrics.count("link_handler_errors")
         finally:
             self._active_notifications -= 1
 
     async def _keepalive_loop(self) -> None:
-        """Closes a connection that nobody uses, and finds out whether one is half-open on which
-        nothing came since it was used. One that rests carries nothing: membership watches the
-        nodes."""
-        # Both sides close idle ones, the acceptor later: the dialler's part may be lost.
+        """Close the connection when it is idle, and ping the peer when it may be half-open.
+
+        We only ping while waiting for the peer. Idle connections carry no traffic, because
+        detecting dead nodes is the job of the membership protocol.
+        """
+        # The acceptor also times out, but later, in case the dialler's close frame is lost.
         idle_timeout_s = IDLE_TIMEOUT_S * (1 if self._connection.is_client else 2)
         last_received_bytes = -1
         while True:
@@ -566,5 +584,5 @@ class RpcConnection:
             await self._connection.ping()
         if scope.cancelled_caught:
             self._metrics.count("link_half_open")
-            raise NodeUnreachable(f"{self.peer.remote} does not answer any more")
+            raise NodeUnreachable(f"lost connection to {self.peer.remote}: ping timed out")
         self._awaiting_traffic = False

@@ -1,8 +1,8 @@
-"""TLS 1.3 with certificates on both sides, for all connections between nodes.
+"""Mutual TLS 1.3 for connections between nodes.
 
-Both nodes trust the root certificate of their cluster and nothing else. There are no host names:
-a certificate names the key of its node, and the dialler compares this key with the node that it
-wanted (`gossipcache.net.connection`).
+The cluster's root certificate is the only trust anchor. Hostnames are not checked. Instead, a
+certificate identifies a node by its public key, and `gossipcache.net.connection` verifies that the
+dialler reached the node it expected.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _HKDF_SALT = b"gossipcache pieces"
 _ALPN_CONTROL, _ALPN_JOIN = "gossipcache/1", "gossipcache-join/1"
 _ALPN_PIECES, _ALPN_CLEAR_PIECES = "gossipcache-pieces/1", "gossipcache-clear-pieces/1"
 _ALPN_UPLOAD, _ALPN_CLEAR_UPLOAD = "gossipcache-upload/1", "gossipcache-clear-upload/1"
-"""What a connection is for, how it goes on, and the version of the protocol (ALPN, RFC 7301)."""
+"""ALPN IDs (RFC 7301), which select the purpose, the encryption and the protocol version."""
 _PURPOSE_BY_ALPN: dict[str | None, ConnectionPurpose] = {
     _ALPN_CONTROL: "control", _ALPN_JOIN: "join", _ALPN_PIECES: "pieces", _ALPN_CLEAR_PIECES: "pieces",
     _ALPN_UPLOAD: "upload", _ALPN_CLEAR_UPLOAD: "upload",
@@ -53,15 +53,16 @@ class _SslContexts:
 
 
 class TlsSecurity(DatagramCipher):
-    """The encryption of one node: implements `gossipcache.net.interface.TransportSecurity`."""
+    """The `TransportSecurity` implementation: TLS for streams and NaCl Box for datagrams.
+
+    Without `credentials`, the node is not in a cluster and can only talk to nodes on this machine.
+    """
 
     stream_class: type[WebSocketStream] = WebSocketStream
 
     def __init__(
         self, env: Env, identity: Identity, credentials: Credentials | None, trust: TrustStore
     ) -> None:
-        """Without `credentials` the node belongs to no cluster, and meets nodes of this machine
-        only."""
         super().__init__(identity, env.entropy)
         self._workers, self._entropy = env.workers, env.entropy
         self._identity, self.trust = identity, trust
@@ -70,11 +71,9 @@ class TlsSecurity(DatagramCipher):
         self._contexts: _SslContexts | None = None
 
     def update_credentials(self, credentials: Credentials) -> None:
-        """Uses other certificates for new connections."""
         self._credentials, self._contexts = credentials, None
 
     async def connect(self, raw: ByteStream, purpose: ConnectionPurpose) -> SecureSession:
-        """Secures a dialled connection; see `TransportSecurity.connect`."""
         contexts = await self._get_contexts()
         by_purpose = {"pieces": contexts.pieces, "upload": contexts.upload}
         context = by_purpose.get(purpose, contexts.client)
@@ -86,7 +85,6 @@ class TlsSecurity(DatagramCipher):
         return await self._finish_handshake(ssl_stream, raw, "dialler")
 
     async def accept(self, raw: ByteStream) -> SecureSession:
-        """Secures an accepted connection; see `TransportSecurity.accept`."""
         contexts = await self._get_contexts()
         ssl_stream = trio.SSLStream(raw, contexts.server, server_side=True, https_compatible=True)
         await ssl_stream.do_handshake()
@@ -98,7 +96,7 @@ class TlsSecurity(DatagramCipher):
         purpose = _PURPOSE_BY_ALPN.get(ssl_stream.selected_alpn_protocol())
         if purpose is None:
             raise UnsupportedVersion(
-                f"{raw.remote} speaks another version of the protocol between nodes",
+                f"cannot connect to {raw.remote}: incompatible protocol version",
                 "upgrade the older of the two nodes",
             )
         if purpose == "join":
@@ -110,12 +108,12 @@ class TlsSecurity(DatagramCipher):
         return SecureSession(stream, purpose, key, admitted)
 
     async def _get_contexts(self) -> _SslContexts:
-        """The contexts; the first connection makes them."""
+        """Return the SSL contexts, creating them on first use."""
         async with self._lock:
             while self._contexts is None:
                 credentials = self._credentials
                 contexts = await self._workers.run(self._create_contexts)
-                if credentials is self._credentials:  # not renewed meanwhile
+                if credentials is self._credentials:  # they may have been renewed while we waited
                     self._contexts = contexts
         self._configure_alpn(self._contexts)
         return self._contexts
@@ -127,7 +125,7 @@ class TlsSecurity(DatagramCipher):
         client, pieces, upload = (
             _create_context(ssl.PROTOCOL_TLS_CLIENT, credentials.root) for _ in range(3)
         )
-        server.verify_mode = ssl.CERT_OPTIONAL  # a newcomer has no certificate
+        server.verify_mode = ssl.CERT_OPTIONAL  # joining nodes have no certificate yet
         server.num_tickets = 0
         with _in_memory_path(pem.encode()) as name:
             for context in (server, client, pieces, upload):
@@ -151,17 +149,21 @@ class TlsSecurity(DatagramCipher):
     async def _switch_to_aead(
         self, ssl_stream: trio.SSLStream[ByteStream], raw: ByteStream, side: Side
     ) -> ByteStream:
-        """Agrees on fresh secrets inside TLS, and ends TLS in order before they are used."""
+        """Exchange key material inside TLS, shut TLS down, and return the stream for pieces.
+
+        The result is an `AeadStream`, or the raw stream if ALPN negotiated cleartext.
+        """
         local_random = self._entropy(_SECRET_BYTES)
         await ssl_stream.send_all(local_random)
         remote_random = await ssl_stream.receive_some(
             _SECRET_BYTES
-        )  # whole, since it is one record of TLS
+        )  # arrives as a single TLS record
         if len(remote_random) < _SECRET_BYTES:
-            raise trio.BrokenResourceError("the remote ended the connection")
-        # The acceptor ends TLS first, since it speaks next. So its words cannot come with that end.
+            raise trio.BrokenResourceError("connection closed during key exchange")
+        # The acceptor sends close_notify first because it also sends the next message. It then
+        # waits for ours, so that message cannot end up in our TLS read buffer.
         if side == "dialler" and await ssl_stream.receive_some(1):
-            raise trio.BrokenResourceError("the remote does not end TLS")
+            raise trio.BrokenResourceError("peer sent data instead of shutting down TLS")
         await ssl_stream.unwrap()
         key_material = (
             local_random + remote_random if side == "dialler" else remote_random + local_random
@@ -182,7 +184,7 @@ class TlsSecurity(DatagramCipher):
 
 
 class TlsStream(ByteStream):
-    """A `ByteStream` over TLS, for control connections."""
+    """A `ByteStream` adapter for `trio.SSLStream`, used for RPC connections."""
 
     def __init__(self, ssl_stream: trio.SSLStream[ByteStream], raw: ByteStream) -> None:
         self.local: Address = raw.local
@@ -190,8 +192,8 @@ class TlsStream(ByteStream):
         self._ssl_stream, self._raw = ssl_stream, raw
 
     def __del__(self) -> None:
-        # An `SSLStream` refers to itself, and would keep OpenSSL's memory until the next search for
-        # garbage among all objects. A node rarely makes one.
+        # `SSLStream` contains a reference cycle, so OpenSSL's buffers would stay allocated until
+        # the next full garbage collection, which a node rarely runs.
         vars(self._ssl_stream).clear()
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
@@ -204,18 +206,21 @@ class TlsStream(ByteStream):
         return await self._ssl_stream.receive_some(max_bytes)
 
     async def send_eof(self) -> None:
-        # Only after the last frame: TLS's own goodbye is left out, as in `aclose`.
+        # Only called after the last frame. Skip close_notify, as in `aclose`.
         await self._raw.send_eof()
 
     async def aclose(self) -> None:
-        # The websocket's close frame says goodbye; TLS's own could wait for the remote.
+        # Skip close_notify, which could block on the peer. The WebSocket close frame replaces it.
         await self._raw.aclose()
 
 
 @contextmanager
 def _in_memory_path(data: bytes) -> Iterator[str]:
-    """A path at which `data` can be read: `ssl` takes a key by path only. The file is in memory,
-    since the disk may be full and `/tmp` read-only."""
+    """Yield the path of an in-memory file that contains `data`.
+
+    The `ssl` module can only load a key from a path. We avoid a temporary file because the disk may
+    be full or `/tmp` may be read-only.
+    """
     descriptor = create_memory_file()
     try:
         os.write(descriptor, data)
@@ -229,15 +234,17 @@ def _create_context(protocol: int, root: str) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
-    context.load_verify_locations(cadata=root)  # the only anchor, not those of the system
+    context.load_verify_locations(cadata=root)  # the system CAs are deliberately not loaded
     return context
 
 
 def _translate_handshake_error(error: trio.BrokenResourceError, remote: Address) -> Exception:
-    """Why a handshake with the node at `remote` failed."""
+    """Return a more specific error for a failed TLS handshake, if the cause is recognized."""
     cause = error.__cause__
     if isinstance(cause, ssl.SSLCertVerificationError):
-        return ClusterMismatch(f"the node at {remote} belongs to another cluster")
+        return ClusterMismatch(f"cannot connect to {remote}: the node belongs to another cluster")
     if getattr(cause, "reason", None) == "WRONG_VERSION_NUMBER":
-        return ProtocolError(f"{remote} speaks without encryption", "check the address")
+        return ProtocolError(
+            f"cannot connect to {remote}: the server does not use TLS", "check the address"
+        )
     return error

@@ -1,10 +1,9 @@
-"""A stream under the websocket library that moves messages and pieces past it.
+"""A fast path for WebSocket data frames that bypasses trio-websocket.
 
-Towards the library it is an ordinary `trio.abc.Stream`, by which it opens and closes the websocket
-and answers pings. Messages come out of `receive_message` whole. Piece frames that come in are
-received straight into the buffer registered for their request.
-Pieces that go out are written as one frame, header first and then the file itself, never in the
-middle of another frame.
+trio-websocket sees an ordinary `trio.abc.Stream` and handles only the opening handshake, pings and
+close frames. We frame messages and pieces ourselves. An incoming piece is received directly into
+the buffer registered for it, and an outgoing piece is sent as a single frame straight from its
+file.
 """
 
 from __future__ import annotations
@@ -49,18 +48,23 @@ from gossipcache.system.rate_limit import THROTTLED_SLICE_BYTES
 WEBSOCKET_PATH = "/gossipcache"
 _HOST = "gossipcache"
 RECEIVE_BUFFER_BYTES = 32 * 1024
-"""What is received at once of messages; also what may be copied of a piece."""
+"""Size of a socket read outside a piece body. This also bounds how much of a piece is copied."""
 MESSAGE_QUEUE_SIZE = 8
-"""With so many messages that nobody took nothing further is received."""
+"""We stop reading from the socket while this many messages are waiting to be consumed."""
 MAX_CANCELLED_PIECES = 4096
 _READ_AHEAD_BYTES = 2 * 1024
-"""What may be received with the end of a piece: the head of the next one."""
+"""Extra bytes to read with the end of a piece, to pick up the next piece's header."""
 _DISCARD_BUFFER_BYTES = 64 * 1024
 _FIN = 0x80
 
 
 class WebSocketStream(trio.abc.Stream):
-    """Frames one websocket connection over `stream`, which it owns."""
+    """The framing layer of one WebSocket connection. Takes ownership of `stream`.
+
+    Args:
+        is_client: Whether this side is the WebSocket client, which masks its frames.
+        allow_pieces: Whether to accept incoming pieces, as the child's side of a channel does.
+    """
 
     def __init__(
         self,
@@ -71,12 +75,10 @@ class WebSocketStream(trio.abc.Stream):
         allow_pieces: bool = False,
         limits: FrameLimits | None = None,
     ) -> None:
-        """`dialled`: whether this side did, which masks its frames then. `pieces`: whether pieces
-        may come in, as on the dialler's side of a piece channel."""
         self.failure: ProtocolError | None = None
-        """Why this side closed the connection, if the remote broke the protocol."""
+        """The peer's protocol violation, if that is why we closed the connection."""
         self.ended = trio.Event()
-        """Set when no byte will come or go any more."""
+        """Set once the underlying stream is closed or broken."""
         self._received_bytes = 0
         self._stream, self._metrics = stream, metrics
         self._is_client = is_client
@@ -86,7 +88,7 @@ class WebSocketStream(trio.abc.Stream):
         self._incoming, self._messages = trio.open_memory_channel[bytes](MESSAGE_QUEUE_SIZE)
         self._send_lock = _SendLock(self)
         self._send_buffer = bytearray()
-        """Frames that wait for whoever sends next."""
+        """Frames buffered by `send_nowait`, which the next send writes first."""
         self._read_ahead = memoryview(bytearray(_READ_AHEAD_BYTES))
         self._close_sent = False
         self._expected: dict[int, tuple[memoryview, PieceCallback]] = {}
@@ -95,15 +97,17 @@ class WebSocketStream(trio.abc.Stream):
 
     @property
     def received_bytes(self) -> int:
-        """Bytes that have come in so far."""
+        """Total bytes received, including those of a record that is not decrypted yet."""
         return self._received_bytes + self._stream.undecrypted_bytes
 
     async def open(
         self, nursery: trio.Nursery, handshake_scope: trio.CancelScope
     ) -> WebSocketConnection:
-        """Opens the websocket, whose tasks run in `nursery`. Cancels `opening` if the stream ends
-        before."""
-        # The library never tells that a stream ended before its websocket was open.
+        """Perform the WebSocket handshake and start its background tasks in `nursery`.
+
+        Cancels `handshake_scope` if the stream closes first.
+        """
+        # trio-websocket hangs if the stream closes during the handshake.
         nursery.start_soon(_cancel_when_set, self.ended, handshake_scope)
         websocket = await self._do_handshake(nursery)
         nursery.start_soon(self._close_queue_on_disconnect, websocket)
@@ -120,41 +124,46 @@ class WebSocketStream(trio.abc.Stream):
         request = await wrap_server_stream(nursery, stream, **limits)
         if request.path != WEBSOCKET_PATH:
             await request.reject(404)
-            raise ProtocolError("a websocket for another resource")
+            raise ProtocolError("unexpected WebSocket path")
         return await request.accept()
 
     async def _close_queue_on_disconnect(self, websocket: WebSocketConnection) -> None:
-        """Waits for the end of the library's part, which hears of no message."""
+        """Close the message queue when trio-websocket reports that the connection is closed.
+
+        The library never sees a data frame, so `get_message` only finishes on disconnect.
+        """
         try:
             await websocket.get_message()
         except ConnectionClosed:
             pass
         finally:
-            self._incoming.close()  # no further message comes
+            self._incoming.close()
 
-    # --- towards the websocket library
+    # The stream that trio-websocket uses, and the message API
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Sends one whole frame, or the HTTP head."""
+        """Send a complete frame or the HTTP head on behalf of trio-websocket."""
         async with self._send_lock:
-            # The library passes one frame at a time.
+            # trio-websocket writes one frame per call, so the first byte holds the opcode.
             self._close_sent = data[:1] == bytes((_FIN | CLOSE,))
             await self._stream.send_all(self._prepend_buffered(data))
 
     async def receive_message(self) -> bytes:
-        """The next message. Raises `trio.EndOfChannel` when the connection has ended."""
+        """Return the next message, or raise `trio.EndOfChannel` if the connection is closed."""
         return await self._messages.receive()
 
     async def send_messages(self, messages: Sequence[bytes], masks: Sequence[bytes]) -> None:
-        """Sends binary messages past the library, all by one write, after those posted; `masks`
-        has four random bytes for each, or nothing at a server."""
+        """Send any buffered frames, followed by `messages`, in a single write.
+
+        A client passes a four-byte masking key for each message. A server passes no `masks`.
+        """
         async with self._send_lock:
             data = self._prepend_buffered(*_encode_frames(messages, masks))
             if unsent := data[self._stream.send_nowait(data) :]:
                 await self._stream.send_all(unsent)
 
     def send_nowait(self, messages: Sequence[bytes], masks: Sequence[bytes]) -> bool:
-        """Sends messages without waiting; False if some of them go by the next `send_messages`."""
+        """Send messages without blocking. Return False if any data remains buffered."""
         self._send_buffer += b"".join(_encode_frames(messages, masks))
         if not (self._send_lock.is_locked or self.is_closing):
             try:
@@ -164,7 +173,10 @@ class WebSocketStream(trio.abc.Stream):
         return not self._send_buffer
 
     def _prepend_buffered(self, *data: bytes | bytearray | memoryview) -> bytes:
-        """`data`, and before it what was posted: half a frame of that may have gone out."""
+        """Drain the send buffer and return it followed by `data`.
+
+        The buffer must go first because it may hold the rest of a partially sent frame.
+        """
         joined = b"".join((self._send_buffer, *data))
         self._send_buffer.clear()
         return joined
@@ -173,7 +185,7 @@ class WebSocketStream(trio.abc.Stream):
         await self._stream.wait_send_all_might_not_block()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        """The next bytes for the library. Raises `trio.BrokenResourceError`."""
+        """Return the next bytes for trio-websocket, handling data frames along the way."""
         try:
             return await self._receive_passthrough()
         except FrameError as error:
@@ -184,31 +196,30 @@ class WebSocketStream(trio.abc.Stream):
             raise
 
     async def aclose(self) -> None:
-        """Closes the connection at once."""
+        """Close the underlying stream without sending a close frame."""
         self.ended.set()
         await self._stream.aclose()
 
     @property
     def is_closing(self) -> bool:
-        """Whether no further frame may go out."""
+        """Whether we have sent a close frame or the stream is closed."""
         return self._close_sent or self.ended.is_set()
 
     async def abort(self) -> None:
-        """Ends the connection without a word."""
+        """Close the underlying stream immediately, without blocking."""
         self.ended.set()
         await trio.aclose_forcefully(self._stream)
 
-    # --- pieces that come in
+    # Incoming pieces
 
     def expect_piece(self, request_id: int, buffer: memoryview, on_received: PieceCallback) -> None:
-        """Registers where the piece `request_id` is to be received, and who is told of it."""
+        """Register the destination buffer for a piece; see `PieceChannel.expect_piece`."""
         if request_id in self._expected:
-            raise ValueError(f"the piece {request_id} is already expected")
+            raise ValueError(f"piece request {request_id} is already registered")
         self._expected[request_id] = buffer, on_received
 
     def cancel_piece(self, request_id: int) -> None:
-        """Withdraws `expect`. Of a piece that is under way some bytes may be written to the buffer
-        for a moment yet."""
+        """Discard an expected piece; see `PieceChannel.cancel_piece`."""
         expected = self._expected.pop(request_id, None)
         if expected is not None:
             self._cancelled[request_id] = len(expected[0])
@@ -218,30 +229,29 @@ class WebSocketStream(trio.abc.Stream):
             self._current_piece[1].cancel()
 
     def cancel_all_pieces(self) -> None:
-        """Withdraws every `expect`."""
         for request_id in list(self._expected):
             self.cancel_piece(request_id)
         if self._current_piece is not None:
             self._current_piece[1].cancel()
 
     def accept_small_piece(self, message: bytes) -> None:
-        """Takes a piece that came as an ordinary message.
+        """Deliver a piece that was small enough to arrive as an ordinary message.
 
-        Raises `ProtocolError` if it was not asked for or is malformed.
+        Raises `ProtocolError` if it is malformed or was not requested.
         """
         try:
             prefix = parse_piece_prefix(message)
             if prefix is None or prefix.prefix_size + prefix.size != len(message):
-                raise ValueError("a length that is not its message's")
+                raise ValueError("piece length does not match message length")
             expected = self._pop_expected(prefix.request_id, prefix.size)
         except (ValueError, FrameError) as error:
-            raise ProtocolError(f"a bad piece: {error}") from error
+            raise ProtocolError(f"invalid piece: {error}") from error
         if expected is not None:
             buffer, on_received = expected
             buffer[:] = message[prefix.prefix_size :]
             on_received()
 
-    # --- pieces that go out
+    # Outgoing pieces
 
     async def send_piece(
         self,
@@ -251,10 +261,10 @@ class WebSocketStream(trio.abc.Stream):
         count: int,
         throttle: Throttle | None = None,
     ) -> None:
-        """Sends `count` bytes of `file` as one unmasked frame; only a server may. For `pay`
-        see `PieceChannel`.
+        """Send `count` bytes of `file` as one unmasked frame, which only a server may do.
 
-        Raises `OSError` if the file cannot be read; the connection is then closed.
+        See `PieceChannel.send_piece`. If the file cannot be read, aborts the connection and raises
+        `OSError`.
         """
         prefix = encode_piece_prefix(request_id, count)
         header = encode_frame_header(len(prefix) + count)
@@ -278,7 +288,7 @@ class WebSocketStream(trio.abc.Stream):
             await self._stream.send_file(file, offset, size)
 
     async def send_close(self, code: int) -> None:
-        """Sends a close frame (RFC 6455 section 7.4) past the library, unless one was sent."""
+        """Send a close frame with status `code` (RFC 6455, section 7.4), at most once."""
         if not self.is_closing:
             async with self._send_lock:
                 self._close_sent = True
@@ -287,7 +297,7 @@ class WebSocketStream(trio.abc.Stream):
                 frame = self._prepend_buffered(head, mask, code.to_bytes(2, "big"))
                 await self._stream.send_all(frame)
 
-    # --- inside
+    # Receive path
 
     async def _receive_passthrough(self) -> bytes:
         while True:
@@ -314,10 +324,10 @@ class WebSocketStream(trio.abc.Stream):
         with trio.move_on_at(deadline):
             return await self._read_chunk()
         self._scanner.handle_timeout(trio.current_time())
-        raise AssertionError("the deadline was the scanner's")
+        raise AssertionError("handle_timeout should have raised")
 
     async def _read_chunk(self) -> bytes | bytearray:
-        # A little less than the library asked for, as a half header may be held back before.
+        # Leave space for a partial header that the scanner may already have buffered.
         data = await self._stream.receive_some(RECEIVE_BUFFER_BYTES - MAX_HEADER_BYTES)
         self._received_bytes += len(data)
         return data
@@ -336,7 +346,7 @@ class WebSocketStream(trio.abc.Stream):
             await trio.sleep(delay_s)
 
     async def _receive_piece(self, head: PieceStarted) -> None:
-        """Receives the piece that begins; it may be forgotten until its end."""
+        """Receive a piece into its buffer, or discard it if it is cancelled before it completes."""
         expected = self._pop_expected(head.request_id, head.size)
         if expected is not None:
             buffer, on_received = expected
@@ -349,15 +359,17 @@ class WebSocketStream(trio.abc.Stream):
         await self._discard_body()
 
     def _pop_expected(self, request_id: int, size: int) -> tuple[memoryview, PieceCallback] | None:
-        """What was registered for a piece, or None if it was forgotten."""
+        """Remove and return the buffer and callback for a piece, or None if it was cancelled."""
         if self._cancelled.get(request_id) == size:
             del self._cancelled[request_id]
             return None
         expected = self._expected.get(request_id)
         if expected is None:
-            raise FrameError("piece", f"the piece {request_id} was not asked for")
+            raise FrameError("piece", f"unsolicited piece: request ID {request_id}")
         if len(expected[0]) != size:
-            raise FrameError("piece", f"{size} bytes for a piece of {len(expected[0])}")
+            raise FrameError(
+                "piece", f"invalid piece size: expected {len(expected[0])} bytes, got {size}"
+            )
         return self._expected.pop(request_id)
 
     async def _receive_body(self, buffer: memoryview) -> None:
@@ -382,7 +394,7 @@ class WebSocketStream(trio.abc.Stream):
 
     def _advance_body(self, count: int) -> None:
         if not count:
-            raise trio.BrokenResourceError("the connection ended in the middle of a piece")
+            raise trio.BrokenResourceError("connection closed in the middle of a piece")
         self._scanner.advance_body(count)
         self._received_bytes += count
 
@@ -393,30 +405,32 @@ class WebSocketStream(trio.abc.Stream):
 
 
 class _SendLock:
-    """One frame after the other: `async with` it to send one. Raises `ClosedResourceError`."""
+    """A lock that keeps frames from interleaving, and aborts the connection if a send fails.
+
+    Acquiring it raises `trio.ClosedResourceError` if the connection is closing.
+    """
 
     def __init__(self, stream: WebSocketStream) -> None:
-        self._stream = weakref.proxy(stream)  # so that closed streams go at once
+        self._stream = weakref.proxy(stream)  # avoid a cycle, so closed streams are freed promptly
         self._lock = trio.StrictFIFOLock()
 
     @property
     def is_locked(self) -> bool:
-        """Whether somebody sends."""
         return self._lock.locked()
 
     async def __aenter__(self) -> None:
         try:
-            self._lock.acquire_nowait()  # else every frame would wait for the next turn
+            self._lock.acquire_nowait()  # avoid a checkpoint per frame when uncontended
         except trio.WouldBlock:
             await self._lock.acquire()
         if self._stream.is_closing:
             self._lock.release()
-            raise trio.ClosedResourceError("the connection is closed")
+            raise trio.ClosedResourceError("connection is closed")
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         try:
             if error is not None:
-                # Part of a frame may have gone out: nothing that follows would make sense.
+                # A partial frame may have been sent, so the stream is no longer usable.
                 await self._stream.abort()
         finally:
             self._lock.release()
@@ -427,7 +441,7 @@ def _encode_frames(messages: Sequence[bytes], masks: Sequence[bytes]) -> list[by
 
 
 def encode_frame_header(payload_size: int) -> bytes:
-    """The header of a final, unmasked binary frame (RFC 6455 section 5.2)."""
+    """Return the header of a final, unmasked binary frame (RFC 6455, section 5.2)."""
     first = _FIN | BINARY
     if payload_size < 126:
         return bytes((first, payload_size))
@@ -437,7 +451,7 @@ def encode_frame_header(payload_size: int) -> bytes:
 
 
 def encode_frame(message: bytes, mask: bytes = b"") -> bytes:
-    """`message` as a final binary frame, masked (RFC 6455 section 5.3) if there is a `mask`."""
+    """Encode `message` as a final binary frame, masked if `mask` is given."""
     header = encode_frame_header(len(message))
     if not mask:
         return header + message

@@ -1,7 +1,8 @@
-"""What a holder has announced to a replica, with one hash over all of it.
+"""A set of announced tasks with an incrementally updated digest.
 
-The hash is additive (AdHash, Bellare and Micciancio 1997), so each change is cheap. It need not
-resist attackers, since a node can only misstate its own set.
+The digest is a sum of entry hashes (AdHash; Bellare and Micciancio, 1997), so each update takes
+constant time. It does not need to be collision resistant, because a node can only misrepresent its
+own set.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ _SET_DIGEST_MASK = (1 << 8 * SET_DIGEST_BYTES) - 1
 
 
 class AnnouncedSet:
-    """What one node has announced to one replica, with its hash. Both sides keep it."""
+    """The tasks that one node has announced to one replica.
+
+    Both sides keep a copy and compare digests on every heartbeat.
+    """
 
     def __init__(self) -> None:
         self._entries: dict[TaskId, AnnouncedTask] = {}
@@ -32,25 +36,24 @@ class AnnouncedSet:
         return task_id in self._entries
 
     def get(self, task_id: TaskId) -> AnnouncedTask | None:
-        """What the node holds of a task, or None."""
         return self._entries.get(task_id)
 
     def put(self, entry: AnnouncedTask) -> None:
-        """Adds the entry of a task, or replaces it."""
+        """Add or replace the entry for a task."""
         task_id = TaskId(entry.task_id)
         self.remove(task_id)
         self._entries[task_id] = entry
         self._hash_sum += _hash_entry(entry)
 
     def remove(self, task_id: TaskId) -> None:
-        """Removes the entry of a task, if there is one."""
+        """Remove the entry for a task, if present."""
         entry = self._entries.pop(task_id, None)
         if entry is not None:
             self._hash_sum -= _hash_entry(entry)
 
     @property
     def digest(self) -> bytes:
-        """The hash of the whole set (16 bytes). It does not depend on the order of changes."""
+        """A 16-byte hash of the set that is independent of insertion order."""
         return (self._hash_sum & _SET_DIGEST_MASK).to_bytes(SET_DIGEST_BYTES, "big")
 
 

@@ -1,8 +1,8 @@
-"""Core: tells the right replicas what this node holds.
+"""Announce this node's tasks to their record replicas (sans-I/O).
 
-For each replica there is a *line*: what was announced, what waits, and at most one statement in
-flight. After a change of the ring, tasks are handled in slices after a short random delay, so that
-neither this node nor a new replica is flooded.
+Each replica has an `AnnounceQueue` with at most one request in flight. When the ring changes, we
+wait for a short random delay and then *sweep* all tasks in batches to recompute their replicas, so
+that neither this node nor a new replica is overloaded.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ LEASE_RENEWAL_INTERVAL_S = 5.0
 MAX_REANNOUNCE_DELAY_S = 0.5
 """After a ring change, holders spread their announcements over this period."""
 PROGRESS_INTERVAL_S = 1.0
-"""How often the number of pieces of a partial task is announced."""
+"""Minimum interval between progress announcements for a partially downloaded task."""
 HEARTBEAT_GRACE_S = 1.0
-"""If a heartbeat is later than this, the replica's last answer is no longer recent."""
+"""How long a heartbeat may be overdue before the replica's last response counts as stale."""
 SWEEP_BATCH_SIZE = 2000
-"""Number of tasks in one slice after a change of the ring."""
+"""Tasks to process at a time after a ring change."""
 SWEEP_INTERVAL_S = 0.02
 INITIAL_BACKOFF_S = 0.25
 MAX_BACKOFF_S = 30.0
@@ -45,7 +45,7 @@ _MAX_BACKOFF_EXPONENT = 10
 
 @dataclass(frozen=True, slots=True)
 class SendToReplica:
-    """Send `message` to `replica`. Then call `answered` or `failed`."""
+    """Send `message` to `replica`, then call `Announcer.on_response` or `Announcer.on_failure`."""
 
     replica: NodeId
     message: AnnounceBatch | HeartbeatRequest
@@ -53,14 +53,14 @@ class SendToReplica:
 
 @dataclass(frozen=True, slots=True)
 class RestoreRecord:
-    """A replica lacks the record of a task that this node holds."""
+    """Republish the record of a local task, because a replica is missing it."""
 
     task_id: TaskId
 
 
 @dataclass(frozen=True, slots=True)
 class DropDeletedTask:
-    """A replica proves that a task was deleted that this node holds."""
+    """Drop a local task, because a replica sent proof that it was deleted."""
 
     proof: DeletionProof
 
@@ -69,8 +69,10 @@ AnnouncerEffect = SendToReplica | RestoreRecord | DropDeletedTask
 
 
 class Announcer:
-    """All that this node announces. `replicas_of` and `is_alive` read the current ring and
-    membership."""
+    """The state machine that keeps replicas up to date on which tasks this node holds.
+
+    `replicas_of` and `is_alive` must reflect the current ring and membership.
+    """
 
     def __init__(
         self,
@@ -85,12 +87,15 @@ class Announcer:
         self._replicas: dict[TaskId, tuple[NodeId, ...]] = {}
         self._queues: dict[NodeId, AnnounceQueue] = {}
         self._sweep: deque[TaskId] = deque()
-        """Tasks whose replicas have to be looked up again."""
+        """Tasks whose replicas must be recomputed after a ring change."""
         self._sweep_at = float("inf")
 
     def announce(self, entry: AnnouncedTask, now: float) -> None:
-        """This node now holds this many pieces of a task. New and complete tasks are announced at
-        once, progress within a second."""
+        """Queue an announcement for a task.
+
+        New and completed tasks are sent immediately. Progress updates are coalesced for
+        `PROGRESS_INTERVAL_S`.
+        """
         task_id = TaskId(entry.task_id)
         previous = self._local_tasks.get(task_id)
         if entry == previous:
@@ -111,14 +116,14 @@ class Announcer:
                 queue.ready[task_id] = None
 
     def withdraw(self, task_id: TaskId) -> None:
-        """This node no longer holds the task."""
+        """Queue the withdrawal of a task that this node no longer holds."""
         if self._local_tasks.pop(task_id, None) is None:
             return
         for replica in self._replicas.pop(task_id):
             self._withdraw_from(replica, task_id)
 
     def on_members_changed(self, now: float) -> None:
-        """Members died or came back. Announcements move away from dead replicas."""
+        """Reset the queues of dead replicas, and shorten the backoff of live ones."""
         delay = self._rng.random() * MAX_REANNOUNCE_DELAY_S
         for replica, queue in list(self._queues.items()):
             if not self._is_alive(replica):
@@ -127,7 +132,7 @@ class Announcer:
                 queue.retry_at = min(queue.retry_at, now + delay)
 
     def on_ring_changed(self, now: float) -> None:
-        """The ring has changed: the replicas of all tasks are looked up again."""
+        """Schedule a sweep that recomputes the replicas of every task."""
         self.on_members_changed(now)
         self._sweep = deque(dict.fromkeys([*self._sweep, *self._local_tasks]))
         delay = self._rng.random() * MAX_REANNOUNCE_DELAY_S
@@ -136,7 +141,7 @@ class Announcer:
     def on_response(
         self, sent: SendToReplica, response: AnnounceResponse | HeartbeatResponse, now: float
     ) -> list[AnnouncerEffect]:
-        """The replica has answered a message."""
+        """Process a replica's response to `sent`."""
         queue = self._queues.get(sent.replica, AnnounceQueue())
         if not queue.finish_request(sent.message):
             return []
@@ -178,8 +183,7 @@ class Announcer:
         ]
 
     def on_failure(self, sent: SendToReplica, now: float) -> None:
-        """No answer came. While the replica is alive, this is tried again, with longer and longer
-        pauses."""
+        """Schedule a retry of `sent` with exponential backoff, unless it already completed."""
         queue = self._queues.get(sent.replica, AnnounceQueue())
         if not queue.finish_request(sent.message):
             return
@@ -188,9 +192,11 @@ class Announcer:
         queue.back_off(now, self._jitter())
 
     def is_flushed(self, task_id: TaskId) -> bool:
-        """Whether one replica knows the current state of the task, and each other replica does too
-        or cannot. Does not count replicas that refused the entry, or could not be reached last
-        time."""
+        """Return whether the task's latest announcement or withdrawal has been delivered.
+
+        Replicas that rejected the entry or are unreachable are skipped, but an announcement must
+        have reached at least one replica.
+        """
         held = self._local_tasks.get(task_id)
         if held is None:
             return not any(
@@ -208,16 +214,18 @@ class Announcer:
         return is_announced
 
     def is_announced(self, task_id: TaskId) -> bool:
-        """Whether a replica knows the current state of the task."""
+        """Return whether at least one replica has the task's current entry."""
         held = self._local_tasks.get(task_id)
         return held is not None and any(
             queue.announced.get(task_id) == held for queue in self._queues.values()
         )
 
     def is_confirmed(self, task_id: TaskId, now: float) -> bool:
-        """Whether a replica that has the task's record has accepted this node's copy. The replica's
-        last answer must be recent. Otherwise this node may have been suspended or cut off, and may
-        not know of a deletion."""
+        """Return whether a replica that has the task's record has accepted our copy.
+
+        The replica must have responded recently. Otherwise this node may have been suspended or
+        partitioned, and may have missed a deletion.
+        """
         held = self._local_tasks.get(task_id)
         return held is not None and any(
             queue.announced.get(task_id) == held
@@ -227,13 +235,13 @@ class Announcer:
         )
 
     def next_timeout(self) -> float | None:
-        """When to call `handle_timeout`: monotonic s, in the past for at once, or None."""
+        """Return the monotonic time at which to call `handle_timeout`, which may be in the past."""
         due = [at for queue in self._queues.values() if (at := queue.next_send_at) is not None]
         earliest = min([self._sweep_at, *due])
         return earliest if earliest < float("inf") else None
 
     def handle_timeout(self, now: float) -> list[AnnouncerEffect]:
-        """What to send now."""
+        """Advance the sweep and return the requests that are due."""
         if self._sweep_at <= now:
             self._sweep_next_batch(now)
         effects: list[AnnouncerEffect] = []
@@ -247,8 +255,7 @@ class Announcer:
         return effects
 
     def _update_replicas(self, task_id: TaskId) -> bool:
-        """Adjusts the lines to the current replicas of the task. Returns whether there are new
-        replicas."""
+        """Move the task to the queues of its current replicas, and return whether they changed."""
         previous = self._replicas.get(task_id, ())
         replicas = self._replicas_of(task_id)
         self._replicas[task_id] = replicas
@@ -313,18 +320,18 @@ class Announcer:
 
 @dataclass(slots=True)
 class AnnounceQueue:
-    """The announcements of this node to one replica."""
+    """This node's announcement state for one replica."""
 
     assigned: dict[TaskId, None] = field(default_factory=dict)
-    """The tasks that this node holds and this replica keeps."""
+    """The local tasks that the ring assigns to this replica."""
     announced: AnnouncedSet = field(default_factory=AnnouncedSet)
     ready: dict[TaskId, None] = field(default_factory=dict)
-    """The tasks to look at for the next batch."""
+    """Tasks to consider for the next batch."""
     timers: list[tuple[float, TaskId]] = field(default_factory=list)
-    """A heap with the times when tasks become ready. An entry is void if `due` has another time."""
+    """A heap of tasks by due time. Entries that disagree with `due_at` are stale."""
     due_at: dict[TaskId, float] = field(default_factory=dict)
     rejections: dict[TaskId, int] = field(default_factory=dict)
-    """How often the replica did not accept an entry."""
+    """How many times in a row the replica has rejected each task or lacked its record."""
     in_flight: AnnounceBatch | HeartbeatRequest | None = None
     needs_reset: bool = True
     failures: int = 0
@@ -332,13 +339,13 @@ class AnnounceQueue:
     heartbeat_at: float = float("inf")
 
     def schedule_task(self, task_id: TaskId, at: float) -> None:
-        """Makes a task ready at this time, or at an earlier one that is set already."""
+        """Mark a task ready at time `at`, unless it is already scheduled for earlier."""
         if at < self.due_at.get(task_id, float("inf")):
             self.due_at[task_id] = at
             heapq.heappush(self.timers, (at, task_id))
 
     def promote_due_tasks(self, now: float) -> None:
-        """Makes all tasks ready whose time has come."""
+        """Move the tasks whose timers have expired to `ready`."""
         while self.timers and self.timers[0][0] <= now:
             at, task_id = heapq.heappop(self.timers)
             if self.due_at.get(task_id) == at:
@@ -346,36 +353,36 @@ class AnnounceQueue:
                 self.ready[task_id] = None
 
     def finish_request(self, message: AnnounceBatch | HeartbeatRequest) -> bool:
-        """The message was answered, or has failed. Returns False if it was given up before."""
+        """Clear the in-flight request. Return False if `message` is not the one in flight."""
         if self.in_flight is not message:
             return False
         self.in_flight = None
         return True
 
     def requeue(self, batch: AnnounceBatch) -> None:
-        """Puts the entries of a batch first in the queue again."""
+        """Put the tasks of a failed batch back at the front of the queue."""
         self.needs_reset = self.needs_reset or batch.fresh
         task_ids = (*(held.task_id for held in batch.held), *batch.withdrawn)
         self.ready = {TaskId(task_id): None for task_id in task_ids} | self.ready
 
     def resync(self) -> None:
-        """The replica has lost all announcements of this node."""
+        """Queue every task again, because the replica's copy of our set is out of sync."""
         self.needs_reset = True
         self.announced = AnnouncedSet()
         self.ready = dict(self.assigned)
 
     def fresh_copy(self) -> AnnounceQueue:
-        """The line after the replica has died, with nothing announced."""
+        """Return a queue for the same tasks with nothing announced yet."""
         return AnnounceQueue(assigned=self.assigned, ready=dict(self.assigned))
 
     def record_success(self, heartbeat_at: float) -> None:
-        """The replica answered. The next heartbeat is due at this time."""
+        """Reset the backoff and schedule the next heartbeat."""
         self.failures = 0
         self.retry_at = float("-inf")
         self.heartbeat_at = heartbeat_at
 
     def back_off(self, now: float, jitter: float) -> None:
-        """Waits before the next statement, longer after each failure. `jitter` is about 1."""
+        """Delay the next request with exponential backoff. `jitter` is a factor close to 1."""
         delay = min(
             MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2 ** min(self.failures, _MAX_BACKOFF_EXPONENT)
         )
@@ -383,7 +390,7 @@ class AnnounceQueue:
         self.retry_at = now + delay * jitter
 
     def schedule_retry(self, task_id: TaskId, now: float, jitter: float) -> None:
-        """The same for one task whose entry the replica did not accept."""
+        """Schedule a rejected task to be announced again, with exponential backoff."""
         rejections = self.rejections.get(task_id, 0)
         self.rejections[task_id] = rejections + 1
         delay = min(
@@ -394,7 +401,7 @@ class AnnounceQueue:
 
     @property
     def next_send_at(self) -> float | None:
-        """When the next statement is due, if any."""
+        """The time at which the next request is due, or None while one is in flight."""
         if self.in_flight is not None:
             return None
         waiting: Iterable[float] = (

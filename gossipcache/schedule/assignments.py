@@ -1,7 +1,8 @@
-"""Core: chooses the parents of a child, and knows which parent feeds which children.
+"""Assign parents to children and track the load on each parent (sans-I/O).
 
-A review looks at `MAX_CANDIDATES` possible parents at most, chosen at random. So a child costs the
-same in a swarm of any size.
+A candidate's *coverage* is the fraction of the child's missing pieces that it can serve. Each
+review considers a random sample of about `MAX_CANDIDATES` nodes, so that the cost of scoring does
+not grow with the swarm.
 """
 
 from __future__ import annotations
@@ -24,37 +25,39 @@ from gossipcache.schedule.zone_stripes import ZoneStripes
 
 MAX_PARENTS = 5
 MAX_CANDIDATES = 64
-"""Possible parents in one review. If there are more, a random sample is taken."""
+"""Sample size for candidate parents in one review."""
 MAX_CHILDREN = 8
-"""Most children of one parent, over all tasks, while other parents have room."""
+"""Soft limit on the children of one parent, across all tasks."""
 FREE_PARENT_WAIT_S = 2.0
-"""A new child waits this long for a parent with room. After that, the child gets a full parent."""
+"""How long a new child waits for a free slot before it is assigned an overloaded parent."""
 
 STRAGGLER_EXTRA_PARENTS = 3
-"""Additional parents of a child that is far behind the others."""
+"""Additional parents for a child that lags far behind the rest of the swarm."""
 PUBLISHER_FALLBACK_DELAY_S = 10.0
-"""A child that has got nothing for this long gets the publisher as a further parent."""
+"""How long a child may go without progress before the publisher is added as a parent."""
 MAX_CROSS_ZONE_PARENTS = 3
-"""Parents in other zones, for a child that fetches there for its own zone."""
+"""Parents in other zones that a zone relay may use."""
 CROSS_ZONE_PARTIAL_WEIGHT = 0.5
-"""In other zones, a partial parent counts this fraction of a complete one. A complete parent offers
-the child pieces that no other node gives."""
+"""Discount for partial parents in other zones, relative to complete ones.
+
+A complete parent is preferable because it offers the child pieces that no other node serves.
+"""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class AssignmentResult:
-    """The result of choosing parents."""
+    """The outcome of reviewing one child."""
 
     changed: bool
-    """Whether the child now has other parents."""
+    """Whether the child's assignment changed."""
     preempted: tuple[ChildSession, ...] = ()
-    """Children that now fetch less from other zones, and have to be told soon."""
+    """Zone relays that lost a stripe to this child and must be notified."""
 
 
 class ParentAssigner:
-    """The parents of all children, and how good these parents are."""
+    """The parent assignments of all children on this scheduler."""
 
     def __init__(
         self,
@@ -66,21 +69,20 @@ class ParentAssigner:
         self._holder_index = holder_index
         self._rng = rng
         self._children_by_parent: dict[NodeId, dict[tuple[NodeId, TaskId], None]] = {}
-        """For each parent, its children."""
         self._zone_stripes: dict[tuple[TaskId, str], ZoneStripes] = {}
-        """By task and zone."""
+        """Keyed by task and zone."""
         self.scores = ParentScores()
 
     def get_children(self, parent: NodeId) -> tuple[tuple[NodeId, TaskId], ...]:
-        """The children of a parent."""
+        """Return the (node ID, task ID) of every session that downloads from `parent`."""
         return tuple(self._children_by_parent.get(parent, ()))
 
     def count_free_slots(self, parent: NodeId) -> int:
-        """How many more children a parent takes."""
+        """Return how many more children `parent` can take; negative if it is overloaded."""
         return MAX_CHILDREN - len(self._children_by_parent.get(parent, ()))
 
     def assign(self, child: ChildSession, swarm: TaskSwarm, now: float) -> AssignmentResult:
-        """Chooses the parents of a child again."""
+        """Recompute a child's parents and cross-zone stripes, updating `child` in place."""
         same_zone, other_zones = self._split_by_zone(
             self._find_candidates(child, swarm, now), child.zone
         )
@@ -111,7 +113,7 @@ class ParentAssigner:
         return AssignmentResult(changed, preempted)
 
     def remove_child(self, child: ChildSession) -> None:
-        """The child needs no more parents."""
+        """Release the parent slots and stripes held by `child`."""
         self.set_parents(child, ())
         key = child.task_id, child.zone
         if (zone_stripes := self._zone_stripes.get(key)) is not None:
@@ -120,7 +122,7 @@ class ParentAssigner:
                 del self._zone_stripes[key]
 
     def set_parents(self, child: ChildSession, parents: tuple[NodeId, ...]) -> None:
-        """Sets the parents of a child."""
+        """Replace a child's parents and update the reverse index."""
         key = (child.node_id, child.task_id)
         for parent in child.parents:
             children = self._children_by_parent.get(parent, {})
@@ -132,10 +134,12 @@ class ParentAssigner:
         child.parents = parents
 
     def _count_extra_parents(self, child: ChildSession, swarm: TaskSwarm, now: float) -> int:
-        """How many additional parents a child gets. A child that is far behind gets some, since a
-        broadcast lasts as long as its slowest child."""
+        """Return how many additional parents to assign if `child` is a straggler.
+
+        Stragglers get help because a broadcast is only as fast as its slowest child.
+        """
         if now < child.registered_at + FREE_PARENT_WAIT_S:
-            return 0  # It has just come.
+            return 0  # A child that just joined is expected to be behind.
         counts = [other.have.bit_count() for other in self._sample(list(swarm.uploaders.values()))]
         return (
             STRAGGLER_EXTRA_PARENTS
@@ -144,8 +148,11 @@ class ParentAssigner:
         )
 
     def _choose_fallback_publisher(self, child: ChildSession, now: float) -> tuple[NodeId, ...]:
-        """The publisher, if the child has got nothing for long. Many others can pretend to have the
-        content, so that no random choice finds those who do."""
+        """Return the publisher as an additional parent if the child has stalled.
+
+        If many nodes falsely claim to have the content, random sampling may never find a real
+        holder.
+        """
         record = self._cluster.record_of(child.task_id)
         if (
             now < child.last_progress_at + PUBLISHER_FALLBACK_DELAY_S
@@ -166,8 +173,11 @@ class ParentAssigner:
         other_zones: dict[NodeId, float],
         now: float,
     ) -> tuple[NodeId, ...]:
-        """The parents in other zones of a child that fetches these shares there. A complete parent
-        stays while it gives, since it offers its pieces to this child only."""
+        """Choose the parents in other zones from which a zone relay fetches `stripes`.
+
+        A complete parent is kept as long as it delivers, because it offers its pieces to this child
+        exclusively.
+        """
         kept = tuple(
             parent
             for parent in child.cross_zone.parents
@@ -188,8 +198,10 @@ class ParentAssigner:
         *,
         has_parents: bool = False,
     ) -> tuple[NodeId, ...]:
-        """The best of the possible parents. With `has_assignments` the child has other parents, and need not
-        share a full one."""
+        """Return the best `limit` candidates.
+
+        If `has_parents` is true, the child has other parents and never gets an overloaded one.
+        """
         return choose_parents(
             [
                 self._build_candidate(child, swarm, parent, coverage, now)
@@ -205,8 +217,7 @@ class ParentAssigner:
     def _split_by_zone(
         self, candidates: dict[NodeId, float], zone: str
     ) -> tuple[dict[NodeId, float], dict[NodeId, float]]:
-        """Splits possible parents into those in this zone and those in others. The values say how
-        useful each is."""
+        """Split candidates into those in `zone` and those in other zones."""
         same_zone = {
             parent: coverage
             for parent, coverage in candidates.items()
@@ -223,8 +234,10 @@ class ParentAssigner:
         other_zones: dict[NodeId, float],
         now: float,
     ) -> tuple[ChildSession, ...]:
-        """Gives the child its part of what its zone fetches from others, if the zone needs that.
-        Returns the children that now have a smaller part."""
+        """Make `child` a zone relay, unless its zone has a usable complete holder.
+
+        Returns the relays that lost stripes to it.
+        """
         key = child.task_id, child.zone
         if any(
             coverage == 1.0
@@ -242,7 +255,7 @@ class ParentAssigner:
     def _find_candidates(
         self, child: ChildSession, swarm: TaskSwarm, now: float
     ) -> dict[NodeId, float]:
-        """The nodes that have what the child lacks, each with the fraction of it."""
+        """Return a sample of the nodes that can serve missing pieces, mapped to their coverage."""
         missing = child.missing
         missing_count = missing.bit_count()
         if not missing_count:
@@ -274,7 +287,7 @@ class ParentAssigner:
         return {parent: coverage[parent] for parent in kept}
 
     def _list_holders(self, child: ChildSession) -> list[tuple[NodeId, AnnouncedTask]]:
-        """The complete holders in the child's zone, or all holders if there are none."""
+        """Return the complete holders in the child's zone, or all holders if there are none."""
         holders = list(self._holder_index.iter_holders(child.task_id))
         same_zone = [
             (parent, held)
@@ -284,7 +297,7 @@ class ParentAssigner:
         return same_zone or holders
 
     def _sample_uploaders(self, child: ChildSession, swarm: TaskSwarm) -> Iterator[ChildSession]:
-        """Children that have pieces: first the child's parents, then others."""
+        """Yield downloading peers that have pieces, starting with the child's current parents."""
         own = [swarm.uploaders[parent] for parent in child.parents if parent in swarm.uploaders]
         same_zone = list(swarm.uploaders_by_zone.get(child.zone, {}).values())
         for other in dict.fromkeys(
@@ -296,7 +309,7 @@ class ParentAssigner:
     def _sample_all_zones(
         self, swarm: TaskSwarm, same_zone: list[ChildSession]
     ) -> list[ChildSession]:
-        """Children with pieces in all zones, unless all are in one zone."""
+        """Sample uploaders across all zones, or return none if they are all in the child's zone."""
         return (
             self._sample(list(swarm.uploaders.values()))
             if len(same_zone) < len(swarm.uploaders)
@@ -304,8 +317,10 @@ class ParentAssigner:
         )
 
     def _sample(self, population: list[T], required: Iterable[T] = ()) -> list[T]:
-        """All of them. If there are more than `MAX_CANDIDATES`: those that are `kept`, and a random
-        sample. Some can be there twice."""
+        """Return `required` plus a random sample, or all of `population` if it is small.
+
+        The result may contain duplicates.
+        """
         if len(population) <= MAX_CANDIDATES:
             return population
         return [*required, *self._rng.sample(population, MAX_CANDIDATES)]
@@ -328,8 +343,11 @@ class ParentAssigner:
 def _compute_stripe_coverage(
     other_zones: dict[NodeId, float], child: ChildSession, swarm: TaskSwarm, stripes: int
 ) -> dict[NodeId, float]:
-    """How useful parents in other zones are for the shares that the child fetches there. The other
-    pieces come from its own zone. Nothing is known of parents that have no session."""
+    """Recompute the coverage of parents in other zones, counting only pieces in `stripes`.
+
+    The child gets all other pieces from its own zone. Parents without a session keep their
+    estimate, because we do not know which pieces they have.
+    """
     missing = child.missing & stripes_to_bitmap(stripes, child.piece_count)
     coverage = dict(other_zones)
     for parent, fraction in other_zones.items():

@@ -1,4 +1,4 @@
-"""Shell, peer side: a node's announcements, its questions for holders, and its sessions."""
+"""The peer side of scheduling: announcements, holder lookups and download sessions."""
 
 from __future__ import annotations
 
@@ -46,23 +46,25 @@ from gossipcache.system.metrics import Metrics
 REQUEST_TIMEOUT_S = 5.0
 LEAVE_TIMEOUT_S = 2.0
 STRAGGLER_WAIT_S = 0.3
-"""How long a lookup waits for the other replicas after the first answer."""
+"""How long a lookup waits for the remaining replicas after the first response."""
 FLUSH_STRAGGLER_WAIT_S = 0.1
-"""How long a flush waits for the other replicas after the first one knows the announcement."""
+"""How long a flush waits for the remaining replicas once one has accepted the announcement."""
 QUORUM_STRAGGLER_WAIT_S = 0.05
-"""The same for a lookup after most replicas have answered, if the known holders have all pieces."""
+"""The shorter wait that applies once a majority has responded and every piece has a holder."""
 MAX_REPLICAS_PER_LOOKUP = 9
 MAX_CONCURRENT_RESTORES = 4
 MAX_CONCURRENT_DROPS = 16
 DeletionHandler = Callable[[Signed, Signed], Awaitable[None]]
-"""Called with a tombstone and its manifest, both not checked yet. Drops the task and calls
-`SchedulerClient.withdraw`, or ignores the tombstone if it does not apply."""
+"""Called with an unverified tombstone and its manifest.
+
+If the tombstone applies, the handler drops the task and calls `SchedulerClient.withdraw`.
+"""
 Job = Callable[[], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
 class HolderInfo:
-    """An alive node with pieces of a task, as the replicas know it."""
+    """A live node that has pieces of a task, according to the replicas."""
 
     node_id: NodeId
     pieces: int
@@ -71,19 +73,24 @@ class HolderInfo:
 
 @dataclass(frozen=True, slots=True)
 class HolderLookup:
-    """The alive nodes with pieces of a task, complete ones first, from all replicas that answered.
-    `covered`: together they have every piece."""
+    """The holders of a task, merged from all replicas that responded."""
 
     online: tuple[HolderInfo, ...]
+    """Live holders, complete ones first."""
     has_all_pieces: bool
     offline: tuple[NodeId, ...] = ()
-    """Nodes that are alive for the replicas, and no longer for this node."""
+    """Holders that the replicas reported but that this node considers dead."""
 
 
 class SchedulerClient:
-    """The peer side: announces what this node holds, asks who holds a task, and runs the sessions
-    of downloads. `restore(task_id)` is called if a replica lacks the record of a task that is held
-    here."""
+    """A node's client for the schedulers.
+
+    It announces local tasks, looks up holders, and runs the sessions of downloads.
+
+    Args:
+        on_deleted: Called when a replica reports that a local task was deleted.
+        restore: Called when a replica is missing the record of a local task.
+    """
 
     def __init__(
         self,
@@ -120,11 +127,11 @@ class SchedulerClient:
         transport.register_handler(AssignParents, self._on_assign)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Sends announcements and heartbeats, and keeps sessions going, until cancelled."""
+        """Send announcements and heartbeats, and run sessions, until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
-            await supervise(self._metrics, "announcing", partial(self._announce_loop, nursery))
+            await supervise(self._metrics, "announce loop", partial(self._announce_loop, nursery))
 
     async def _announce_loop(self, nursery: trio.Nursery) -> None:
         while True:
@@ -135,18 +142,18 @@ class SchedulerClient:
     def announce(
         self, task_id: TaskId, manifest_name: bytes, pieces_have: int, piece_count: int
     ) -> None:
-        """This node now has this many pieces of a manifest."""
+        """Announce in the background that this node has `pieces_have` pieces of a task."""
         held = AnnouncedTask(task_id, manifest_name, pieces_have, piece_count)
         self._announcer.announce(held, trio.current_time())
         self._wakeup.notify()
 
     def withdraw(self, task_id: TaskId) -> None:
-        """This node no longer holds the task."""
+        """Announce in the background that this node no longer holds a task."""
         self._announcer.withdraw(task_id)
         self._wakeup.notify()
 
     def on_ring_change(self) -> None:
-        """The ring changed, or members died or came back."""
+        """Update announcements and sessions after a change of ring or membership."""
         epoch = self._ring().epoch
         if epoch != self._epoch:
             self._epoch = epoch
@@ -158,18 +165,23 @@ class SchedulerClient:
             session.on_ring_changed()
 
     def is_confirmed(self, task_id: TaskId) -> bool:
-        """Whether a replica with the task's record has accepted this node's copy since the node
-        started. Before that, the task may have been deleted while this node was away."""
+        """Return whether a replica that has the task's record has recently accepted our copy.
+
+        Until then, the task may have been deleted while this node was offline.
+        """
         return self._announcer.is_confirmed(task_id, trio.current_time())
 
     async def flush(self, task_id: TaskId, timeout_s: float) -> None:
-        """Returns when the replicas know what was `set` or dropped. Does not wait for unreachable
-        replicas once one has answered, and only shortly for slow ones. Raises `TimedOut`."""
+        """Wait until the task's announcement or withdrawal has reached its replicas.
+
+        Once one replica has accepted it, unreachable replicas are skipped and slow ones get only a
+        short grace period. Raises `TimedOut` if none accepts it in time.
+        """
         if await self.flush_all((task_id,), timeout_s):
             raise announce_timeout_error()
 
     async def flush_all(self, task_ids: Collection[TaskId], timeout_s: float) -> frozenset[TaskId]:
-        """`flush` for many tasks at once. Returns the tasks that no replica accepted in time."""
+        """Flush several tasks and return those that no replica accepted in time."""
         announcer = self._announcer
         pending = dict.fromkeys(task_ids)
         with trio.move_on_after(timeout_s) as scope:
@@ -183,8 +195,7 @@ class SchedulerClient:
         return frozenset(task_id for task_id in pending if not announcer.is_announced(task_id))
 
     async def find_holders(self, task_id: TaskId, timeout_s: float) -> HolderLookup:
-        """The nodes that have pieces of the task now. Raises `NodeUnreachable` if no replica
-        answers."""
+        """Query the task's replicas for its holders. Raises `NodeUnreachable` if none responds."""
         replicas = [replica for replica in self._replicas_of(task_id) if self._is_alive(replica)]
         found: dict[NodeId, HolderInfo] = {}
         queried: dict[NodeId, None] = {}
@@ -224,7 +235,7 @@ class SchedulerClient:
             nursery.cancel_scope.deadline = trio.current_time() + timeout_s
             query_all(replicas)
         if replicas and not response_count:
-            raise NodeUnreachable("no replica of the task's record tells who holds it")
+            raise NodeUnreachable("cannot locate the file: no scheduler responded")
         alive = [info for info in found.values() if self._is_alive(info.node_id)]
         return HolderLookup(
             tuple(sorted(alive, key=lambda info: (not info.complete, -info.pieces))),
@@ -235,10 +246,11 @@ class SchedulerClient:
     async def request_eviction(
         self, task_id: TaskId, others: Sequence[NodeId], timeout_s: float
     ) -> bool:
-        """Whether this node may drop its complete copy within the next 30 s.
+        """Request permission to evict our complete copy within the next 30 seconds.
 
-        More than half of the replicas must know complete copies on all `others`, which are alive
-        and have no such permission. A replica that does not answer counts as a no.
+        A majority of the replicas must confirm that all of `others` are alive, have a complete
+        copy, and hold no eviction grant themselves. A replica that does not respond counts as a
+        refusal.
         """
         replicas = self._replicas_of(task_id)
         request = EvictRequest(task_id=task_id, others=tuple(others))
@@ -261,10 +273,12 @@ class SchedulerClient:
     async def open_session(
         self, manifest: SignedManifest, have: Collection[int]
     ) -> AsyncIterator[ParentSource]:
-        """Takes part in the swarm of a task, for a download that already has the pieces `have`. If
-        the task was deleted, this node's pieces are removed before the session ends."""
+        """Join the task's swarm for a download that already has the pieces in `have`.
+
+        If the task turns out to be deleted, its local pieces are removed on exit.
+        """
         if self._nursery is None:
-            raise RuntimeError("sessions need the service to run")
+            raise RuntimeError("cannot open session: the scheduler client is not running")
         self._last_session_id = session_id = max(
             self._last_session_id + 1, int(self._env.wall_time() * 1e6)
         )
@@ -311,12 +325,12 @@ class SchedulerClient:
                     self._drop_queue.add(nursery, TaskId(proof.task_id), drop)
 
     async def _send(self, nursery: trio.Nursery, sent: SendToReplica) -> None:
-        with log_errors(self._metrics, "an announcement"), suppress(GossipcacheError):
+        with log_errors(self._metrics, "announcement"), suppress(GossipcacheError):
             response = await self._send_request(sent)
             self._apply_effects(
                 nursery, self._announcer.on_response(sent, response, trio.current_time())
             )
-        # Changes nothing after an answer. Without one, nothing else would be sent to this replica.
+        # This is a no-op after a response. After an error, it unblocks the replica's queue.
         self._announcer.on_failure(sent, trio.current_time())
         self._wakeup.notify()
         self._request_finished.set()
@@ -336,21 +350,23 @@ class SchedulerClient:
     async def _drop_deleted(self, proof: DeletionProof) -> None:
         try:
             await self._on_deleted(proof.tombstone, proof.manifest)
-        except (GossipcacheError, OSError):  # The replicas tell it again with each heartbeat.
+        except (GossipcacheError, OSError):  # The next heartbeat response triggers a retry.
             self._metrics.count("deletions_not_carried_out")
 
 
 def announce_timeout_error() -> TimedOut:
-    """The error for a task that is stored here, but that no replica accepted in time."""
+    """Return the error for a locally stored task that no replica accepted in time."""
     return TimedOut(
-        "no scheduler has taken the announcement of the task yet",
-        "it is retried; see `gossipcache members` for schedulers that are alive",
+        "no scheduler has acknowledged the file yet",
+        "the node keeps retrying; run 'gossipcache members' to check the schedulers",
     )
 
 
 class SchedulerSession:
-    """The part of one download in its swarm: a `Swarm` over a `SessionState`. It
-    survives the death of a replica."""
+    """The `ParentSource` for one download, which performs the I/O for a `SessionState`.
+
+    If its replica dies, the session fails over to the next one.
+    """
 
     def __init__(
         self,
@@ -383,47 +399,41 @@ class SchedulerSession:
 
     @property
     def deletion(self) -> DeletionProof | None:
-        """The proof that the task was deleted, if there is one."""
+        """Proof that the task was deleted, if a replica has sent one."""
         return self._state.deletion
 
     async def next_parents(self) -> tuple[NodeId, ...]:
-        """See `ParentSource.next_parents`. Raises `TaskNotFound`."""
         while self._assignment == self._last_returned and self.deletion is None:
             await self._assignment_changed.wait()
         if self.deletion is not None:
-            raise TaskNotFound(
-                f"the task {self._cid!r} was deleted", "import it again to have it back"
-            )
+            raise TaskNotFound(f"{self._cid!r} was deleted", "import it again to restore it")
         self._last_returned = self._assignment
         return self._state.parents or ()
 
     @property
     def cross_zone_plan(self) -> CrossZonePlan:
-        """See `ParentSource.cross_zone_plan`."""
         return self._state.cross_zone_plan
 
     def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
-        """See `ParentSource.report_pieces`."""
         self._state.report_pieces(have, reports)
         self._wakeup.notify()
 
     def report_failure(self, parent: NodeId, reason: str) -> None:
-        """See `ParentSource.report_failure`."""
         self._state.report_failure(parent, reason)
         self._wakeup.notify()
 
     def on_assignment(self, message: AssignParents, sender: NodeId) -> None:
-        """A replica pushed new parents."""
+        """Apply an assignment that a replica pushed."""
         self._state.on_assignment(message, sender)
         self._notify_waiters()
 
     def on_ring_changed(self) -> None:
-        """The owner of the task may have changed."""
+        """Check whether the session should move to a different replica."""
         self._state.on_ring_changed()
         self._wakeup.notify()
 
     async def run(self) -> None:
-        """Registers and reports until cancelled, or until the task turns out to be deleted."""
+        """Register and send reports until cancelled or until the task is deleted."""
         while self.deletion is None:
             query_replica = self._state.next_request(trio.current_time())
             if query_replica is not None:
@@ -432,14 +442,14 @@ class SchedulerSession:
                 await self._wakeup.wait_until(self._state.next_timeout())
 
     async def leave(self) -> None:
-        """Tells the replica that the session is over. Errors are ignored."""
+        """Notify the replica that the session has ended, on a best-effort basis."""
         notification = self._state.build_leave_message()
         if notification is None:
             return
         try:
             await self._transport.notify(*notification)
         except GossipcacheError:
-            pass  # the replica forgets the session when its lease ends
+            pass  # the replica drops the session when its lease expires
 
     async def _send_request(self, query_replica: SendSessionRequest) -> None:
         try:
@@ -460,7 +470,7 @@ class SchedulerSession:
         return self._state.parents, self._state.cross_zone_plan
 
     def _notify_waiters(self) -> None:
-        """Wakes those who wait for parents, if there is something new."""
+        """Wake callers of `next_parents` if the assignment changed or the task was deleted."""
         if self._assignment != self._last_returned or self.deletion is not None:
             self._assignment_changed.set()
             self._assignment_changed = trio.Event()
@@ -472,24 +482,26 @@ async def _run_session(
     metrics: Metrics, session: SchedulerSession, scope: trio.CancelScope
 ) -> None:
     with scope:
-        await supervise(metrics, "the session of a download", session.run)
+        await supervise(metrics, "download session", session.run)
     with trio.move_on_after(LEAVE_TIMEOUT_S):
-        await run_and_log_errors(metrics, "the end of a session", session.leave)
+        await run_and_log_errors(metrics, "leaving a download session", session.leave)
 
 
 class WorkQueue:
-    """One kind of work on many tasks, a few at a time. A task that waits is an entry in a queue,
-    not a trio task."""
+    """A job queue with bounded concurrency and at most one job per task ID.
+
+    Waiting jobs are queue entries rather than Trio tasks, so a large backlog is cheap.
+    """
 
     def __init__(self, max_workers: int, metrics: Metrics) -> None:
         self._max_workers, self._metrics = max_workers, metrics
         self._worker_count = 0
         self._queue: deque[tuple[TaskId, Job]] = deque()
         self._active_ids: set[TaskId] = set()
-        """The tasks that wait or are being worked on."""
+        """Task IDs with a queued or running job."""
 
     def add(self, nursery: trio.Nursery, task_id: TaskId, job: Job) -> None:
-        """Runs `work` for the task, unless such work waits or runs already."""
+        """Queue `job`, unless one is already queued or running for `task_id`."""
         if task_id in self._active_ids:
             return
         self._active_ids.add(task_id)
@@ -503,7 +515,7 @@ class WorkQueue:
             while self._queue:
                 task_id, job = self._queue.popleft()
                 try:
-                    with log_errors(self._metrics, "the repair of an announcement"):
+                    with log_errors(self._metrics, "announcement repair"):
                         await self._run_job(job)
                 finally:
                     self._active_ids.discard(task_id)

@@ -1,4 +1,4 @@
-"""Core: what holders have announced to this replica, and how long that is valid."""
+"""A scheduler's index of announced tasks and their holders' leases (sans-I/O)."""
 
 from __future__ import annotations
 
@@ -24,21 +24,20 @@ LEASE_TTL_S = 30.0
 """A holder or download that is silent for this long is forgotten."""
 MAX_TASKS_PER_PEER = 1_000_000
 MAX_TOTAL_ENTRIES = 4_000_000
-"""Most tasks that all nodes together announce here. If there are more, each node may still announce
-as many as it could if all had equal shares."""
+"""Soft limit on entries from all nodes. Above it, each node is limited to an equal quota."""
 EVICTION_GRANT_TTL_S = 30.0
-"""How long a holder may use the permission to drop its copy."""
+"""How long a holder's permission to evict its copy remains valid."""
 MAX_LOST_TASKS = 100_000
-"""For this many tasks, the replica remembers which holders went offline."""
+"""Number of tasks for which we remember the holders that went offline."""
 MAX_LOST_HOLDERS = 8
-"""For one task. More holders could only be many keys of one member, and would use up memory."""
+"""Offline holders to remember per task, so that a member with many keys cannot exhaust memory."""
 MAX_TOMBSTONE_BYTES = 24 * 1024
-"""Of all tombstones in one reply, beside its lists of task ids."""
+"""Total size of the tombstones in one response, leaving space for its lists of task IDs."""
 
 
 @dataclass(slots=True)
 class _HolderLease:
-    """The announcements of one node. `doomed`: its tasks that were deleted since then."""
+    """One node's announcements, those of them that were since deleted, and their expiry time."""
 
     announced: AnnouncedSet = field(default_factory=AnnouncedSet)
     deleted_tasks: dict[TaskId, None] = field(default_factory=dict)
@@ -46,26 +45,26 @@ class _HolderLease:
 
 
 class HolderIndex:
-    """Which nodes have announced which task.
+    """An index from each task to the nodes that have announced it.
 
-    Keeps at most `MAX_TASKS_PER_PEER` entries for a node, and forgets nodes whose lease has ended.
+    The number of entries per node is limited, and a node's entries expire with its lease.
     """
 
     def __init__(self, node_id: NodeId, cluster: ClusterState) -> None:
         self._node_id = node_id
         self._cluster = cluster
         self._leases: OrderedDict[NodeId, _HolderLease] = OrderedDict()
-        """In the order in which their leases end."""
+        """Ordered by expiry time."""
         self._holders: dict[TaskId, dict[NodeId, AnnouncedTask]] = {}
         self._entry_count = 0
-        """How many tasks all nodes have announced, each node's for itself."""
+        """Total number of (node, task) entries."""
         self._eviction_grants: OrderedDict[tuple[TaskId, NodeId], float] = OrderedDict()
-        """Which node may drop which copy, and until when; in the order of these times."""
+        """The expiry time of each eviction grant, in ascending order."""
         self._lost_holders: OrderedDict[TaskId, dict[NodeId, None]] = OrderedDict()
-        """For tasks without a complete copy: the nodes that had one when they went offline."""
+        """For each task, the nodes that had a complete copy when they went offline."""
 
     def on_announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceResponse:
-        """Accepts the entries of a batch. Raises `NotReady`."""
+        """Apply a batch of announcements. Raises `NotReady` if `sender` is not a live member."""
         self._cluster.check_member(sender)
         if batch.fresh:
             self._remove_node(sender)
@@ -77,8 +76,10 @@ class HolderIndex:
     def on_heartbeat(
         self, heartbeat: HeartbeatRequest, sender: NodeId, now: float
     ) -> HeartbeatResponse:
-        """Renews the lease of all that `sender` announced, if both sides have the same set. Raises
-        `NotReady`."""
+        """Renew the sender's lease, or request a resync if its digest differs from ours.
+
+        Raises `NotReady` if `sender` is not a live member.
+        """
         self._cluster.check_member(sender)
         lease = self._leases.get(sender)
         if lease is None or not _matches_heartbeat(lease.announced, heartbeat):
@@ -87,18 +88,18 @@ class HolderIndex:
         return HeartbeatResponse(deleted=self._collect_deletion_proofs(lease.deleted_tasks))
 
     def iter_holders(self, task_id: TaskId) -> Iterator[tuple[NodeId, AnnouncedTask]]:
-        """The alive nodes that announced the task's present manifest."""
+        """Yield the live nodes that have announced the task's current manifest."""
         current = self._cluster.get_current_version(task_id)
         if current is None and self._cluster.get_deletion_proof(task_id) is not None:
             return
         for node_id, held in self._holders.get(task_id, {}).items():
-            # Announcements that came before the record are compared with it here.
+            # An announcement may predate the record, so it has to be checked again here.
             is_current = current in (None, (held.manifest_name, held.piece_count))
             if is_current and self._cluster.is_alive(node_id):
                 yield node_id, held
 
     def list_copies(self, task_id: TaskId, manifest_name: bytes) -> list[NodeId]:
-        """The alive nodes that announced all pieces of this manifest."""
+        """Return the live nodes that have announced a complete copy of the given manifest."""
         return [
             node_id
             for node_id, held in self._holders.get(task_id, {}).items()
@@ -110,8 +111,11 @@ class HolderIndex:
     def grant_eviction(
         self, task_id: TaskId, sender: NodeId, now: float, others: Collection[NodeId]
     ) -> bool:
-        """Whether `sender` may drop its complete copy, since those of `others` remain. None of them
-        may have this permission itself, so that no two holders rely on each other."""
+        """Allow `sender` to evict its copy if all of `others` have a complete one.
+
+        Nodes that hold a grant themselves do not count, so two holders can never rely on each
+        other.
+        """
         while self._eviction_grants and next(iter(self._eviction_grants.values())) <= now:
             self._eviction_grants.popitem(last=False)
         remaining = {
@@ -128,7 +132,7 @@ class HolderIndex:
         return granted
 
     def mark_offline(self, node_id: NodeId) -> None:
-        """A node went offline: removes all that it announced."""
+        """Remove a node's entries, and remember which complete copies it had."""
         for task_id in self._remove_node(node_id):
             lost = self._lost_holders.setdefault(task_id, {})
             if len(lost) < MAX_LOST_HOLDERS:
@@ -138,7 +142,7 @@ class HolderIndex:
             self._lost_holders.popitem(last=False)
 
     def _remove_node(self, node_id: NodeId) -> list[TaskId]:
-        """Removes all that a node announced. Returns the tasks of which it had a complete copy."""
+        """Remove a node's entries and return the tasks of which it had a complete copy."""
         complete: list[TaskId] = []
         lease = self._leases.pop(node_id, None) or _HolderLease()
         for task_id in lease.announced:
@@ -149,21 +153,24 @@ class HolderIndex:
         return complete
 
     def list_lost_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
-        """The nodes that had a complete copy of the task when they went offline."""
+        """Return the nodes that had a complete copy of the task when they went offline."""
         return tuple(self._lost_holders.get(task_id, ()))
 
     def on_task_deleted(self, task_id: TaskId) -> None:
-        """Marks the entries of this task, so that each holder is told with its next heartbeat.
+        """Flag the task's entries, so that each holder is notified on its next heartbeat.
 
-        Forgets the copies on offline nodes: they are no copies of what is imported later.
+        Offline holders are forgotten, because their copies would not match a later import.
         """
         self._lost_holders.pop(task_id, None)
         for node_id in self._holders.get(task_id, {}):
             self._leases[node_id].deleted_tasks[task_id] = None
 
     def on_task_replaced(self, task_id: TaskId) -> None:
-        """Removes the entries of earlier manifests. Their holders notice that with the next
-        heartbeat, announce themselves again, and are told. Forgets the copies on offline nodes."""
+        """Remove entries for superseded manifests, and forget offline holders.
+
+        On its next heartbeat, each affected holder sees a digest mismatch, resyncs, and learns that
+        its manifest is out of date.
+        """
         self._lost_holders.pop(task_id, None)
         current = self._cluster.get_current_version(task_id)
         for node_id, held in list(self._holders.get(task_id, {}).items()):
@@ -171,11 +178,11 @@ class HolderIndex:
                 self._withdraw(node_id, self._leases[node_id], task_id)
 
     def next_timeout(self) -> float | None:
-        """When the next lease ends."""
+        """Return the time at which the next lease expires, if any."""
         return next((lease.expires_at for lease in self._leases.values()), None)
 
     def list_expired(self, now: float) -> tuple[NodeId, ...]:
-        """The nodes whose lease has ended. Call `forget` for each."""
+        """Return the nodes whose lease has expired. The caller must `mark_offline` each one."""
         expired = []
         for node_id, lease in self._leases.items():
             if lease.expires_at > now:
@@ -240,7 +247,7 @@ class HolderIndex:
         self._remove_holder(task_id, sender)
 
     def _unmark_lost(self, task_id: TaskId, node_id: NodeId) -> None:
-        """A node that was offline announces the task again."""
+        """Stop listing `node_id` as an offline holder of the task."""
         lost = self._lost_holders.get(task_id)
         if lost is not None:
             lost.pop(node_id, None)

@@ -1,8 +1,7 @@
-"""Finds values that are far from the others, without a fixed limit.
+"""Detect unusually low values without a fixed threshold.
 
-A rate is *slow* if it is far below the median, compared with the spread of the others, and less
-than a fixed fraction of the median. Median and median absolute deviation (Hampel, 1974) are used,
-since a few extreme values would spoil mean and standard deviation.
+We use the Hampel identifier (Hampel, 1974), which is based on the median and the median absolute
+deviation (MAD), because a few extreme values would distort the mean and standard deviation.
 """
 
 from __future__ import annotations
@@ -10,17 +9,19 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 MIN_SAMPLES = 5
-"""With fewer rates, none is called slow, unless the caller accepts fewer."""
+"""By default, smaller samples have no outliers."""
 OUTLIER_SIGMAS = 3.0
 MAD_TO_SIGMA = 1.4826
-"""Turns the median absolute deviation of a normal distribution into its standard deviation."""
+"""Scale factor from the MAD to the standard deviation of a normal distribution."""
 SLOW_RATE_FRACTION = 1 / 3
-"""A slow rate is below this fraction of the median, even if all rates are almost equal."""
+"""A slow rate must also be below this fraction of the median, in case the spread is tiny."""
 
 
 def compute_slow_threshold(rates: Collection[float], min_samples: int = MIN_SAMPLES) -> float:
-    """Rates below this value are slow; 0 if there are fewer than `least`. Always less than half of
-    them."""
+    """Return the threshold below which a rate is slow, or 0 if there are too few samples.
+
+    Fewer than half of the rates are ever below the threshold.
+    """
     if len(rates) < max(1, min_samples):
         return 0.0
     ordered = sorted(rates)
@@ -28,7 +29,7 @@ def compute_slow_threshold(rates: Collection[float], min_samples: int = MIN_SAMP
 
 
 def compute_straggler_threshold(counts: Collection[float]) -> float:
-    """The same for counts that grow everywhere, for example the pieces of each child."""
+    """Return the threshold below which a progress count lags, or 0 if there are too few samples."""
     if len(counts) < MIN_SAMPLES:
         return 0.0
     return _hampel_lower_bound(sorted(counts))

@@ -1,11 +1,10 @@
-"""The policy: which parents a child gets, and how good nodes have been as parents.
+"""Score and rank candidate parents.
 
-The score of a candidate is a weighted sum of five terms, each from 0 to 1. The idea and the weights
-come from Dragonfly's evaluator. Measured values replace its terms for host type and location.
+A score is a weighted sum of five terms in the range 0 to 1. The approach and the weights follow
+Dragonfly's evaluator, with measurements in place of its host type and location terms.
 
-Scores are rounded. Among candidates with an equal score, a hash of child and parent decides
-(rendezvous hashing, Thaler and Ravishankar 1998). So equal parents are spread over the children,
-each time in the same way.
+Scores are rounded, and ties are broken by rendezvous hashing (Thaler and Ravishankar, 1998) on the
+child and parent IDs. This spreads children evenly and deterministically over equivalent parents.
 """
 
 from __future__ import annotations
@@ -25,18 +24,16 @@ RATE_WEIGHT = 0.20
 RELIABILITY_WEIGHT = 0.15
 DEPTH_WEIGHT = 0.10
 CURRENT_PARENT_BONUS = 0.10
-"""A new parent must be better by this much, so that children do not change between equal
-parents."""
+"""Hysteresis that keeps a child from flapping between parents with similar scores."""
 UNKNOWN_RATE_SCORE = 0.5
 SCORE_DIGITS = 2
 MAX_RATE_TO_MEDIAN_RATIO = 8.0
-"""A rate counts as this many times the median at most. Otherwise one lying child could make a
-parent look so fast that the rates of all others count for nothing."""
+"""Cap on the best rate, so that one inflated report cannot make all other parents look slow."""
 
 RATE_EWMA_WEIGHT = 0.3
-"""Weight of the newest measurement in the moving average."""
+"""Weight of the newest sample in the exponentially weighted moving average."""
 PARENT_BOTTLENECK_FRACTION = 0.5
-"""If a child gets less than this fraction of its usual rate, its parent is to blame."""
+"""Below this fraction of a child's usual rate, we treat the parent as the bottleneck."""
 FAILURE_REPORT_TTL_S = 60.0
 MAX_FAILURE_REPORTS = 16
 MAX_TRACKED_NODES = 20_000
@@ -44,27 +41,27 @@ MAX_TRACKED_NODES = 20_000
 
 @dataclass(frozen=True, slots=True)
 class ParentCandidate:
-    """A possible parent as one child sees it."""
+    """A potential parent for a particular child."""
 
     node_id: NodeId
     coverage: float
-    """The fraction of the missing pieces that this parent can give, 0 to 1."""
+    """The fraction of the child's missing pieces that this node can serve."""
     child_count: int = 0
-    """The number of its other children."""
+    """How many other children it is serving."""
     rate_bytes_s: float | None = None
-    """What it recently gave its children. None: not measured yet."""
+    """Its recent upload rate per child, or None if it has not been measured."""
     failure_reports: int = 0
-    """The number of children that recently reported failures."""
+    """How many distinct children have recently reported a failure."""
     depth: int = 0
-    """Hops from a complete holder."""
+    """Its distance in hops from a complete holder."""
     is_parent: bool = False
-    """Whether it is a parent of this child already."""
+    """Whether it is already a parent of this child."""
 
 
 def score_candidate(
     candidate: ParentCandidate, *, best_rate_bytes_s: float, max_children: int
 ) -> float:
-    """How good this parent would be; higher is better."""
+    """Return the candidate's score, where higher is better."""
     rate = UNKNOWN_RATE_SCORE
     if candidate.rate_bytes_s is not None and best_rate_bytes_s > 0:
         rate = min(1.0, candidate.rate_bytes_s / best_rate_bytes_s)
@@ -87,12 +84,14 @@ def choose_parents(
     max_children: int,
     allow_overload: bool = True,
 ) -> tuple[NodeId, ...]:
-    """The child's parents, best first.
+    """Return up to `max_parents` parents for `child`, best first.
 
-    Only nodes with pieces that the child lacks are chosen. So no useless cycles arise, but two
-    partial nodes can feed each other. Slow parents (`deviation`) are left out, unless only they
-    have everything. A parent has at most `max_children`. If the child would have no parent at all
-    and `may_share` is set, it gets the one with the fewest children.
+    Only nodes that have pieces the child is missing are eligible. This rules out useless cycles but
+    lets two partial nodes exchange pieces. Slow nodes are excluded unless they are the only
+    complete ones.
+
+    Nodes that already serve `max_children` are skipped. If that leaves none and `allow_overload` is
+    true, the least loaded node is returned.
     """
     useful = [candidate for candidate in candidates if candidate.coverage > 0]
     useful = list(_exclude_slow(useful))
@@ -111,7 +110,7 @@ def choose_parents(
 
 
 def _exclude_slow(candidates: Sequence[ParentCandidate]) -> Sequence[ParentCandidate]:
-    """The candidates that are not known to be slow. All, if only a slow one has everything."""
+    """Filter out slow candidates, unless that would remove every complete one."""
     rates = [
         candidate.rate_bytes_s for candidate in candidates if candidate.rate_bytes_s is not None
     ]
@@ -145,16 +144,15 @@ def _rendezvous_hash(child: NodeId, parent: NodeId) -> bytes:
 class _NodeStats:
     upload_bytes_s: float | None = None
     download_bytes_s: float | None = None
-    """What this node, as a child, gets from one parent."""
+    """The node's average download rate from a single parent."""
     reports: dict[NodeId, float] = field(default_factory=dict)
-    """For each child that complained: when it last did (monotonic s)."""
+    """The monotonic time of the latest failure report from each child."""
 
 
 class ParentScores:
-    """The records of all parents, over all tasks of this replica. The longest unused ones are
-    forgotten.
+    """Transfer rates and failure reports for each node, kept across tasks in an LRU cache.
 
-    Children can lie about a parent. So complaints count by the number of different children.
+    Because a child can lie about its parent, failures count once per reporting child.
     """
 
     def __init__(self) -> None:
@@ -163,8 +161,11 @@ class ParentScores:
     def record_transfer(
         self, parent: NodeId, child: NodeId, size_bytes: int, elapsed_s: float
     ) -> None:
-        """`child` got `size_bytes` from `parent` in `elapsed_s`. This does not count if the child's
-        own link is slow: it then gets far less from all parents than `parent` gives to others."""
+        """Record that `child` received `size_bytes` from `parent` in `elapsed_s`.
+
+        The sample does not count against the parent if the child is the bottleneck, that is, if its
+        usual download rate is far below what the parent delivers to others.
+        """
         if size_bytes <= 0 or elapsed_s <= 0:
             return
         rate = size_bytes / elapsed_s
@@ -179,7 +180,7 @@ class ParentScores:
             parent_stats.upload_bytes_s = _update_ewma(parent_stats.upload_bytes_s, rate)
 
     def record_failure(self, parent: NodeId, child: NodeId, now: float) -> None:
-        """A child reports failures of `parent`."""
+        """Record that `child` reported a failure of `parent`."""
         reports = self._get_or_create_stats(parent).reports
         reports.pop(child, None)
         reports[child] = now
@@ -187,19 +188,19 @@ class ParentScores:
             del reports[next(iter(reports))]
 
     def get_rate_bytes_s(self, parent: NodeId) -> float | None:
-        """The moving average of what one child gets from `parent`. None: not measured."""
+        """Return the parent's average upload rate per child, or None if it is unmeasured."""
         stats = self._stats.get(parent)
         return stats.upload_bytes_s if stats is not None else None
 
     def count_failure_reports(self, parent: NodeId, now: float) -> int:
-        """How many different children complained within the last minute."""
+        """Return how many distinct children have recently reported a failure of `parent`."""
         stats = self._stats.get(parent)
         if stats is None:
             return 0
         return sum(1 for at in stats.reports.values() if now - at < FAILURE_REPORT_TTL_S)
 
     def remove_node(self, parent: NodeId) -> None:
-        """The node has gone. If it comes back, its record begins anew."""
+        """Discard a departed node's statistics, so that it starts fresh if it rejoins."""
         self._stats.pop(parent, None)
 
     def _get_or_create_stats(self, parent: NodeId) -> _NodeStats:

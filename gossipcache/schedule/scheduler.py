@@ -1,10 +1,9 @@
-"""Core: the replica's side of downloads. Assigns parents to each child that downloads a task.
+"""The scheduler state machine, which assigns parents to downloading nodes (sans-I/O).
 
-Inputs carry the monotonic time `now` and return effects. The possible parents of a task are the
-holders that announced it (`HolderIndex`), and its children with the pieces they have. A child is
-*reviewed* when it registers, when it loses a parent, soon after a new node can give pieces, and
-otherwise once a second. A review chooses the parents again, and pushes the choice if it has
-changed.
+Candidate parents are the holders in the `HolderIndex` and other children that already have pieces.
+A *review* recomputes a child's parents and pushes the new assignment if it has changed. A child is
+reviewed when it registers, when it loses a parent, shortly after a new uploader appears, and
+otherwise every `REVIEW_INTERVAL_S`.
 """
 
 from __future__ import annotations
@@ -47,26 +46,28 @@ REVIEW_INTERVAL_S = 1.0
 INITIAL_BAN_S = 5.0
 MAX_BAN_S = 300.0
 STALL_TIMEOUT_S = 300.0
-"""How long a piece may take at the slowest rate."""
+"""The longest that a piece should take, even on the slowest supported link."""
 PARENTS_KEPT_ON_STALL = 2
 STALLED_PARENT_BAN_S = 3600.0
-"""A parent that gave a child nothing is not assigned to it again for this long."""
+"""How long a parent that delivered nothing to a stalled child is banned for that child."""
 
 M = TypeVar("M", AssignParents, SessionResponse)
 
 MAX_SESSIONS_PER_PEER = 1024
 SESSION_OVERHEAD_PIECES = 2**15
-"""A session counts as so many pieces more than it has. So there are 16,384 at most."""
+"""Fixed cost of a session, in pieces. This caps a scheduler at 16,384 sessions."""
 MAX_PIECES_PER_PEER = 2**26
-"""Most pieces in all sessions of one peer. Their bit sets then take up to 8 MiB."""
+"""Limit on the pieces in one peer's sessions, which bounds their bitmaps to 8 MiB."""
 MAX_TOTAL_PIECES = 2**29
-"""Most pieces in all sessions. Their bit sets then take up to 64 MiB. If there are more, the peer
-with the most pieces loses its oldest session."""
+"""Limit on the pieces in all sessions, which bounds their bitmaps to 64 MiB.
+
+At the limit, the peer with the most pieces loses its oldest session.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class PushAssignment:
-    """Send `message` to the child `to`, without a request."""
+    """Send `message` to a child as a notification."""
 
     child_id: NodeId
     message: AssignParents
@@ -76,8 +77,7 @@ SchedulerEffect = PushAssignment
 
 
 class Scheduler:
-    """The downloads of all tasks whose replica this node is. `view`: what the rest of the node
-    knows."""
+    """The holders and download sessions of all tasks for which this node is a replica."""
 
     def __init__(
         self,
@@ -92,11 +92,10 @@ class Scheduler:
         self._assigner = ParentAssigner(cluster, self._holder_index, rng)
         self._sessions = SessionTable()
         self._reviews: list[tuple[float, NodeId, TaskId]] = []
-        """A heap. An entry is void if the child's `review_at` has changed."""
+        """A heap of scheduled reviews. Entries that disagree with `review_at` are stale."""
 
     def on_announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceResponse:
-        """A batch of announcements came in. Children that can use the new holder are reviewed
-        soon."""
+        """Apply a batch of announcements, and schedule reviews of children that could benefit."""
         response = self._holder_index.on_announce(batch, sender, now)
         deleted = (proof.task_id for proof in response.deleted)
         rejected = {*response.refused, *response.mismatched, *deleted}
@@ -112,11 +111,10 @@ class Scheduler:
     def on_heartbeat(
         self, heartbeat: HeartbeatRequest, sender: NodeId, now: float
     ) -> HeartbeatResponse:
-        """A heartbeat came in."""
         return self._holder_index.on_heartbeat(heartbeat, sender, now)
 
     def find_holders(self, task_id: TaskId) -> HoldersResponse:
-        """The alive nodes that have pieces: holders that announced the task, and children."""
+        """Return the live nodes that have pieces of a task, including those still downloading."""
         if not self._is_replica(task_id):
             return HoldersResponse(holders=(), replicas=self._cluster.replicas_of(task_id))
         missing_everywhere = -1
@@ -138,7 +136,7 @@ class Scheduler:
         record = self._cluster.record_of(task_id)
         manifest = None if record is None else record.manifest
         publisher = b"" if manifest is None else manifest.publisher
-        # Many others can pretend to have the content, and not all are named.
+        # Rank the publisher high, so that false claims cannot push it out of the truncated list.
         ranked = sorted(
             found.values(),
             key=lambda entry: (not entry.complete, entry.node_id != publisher, -entry.pieces),
@@ -147,7 +145,7 @@ class Scheduler:
         return HoldersResponse(holders=tuple(ranked[:MAX_HOLDERS]), covered=covered)
 
     def list_transfers(self) -> tuple[RunningTransfer, ...]:
-        """The downloads that have a session here."""
+        """Return as many active downloads as fit in one response."""
         return take_page(
             islice(self._iter_transfers(), MAX_LISTED_TRANSFERS),
             lambda transfer: len(encode(transfer)),
@@ -169,11 +167,10 @@ class Scheduler:
             )
 
     def list_copies(self, task_id: TaskId, manifest_name: bytes) -> list[NodeId]:
-        """See `HolderIndex.list_copies`."""
         return self._holder_index.list_copies(task_id, manifest_name)
 
     def list_complete_holders(self, task_id: TaskId) -> list[NodeId]:
-        """The holders that have all pieces. None if this node is not a replica of the task."""
+        """Return the nodes that have every piece, or an empty list if we are not a replica."""
         if self._is_replica(task_id) and not self._sessions.get_swarm(task_id).uploaders:
             return [
                 node for node, held in self._holder_index.iter_holders(task_id) if held.complete
@@ -182,12 +179,13 @@ class Scheduler:
         return [NodeId(entry.node_id) for entry in holders if entry.complete]
 
     def list_lost_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
-        """See `HolderIndex.list_lost_holders`."""
         return self._holder_index.list_lost_holders(task_id)
 
     def grant_eviction(self, message: EvictRequest, sender: NodeId, now: float) -> bool:
-        """Whether `sender` may drop its complete copy; see `HolderIndex.grant_eviction`. Raises
-        `NotReady`."""
+        """Return whether `sender` may evict its copy; see `HolderIndex.grant_eviction`.
+
+        Raises `NotReady` if `sender` is not a live member.
+        """
         self._cluster.check_member(sender)
         task_id = TaskId(message.task_id)
         if not self._is_replica(task_id):
@@ -198,10 +196,12 @@ class Scheduler:
     def on_register(
         self, message: RegisterPeerRequest, sender: NodeId, now: float
     ) -> SessionResponse:
-        """A child opens a session, or comes from another replica.
+        """Open a session for a new child, or for one that is failing over from another replica.
 
-        Raises `Busy` if this child has too many sessions here, `ProtocolError` if the number of
-        pieces is wrong, and `NotReady`.
+        Raises:
+            Busy: The peer or this scheduler has too many sessions.
+            NotReady: The peer is not a live member.
+            ProtocolError: The piece count does not match the manifest.
         """
         self._cluster.check_member(sender)
         task_id = TaskId(message.task_id)
@@ -210,7 +210,9 @@ class Scheduler:
             return refusal
         match self._cluster.get_current_version(task_id):
             case (message.manifest_name, pieces) if pieces != message.piece_count:
-                raise ProtocolError("the task has another number of pieces")
+                raise ProtocolError(
+                    f"invalid piece count: expected {pieces}, got {message.piece_count}"
+                )
         previous = self._sessions.get_child(sender, task_id)
         if previous is not None:
             self._close_session(previous)
@@ -241,7 +243,7 @@ class Scheduler:
     def on_report(
         self, message: ReportPiecesRequest, sender: NodeId, now: float
     ) -> SessionResponse:
-        """A child reports new pieces, and the parents that gave them."""
+        """Record a child's progress and parent failures, and renew its lease."""
         task_id = TaskId(message.task_id)
         child = self._find_session(task_id, sender, message.session)
         refusal = self._check_task(task_id)
@@ -276,8 +278,11 @@ class Scheduler:
         return _build_assignment(SessionResponse, child, status="assigned")
 
     def on_leave(self, message: LeaveTask, sender: NodeId, now: float) -> None:
-        """A session ends. A complete child still counts as a holder for one lease, until its own
-        announcement is here."""
+        """Close a child's session.
+
+        A child that completed stays listed as a holder for one more lease, which covers the time
+        until its announcement arrives.
+        """
         child = self._find_session(TaskId(message.task_id), sender, message.session)
         if child is None:
             return
@@ -294,7 +299,7 @@ class Scheduler:
         self._on_new_uploader(child.task_id, child.node_id, now)
 
     def on_member_down(self, node_id: NodeId, now: float) -> list[SchedulerEffect]:
-        """A member died or left. It is no longer assigned as a parent."""
+        """Remove a member that died or left, and reassign its children."""
         self._holder_index.mark_offline(node_id)
         self._assigner.standings.remove_node(node_id)
         for child in self._sessions.get_peer_sessions(node_id):
@@ -302,8 +307,11 @@ class Scheduler:
         return self._reassign(self._assigner.get_children(node_id), now)
 
     def on_generation_ended(self, task_id: TaskId) -> list[SchedulerEffect]:
-        """The record of the task has a tombstone: all sessions end. Or it has a later manifest: the
-        holders of the earlier one have to announce themselves again."""
+        """Handle the deletion or replacement of a task.
+
+        A deletion closes all sessions and notifies their children. A replacement drops the
+        announcements for the old manifest.
+        """
         proof = self._cluster.get_deletion_proof(task_id)
         if proof is None:
             self._holder_index.on_task_replaced(task_id)
@@ -324,7 +332,7 @@ class Scheduler:
         return effects
 
     def next_timeout(self) -> float | None:
-        """When `handle_timeout` is due (monotonic s), or None."""
+        """Return the monotonic time at which to call `handle_timeout`, if any."""
         while self._reviews and self._get_review_child(self._reviews[0]) is None:
             heapq.heappop(self._reviews)
         review = self._reviews[0][0] if self._reviews else None
@@ -332,7 +340,7 @@ class Scheduler:
         return min((at for at in (review, lease) if at is not None), default=None)
 
     def handle_timeout(self, now: float) -> list[SchedulerEffect]:
-        """Removes what has expired, and reviews the children whose time has come."""
+        """Expire leases and run the reviews that are due."""
         effects: list[SchedulerEffect] = []
         for node_id in self._holder_index.list_expired(now):
             self._holder_index.mark_offline(node_id)
@@ -379,8 +387,10 @@ class Scheduler:
         child.ban(parent, now, duration_s)
 
     def _ban_stalled_parents(self, child: ChildSession, now: float) -> None:
-        """If a child has got nothing for very long, replaces most of the parents that gave it
-        nothing. (A parent that sends very slowly causes no complaint.)"""
+        """Ban most of the idle parents of a child that has stalled.
+
+        This catches parents that trickle data, which never causes a failure report.
+        """
         if now < child.last_progress_at + STALL_TIMEOUT_S:
             return
         idle = [
@@ -388,13 +398,16 @@ class Scheduler:
             for parent in child.parents
             if now >= child.last_received_at.get(parent, now) + STALL_TIMEOUT_S
         ]
-        # Some stay, since pieces take this long if all links are slow.
+        # Keep a few, because the cause may be the child's own slow link.
         for parent in idle[PARENTS_KEPT_ON_STALL:]:
             child.ban(parent, now, STALLED_PARENT_BAN_S)
 
     def _on_new_uploader(self, task_id: TaskId, uploader: NodeId, now: float) -> None:
-        """`giver` can now give pieces. Children without a parent are reviewed at once, as many as
-        it has room for. Others that lack parents are reviewed soon."""
+        """Bring forward the reviews of children that could use `uploader` as a parent.
+
+        Children in its zone that have no parent are reviewed immediately, up to its number of free
+        slots. Others with too few parents are reviewed within a report interval.
+        """
         free_slots, zone = (
             self._assigner.count_free_slots(uploader),
             self._cluster.zone_of(uploader),
@@ -437,14 +450,14 @@ class Scheduler:
         return [PushAssignment(child.node_id, message)]
 
     def _assign_parents(self, child: ChildSession, now: float) -> bool:
-        """Chooses the child's parents again. Returns whether they have changed."""
+        """Recompute the child's parents and return whether they changed."""
         child.reviewed_at = now
         self._ban_stalled_parents(child, now)
         self._schedule_review(child, now + REVIEW_INTERVAL_S)
         current = self._cluster.get_current_version(child.task_id)
         is_replaced = current is not None and current[0] != child.manifest_name
         if is_replaced and any(map(self._cluster.is_alive, child.parents)):
-            return False  # The child's parents give the old content to it. Few others have that.
+            return False  # Keep them, because few other nodes have the superseded version.
         result = self._assigner.assign(child, self._sessions.get_swarm(child.task_id), now)
         for other in result.preempted:
             self._schedule_review(other, now)
@@ -452,7 +465,7 @@ class Scheduler:
 
 
 def _build_assignment(message_type: Callable[..., M], child: ChildSession, **fields: Any) -> M:
-    """The message with the child's parents."""
+    """Build a message of `message_type` that carries the child's current assignment."""
     cross_zone = child.cross_zone
     return message_type(
         version=child.version,
@@ -464,53 +477,48 @@ def _build_assignment(message_type: Callable[..., M], child: ChildSession, **fie
 
 
 class SessionTable:
-    """All sessions by task and by peer, with their limits."""
+    """All sessions on a scheduler, indexed by task and by peer, with limits on their size."""
 
     def __init__(self) -> None:
         self._by_task: dict[TaskId, TaskSwarm] = {}
         self._by_peer: dict[NodeId, dict[TaskId, ChildSession]] = {}
         self._pieces_by_peer: Counter[NodeId] = Counter()
-        """The number of pieces in all sessions of each peer."""
         self._total_pieces = 0
-        """The same of all peers."""
 
     def get_swarm(self, task_id: TaskId) -> TaskSwarm:
-        """The sessions of a task; an empty swarm if there are none."""
+        """Return the task's swarm, or a temporary empty one if it has no sessions."""
         return self._by_task.get(task_id) or TaskSwarm()
 
     def iter_sessions(self) -> Iterator[ChildSession]:
-        """All sessions."""
         for swarm in self._by_task.values():
             yield from swarm.children.values()
 
     def get_peer_sessions(self, node_id: NodeId) -> tuple[ChildSession, ...]:
-        """All sessions of a peer."""
         return tuple(self._by_peer.get(node_id, {}).values())
 
     def get_child(self, node_id: NodeId, task_id: TaskId) -> ChildSession | None:
-        """The session of a peer for a task."""
         return self._by_peer.get(node_id, {}).get(task_id)
 
     def choose_victim(self, node_id: NodeId, piece_count: int) -> ChildSession | None:
-        """The session that has to end before the peer opens one with this many pieces: the oldest
-        of the peer that has the most pieces. None if there is room.
+        """Return the session to evict before admitting a new one, or None if there is capacity.
 
-        Raises `Busy` if the peer itself has too many.
+        The victim is the oldest session of the peer with the most pieces. Raises `Busy` if the
+        requesting peer is over its own limits or would be that peer.
         """
         piece_count += SESSION_OVERHEAD_PIECES
         pieces = self._pieces_by_peer[node_id] + piece_count
         is_full = len(self._by_peer.get(node_id, ())) >= MAX_SESSIONS_PER_PEER
         if is_full or pieces > MAX_PIECES_PER_PEER:
-            raise Busy("too many downloads of one node at this scheduler")
+            raise Busy("too many concurrent downloads from one node")
         if self._total_pieces + piece_count <= MAX_TOTAL_PIECES:
             return None
         heaviest_peer, heaviest_pieces = self._pieces_by_peer.most_common(1)[0]
         if heaviest_pieces <= pieces:
-            raise Busy("too many downloads at this scheduler")
+            raise Busy("too many concurrent downloads on this scheduler")
         return next(iter(self._by_peer[heaviest_peer].values()))
 
     def add(self, child: ChildSession) -> None:
-        """Adds a new session. Its peer has no other one for the task."""
+        """Add a session. The peer must not already have one for the same task."""
         self._update_piece_counts(child, 1)
         swarm = self._by_task.setdefault(child.task_id, TaskSwarm())
         swarm.children[child.node_id] = child
@@ -519,7 +527,6 @@ class SessionTable:
             swarm.add_uploader(child)
 
     def remove(self, child: ChildSession) -> None:
-        """Removes a session that has ended."""
         self._update_piece_counts(child, -1)
         swarm = self._by_task[child.task_id]
         swarm.remove(child)

@@ -1,4 +1,4 @@
-"""Shell, replica side: the scheduler where nodes announce what they hold and register downloads."""
+"""The scheduler's RPC handlers and timer loop."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ PUSH_TIMEOUT_S = 2.0
 
 
 class SchedulerServer:
-    """The replica side, for nodes with the scheduler role.
+    """The service that runs a `Scheduler` on nodes with the scheduler role.
 
-    `record_of` returns what this node's replica has of a task.
+    `record_of` looks up a task in this node's record replica.
     """
 
     def __init__(
@@ -78,10 +78,10 @@ class SchedulerServer:
         transport.register_handler(ListTransfersRequest, self._on_list_transfers)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Reviews children, removes what has expired, and pushes assignments until cancelled."""
+        """Run reviews, expire leases and push assignments until cancelled."""
         async with trio.open_nursery() as nursery:
             task_status.started()
-            await supervise(self._metrics, "scheduling", partial(self._schedule_loop, nursery))
+            await supervise(self._metrics, "scheduler loop", partial(self._schedule_loop, nursery))
 
     async def _schedule_loop(self, nursery: trio.Nursery) -> None:
         while True:
@@ -89,32 +89,37 @@ class SchedulerServer:
             while self._outbox:
                 push = self._outbox.popleft()
                 nursery.start_soon(
-                    run_and_log_errors, self._metrics, "an assignment", self._send_assignment, push
+                    run_and_log_errors,
+                    self._metrics,
+                    "assignment push",
+                    self._send_assignment,
+                    push,
                 )
             await self._wakeup.wait_until(self._scheduler.next_timeout())
 
     def on_member_down(self, node_id: NodeId) -> None:
-        """The node died or left. It is no longer assigned as a parent."""
+        """Remove a member that died or left, and reassign its children."""
         self._outbox += self._scheduler.on_member_down(node_id, trio.current_time())
         self._wakeup.notify()
 
     def on_generation_ended(self, task_id: TaskId) -> None:
-        """The record of the task has a tombstone or a later manifest. Children and holders are
-        told."""
+        """Notify the children and holders of a task that was deleted or replaced."""
         self._outbox += self._scheduler.on_generation_ended(task_id)
         self._wakeup.notify()
 
     def list_lost_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
-        """The nodes that had a complete copy of the task when they went offline."""
+        """Return the nodes that had a complete copy of the task when they went offline."""
         return self._scheduler.list_lost_holders(task_id)
 
     def list_copies(self, task_id: TaskId, manifest_name: bytes) -> list[NodeId]:
-        """The alive nodes that announced all pieces of this manifest to this node."""
+        """Return the live nodes that have announced a complete copy of the given manifest."""
         return self._scheduler.list_copies(task_id, manifest_name)
 
     def sample_holders(self, task_id: TaskId, requester: NodeId) -> tuple[NodeId, ...]:
-        """Some other nodes with all pieces of the task, at random, the asker's zone first. None if
-        this node has no record of the task."""
+        """Return a random sample of complete holders, preferring the requester's zone.
+
+        The result excludes the requester, and is empty if this node is not a replica of the task.
+        """
         complete = [
             node for node in self._scheduler.list_complete_holders(task_id) if node != requester
         ]

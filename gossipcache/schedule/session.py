@@ -1,8 +1,8 @@
-"""Core: what a child tells the replicas of its task, one replica at a time.
+"""The child's side of a scheduler session (sans-I/O).
 
-The child registers with the first replica that answers, and reports its new pieces there. If this
-replica fails, refuses or is no longer the owner, the child registers with the next one, with all
-its pieces. Until then it keeps its parents. Inputs carry the monotonic time `now`.
+The child registers with the first replica that responds and reports its progress there. If that
+replica fails, refuses or no longer owns the task, the child registers with the next one and resends
+its full piece list. It keeps its current parents in the meantime.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ MIN_REPORT_INTERVAL_S = 0.25
 """The shortest time between two progress reports of a download."""
 REQUEST_TIMEOUT_S = 2.0
 FIRST_ATTEMPT_TIMEOUT_S = 0.5
-"""Timeout of the first try with each replica, so one that hangs does not hold up the others."""
+"""A short timeout for the first attempt, so that a hung replica does not delay failover."""
 INITIAL_BACKOFF_S = 0.25
-"""How long a replica that failed is not asked again. Doubled after each failure."""
+"""Delay before retrying a replica that failed. It doubles with each failure."""
 MAX_BACKOFF_S = 10.0
 INVALID_PROOF_BACKOFF_S = 60.0
 MAX_REDIRECTS = 2
@@ -51,8 +51,7 @@ MAX_REASON_LENGTH = 200
 
 @dataclass(frozen=True, slots=True)
 class SendSessionRequest:
-    """Send `message` to `replica`; its `SessionResponse` goes into `answered`, or `unanswered` is
-    called after `timeout_s` or a failure."""
+    """Send `message` to `replica`, then call `SessionState.on_response` or `on_request_failed`."""
 
     replica: NodeId
     message: RegisterPeerRequest | ReportPiecesRequest
@@ -63,12 +62,14 @@ class SendSessionRequest:
 class _Backoff:
     until: float
     delay_s: float
-    """How long the rest lasts, without its random part."""
+    """The length of this backoff before jitter."""
 
 
 class SessionState:
-    """The child's side of one session. `replicas_of` and `is_alive` read the current ring and
-    membership."""
+    """The state machine for one download's registration, progress reports and failover.
+
+    `replicas_of` and `is_alive` must reflect the current ring and membership.
+    """
 
     def __init__(
         self,
@@ -98,25 +99,26 @@ class SessionState:
         self._backoffs: dict[NodeId, _Backoff] = {}
         self._in_flight: SendSessionRequest | None = None
         self._in_flight_pieces = 0
-        """The pieces in the report that is in flight."""
+        """Bitmap of the pieces in the report that is in flight."""
         self._last_response_at = float("-inf")
         self._select_replica_at: float | None = float("-inf")
-        """When to look for a replica. None: the child has one."""
+        """When to select a replica again, or None to stay with the current one."""
         self._has_updates = False
         self._is_urgent = False
         self.next_parents: tuple[NodeId, ...] | None = None
-        """The last assignment, best parent first. None: there was none yet."""
+        """The latest assignment, best parent first, or None before the first one."""
         self.cross_zone_plan = NO_CROSS_ZONE_PLAN
-        """Which parents are in other zones."""
+        """The parents in other zones and the stripes to fetch from them."""
         self.deletion: DeletionProof | None = None
-        """The proof that the task was deleted, if a replica sent one. The conversation is then
-        over."""
+        """Verified proof that the task was deleted. Once set, no more requests are sent."""
 
-    # Events of the child
+    # Local events
 
     def report_pieces(self, have: Collection[int], reports: tuple[PieceReport, ...]) -> None:
-        """These pieces came in since the last report. The first pieces are reported at once, since
-        the child can then feed others."""
+        """Queue newly received pieces and transfer statistics for the next report.
+
+        The first pieces are reported immediately, because they let this node act as a parent.
+        """
         self._is_urgent = self._is_urgent or not self._have
         fresh = indexes_to_bitmap(have, self._piece_count)
         self._have |= fresh
@@ -126,18 +128,17 @@ class SessionState:
         self._has_updates = True
 
     def report_failure(self, parent: NodeId, reason: str) -> None:
-        """`parent` lied, refused or broke the connection. The child needs another one at once."""
+        """Queue an immediate report that `parent` failed, so that it gets replaced."""
         self._failed_parents[parent] = ParentFailure(parent, reason[:MAX_REASON_LENGTH])
         self._has_updates = self._is_urgent = True
 
     def on_ring_changed(self) -> None:
-        """The owner of the task may have changed, or a replica may have died."""
+        """Select the replica again, because the task's owner may have changed or died."""
         self._redirects = ()
         self._select_replica_at = float("-inf")
 
     def build_leave_message(self) -> tuple[NodeId, LeaveTask] | None:
-        """The message that ends the session, with its receiver. None if no replica has this
-        session."""
+        """Return the current replica and the message that ends the session, if registered."""
         if self._replica is None:
             return None
         complete = self._have == full_bitmap(self._piece_count)
@@ -145,10 +146,10 @@ class SessionState:
             task_id=self.task_id, session=self._session_id, complete=complete
         )
 
-    # Answers of replicas
+    # Messages from replicas
 
     def on_assignment(self, message: AssignParents, sender: NodeId) -> None:
-        """Takes new parents, if they come from the current replica."""
+        """Apply a pushed assignment or deletion, if it comes from the current replica."""
         if sender != self._replica:
             return
         if message.deleted is not None:
@@ -157,7 +158,7 @@ class SessionState:
             self._apply_assignment(message)
 
     def on_response(self, response: SessionResponse, now: float) -> None:
-        """The replica that was asked last has answered."""
+        """Process the response to the request in flight."""
         request = self._finish_request(now)
         if request is None:
             return
@@ -171,16 +172,18 @@ class SessionState:
         self._handle_status(request.replica, response, now)
 
     def on_request_failed(self, now: float) -> None:
-        """The replica that was asked last has not answered."""
+        """Back off from the replica whose request failed or timed out."""
         request = self._finish_request(now)
         if request is not None:
             self._back_off(request.replica, now)
 
-    # Next steps
+    # Timers
 
     def next_timeout(self) -> float | None:
-        """When to call `next_request` (monotonic s, in the past for at once). None while an answer is
-        awaited, or when the conversation is over."""
+        """Return the monotonic time at which to call `next_request`, which may be in the past.
+
+        Returns None while a request is in flight or after the task was deleted.
+        """
         if self._in_flight is not None or self.deletion is not None:
             return None
         return (
@@ -188,7 +191,7 @@ class SessionState:
         )
 
     def next_request(self, now: float) -> SendSessionRequest | None:
-        """The next message to send, if any. There is one request in flight at a time."""
+        """Return the request to send now, if any. At most one is in flight at a time."""
         if self._in_flight is not None or self.deletion is not None:
             return None
         if self._select_replica_at is not None and self._select_replica_at <= now:
@@ -228,7 +231,7 @@ class SessionState:
     def _back_off(
         self, replica: NodeId, now: float, min_delay_s: float = INITIAL_BACKOFF_S
     ) -> None:
-        """Does not ask this replica for a while."""
+        """Leave `replica` and avoid it for an exponentially growing, jittered delay."""
         backoff = self._backoffs.get(replica)
         doubled_s = 0.0 if backoff is None else min(MAX_BACKOFF_S, 2 * backoff.delay_s)
         delay_s = max(min_delay_s, doubled_s)
@@ -245,7 +248,7 @@ class SessionState:
         self._last_response_at = now
         return request
 
-    # Messages
+    # Building requests and handling responses
 
     def _build_registration(self, replica: NodeId) -> SendSessionRequest:
         have, overflow = split_runs(bitmap_to_runs(self._have))
@@ -300,7 +303,7 @@ class SessionState:
                 self._drop_replica()
 
     def _apply_assignment(self, assignment: SessionResponse | AssignParents) -> None:
-        """Takes these parents, unless newer ones have come already."""
+        """Adopt an assignment, unless we already have a newer one."""
         if assignment.version <= self._version:
             return
         self._version = assignment.version
@@ -310,7 +313,7 @@ class SessionState:
         )
 
     def _accept_deletion_proof(self, proof: DeletionProof) -> bool:
-        """Checks that this manifest or a later one was deleted."""
+        """Store `proof` and return True if it validly deletes this generation or a later one."""
         manifest = self._manifest.manifest
         try:
             verified = verify_tombstone(proof.tombstone, proof.manifest, manifest.cluster_id)

@@ -1,4 +1,4 @@
-"""What a replica knows about the nodes that download a task."""
+"""The scheduler's data model: download sessions, swarms, and its view of the cluster."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan
 
 MAX_BANS_PER_CHILD = 64
 STARVATION_TIMEOUT_S = 30.0
-"""If a parent or gateway gave a child nothing for this long, it does not count as a source."""
+"""How long a parent or zone relay may deliver nothing before it stops counting as a source."""
 
 
 class RecordView(Protocol):
-    """The parts of a task's record that are needed here."""
+    """The parts of a task record that the scheduler reads."""
 
     @property
     def manifest(self) -> SignedManifest | None:
@@ -28,51 +28,56 @@ class RecordView(Protocol):
 
     @property
     def tombstone(self) -> SignedTombstone | None:
-        """The deletion, if the task is deleted."""
+        """The tombstone, if the task has been deleted."""
 
     @property
     def history(self) -> Sequence[RecordRevision]:
-        """The last versions, the current one last."""
+        """Recent versions, oldest first."""
 
 
 class RingView(Protocol):
-    """The parts of the ring (`dht.ring.Ring`) that are needed here."""
+    """The parts of `gossipcache.dht.ring.Ring` that this package uses."""
 
     @property
     def epoch(self) -> bytes:
-        """Tells one ring from another."""
+        """An identifier that changes whenever the ring does."""
 
     def replicas(self, task_id: TaskId) -> tuple[NodeId, ...]:
-        """The owner of a task and its replicas."""
+        """Return the task's replicas, starting with its owner."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterState:
-    """What other parts of the node know. The scheduler only reads it."""
+    """The scheduler's read-only view of records, the ring and membership."""
 
     record_of: Callable[[TaskId], RecordView | None]
     replicas_of: Callable[[TaskId], tuple[NodeId, ...]]
     is_alive: Callable[[NodeId], bool]
     zone_of: Callable[[NodeId], str] = lambda _node: ""
-    """The zone of a node. Nodes that name none share one zone."""
+    """Returns a node's zone. Nodes without a configured zone all belong to the zone `""`."""
 
     def check_member(self, node_id: NodeId) -> None:
-        """Raises `NotReady` for nodes that are not alive members. The number of members is limited,
-        but anybody with the cluster's secret can make any number of keys."""
+        """Raise `NotReady` unless the node is a live member.
+
+        This bounds our memory use: the number of members is limited, but anyone with the cluster
+        secret can create any number of keys.
+        """
         if not self.is_alive(node_id):
-            raise NotReady("this scheduler does not know the node as an alive member yet")
+            raise NotReady("the scheduler has not seen this node join the cluster yet")
 
     def get_current_version(self, task_id: TaskId) -> tuple[bytes, int] | None:
-        """The name of the task's current manifest and its number of pieces, if its record is
-        here."""
+        """Return the current manifest's hash and piece count, if we have the task's record."""
         record = self.record_of(task_id)
         if record is None or record.manifest is None:
             return None
         return record.manifest.hash, record.manifest.manifest.piece_count
 
     def list_previous_publishers(self, task_id: TaskId, manifest_name: bytes) -> tuple[NodeId, ...]:
-        """The nodes that may still give replaced content, which its publisher keeps for a while.
-        Empty if this manifest was not replaced."""
+        """Return the live publishers that may still serve a superseded manifest.
+
+        A publisher retains replaced content for a while. The result is empty if the manifest is
+        still current.
+        """
         record = self.record_of(task_id)
         if record is None or record.manifest is None or record.manifest.hash == manifest_name:
             return ()
@@ -80,7 +85,7 @@ class ClusterState:
         return tuple(filter(self.is_alive, dict.fromkeys(publishers)))
 
     def get_deletion_proof(self, task_id: TaskId) -> DeletionProof | None:
-        """The proof that the task is deleted, if it is."""
+        """Return proof of the task's deletion, or None if it is not deleted."""
         record = self.record_of(task_id)
         if record is None or record.manifest is not None or record.tombstone is None:
             return None
@@ -92,16 +97,15 @@ class ClusterState:
 
 @dataclass(slots=True)
 class ParentBan:
-    """A child does not accept one parent until this time (monotonic s)."""
+    """A temporary ban on assigning a parent to one child. `until` is a monotonic time."""
 
     until: float
     duration_s: float
-    """How long the ban lasts."""
 
 
 @dataclass(slots=True, eq=False)
 class ChildSession:
-    """One session: a node that downloads a task, and gives others the pieces it has."""
+    """The scheduler's state for one node that is downloading one task."""
 
     node_id: NodeId
     task_id: TaskId
@@ -109,74 +113,69 @@ class ChildSession:
     manifest_name: bytes
     piece_count: int
     have: int
-    """A bit set: bit i stands for piece i."""
+    """Bitmap of the pieces that the child has."""
     lease_until: float
     registered_at: float = float("-inf")
-    """When the session was opened here."""
     last_progress_at: float = float("-inf")
-    """When it last reported a new piece."""
+    """When the child last reported a new piece."""
     zone: str = ""
     previous_parents: tuple[NodeId, ...] = ()
-    """The parents that the child had at its earlier replica."""
+    """The parents that the child had before it failed over to this replica."""
     parents: tuple[NodeId, ...] = ()
     last_received_at: dict[NodeId, float] = field(default_factory=dict)
-    """When each parent last gave something, or was assigned."""
+    """When each parent last delivered data, initially the time it was assigned."""
     cross_zone: CrossZonePlan = NO_CROSS_ZONE_PLAN
-    """Which parents are in other zones, and what to fetch there."""
+    """The parents in other zones and the stripes to fetch from them."""
     version: int = 0
     depth: int = 1
-    """Number of hops from a complete holder."""
+    """Distance in hops from a complete holder."""
     is_complete: bool = False
-    """The child has all pieces and needs no parents. Its own announcement is on the way."""
+    """Whether the child has finished downloading and we are waiting for its announcement."""
     reviewed_at: float = float("-inf")
     review_at: float = float("inf")
     banned: dict[NodeId, ParentBan] = field(default_factory=dict)
 
     @property
     def missing(self) -> int:
-        """The bit set of the missing pieces."""
+        """Bitmap of the pieces that the child still needs."""
         return ~self.have & full_bitmap(self.piece_count)
 
     def is_starved_by(self, parent: NodeId, now: float) -> bool:
-        """Whether this parent has given the child nothing for long."""
+        """Return whether `parent` has delivered nothing for `STARVATION_TIMEOUT_S`."""
         return now >= self.last_received_at.get(parent, now) + STARVATION_TIMEOUT_S
 
     def ban(self, parent: NodeId, now: float, duration_s: float) -> None:
-        """The child does not accept this parent for so long. Of too many bans the oldest is
-        forgotten."""
+        """Ban `parent` for `duration_s`, dropping the oldest ban if there are too many."""
         self.banned.pop(parent, None)
         self.banned[parent] = ParentBan(now + duration_s, duration_s)
         if len(self.banned) > MAX_BANS_PER_CHILD:
             del self.banned[next(iter(self.banned))]
 
     def has_banned(self, parent: NodeId, now: float) -> bool:
-        """Whether the child does not accept this parent now."""
         ban = self.banned.get(parent)
         return ban is not None and now < ban.until
 
 
 @dataclass(slots=True)
 class TaskSwarm:
-    """The sessions of one task."""
+    """All sessions that are downloading one task."""
 
     children: dict[NodeId, ChildSession] = field(default_factory=dict)
     uploaders: dict[NodeId, ChildSession] = field(default_factory=dict)
-    """The children that have pieces."""
+    """The children that have at least one piece and can therefore act as parents."""
     uploaders_by_zone: dict[str, dict[NodeId, ChildSession]] = field(default_factory=dict)
-    """The same, by zone."""
 
     @property
     def has_assignments(self) -> bool:
-        """Whether any child has parents."""
+        """Whether any child has a parent."""
         return any(child.parents for child in self.children.values())
 
     def add_uploader(self, child: ChildSession) -> None:
-        """This child now has pieces."""
+        """Record that `child` has pieces to serve."""
         self.uploaders[child.node_id] = child
         self.uploaders_by_zone.setdefault(child.zone, {})[child.node_id] = child
 
     def remove(self, child: ChildSession) -> None:
-        """This child has left."""
         self.children.pop(child.node_id, None)
         if self.uploaders.pop(child.node_id, None) is not None:
             in_zone = self.uploaders_by_zone[child.zone]
@@ -185,6 +184,6 @@ class TaskSwarm:
                 del self.uploaders_by_zone[child.zone]
 
     def get_depth(self, node_id: NodeId) -> int:
-        """The number of hops from a node to a complete holder."""
+        """Return the node's distance in hops from a complete holder."""
         child = self.children.get(node_id)
         return child.depth if child is not None else 0

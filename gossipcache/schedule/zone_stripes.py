@@ -1,11 +1,12 @@
-"""Core: which children of a zone fetch which share of a task from other zones.
+"""Divide the cross-zone download of a task among the children in a zone (sans-I/O).
 
-Each share is fetched by one child, its *gateway*, which gives it to the others. So each piece
-crosses into the zone once, over as many links as there are gateways.
+A task's pieces are split into `STRIPE_COUNT` stripes. One child per stripe, the *zone relay*,
+fetches it from other zones and serves it locally. Each piece therefore enters the zone only once,
+and the traffic is spread over all relays.
 
-A gateway loses its shares to the next child that is reviewed if it has ended, gets nothing, or is
-far behind the other gateways. If a share does not reach a child, this child fetches the share
-itself, whatever the gateway reports.
+A relay that finishes, stalls or falls far behind the others loses its stripes to the next child
+that is reviewed. A child that receives nothing from a stripe takes it over, regardless of the
+progress that its relay reports.
 """
 
 from __future__ import annotations
@@ -19,47 +20,49 @@ from gossipcache.schedule.outliers import compute_slow_threshold
 from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S, ChildSession
 
 RELAY_STALL_TIMEOUT_S = 10.0
-"""After this long without a new piece, others fetch the gateway's shares."""
+"""How long a relay may go without a new piece before its stripes are reassigned."""
 MIN_STRIPE_TENURE_S = 2.0
-"""A gateway keeps a new share for at least this long, however slow it is."""
+"""How long a relay keeps a new stripe before it can be replaced for lagging."""
 
 
 class _StripeProgress(NamedTuple):
     pieces: int
     at: float
-    """When this number of pieces was first reported (monotonic s)."""
+    """The monotonic time at which this piece count was first reported."""
 
 
 class ZoneStripes:
-    """The gateways of one task and zone."""
+    """The assignment of stripes to zone relays for one task in one zone."""
 
     def __init__(self) -> None:
         self._relays: list[ChildSession | None] = [None] * STRIPE_COUNT
         self._assigned_at = [float("-inf")] * STRIPE_COUNT
         self._trial_until = [float("-inf")] * STRIPE_COUNT
-        """Until this time a child keeps a share that it took because nothing of the share had
-        reached it."""
+        """For a stripe taken over because of starvation, the end of its new relay's grace
+        period."""
         self._progress: dict[ChildSession, list[_StripeProgress]] = {}
-        """How many pieces of each share a child reports."""
+        """Each child's reported progress, per stripe."""
 
     def get_stripe_mask(self, child: ChildSession) -> int:
-        """The shares that a child fetches from other zones (bit set)."""
+        """Return a bitmask of the stripes that `child` fetches from other zones."""
         return sum(1 << stripe for stripe in self._list_stripes(child))
 
     def remove(self, child: ChildSession) -> None:
-        """A child has ended, or no longer needs other zones."""
+        """Release the stripes of a child that has left or no longer needs other zones."""
         self._progress.pop(child, None)
         for stripe in self._list_stripes(child):
             self._relays[stripe] = None
 
     @property
     def is_idle(self) -> bool:
-        """Whether no child fetches a share."""
+        """Whether no stripe has a relay."""
         return all(relay is None for relay in self._relays)
 
     def rebalance(self, child: ChildSession, now: float) -> tuple[ChildSession, ...]:
-        """Gives a child its part: shares without a gateway, and some of a gateway that has many.
-        Returns the children that lost a share, so that they can be told soon."""
+        """Assign `child` the unassigned stripes, and some from busy or slow relays.
+
+        Returns the relays that lost a stripe, which the caller must notify.
+        """
         self._release_stalled(now)
         preempted: dict[ChildSession, None] = {}
         while (stripe := self._find_available_stripe(child)) is not None:
@@ -82,8 +85,10 @@ class ZoneStripes:
                 progress[stripe] = _StripeProgress(pieces, now)
 
     def _find_starved_stripe(self, child: ChildSession, now: float) -> int | None:
-        """A share of which nothing reaches this child. It takes over one share at a time, to show
-        that it does better."""
+        """Return a stripe from which `child` has stopped receiving pieces, if any.
+
+        A child takes over one stripe at a time, so that it has to prove that it does better.
+        """
         if any(now < self._trial_until[stripe] for stripe in self._list_stripes(child)):
             return None
         for stripe, relay in enumerate(self._relays):
@@ -96,7 +101,7 @@ class ZoneStripes:
     def _assign_stripe(
         self, stripe: int, child: ChildSession, now: float
     ) -> dict[ChildSession, None]:
-        """Returns the child that had the share before."""
+        """Make `child` the stripe's relay, and return the previous one as an ordered set."""
         previous_relay = self._relays[stripe]
         self._relays[stripe], self._assigned_at[stripe] = child, now
         self._trial_until[stripe] = float("-inf")
@@ -106,7 +111,7 @@ class ZoneStripes:
         return [stripe for stripe, relay in enumerate(self._relays) if relay is child]
 
     def _release_stalled(self, now: float) -> None:
-        """Takes shares from children that are complete, or that got nothing for long."""
+        """Release the stripes of relays that have finished or stalled."""
         for stripe, relay in enumerate(self._relays):
             if relay is None:
                 continue
@@ -117,8 +122,7 @@ class ZoneStripes:
                 self._relays[stripe] = None
 
     def _find_available_stripe(self, child: ChildSession) -> int | None:
-        """A share without a gateway, or one of the gateway with the most, if it has at least two
-        more."""
+        """Return an unassigned stripe, or one from a relay with at least two more than `child`."""
         if None in self._relays:
             return self._relays.index(None)
         count = Counter(self._relays)
@@ -126,8 +130,7 @@ class ZoneStripes:
         return self._relays.index(busiest) if most >= count[child] + 2 else None
 
     def _find_lagging_stripe(self, child: ChildSession, now: float) -> int | None:
-        """A share that is far behind the others. None if this child is the gateway of one
-        itself."""
+        """Return a stripe that lags far behind the others, unless `child` relays such a stripe."""
         received = {
             stripe: self._count_received(stripe, relay)
             for stripe, relay in enumerate(self._relays)

@@ -127,7 +127,7 @@ def test_start_says_how_joining_went(machines: list[Machine]) -> None:
         waiting = lonely.run("node", "start", "--join", nobody)
         assert waiting.returncode == 4
         assert lonely.run("node", "status").returncode == 0, "it keeps trying"
-        assert f"{nobody} cannot be reached (Connection refused)" in waiting.stderr
+        assert f"cannot connect to {nobody}: Connection refused" in waiting.stderr
         assert nobody in lonely.run("members").stderr
     assert stranger.run("cluster", "init", "--listen", "127.0.0.1:0").returncode == 0
     assert stranger.run("node", "stop").returncode == 0

@@ -97,7 +97,7 @@ async def test_a_member_cannot_pose_as_another_one() -> None:
     victim, target = make_node(1, cluster=CLUSTER), make_node(2, cluster=CLUSTER)
     wrap = own_certificate(CLUSTER.credentials(ATTACKER))
     async with serving(victim, target), between(victim, target, wrap):
-        with pytest.raises(NodeUnreachable, match="another node answers"):
+        with pytest.raises(NodeUnreachable, match="different node"):
             await victim.ask(target, MARK)
     assert target.told == []
 

@@ -96,7 +96,7 @@ def test_a_node_without_room_and_a_dead_one_are_named_with_the_cause() -> None:
         result = await push(world, "n0", "n1", "n2", full.name)
         assert states(result) == {"n1": "complete", "n2": "missing", full.name: "missing"}
         causes = {copy.name: copy.cause for copy in result.copies}
-        assert causes["n2"].endswith("cannot be reached (Connection refused)")
+        assert causes["n2"].endswith(": Connection refused")
         assert causes[full.name] == "the store is full"
 
     in_cluster(test)
