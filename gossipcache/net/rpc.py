@@ -324,7 +324,7 @@ class RpcConnection:
         self.peer = connection.peer
         self._signature_limiter = signature_limiter
         self._connection, self._handlers, self._metrics = connection, handlers, metrics
-        self._protocol = RpcProtocol(handlers.kinds)
+        self._protocol = RpcProtocol(handlers.message_types)
         self._waiters: dict[int, _ResponseFuture] = {}
         self._handler_scopes: dict[int, trio.CancelScope] = {}
         self._active_notifications = 0
@@ -360,7 +360,7 @@ class RpcConnection:
     @property
     def closed_gracefully(self) -> bool:
         """Whether the peer sent a close frame."""
-        return self._connection.ended_in_order
+        return self._connection.closed_gracefully
 
     async def run(self) -> None:
         """Serve the connection until it closes. Raises `NodeUnreachable` or `ProtocolError`."""

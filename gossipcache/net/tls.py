@@ -39,9 +39,13 @@ _ALPN_PIECES, _ALPN_CLEAR_PIECES = "gossipcache-pieces/1", "gossipcache-clear-pi
 _ALPN_UPLOAD, _ALPN_CLEAR_UPLOAD = "gossipcache-upload/1", "gossipcache-clear-upload/1"
 """ALPN IDs (RFC 7301), which select the purpose, the encryption and the protocol version."""
 _PURPOSE_BY_ALPN: dict[str | None, ConnectionPurpose] = {
-    _ALPN_CONTROL: "control", _ALPN_JOIN: "join", _ALPN_PIECES: "pieces", _ALPN_CLEAR_PIECES: "pieces",
-    _ALPN_UPLOAD: "upload", _ALPN_CLEAR_UPLOAD: "upload",
-}  # fmt: skip
+    _ALPN_CONTROL: "control",
+    _ALPN_JOIN: "join",
+    _ALPN_PIECES: "pieces",
+    _ALPN_CLEAR_PIECES: "pieces",
+    _ALPN_UPLOAD: "upload",
+    _ALPN_CLEAR_UPLOAD: "upload",
+}
 
 
 @dataclass(frozen=True, slots=True)

@@ -271,9 +271,8 @@ class WebSocketStream(trio.abc.Stream):
         first = count
         if throttle is not None:
             first = min(THROTTLED_SLICE_BYTES, count)
-            await throttle(
-                first
-            )  # Once the head is sent, the rest of a small piece must follow soon.
+            # Wait before sending the header, because the peer times out partial messages.
+            await throttle(first)
         async with self._send_lock:
             await self._stream.send_file(
                 file, offset, first, self._prepend_buffered(header, prefix)
@@ -376,9 +375,9 @@ class WebSocketStream(trio.abc.Stream):
         scanner = self._scanner
         position = len(buffered := scanner.read_buffered_body())
         buffer[:position] = buffered
-        while scanner.body_left:
+        while scanner.body_remaining_bytes:
             count = await self._stream.receive_into(buffer[position:], self._read_ahead)
-            extra = max(0, count - scanner.body_left)
+            extra = max(0, count - scanner.body_remaining_bytes)
             position += count
             self._advance_body(count - extra)
             if extra:
@@ -388,9 +387,11 @@ class WebSocketStream(trio.abc.Stream):
     async def _discard_body(self) -> None:
         scanner = self._scanner
         scanner.read_buffered_body()
-        scratch = memoryview(bytearray(min(scanner.body_left, _DISCARD_BUFFER_BYTES)))
-        while scanner.body_left:
-            self._advance_body(await self._stream.receive_into(scratch[: scanner.body_left]))
+        scratch = memoryview(bytearray(min(scanner.body_remaining_bytes, _DISCARD_BUFFER_BYTES)))
+        while scanner.body_remaining_bytes:
+            self._advance_body(
+                await self._stream.receive_into(scratch[: scanner.body_remaining_bytes])
+            )
 
     def _advance_body(self, count: int) -> None:
         if not count:

@@ -256,13 +256,13 @@ class Scheduler:
         child.lease_until = now + LEASE_TTL_S
         for report in message.reports:
             parent = NodeId(report.parent)
-            self._assigner.standings.record_transfer(
+            self._assigner.scores.record_transfer(
                 parent, sender, report.size_bytes, report.elapsed_ms / 1000
             )
             if report.size_bytes and parent in child.last_received_at:
                 child.last_received_at[parent] = now
             if report.failures:
-                self._assigner.standings.record_failure(parent, sender, now)
+                self._assigner.scores.record_failure(parent, sender, now)
         for failure in message.failed:
             self._ban_failed_parent(child, NodeId(failure.parent), now)
         if any(NodeId(failure.parent) in child.parents for failure in message.failed):
@@ -301,7 +301,7 @@ class Scheduler:
     def on_member_down(self, node_id: NodeId, now: float) -> list[SchedulerEffect]:
         """Remove a member that died or left, and reassign its children."""
         self._holder_index.mark_offline(node_id)
-        self._assigner.standings.remove_node(node_id)
+        self._assigner.scores.remove_node(node_id)
         for child in self._sessions.get_peer_sessions(node_id):
             self._close_session(child)
         return self._reassign(self._assigner.get_children(node_id), now)
@@ -381,7 +381,7 @@ class Scheduler:
         self._sessions.remove(child)
 
     def _ban_failed_parent(self, child: ChildSession, parent: NodeId, now: float) -> None:
-        self._assigner.standings.record_failure(parent, child.node_id, now)
+        self._assigner.scores.record_failure(parent, child.node_id, now)
         ban = child.banned.get(parent)
         duration_s = INITIAL_BAN_S if ban is None else min(MAX_BAN_S, 2 * ban.duration_s)
         child.ban(parent, now, duration_s)

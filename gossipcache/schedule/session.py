@@ -105,7 +105,7 @@ class SessionState:
         """When to select a replica again, or None to stay with the current one."""
         self._has_updates = False
         self._is_urgent = False
-        self.next_parents: tuple[NodeId, ...] | None = None
+        self.parents: tuple[NodeId, ...] | None = None
         """The latest assignment, best parent first, or None before the first one."""
         self.cross_zone_plan = NO_CROSS_ZONE_PLAN
         """The parents in other zones and the stripes to fetch from them."""
@@ -255,7 +255,7 @@ class SessionState:
         self._unreported_pieces = runs_to_bitmap(overflow, self._piece_count)
         self._replica, self._version, self._select_replica_at = replica, 0, None
         parents = tuple(
-            parent for parent in self.next_parents or () if parent not in self._failed_parents
+            parent for parent in self.parents or () if parent not in self._failed_parents
         )
         message = RegisterPeerRequest(
             task_id=self.task_id,
@@ -307,7 +307,7 @@ class SessionState:
         if assignment.version <= self._version:
             return
         self._version = assignment.version
-        self.next_parents = tuple(NodeId(parent) for parent in assignment.parents)
+        self.parents = tuple(NodeId(parent) for parent in assignment.parents)
         self.cross_zone_plan = CrossZonePlan(
             tuple(NodeId(parent) for parent in assignment.far), assignment.shares
         )

@@ -38,8 +38,7 @@ class ZoneStripes:
         self._relays: list[ChildSession | None] = [None] * STRIPE_COUNT
         self._assigned_at = [float("-inf")] * STRIPE_COUNT
         self._trial_until = [float("-inf")] * STRIPE_COUNT
-        """For a stripe taken over because of starvation, the end of its new relay's grace
-        period."""
+        """The end of the grace period for each stripe that a starved child took over."""
         self._progress: dict[ChildSession, list[_StripeProgress]] = {}
         """Each child's reported progress, per stripe."""
 

@@ -243,7 +243,7 @@ async def test_the_key_is_replaced_after_many_records(monkeypatch: pytest.Monkey
         giver, taker = ends(*streams)
         keys = []
         for number in range(7):
-            keys.append(giver._sending._cipher)
+            keys.append(giver._send_cipher._cipher)
             await giver.send_all(b"%d" % number)
             assert await taker.receive_some() == b"%d" % number
         assert [keys.index(key) for key in keys] == [0, 0, 0, 3, 3, 5, 5]

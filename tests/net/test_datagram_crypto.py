@@ -74,7 +74,7 @@ def test_datagrams_may_come_out_of_order_but_only_once() -> None:
 
 
 def test_the_senders_that_were_heard_last_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(boxes_module, "_MAX_SENDERS", 2)
+    monkeypatch.setattr(boxes_module, "_MAX_REPLAY_WINDOWS", 2)
     receiver = boxes(THREE)
     old, *late = (boxes(one).encrypt_datagram(b"news", THREE.public_key) for one in (ONE, ONE, TWO))
     for datagram in (old, *late):
@@ -100,14 +100,14 @@ def test_what_is_remembered_of_one_sender_does_not_grow() -> None:
     sender, receiver = boxes(ONE), boxes(TWO)
     for _ in range(3 * REPLAY_WINDOW_SIZE):
         receiver.decrypt_datagram(sender.encrypt_datagram(b"", TWO.public_key))
-    ((_, seen),) = receiver._received.values()
+    ((_, seen),) = receiver._replay_windows.values()
     assert seen.bit_length() <= REPLAY_WINDOW_SIZE
 
 
 def test_of_many_senders_those_that_are_silent_are_forgotten_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(boxes_module, "_MAX_SENDERS", 2)
+    monkeypatch.setattr(boxes_module, "_MAX_REPLAY_WINDOWS", 2)
     senders = [boxes(Identity(bytes([number]) * 32)) for number in (1, 3, 4)]
     receiver = boxes(TWO)
     for number in (0, 1, 0, 2):

@@ -99,7 +99,7 @@ async def test_a_hidden_node_answers_requests_and_gives_pieces(three: Trio) -> N
             await channel.aclose()
     assert len(served) == 2
     assert three.network.dials == 1, "what is known to fail is not tried for each channel"
-    assert not three.asker.pool._uploads
+    assert not three.asker.pool._reverse_channel_waiters
 
 
 async def test_a_hidden_node_that_called_by_itself_is_not_dialled_for_each_channel(

@@ -59,9 +59,9 @@ def scan(found: FrameScanner, chunks: list[bytes]) -> Scanned:
     for chunk in chunks:
         found.feed(chunk)
         while True:
-            if found.body_left:
+            if found.body_remaining_bytes:
                 body += found.read_buffered_body()
-                if found.body_left:
+                if found.body_remaining_bytes:
                     break
             if head is not None:
                 scanned.pieces.append((head.request_id, len(scanned.messages), bytes(body)))
@@ -247,7 +247,7 @@ def test_a_piece_begins_as_soon_as_its_head_is_there() -> None:
     assert found.next_event(0.0) is None
     found.feed(head[-1:])
     assert found.next_event(0.0) == PieceStarted(7, len(BIG))
-    assert found.body_left == len(BIG)
+    assert found.body_remaining_bytes == len(BIG)
 
 
 def test_a_long_piece_may_take_longer_than_a_message() -> None:

@@ -193,7 +193,7 @@ async def test_a_crowd_of_silent_pending_keeps_nobody_out() -> None:
 
 async def test_who_has_proved_its_key_is_in_no_crowd_of_strangers() -> None:
     node, friend, other = make_node(1), make_node(2), make_node(3)
-    node.pool._pending = HandshakeLimiter(limit_per_host=1)
+    node.pool._pending_handshakes = HandshakeLimiter(limit_per_host=1)
     async with serving(node, friend, other):
         for _ in range(2):
             await assert_serving(node, friend)
@@ -324,7 +324,7 @@ async def test_each_connection_over_the_limit_displaces_another_one() -> None:
         for each in (friend, other):
             await assert_serving(node, each)
         assert node.metrics.value("link_displaced") == 2
-        assert len(node.pool._open) == 4
+        assert len(node.pool._connections) == 4
         ended.set()
 
 

@@ -151,7 +151,7 @@ async def test_a_node_whose_signatures_do_not_hold_is_not_heard_for_a_while() ->
     one, two = make_node(1), make_node(2)
     async with serving(one, two):
         await one.ask(two, "before")
-        two.pool._budget.penalize(one.node_id, 1_000_000, trio.current_time())
+        two.pool._signature_limiter.penalize(one.node_id, 1_000_000, trio.current_time())
         await one.pool.notify(two.node_id, Ask(text="news"))
         with pytest.raises(Busy, match="signatures"):
             await one.ask(two, "question")
@@ -161,7 +161,7 @@ async def test_a_node_whose_signatures_do_not_hold_is_not_heard_for_a_while() ->
 @pytest.mark.parametrize("kind", ["a request", "a notice"])
 async def test_statements_that_do_not_hold_are_paid_for(kind: str) -> None:
     one, two = make_node(1), make_node(2)
-    two.pool._budget = PerSourceRateLimiter(burst=INVALID_SIGNATURE_COST, per_s=0.001)
+    two.pool._signature_limiter = PerSourceRateLimiter(burst=INVALID_SIGNATURE_COST, per_s=0.001)
     async with serving(one, two):
         for _ in range(2):
             if kind == "a notice":
@@ -180,7 +180,7 @@ async def test_pending_that_failed_are_counted_no_more() -> None:
             with pytest.raises(NotPermitted):
                 await stranger.ask(one)
         await trio.testing.wait_all_tasks_blocked(0.01)
-        assert len(one.pool._pending) == 0
+        assert len(one.pool._pending_handshakes) == 0
 
 
 async def test_an_unanswered_kind_and_an_unfitting_reply_are_protocol_errors() -> None:
@@ -331,7 +331,7 @@ async def test_the_memory_of_a_closed_connection_is_free_at_once() -> None:
                 one.pool.on_local_address_lost(LOCALHOST.host)
                 await trio.testing.wait_all_tasks_blocked(0.05)
             assert count() <= before + 2
-            assert not one.pool._seeds
+            assert not one.pool._rpc_by_address
     finally:
         gc.enable()
 
@@ -348,7 +348,7 @@ async def test_a_request_is_repeated_if_its_connection_was_just_closed_in_order(
                 await one.pool.request_address(two.address, Ask(text=text), Answer, 5.0)
             else:
                 await one.ask(two, text)
-            for scope in two.pool._open:
+            for scope in two.pool._connections:
                 scope.cancel()
         assert two.told == ["first", "second"]
         assert one.metrics.value("link_opened") == 2
@@ -457,7 +457,7 @@ async def test_of_two_connections_with_a_node_the_one_that_is_left_is_used() -> 
         await one.ask(two)
         await one.pool.request_address(two.address, Ask(text="x"), Answer, 5)
         assert one.metrics.value("link_opened") == 2
-        next(iter(one.pool._open)).cancel()
+        next(iter(one.pool._connections)).cancel()
         await trio.testing.wait_all_tasks_blocked(0.01)
         for asker, asked in ((one, two), (two, one)):
             assert await asker.ask(asked) == "HI"
@@ -504,7 +504,7 @@ async def test_a_connection_that_ended_makes_room_for_the_next(
     async with serving(one, two):
         for _ in range(3):
             assert await one.ask(two) == "HI"
-            for scope in one.pool._open:
+            for scope in one.pool._connections:
                 scope.cancel()
             await trio.testing.wait_all_tasks_blocked(0.01)
         assert two.metrics.value("link_opened") == 3
@@ -622,7 +622,7 @@ async def test_a_bug_in_one_connection_ends_no_other(
                 raise AssertionError("a bug")
 
             patch.setattr(WebSocketStream, "send_close", fail_once)
-            next(reversed(one.pool._open)).cancel()
+            next(reversed(one.pool._connections)).cancel()
             await trio.testing.wait_all_tasks_blocked(0.01)
         assert await one.ask(other) == "HI"
         assert one.metrics.value("link_opened") == (2 if kind == "control" else 1)

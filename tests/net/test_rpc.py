@@ -116,7 +116,7 @@ def test_so_many_requests_may_wait_and_one_that_ends_makes_room(
         assert isinstance(asker.cancel_request(second)[0], SendData)
         assert asker.cancel_request(first) == []
         assert not asker.has_active_calls
-        answerer.done(first)
+        answerer.finish_call(first)
     with pytest.raises(ProtocolError, match="limit"):
-        asker.request(Ask(text="x" * 70_000), Answer)
+        asker.start_request(Ask(text="x" * 70_000), Answer)
     assert not asker.has_active_calls

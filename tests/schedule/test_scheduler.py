@@ -464,23 +464,22 @@ class TestZones:
     def test_nothing_is_left_of_children_that_have_ended(self, far: Replica) -> None:
         for child in CHILDREN[:2]:
             far.register(child, TASK)
-        assert far.core._assignments._gateways
+        assert far.core._assigner._gateways
         for child in CHILDREN[:2]:
             far.core.on_member_down(child.node_id, far.now)
-        assert not far.core._assignments._gateways
+        assert not far.core._assigner._gateways
 
     def test_when_one_ends_another_one_keeps_its_shares(self, far: Replica) -> None:
         far.register(CHILDREN[0], TASK)
         far.register(CHILDREN[1], TASK)
         run(far, 1.0)
-        (gateways,) = far.core._assignments._gateways.values()
-        left = far.core._swarms.get_child(CHILDREN[1].node_id, TASK.task_id)
+        (gateways,) = far.core._assigner._gateways.values()
+        left = far.core._sessions.get_child(CHILDREN[1].node_id, TASK.task_id)
         assert left is not None
         before = gateways.get_stripe_mask(left)
         far.core.on_member_down(CHILDREN[0].node_id, far.now)
         assert (
-            far.core._assignments._gateways[TASK.task_id, "b"].get_stripe_mask(left) & before
-            == before
+            far.core._assigner._gateways[TASK.task_id, "b"].get_stripe_mask(left) & before == before
         )
 
     def test_when_one_dies_another_one_fetches_its_shares(self, far: Replica) -> None:
@@ -804,7 +803,7 @@ class TestSessions:
             assert replica.register(child, TASK).parents == (SEED.node_id,)
         replica.announce(identity(3), held_of(TASK, 1))
         run(replica, 2 * REVIEW_INTERVAL_S)
-        assert replica.core._assignments.count_free_slots(SEED.node_id) == 0
+        assert replica.core._assigner.count_free_slots(SEED.node_id) == 0
 
     def test_children_for_whom_nobody_has_room_wait_a_moment_before_they_share(
         self, replica: Replica
@@ -846,7 +845,7 @@ class TestSessions:
             SEED.node_id,
             CHILDREN[0].node_id,
         ]
-        assert replica.core._assignments.count_free_slots(SEED.node_id) == MAX_CHILDREN
+        assert replica.core._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN
         assert CHILDREN[0].node_id in replica.register(CHILDREN[1], TASK).parents
         replica.announce(CHILDREN[0], held_of(TASK))
         replica.announce(CHILDREN[0], withdrawn=(TASK.task_id,))
@@ -910,9 +909,9 @@ class TestSessions:
         ):
             assert replica.register(child, TASK).parents == (SEED.node_id,)
             end()
-        assert replica.core._assignments.count_free_slots(SEED.node_id) == MAX_CHILDREN - 1
+        assert replica.core._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN - 1
         replica.core.on_member_down(child.node_id, replica.now)
-        assert replica.core._assignments.count_free_slots(SEED.node_id) == MAX_CHILDREN
+        assert replica.core._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN
 
     def test_a_deleted_task_ends_its_sessions_with_the_proof(self, replica: Replica) -> None:
         replica.register(CHILDREN[0], TASK)

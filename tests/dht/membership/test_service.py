@@ -474,7 +474,7 @@ async def test_wait_change_wakes_at_each_change(autojump_clock: trio.testing.Moc
 async def test_garbage_is_dropped_and_counted(autojump_clock: trio.testing.MockClock) -> None:
     async with cluster_of(2) as (_, nodes, _nursery):
         inbox, source = nodes[0].datagrams.deliver, Address("10.9.9.9", 1)
-        sealed = nodes[1].boxes.seal(b"\xa1", nodes[0].identity.public_key)
+        sealed = nodes[1].boxes.encrypt_datagram(b"\xa1", nodes[0].identity.public_key)
         for data in (b"", b"x", bytes(500), sealed, bytes(3000)):
             await inbox.send((data, source))
         await trio.sleep(1)
@@ -644,7 +644,7 @@ def test_a_node_remembers_the_keys_of_the_last_strangers(monkeypatch: pytest.Mon
     said = encode(Gossip(cluster_id=bytes(8), sender=stranger.identity.node_id))
     transport = node.service._transport
     for number in (3, 4, 3, 5):
-        sealed = stranger.boxes.seal(said, node.identity.public_key)
+        sealed = stranger.boxes.encrypt_datagram(said, node.identity.public_key)
         assert transport._opened(sealed, address(number)) is not None
     assert list(transport._senders) == [address(3), address(5)]
 
