@@ -196,8 +196,8 @@ class ControlApi:
     async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Answers with `error`. An answer in lines that has begun ends with `error` as the last
         line. Any other answer that has begun is cut off."""
-        if exchange.started:
-            if not exchange.ends_in_line:
+        if exchange.response_started:
+            if not exchange.is_ndjson:
                 raise trio.BrokenResourceError("the answer had begun")
             await exchange.write(encode_error_line(error))
             await exchange.finish()

@@ -102,11 +102,11 @@ class ControlServer:
     async def wait_idle(self, idle_s: float) -> None:
         """Returns when no request has run for `idle_s` seconds."""
         with trio.move_on_after(FIRST_REQUEST_WAIT_S):
-            await self.api.called.wait()
+            await self.api.request_received.wait()
         while True:
-            if self.api.requests_running:
-                self.api.last_request = trio.current_time()
-            deadline = self.api.last_request + idle_s
+            if self.api.active_requests:
+                self.api.last_request_at = trio.current_time()
+            deadline = self.api.last_request_at + idle_s
             if trio.current_time() >= deadline:
                 return
             await trio.sleep_until(deadline)
@@ -116,7 +116,7 @@ class ControlServer:
         found the socket before: if one of them calls, shows the socket again and returns False."""
         path, request_received = self._home.control_path, trio.Event()
         hidden = path.with_name(f"{path.name}.old")
-        self.api.called = request_received
+        self.api.request_received = request_received
         with suppress(OSError):
             path.replace(hidden)
         try:

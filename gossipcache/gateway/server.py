@@ -72,7 +72,7 @@ class Gateway:
 
     async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Answers with `error`. An answer that has begun is broken off, unless it is in lines."""
-        if exchange.started and not exchange.ends_in_line:
+        if exchange.response_started and not exchange.is_ndjson:
             raise trio.BrokenResourceError("the answer had begun")
         await self._dialect(exchange.request).fail(exchange, error)
 

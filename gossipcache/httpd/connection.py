@@ -222,10 +222,10 @@ class ServerConnection:
         body = RawBodyReader(self._socket.fileno(), size, buffered)
         buffer_bytes = BODY_BUFFER_BYTES if size is None else min(max(size, 1), BODY_BUFFER_BYTES)
         buffer = memoryview(bytearray(buffer_bytes))
-        while not body.has_ended:
+        while not body.at_eof:
             if count := await trio.to_thread.run_sync(body.read_into, buffer):
                 yield buffer[:count]
-            elif not body.has_ended:
+            elif not body.at_eof:
                 with self.client_timeout():
                     await trio.lowlevel.wait_readable(self._socket)
         self.is_reading_raw_body = False

@@ -191,7 +191,7 @@ class Exchange:
         """
         self.response_started = True
         length = ("content-length", str(len(data)))
-        close_header = [("connection", "close")] if self._connection.is_in_body else []
+        close_header = [("connection", "close")] if self._connection.is_reading_raw_body else []
         events: list[h11.Event] = [self._build_head(status, [*headers, length, *close_header])]
         if self.request.method != "HEAD":
             events.append(h11.Data(data=data))
@@ -229,7 +229,9 @@ class Exchange:
         """Discard the rest of the request body, for at most `DRAIN_TIMEOUT_S`."""
         with trio.move_on_after(DRAIN_TIMEOUT_S):
             while await (
-                self._connection.discard_some() if self._connection.is_in_body else self.read_some()
+                self._connection.discard_some()
+                if self._connection.is_reading_raw_body
+                else self.read_some()
             ):
                 pass
 

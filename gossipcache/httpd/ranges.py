@@ -37,10 +37,10 @@ async def send_content(
     if exchange.request.method != "HEAD":
         async with open_range(start, stop) as parts:
             async for part in parts:
-                if not exchange.started:
+                if not exchange.response_started:
                     await exchange.start_response(status, headers)
                 await exchange.write(part)
-    if not exchange.started:
+    if not exchange.response_started:
         await exchange.start_response(status, headers)
     await exchange.finish()
 

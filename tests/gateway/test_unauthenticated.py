@@ -72,7 +72,7 @@ async def run_server(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Connector
         await exchange.respond(200, large if "large" in exchange.request.path else b"", [])
 
     async def fail(exchange: Exchange, error: GossipcacheError) -> None:
-        if not exchange.started:
+        if not exchange.response_started:
             await exchange.respond(status_for_error(error), b"", [])
 
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")

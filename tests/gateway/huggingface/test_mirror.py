@@ -106,7 +106,7 @@ class Recorder:
         return self.request_body
 
     async def start(self, status: int, headers: Headers) -> None:
-        self.status, self.headers, self.started = status, dict(headers), True
+        self.status, self.headers, self.response_started = status, dict(headers), True
 
     async def write(self, data: bytes) -> None:
         self.data += data
