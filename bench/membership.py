@@ -304,7 +304,7 @@ async def _report_view_changes(node: Node, name: str) -> None:
     reported: dict[str, str] = {}
     seen = -1
     while True:
-        seen = await membership.wait_change(seen)
+        seen = await membership.wait_for_change(seen)
         now = time.monotonic()
         for member in membership.members():
             state = "alive" if member.is_live else member.state

@@ -193,7 +193,7 @@ async def _serve(
 async def _report_ready(node: Node, ready: str, on_ready: OnReady) -> None:
     """Waits a moment for the cluster, so that whoever started the node hears how joining went."""
     await node.wait_for_join(JOIN_WARNING_DELAY_S)
-    if not node.services.membership.settled.is_set():
+    if not node.services.membership.join_attempted.is_set():
         for problem in node.problems():
             _log.info(problem.message)
         await node.wait_for_join(JOIN_WAIT_S - JOIN_WARNING_DELAY_S)

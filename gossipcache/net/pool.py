@@ -96,7 +96,7 @@ class NodeResolver(Protocol):
     def lease_schedulers(self, node_id: NodeId, /) -> Sequence[NodeId]:
         """Return the schedulers that the node stays connected to, which can relay a dial."""
 
-    def report_refused(self, node_id: NodeId, /) -> None:
+    def on_connection_refused(self, node_id: NodeId, /) -> None:
         """Report that a dial was refused or reset, which suggests that the node has died."""
 
 
@@ -364,7 +364,7 @@ class ConnectionManager:
         except OSError as error:
             refused = isinstance(error, ConnectionRefusedError | ConnectionResetError)
             if refused and expected_node is not None:
-                self.members.report_refused(expected_node)
+                self.members.on_connection_refused(expected_node)
             raise NodeUnreachable(
                 f"cannot connect to {address}: {error.strerror or error}"
             ) from error

@@ -13,7 +13,7 @@ import trio
 
 from gossipcache.auth.trust import ClusterIdentity
 from gossipcache.dht.membership.service import MembershipService
-from gossipcache.dht.records.client import RecordService
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.errors import (
     GossipcacheError,
     Interrupted,
@@ -25,7 +25,7 @@ from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import DownloadSource, FailedExport, Progress, ProgressCallback
 from gossipcache.net.interface import RpcTransport
-from gossipcache.node.cluster.policy_sync import Decisions
+from gossipcache.node.cluster.policy_sync import PolicyService
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.signing import Identity
@@ -73,8 +73,8 @@ class NodeContext:
     metrics: Metrics
     transport: RpcTransport
     membership: MembershipService
-    policy: Decisions
-    records: RecordService
+    policy: PolicyService
+    records: RecordClient
     announcer: SchedulerClient
     store: Store
     downloads: DownloadManager
@@ -141,7 +141,7 @@ class NodeContext:
 
     def name_of(self, node: NodeId) -> str:
         """The name of a member, or its id in hex if this node does not know it."""
-        member = self.membership.member(node)
+        member = self.membership.get_member(node)
         return member.name if member is not None else node.hex()
 
     def sources_of(self, bytes_by_source: Mapping[NodeId, int]) -> tuple[DownloadSource, ...]:

@@ -215,7 +215,7 @@ class Node:
                 result = await import_.import_file(self.services, request, source, tracker)
         warnings = list(result.warnings)
         if trio.current_time() >= self._reachable_until:
-            if warning := await health_checks.unreachable(
+            if warning := await health_checks.get_reachability_warning(
                 self.services, IMPORT_REACHABILITY_TIMEOUT_S
             ):
                 warnings.append(warning)
@@ -410,7 +410,7 @@ class Node:
 
     def cluster_policy(self) -> ClusterInfo:
         """The settings and revocations of the cluster, as far as this node knows them."""
-        return admin.cluster_view(self.services)
+        return admin.describe_cluster(self.services)
 
     async def change_cluster_policy(
         self,
@@ -418,9 +418,9 @@ class Node:
         encryption: Literal["on", "off"] | None = None,
         admission: Literal["open", "closed"] | None = None,
     ) -> ClusterInfo:
-        """Changes settings of the whole cluster; see `Decisions.decide`."""
+        """Changes settings of the whole cluster; see `PolicyService.amend_policy`."""
         changes = {"write": write, "encryption": encryption, "admission": admission}
-        await self.services.policy.decide(**changes)
+        await self.services.policy.amend_policy(**changes)
         changed = {key: value for key, value in changes.items() if value is not None}
         audit.log_event(self.services, "change settings of the cluster", **changed)
         return self.cluster_policy()
@@ -429,16 +429,16 @@ class Node:
         self, role: Role | None, ttl_s: float | None, addresses: Sequence[Address] = ()
     ) -> InviteInfo:
         """Makes a code for new nodes; see `node.deciding`."""
-        return await admin.invite(self.services, role, ttl_s, addresses)
+        return await admin.create_invite(self.services, role, ttl_s, addresses)
 
     async def revoke(self, name: str, *, with_nodes: bool = False) -> ClusterInfo:
         """Closes an invite, or puts a node out; see `node.deciding`."""
-        await admin.revoke(self.services, name, with_nodes=with_nodes)
+        await admin.revoke_invite_or_node(self.services, name, with_nodes=with_nodes)
         return self.cluster_policy()
 
     async def recover(self, root_seed: bytes, without: Sequence[str]) -> KeyRotationProgress:
         """Replaces the cluster's signing key; see `node.deciding`."""
-        return await admin.recover(self.services, root_seed, without)
+        return await admin.recover_cluster(self.services, root_seed, without)
 
     # The cluster and this node
 
@@ -464,7 +464,7 @@ class Node:
     def problems(self) -> tuple[JoinFailure, ...]:
         """Why this node is alone unexpectedly, which nodes use the same key, and for an hour which
         tasks got new names when they came along into the cluster."""
-        problems = self.services.membership.problems()
+        problems = self.services.membership.list_problems()
         names = [f"{old} is {new!r} now" for old, new in self.services.renamed_cids.items()]
         if not names or trio.current_time() >= self._started_at + RENAME_NOTICE_DURATION_S:
             return problems
@@ -482,7 +482,7 @@ class Node:
         """Returns when this node has joined its cluster, knows why it cannot, or `timeout_s` is
         over."""
         with trio.move_on_after(timeout_s):
-            await self.services.membership.settled.wait()
+            await self.services.membership.join_attempted.wait()
 
     async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberInfo, ...]:
         """Waits until exactly `expect` members are alive, as far as this node knows. Raises
@@ -493,10 +493,10 @@ class Node:
                 seen = membership.version
                 if self._alive_count() == expect:
                     return self.members()
-                await membership.wait_change(seen)
+                await membership.wait_for_change(seen)
         alive = format_count(self._alive_count(), "member is", "members are")
         message = f"{alive} alive after {timeout_s:.3g} s, not {expect}"
-        for problem in membership.problems():
+        for problem in membership.list_problems():
             raise TimedOut(f"{message}: {problem.message}", problem.hint)
         raise TimedOut(
             message, "see `gossipcache members`, and the logs of the nodes that are missing"
@@ -507,11 +507,11 @@ class Node:
 
     async def measure_clock_offsets(self) -> tuple[ClockOffset, ...]:
         """The difference between this node's clock and the clocks of other alive members."""
-        return await health_checks.read_clocks(self.services)
+        return await health_checks.measure_clock_skews(self.services)
 
     async def check_reachability(self) -> tuple[Reachability, ...]:
         """Whether other members can reach this node."""
-        return await health_checks.read_reach(self.services, REACHABILITY_TIMEOUT_S)
+        return await health_checks.check_reachability(self.services, REACHABILITY_TIMEOUT_S)
 
     def ring(self, task: TaskQuery | None) -> RingResult:
         """The share of each scheduler on the ring. With a task, also its replicas."""
@@ -524,7 +524,7 @@ class Node:
             epoch=ring.epoch.hex(),
             schedulers=tuple(
                 RingShare(node.hex(), services.name_of(node), share)
-                for node, share in ring.shares().items()
+                for node, share in ring.compute_ownership().items()
             ),
             owner=replicas[0].hex() if replicas else None,
             replicas=tuple(node.hex() for node in replicas[1:]),

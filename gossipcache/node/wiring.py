@@ -11,24 +11,24 @@ import trio
 from gossipcache.auth import credentials as credentials_file
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import LOOPBACK_CLUSTER, ClusterIdentity, TrustStore
-from gossipcache.dht.membership.service import MembershipService, keep_contacts
-from gossipcache.dht.membership.snapshot import FILE_NAME, LastMembers
-from gossipcache.dht.records.client import RING_BOOTSTRAP_DELAY_S, RecordService
-from gossipcache.dht.records.server import Surroundings
+from gossipcache.dht.membership.service import MembershipService, keepalive_loop
+from gossipcache.dht.membership.snapshot import SNAPSHOT_FILE_NAME, MemberSnapshot
+from gossipcache.dht.records.client import RING_BOOTSTRAP_DELAY_S, RecordClient
+from gossipcache.dht.records.server import RecordDependencies
 from gossipcache.errors import TaskNotFound, UnsupportedVersion
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, NodeId, TaskId
 from gossipcache.net.connection import ConnectionLayers
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import ConnectionManager, LoopbackTransport
-from gossipcache.node.cluster.admin import entrances
-from gossipcache.node.cluster.enrollment import Newcomers
+from gossipcache.node.cluster.admin import seed_addresses
+from gossipcache.node.cluster.enrollment import EnrollmentServer
 from gossipcache.node.cluster.health_checks import (
-    handle_ask_call_back,
-    handle_ask_clock,
-    handle_call_back,
+    handle_clock_request,
+    handle_dial_back_datagram,
+    handle_dial_back_request,
 )
-from gossipcache.node.cluster.policy_sync import Decisions, trust_in
+from gossipcache.node.cluster.policy_sync import PolicyService, restore_trust
 from gossipcache.node.commands.delete import accept_tombstone, handle_drop, tombstone_repair_loop
 from gossipcache.node.commands.drain import handle_successor_request
 from gossipcache.node.commands.follow import TaskFollower
@@ -105,7 +105,7 @@ class NodeServices:
         cluster = LOOPBACK_CLUSTER
         if credentials is not None:
             cluster = ClusterIdentity(credentials.cluster_id, credentials.root_key)
-        trust = trust_in(credentials, TrustStore(cluster))
+        trust = restore_trust(credentials, TrustStore(cluster))
         self._security = security = make_security(env, identity, credentials, trust)
         rate_limiter = PerSourceRateLimiter()
         pool = ConnectionManager(
@@ -115,7 +115,7 @@ class NodeServices:
             security,
             metrics,
             rate_limiter,
-            enrollment_handler=lambda stream: self._enrollment.answer(stream),
+            enrollment_handler=lambda stream: self._enrollment.serve_connection(stream),
         )
         me = Peer(
             identity.node_id,
@@ -126,7 +126,7 @@ class NodeServices:
         )
         transport = LoopbackTransport(pool, me)
         self._pool = pool
-        self._policy = policy = Decisions(
+        self._policy = policy = PolicyService(
             env,
             identity,
             trust,
@@ -134,17 +134,17 @@ class NodeServices:
             transport,
             metrics,
             config.home / credentials_file.CREDENTIALS_FILE_NAME,
-            schedulers=self._other_schedulers,
-            others=self._other_live_members,
+            get_schedulers=self._other_schedulers,
+            get_members=self._other_live_members,
             on_change=self._on_policy_changed,
             on_renewed=self._on_certificate_renewed,
         )
-        self._enrollment = Newcomers(
+        self._enrollment = EnrollmentServer(
             env,
             policy,
             metrics,
             lambda: self._membership.schedulers(),
-            lambda: entrances(self.services),
+            lambda: seed_addresses(self.services),
         )
         self._membership = MembershipService(
             env,
@@ -155,29 +155,33 @@ class NodeServices:
             transport,
             metrics,
             credentials.admission if credentials else b"",
-            policy.meet,
+            policy.sync_with,
             rate_limiter,
         )
         pool.members = self._membership
-        self._member_snapshot = LastMembers(env, config.home / FILE_NAME, cluster.cluster_id)
-        self._records = RecordService(
+        self._member_snapshot = MemberSnapshot(
+            env, config.home / SNAPSHOT_FILE_NAME, cluster.cluster_id
+        )
+        self._records = RecordClient(
             env,
             config.records,
             identity.node_id,
             cluster.cluster_id,
             transport,
             metrics,
-            Surroundings(
+            RecordDependencies(
                 ring=self._membership.ring,
                 is_alive=self._membership.is_alive,
                 schedulers=self._membership.schedulers,
                 is_sole_scheduler=self._is_sole_scheduler,
                 may_write=trust.may_write,
-                share_of=trust.quota_group,
-                reach_policy=policy.reach,
-                copies=lambda task_id, name: self._scheduler.list_copies(task_id, name),
-                on_over=lambda task_id: self._scheduler.on_generation_ended(task_id),
-                on_void=lambda node, count: rate_limiter.penalize(node, count, trio.current_time()),
+                get_quota_invite=trust.quota_group,
+                ensure_policy=policy.ensure_policy,
+                get_holders=lambda task_id, name: self._scheduler.list_copies(task_id, name),
+                on_superseded=lambda task_id: self._scheduler.on_generation_ended(task_id),
+                on_invalid_signatures=lambda node, count: rate_limiter.penalize(
+                    node, count, trio.current_time()
+                ),
             ),
             config.home / f"records-{cluster.cluster_id.hex()}",
             is_scheduler="scheduler" in config.roles,
@@ -188,7 +192,7 @@ class NodeServices:
             cluster.cluster_id,
             transport,
             metrics,
-            record_of=self._records.local,
+            record_of=self._records.get_local,
             ring=self._membership.ring,
             is_alive=self._membership.is_alive,
             zone_of=self._membership.zone_of,
@@ -252,9 +256,13 @@ class NodeServices:
         transport.register_handler(
             InlineContentRequest, partial(handle_get_contents, self.services, name_holders)
         )
-        transport.register_handler(ClockRequest, partial(handle_ask_clock, self.services))
-        transport.register_handler(DialBackRequest, partial(handle_ask_call_back, self.services))
-        self._membership.hear(DialBackDatagram, partial(handle_call_back, self.services))
+        transport.register_handler(ClockRequest, partial(handle_clock_request, self.services))
+        transport.register_handler(
+            DialBackRequest, partial(handle_dial_back_request, self.services)
+        )
+        self._membership.register_datagram_handler(
+            DialBackDatagram, partial(handle_dial_back_datagram, self.services)
+        )
         lost_holders = self._scheduler.list_lost_holders
         transport.register_handler(
             AvailabilityRequest, partial(handle_ask_cause, self.services, lost_holders)
@@ -330,12 +338,12 @@ class NodeServices:
         last_members = () if datagrams is None else await self._member_snapshot.load()
         await nursery.start(self._membership.run, datagrams, address, last_members)
         if port is not None:
-            loop = partial(self._member_snapshot.keep, self._membership)
+            loop = partial(self._member_snapshot.save_loop, self._membership)
             metrics = services.metrics
             nursery.start_soon(supervise, metrics, "keeping the list of members", loop)
             if services.cluster.requires_admission and "scheduler" in self._config.roles:
                 loop = partial(
-                    keep_contacts, services.transport, self._membership, services.node_id
+                    keepalive_loop, services.transport, self._membership, services.node_id
                 )
                 nursery.start_soon(supervise, metrics, "calling schedulers", loop)
             if self._config.advertise is None:
@@ -359,12 +367,12 @@ class NodeServices:
         return [node for node in self._live_members() if node != self.services.node_id]
 
     def _on_policy_changed(self) -> None:
-        self._membership.reconsider()
+        self._membership.reauthorize_members()
         self._pool.close_unauthorized()
 
     def _on_certificate_renewed(self, credentials: Credentials) -> None:
         self._security.update_credentials(credentials)
-        self._membership.show_admission(credentials.admission)
+        self._membership.update_admission(credentials.admission)
 
     async def _watch_address(self, port: BoundPort) -> None:
         """Tells the members when this machine gets another address."""
@@ -374,21 +382,21 @@ class NodeServices:
             if old is not None and old != new:
                 _log.warning("this machine has the address %s now, it had %s", new.host, old.host)
                 self._pool.on_local_address_lost(old.host)
-                self._membership.move(new)
+                self._membership.update_address(new)
 
     async def _watch_membership(self) -> None:
         """Tells the other services about changes of the ring, and about members that are gone."""
         while True:
             seen = self._membership.version
             before, self._last_live_members = self._last_live_members, self._live_members()
-            self._records.members_changed()
+            self._records.on_members_changed()
             self.services.announcer.on_ring_change()
             for node, address in before.items():
                 if node not in self._last_live_members:
                     self._scheduler.on_member_down(node)
                 elif self._last_live_members[node].host != address.host:
                     self._pool.on_peer_address_changed(node, self._last_live_members[node].host)
-            await self._membership.wait_change(seen)
+            await self._membership.wait_for_change(seen)
 
     def _live_members(self) -> dict[NodeId, Address]:
         members = self._membership.members()
@@ -402,8 +410,8 @@ class NodeServices:
         member as one.
         """
         with trio.move_on_after(RING_BOOTSTRAP_DELAY_S):
-            await self._membership.settled.wait()
-        while self._membership.is_copy:
+            await self._membership.join_attempted.wait()
+        while self._membership.has_duplicate_key:
             with trio.move_on_after(DUPLICATE_POLL_INTERVAL_S):
                 await self._membership.joined.wait()
         attempted = trio.Event()

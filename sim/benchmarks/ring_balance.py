@@ -61,7 +61,7 @@ def measure(schedulers: int, rings: int, seed: int) -> Balance:
         ring = Ring(NodeId(rng.randbytes(NODE_ID_BYTES)) for _ in range(schedulers))
         tasks = [TaskId(rng.randbytes(TASK_ID_BYTES)) for _ in range(_TASKS)]
         gone = rng.choice(ring.members)
-        peaks.append(max(ring.shares().values()) * schedulers)
+        peaks.append(max(ring.compute_ownership().values()) * schedulers)
         started = time.process_time()
         without = _changed(ring, [node for node in ring.members if node != gone])
         left = time.process_time()
@@ -92,8 +92,8 @@ def _changed(ring: Ring, members: Iterable[NodeId]) -> Ring:
 def _strayed(larger: Ring, smaller: Ring, node: NodeId, tasks: list[TaskId]) -> int:
     """What differs between the two rings though `node`, the only one that is not on both, does
     not explain it."""
-    shares = larger.shares()
-    shrunk = sum(share < shares[member] for member, share in smaller.shares().items())
+    shares = larger.compute_ownership()
+    shrunk = sum(share < shares[member] for member, share in smaller.compute_ownership().items())
     moved = 0
     for task_id in tasks:
         stayed = [replica for replica in larger.replicas(task_id, _REPLICAS) if replica != node]

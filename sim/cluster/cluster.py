@@ -90,7 +90,7 @@ class SimCluster(Fleet):
         services = [self.node(machine.name).services.membership for machine in added]
         members = [service.me for service in services]
         for machine, service, join in zip(added, services, seeds, strict=True):
-            service.meet(members)
+            service.preload_members(members)
             machine.config = replace(machine.config, join=join)
 
     @property

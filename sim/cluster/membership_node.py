@@ -19,5 +19,5 @@ class MembershipOnlyServices(NodeServices):
         async with trio.open_nursery() as nursery:
             await self.start_networking(nursery, port, address)
             task_status.started()
-            await self._membership.settled.wait()
+            await self._membership.join_attempted.wait()
             self._membership.set_active()

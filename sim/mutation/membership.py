@@ -9,15 +9,15 @@ MEMBERSHIP = (
         name="refuted-without-raising",
         breaks="a node that was called dead by mistake never comes back",
         module="gossipcache.dht.membership.state",
-        old="        incarnation = me.incarnation + 1\n        if self._claimed",
-        new="        incarnation = me.incarnation\n        if self._claimed",
+        old="        incarnation = me.incarnation + 1\n        if self._max_foreign_incarnation",
+        new="        incarnation = me.incarnation\n        if self._max_foreign_incarnation",
         scenarios=("suspect-keeps-its-keys", "pause"),
     ),
     Mutant(
         name="dead-not-retried",
         breaks="two halves of a cluster never meet again once the seeds are gone",
         module="gossipcache.dht.membership.anti_entropy",
-        old="        dead = self._table.random_dead()",
+        old="        dead = self._table.choose_dead_scheduler()",
         new="        dead = None",
         scenarios=("partition-without-seeds",),
     ),
@@ -25,7 +25,7 @@ MEMBERSHIP = (
         name="suspicion-never-expires",
         breaks="a silent member stays suspect for ever",
         module="gossipcache.dht.membership.swim",
-        old="                self.view.conclude(NodeId(node), now)",
+        old="                self.state.on_suspicion_timeout(NodeId(node), now)",
         new="                pass",
         scenarios=("suspect-keeps-its-keys",),
     ),
@@ -33,8 +33,8 @@ MEMBERSHIP = (
         name="old-accusation-counts",
         breaks="a member that has refuted is killed by rumours about its earlier incarnation",
         module="gossipcache.dht.membership.state",
-        old="held.incarnation != accusation.incarnation or",
-        new="held.incarnation < accusation.incarnation or",
+        old="current.incarnation != accusation.incarnation",
+        new="current.incarnation < accusation.incarnation",
         scenarios=("false-accuser",),
     ),
     Mutant(
@@ -49,16 +49,16 @@ MEMBERSHIP = (
         name="dead-forgotten-at-once",
         breaks="a member that died is not tried again, and its old record brings it back",
         module="gossipcache.dht.membership.state",
-        old='in_state("dead"))\n        self._timers.set(("forget", node), now + ',
-        new='in_state("dead"))\n        self._timers.set(("forget", node), now + 0 * ',
+        old='with_state("dead"))\n        self._timers.set(("forget", node), now + ',
+        new='with_state("dead"))\n        self._timers.set(("forget", node), now + 0 * ',
         scenarios=("partition-without-seeds",),
     ),
     Mutant(
         name="older-record-replaces-newer",
         breaks="late rumours set a member back to what it was before",
         module="gossipcache.dht.membership.state",
-        old="elif member.incarnation > held.incarnation:",
-        new="elif member.incarnation != held.incarnation:",
+        old="elif member.incarnation > current.incarnation:",
+        new="elif member.incarnation != current.incarnation:",
         scenarios=("pause",),
     ),
     Mutant(
@@ -82,10 +82,10 @@ MEMBERSHIP = (
         name="first-address-kept",
         breaks="a node that moved to another address is not reached any more",
         module="gossipcache.dht.membership.state",
-        old="        self._put(member)\n        if spread:\n"
+        old="        self._store_member(member)\n        if rebroadcast:\n"
         "            self.queue.add_record(node, member.record)",
         new="        from dataclasses import replace\n"
-        "        self._put(replace(member, address=held.address))\n        if spread:\n"
+        "        self._store_member(replace(member, address=current.address))\n        if rebroadcast:\n"
         "            self.queue.add_record(node, member.record)",
         scenarios=("moved-node",),
     ),
@@ -101,9 +101,8 @@ MEMBERSHIP = (
         name="earlier-life-not-outbid",
         breaks="a node whose clock went back is not believed any more after a restart",
         module="gossipcache.dht.membership.state",
-        old="                self._claimed = max(self._claimed, member.incarnation)\n"
-        "                self._refute_soon(now)\n",
-        new="                pass\n",
+        old="            if member.incarnation >= self.me.incarnation:\n",
+        new="            if False:\n",
         scenarios=("clock-behind",),
     ),
 )

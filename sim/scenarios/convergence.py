@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import trio
 
-from gossipcache.dht.membership.member import accuse
+from gossipcache.dht.membership.member import sign_accusation
 from gossipcache.model.ids import Address
 from gossipcache.protocol.messages.membership import Accusation, SyncPush
 from gossipcache.protocol.signing import Signed
@@ -104,6 +104,6 @@ def rumour_of_death(world: SimCluster, of: SimMachine) -> tuple[Signed, list[Acc
     rng, me = world.streams.get("rumours"), world.node(of.name).services.membership.me
     others = [machine for machine in world.machines.values() if machine is not of]
     return me.record, [
-        accuse(judge.identity, of.cluster.cluster_id, me.node_id, me.incarnation, "dead")
+        sign_accusation(judge.identity, of.cluster.cluster_id, me.node_id, me.incarnation, "dead")
         for judge in rng.sample(others, 2)
     ]

@@ -228,7 +228,7 @@ async def _is_true_on(storm: _Storm, name: str) -> None:
                 f"{name} does not find what was imported after the deletion: {error}"
             )
         return
-    record = world.node(name).services.records.local(storm.task_id)
+    record = world.node(name).services.records.get_local(storm.task_id)
     if record is not None and record.generation <= storm.dead_generation:
         world.report_violation(f"{name} finds generation {record.generation} after all")
     elif storm.is_deleted:

@@ -178,7 +178,7 @@ async def _three_copies_again(
 
     def copies(cid: str) -> int:
         records = [
-            world.node(name).services.records.local(derive_task_id(cid, ""))
+            world.node(name).services.records.get_local(derive_task_id(cid, ""))
             for name in world.running_names()
         ]
         return sum(record is not None and record.manifest is not None for record in records)

@@ -129,4 +129,6 @@ async def _write(node: SimNode, cid: str, content: str) -> None:
     before = await _read(node, cid)
     seen = 0 if before is None else before.version
     first = sign(services.records.next_version(seen))
-    await services.records.publish(first, sign, condition="any", seen=seen, timeout_s=TIMEOUT_S)
+    await services.records.publish(
+        first, sign, condition="any", seen_version=seen, timeout_s=TIMEOUT_S
+    )

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import trio
 
-from gossipcache.dht.membership.snapshot import WRITE_INTERVAL_S
+from gossipcache.dht.membership.snapshot import MIN_WRITE_INTERVAL_S
 from sim.cluster.cluster import PIECE_BYTES
 from sim.cluster.invariants import final_checks
 from sim.faults import (
@@ -121,7 +121,7 @@ async def power_loss_everywhere(stage: ScenarioContext) -> None:
         await stage.faults.inject(Leave(node=name))
     await world.wait_converged(len(rest))
     await world.import_content(rest[0], CID, SIZE, copies=2)
-    await trio.sleep(WRITE_INTERVAL_S + 1.0)
+    await trio.sleep(MIN_WRITE_INTERVAL_S + 1.0)
     for name in rest:
         await world.kill(name, power_loss=True)
     world.change_address(rest[1])

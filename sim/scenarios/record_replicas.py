@@ -51,7 +51,7 @@ async def replicas_die(stage: ScenarioContext) -> None:
     await world.expect_eventually(
         "the record is back",
         lambda: any(
-            world.node(name).services.records.local(task_id) for name in world.running_names()
+            world.node(name).services.records.get_local(task_id) for name in world.running_names()
         ),
         within_s=RESTORED_S,
     )
@@ -304,7 +304,7 @@ def _replicas(ring: Ring, cid: str) -> tuple[NodeId, ...]:
 
 def _standing(world: SimCluster, name: str, cid: str) -> bytes | None:
     """What a node keeps of a task: a name for its value."""
-    held = world.node(name).services.records.local(derive_task_id(cid, ""))
+    held = world.node(name).services.records.get_local(derive_task_id(cid, ""))
     if held is None:
         return None
     stated = held.tombstone.signed if held.tombstone is not None else None

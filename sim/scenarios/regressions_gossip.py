@@ -36,7 +36,7 @@ async def cost_at_scale(stage: ScenarioContext) -> None:
     """What a node does each second does not grow with the cluster, be it idle or one member dead.
 
     memberlist (243) burnt whole cores at 2,500 nodes. Here a node pings one member a second, views
-    are compared by 8 bytes in each ping (`SwimCore._answer`), and an item of news is repeated
+    are compared by 8 bytes in each ping (`SwimCore._handle_ping`), and an item of news is repeated
     O(log n) times (`retransmit_limit`).
     """
     world = stage.cluster
@@ -63,8 +63,8 @@ async def gossip_storm(stage: ScenarioContext) -> None:
     """A third of the nodes leaves, a sixth loses its power, all at once: then it is quiet again.
 
     In Consul (5928, 5567, 8343) goodbyes were sent on for ever, by nodes that had told each other
-    before. Here what a node holds already is no news (`View.learn`), and news is dropped after
-    `retransmit_limit` repetitions (`BroadcastQueue.take`).
+    before. Here what a node holds already is no news (`MembershipState.apply_record`), and news is dropped after
+    `retransmit_limit` repetitions (`BroadcastQueue.get_broadcasts`).
     """
     world = stage.cluster
     await world.add_converged_nodes(stage.nodes)
@@ -131,7 +131,7 @@ async def refutation_flood(stage: ScenarioContext) -> None:
     """A node wakes up amid rumours of its death, of which late copies keep coming: it refutes once.
 
     In foca (25) each copy of an old rumour drew another refutation, and that another rumour. Here
-    an accusation counts against the one incarnation that it names (`View.accused`), so that one
+    an accusation counts against the one incarnation that it names (`MembershipState.apply_accusation`), so that one
     refutation answers them all, whenever they arrive.
     """
     world = stage.cluster
@@ -156,7 +156,7 @@ async def tireless_accuser(stage: ScenarioContext) -> None:
     """A member accuses another of each of its lives: that one refutes, but not ever faster.
 
     The same flood (25), with somebody who feeds it. Here a node refutes at most once a gossip
-    interval (`View.accused`), and no one accuser makes a death (`Suspicion.is_proven`).
+    interval (`MembershipState.apply_accusation`), and no one accuser makes a death (`Suspicion.has_death_quorum`).
     """
     world = stage.cluster
     await world.add_converged_nodes(stage.nodes)
@@ -211,8 +211,8 @@ async def isolated_node(stage: ScenarioContext) -> None:
     """A node is cut off from everybody: it does not go on to hold the others for alive.
 
     In Serf (627) the isolated node kept showing its old members as alive. Here suspicions that
-    nobody can confirm end too (`View.conclude`), and who has heard nobody at all for a minute looks
-    at many at once instead of at one after another, ever more slowly (`SwimCore._probe_tick`).
+    nobody can confirm end too (`MembershipState.on_suspicion_timeout`), and who has heard nobody at all for a minute looks
+    at many at once instead of at one after another, ever more slowly (`SwimCore._on_probe_tick`).
     """
     world, for_s = stage.cluster, 240.0
     await world.add_converged_nodes(stage.nodes)

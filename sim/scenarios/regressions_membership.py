@@ -46,7 +46,7 @@ async def stale_dead_after_mass_restart(stage: ScenarioContext) -> None:
     In memberlist the rumours, which stand at higher incarnations than the new lives, made the
     cluster forget its members for good. Here a node that hears of an incarnation of its key above
     its own outbids it by a boot epoch (`View.refute`), and who holds somebody for dead tries
-    him again (`AntiEntropy.reconnect_tick`).
+    him again (`AntiEntropy.on_reconnect_tick`).
     """
     world = stage.cluster
     await world.add_converged_nodes(stage.nodes)
@@ -72,7 +72,7 @@ async def never_rejoins_after_outage(stage: ScenarioContext) -> None:
 
     memberlist (222) and foca (15) drop whom they hold for dead, so that neither side calls the
     other again. Here the dead are remembered, and one of them is tried every few seconds
-    (`AntiEntropy.reconnect_tick`).
+    (`AntiEntropy.on_reconnect_tick`).
     """
     world = stage.cluster
     await world.add_converged_nodes(stage.nodes)
@@ -123,7 +123,7 @@ async def same_name_new_address(stage: ScenarioContext) -> None:
 
     In Cortex (2130, memberlist 229) the name was refused at any other address until its old life
     had timed out. Here a member is its key, and the newest record that the key signed says where
-    it is (`View.learn`); an address belongs to who gave it last (`MemberTable.put`).
+    it is (`MembershipState.apply_record`); an address belongs to who gave it last (`MemberTable.put`).
     """
     world = stage.cluster
     await world.add_converged_nodes(stage.nodes)
@@ -149,7 +149,7 @@ async def dead_forgotten(stage: ScenarioContext) -> None:
     forget it later.
 
     foca (19) forgot its dead after minutes, so that the next stale rumour brought them back.
-    Here they are kept for `dead_member_ttl_s`, 24 h by default (`View.declare_dead`).
+    Here they are kept for `dead_member_ttl_s`, 24 h by default (`MembershipState.mark_dead`).
     """
     world = stage.cluster
     await world.add_converged_nodes(stage.nodes, swim=SLOW)
@@ -171,7 +171,7 @@ async def phantom_members(stage: ScenarioContext) -> None:
 
     With foca (30, 31) four hundred nodes that restarted under new identities were listed as six
     thousand: the forgotten dead came back by stale rumours. Here the dead are remembered and
-    outrank a record of their incarnation (`View.learn`); a newcomer is not told of them at all
+    outrank a record of their incarnation (`MembershipState.apply_record`); a newcomer is not told of them at all
     (`sync.diff`).
     """
     world = stage.cluster
@@ -214,7 +214,7 @@ async def split_at_start(stage: ScenarioContext) -> None:
     Olric (243, 254) became two clusters that never met: whoever found no seed at its start founded
     his own. Here a node with several seeds waits until another node has answered, and missing
     seeds are tried for ever; whom others called first joins through them
-    (`AntiEntropy.reconnect_tick`).
+    (`AntiEntropy.on_reconnect_tick`).
     """
     world = stage.cluster
     machines = [world.add_machine() for _ in range(stage.nodes)]
@@ -245,7 +245,7 @@ async def common_seed_late(stage: ScenarioContext) -> None:
     """Two halves start whose only common seed comes last: they become one cluster through it.
 
     The same split (253, 258). Here a seed that is not a member yet is tried again and again, also
-    by who has company (`AntiEntropy.reconnect_tick`).
+    by who has company (`AntiEntropy.on_reconnect_tick`).
     """
     world = stage.cluster
     machines = [world.add_machine() for _ in range(stage.nodes)]
@@ -269,7 +269,7 @@ async def dead_notice_without_incarnation(stage: ScenarioContext) -> None:
 
     In al8n/memberlist (157) a notice of death about the node itself could be dropped without
     raising its incarnation, so that it stayed dead for the others. Here a ping to somebody who
-    is held for dead carries the proof (`DatagramWriter.post`), and this member refutes it.
+    is held for dead carries the proof (`DatagramWriter.send`), and this member refutes it.
     """
     world = stage.cluster
     await world.add_converged_nodes(stage.nodes)

@@ -28,13 +28,13 @@ few = settings(max_examples=40)
 
 def test_an_empty_ring_keeps_nothing() -> None:
     assert Ring().replicas(TASKS[0], 3) == ()
-    assert Ring().shares() == {}
+    assert Ring().compute_ownership() == {}
 
 
 def test_a_lone_node_keeps_everything() -> None:
     ring = Ring([node(1)])
     assert ring.replicas(TASKS[0], 3) == (node(1),)
-    assert ring.shares() == {node(1): 1.0}
+    assert ring.compute_ownership() == {node(1): 1.0}
 
 
 @few
@@ -72,7 +72,7 @@ def test_replicas_are_distinct_and_as_many_as_there_can_be(members: set[int], co
 
 
 def test_points_of_equal_hash_are_ordered_by_node_id(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossipcache.dht.ring._hashes_of", lambda _node: [7, 2**63])
+    monkeypatch.setattr("gossipcache.dht.ring._hash_node", lambda _node: [7, 2**63])
     ids = sorted(node(number) for number in range(20))
     assert Ring(ids).replicas(TaskId(bytes(32)), 20) == tuple(ids)
 
@@ -82,12 +82,12 @@ def test_the_contacts_of_a_node_are_the_next_three_others_on_the_ring() -> None:
     late = [NodeId(bytes([255, number]) + bytes(14)) for number in range(0, 256, 8)]
     for member in (*members, *late):
         others = Ring(set(members) - {member})
-        assert Ring(members).contacts(member) == others.replicas(TaskId(member.ljust(32)))
-    assert Ring(members[:2]).contacts(members[0]) == (members[1],)
+        assert Ring(members).successors(member) == others.replicas(TaskId(member.ljust(32)))
+    assert Ring(members[:2]).successors(members[0]) == (members[1],)
 
 
 def test_shares_add_up_and_are_even() -> None:
-    shares = Ring(node(number) for number in range(50)).shares()
+    shares = Ring(node(number) for number in range(50)).compute_ownership()
     assert abs(sum(shares.values()) - 1) < 1e-9
     assert max(shares.values()) * len(shares) < 1.35
 

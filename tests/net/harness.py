@@ -18,7 +18,7 @@ from gossipcache.net.connection import EnrollmentHandler
 from gossipcache.net.interface import Peer
 from gossipcache.net.pool import ConnectionManager
 from gossipcache.net.tls import TlsSecurity
-from gossipcache.node.cluster.policy_sync import trust_in
+from gossipcache.node.cluster.policy_sync import restore_trust
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.rpc import RUN_ID_BYTES, ConnectionPurpose, Hello
 from gossipcache.protocol.signing import Identity
@@ -68,7 +68,7 @@ class LinkNode:
     def lease_schedulers(self, _node_id: NodeId) -> tuple[NodeId, ...]:
         return self.schedulers
 
-    def report_refused(self, node_id: NodeId) -> None:
+    def on_connection_refused(self, node_id: NodeId) -> None:
         self.refused.append(node_id)
 
     def knows(self, other: LinkNode) -> None:
@@ -105,7 +105,7 @@ def tls_of(
     cluster = LOOPBACK_CLUSTER
     if credentials is not None:
         cluster = ClusterIdentity(credentials.cluster_id, credentials.root_key)
-    trust = trust_in(credentials, TrustStore(cluster))
+    trust = restore_trust(credentials, TrustStore(cluster))
     tls = TlsSecurity(env or create_real_env(), identity, credentials, trust)
     tls._contexts = (
         tls._create_contexts()

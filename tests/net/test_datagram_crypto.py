@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from gossipcache.dht.membership.broadcast import SEAL_OVERHEAD_BYTES
+from gossipcache.dht.membership.broadcast import ENCRYPTION_OVERHEAD_BYTES
 from gossipcache.errors import IntegrityError
 from gossipcache.net import datagram_crypto as boxes_module
 from gossipcache.net.datagram_crypto import REPLAY_WINDOW_SIZE, DatagramCipher
@@ -21,7 +21,7 @@ def boxes(identity: Identity) -> DatagramCipher:
 
 def test_the_receiver_learns_sender_and_data() -> None:
     sealed = boxes(ONE).encrypt_datagram(b"news", TWO.public_key)
-    assert len(sealed) == len(b"news") + SEAL_OVERHEAD_BYTES
+    assert len(sealed) == len(b"news") + ENCRYPTION_OVERHEAD_BYTES
     assert boxes(TWO).decrypt_datagram(sealed) == (ONE.public_key, b"news")
 
 

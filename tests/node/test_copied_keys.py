@@ -33,14 +33,14 @@ def test_a_copy_of_a_scheduler_keeps_no_records_until_the_other_one_has_ended(co
         assert all(node.services.records.ring == before for node in nodes)
         for number in range(5):
             task_id = derive_task_id(f"task-{number}", "")
-            assert all(node.services.records.local(task_id) for node in nodes)
-        problems = world.node(copy).services.membership.problems()
+            assert all(node.services.records.get_local(task_id) for node in nodes)
+        problems = world.node(copy).services.membership.list_problems()
         assert {one.code for one in problems} == {DuplicateNodeKey.code}
 
         await world.kill(copied)
         await trio.sleep(20)
         records = world.node(copy).services.records
         assert records.ring == world.node("n1").services.records.ring
-        assert all(records.local(derive_task_id(f"task-{number}", "")) for number in range(5))
+        assert all(records.get_local(derive_task_id(f"task-{number}", "")) for number in range(5))
 
     in_cluster(test)

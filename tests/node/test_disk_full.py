@@ -276,7 +276,7 @@ def test_a_scheduler_whose_journal_goes_bad_copies_the_records_of_the_others() -
         await world.import_content("n0", "new", SIZE)
         await trio.sleep(20.0)
         records = world.node("n1").services.records
-        assert all(records.local(derive_task_id(cid, "")) for cid in ("old", "new"))
+        assert all(records.get_local(derive_task_id(cid, "")) for cid in ("old", "new"))
 
     in_cluster(test)
 

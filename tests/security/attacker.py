@@ -14,7 +14,7 @@ import trio
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
-from gossipcache.dht.membership.member import Profile, boot_incarnation
+from gossipcache.dht.membership.member import MemberProfile, boot_incarnation
 from gossipcache.model.ids import Address, NodeId, parse_address
 from gossipcache.net.datagram_crypto import DatagramCipher
 from gossipcache.net.pool import ConnectionManager
@@ -105,8 +105,8 @@ def member_record(
     cluster_id: bytes = LOOPBACK_CLUSTER.cluster_id,
 ) -> Signed:
     """A record as any member can sign one for itself."""
-    profile = Profile(cluster_id, name, address, frozenset(("peer",)))
-    return profile.sign(identity, boot_incarnation(time.time()), "active").record
+    profile = MemberProfile(cluster_id, name, address, frozenset(("peer",)))
+    return profile.sign_record(identity, boot_incarnation(time.time()), "active").record
 
 
 def boxes(identity: Identity) -> DatagramCipher:

@@ -66,7 +66,7 @@ class Governed:
     def states(self, of: str) -> set[str]:
         """How the honest nodes see the one on `of`."""
         listed = [
-            self.world.node(name).services.membership.member(self.node_id(of))
+            self.world.node(name).services.membership.get_member(self.node_id(of))
             for name in self.honest
         ]
         return {"unknown" if member is None else member.state for member in listed}
@@ -82,12 +82,12 @@ class Governed:
     async def decide(self, on: str, **changes: object) -> PolicyUpdate:
         """Has the node on `on` decide the `changes`. Returns the decision when all know it."""
         decisions = self.world.node(on).services.policy
-        await self.world.run_on(on, lambda _node: decisions.decide(**changes))
+        await self.world.run_on(on, lambda _node: decisions.amend_policy(**changes))
         number = self.world.node(on).cluster_policy().number
         await self.world.expect_eventually(
             "all know the policy", lambda: self.numbers() == {number}, within_s=WITHIN_S
         )
-        return decisions._all()
+        return decisions._build_update()
 
     async def tell(self, liar: str, message: Message, targets: list[str] | None = None) -> None:
         """The node on `liar` sends a notice of its own making to the honest nodes."""

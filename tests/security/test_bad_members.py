@@ -9,7 +9,7 @@ import pytest
 import trio
 from msgspec import structs
 
-from gossipcache.dht.membership.member import Member, Profile, accuse
+from gossipcache.dht.membership.member import Member, MemberProfile, sign_accusation
 from gossipcache.errors import GossipcacheError, NotPermitted
 from gossipcache.model.config import Role
 from gossipcache.model.ids import Address, derive_task_id
@@ -54,7 +54,7 @@ async def with_liar(cluster: Governed, roles: tuple[Role, ...] = SCHEDULER) -> S
 
 
 def seen(cluster: Governed, name: str, by: str = "n1") -> Member:
-    member = cluster.world.node(by).services.membership.member(cluster.node_id(name))
+    member = cluster.world.node(by).services.membership.get_member(cluster.node_id(name))
     assert member is not None
     return member
 
@@ -62,7 +62,7 @@ def seen(cluster: Governed, name: str, by: str = "n1") -> Member:
 def accusation_of(
     liar: SimMachine, victim: Member, verdict: Verdict, accuser: bytes = b""
 ) -> SyncPush:
-    made = accuse(
+    made = sign_accusation(
         liar.identity, liar.cluster.cluster_id, victim.node_id, victim.incarnation, verdict
     )
     if accuser:
@@ -107,8 +107,8 @@ def test_it_re_addresses_nobody() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_liar(cluster)
         victim = seen(cluster, "n0")
-        profile = Profile(liar.cluster.cluster_id, "n0", Address(liar.ip, 9), victim.roles)
-        newer = profile.sign(liar.identity, victim.incarnation + 1, "active").record
+        profile = MemberProfile(liar.cluster.cluster_id, "n0", Address(liar.ip, 9), victim.roles)
+        newer = profile.sign_record(liar.identity, victim.incarnation + 1, "active").record
         records = (
             Signed(newer.payload, victim.public_key, newer.signature),
             Signed(newer.payload, victim.public_key, victim.record.signature),
@@ -185,13 +185,17 @@ def test_keys_that_it_mints_do_not_accuse() -> None:
     async def test(cluster: Governed) -> None:
         liar = await with_liar(cluster)
         minted = [Identity(bytes([number]) * 32) for number in range(1, 6)]
-        profile = Profile(liar.cluster.cluster_id, "x", Address(liar.ip, 9), frozenset(("peer",)))
-        records = tuple(profile.sign(each, 1, "active").record for each in minted)
+        profile = MemberProfile(
+            liar.cluster.cluster_id, "x", Address(liar.ip, 9), frozenset(("peer",))
+        )
+        records = tuple(profile.sign_record(each, 1, "active").record for each in minted)
         states: set[str] = set()
         for _ in range(20):
             victim = seen(cluster, "n0")
             accusations = tuple(
-                accuse(each, liar.cluster.cluster_id, victim.node_id, victim.incarnation, "dead")
+                sign_accusation(
+                    each, liar.cluster.cluster_id, victim.node_id, victim.incarnation, "dead"
+                )
                 for each in minted
             )
             await cluster.tell(liar.name, SyncPush(records=records, accusations=accusations))

@@ -50,7 +50,7 @@ def void(liar: SimMachine, count: int, start: int = 0) -> tuple[Signed, ...]:
 
 
 async def send(datagram: SendDatagram, node: SimNode) -> None:
-    node.services.membership._act([datagram])
+    node.services.membership._apply_effects([datagram])
     await trio.sleep(0.001)
 
 

@@ -150,7 +150,7 @@ def test_of_two_revocations_at_once_none_is_lost() -> None:
 
 async def _revoke(cluster: Governed, on: str, node: bytes) -> None:
     decisions = cluster.world.node(on).services.policy
-    await cluster.world.run_on(on, lambda _node: decisions.decide(revoked_nodes=[node]))
+    await cluster.world.run_on(on, lambda _node: decisions.amend_policy(revoked_nodes=[node]))
 
 
 def test_only_schedulers_decide_and_old_decisions_do_not_come_back() -> None:
@@ -272,7 +272,7 @@ async def _recover(cluster: Governed, on: str, without: Sequence[NodeId] = ()) -
     assert decisions.trust.keys is not None
     root = cluster.world.authority.root_key
     new = rotate_signing_key(root.seed, b"n" * 32, decisions.trust.keys)
-    return await cluster.world.run_on(on, lambda _node: decisions.recover(new, without))
+    return await cluster.world.run_on(on, lambda _node: decisions.rotate_signing_key(new, without))
 
 
 def test_who_has_the_old_signing_key_is_out_after_it_was_replaced() -> None:

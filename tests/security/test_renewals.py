@@ -22,7 +22,7 @@ TASK_ID = derive_task_id(CID, "")
 
 async def read_manifest(world: SimCluster) -> Manifest:
     records = world.node("n0").services.records
-    signed = await world.run_on("n0", lambda _node: records.manifest(TASK_ID, timeout_s=5.0))
+    signed = await world.run_on("n0", lambda _node: records.read_manifest(TASK_ID, timeout_s=5.0))
     assert signed is not None
     return signed.manifest
 

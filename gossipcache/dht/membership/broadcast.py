@@ -9,7 +9,7 @@ import heapq
 import math
 from collections.abc import Callable
 
-from gossipcache.dht.membership.effects import Effect, SendDatagram
+from gossipcache.dht.membership.effects import SendDatagram, SwimEffect
 from gossipcache.dht.membership.member import Member
 from gossipcache.dht.membership.table import MemberTable
 from gossipcache.model.ids import Address, NodeId
@@ -23,9 +23,9 @@ MAX_DATAGRAM_BYTES = 1400
 RECORD_OVERHEAD_BYTES = 1 + 3 + 34 + 66
 """What a signed record adds to its payload: array head, length, key and signature."""
 ACCUSATION_BYTES = 1 + 17 + 9 + 8 + 17 + 66
-_MAX_SKIPS = 8
+_MAX_OVERSIZED_SKIPS = 8
 _RETRANSMIT_FACTOR = 4
-_SENT_PER_ECHO = 2
+_TRANSMITS_PER_ECHO = 2
 """An item heard from others counts as at least this many transmissions. So they cannot silence a
 node."""
 
@@ -35,14 +35,14 @@ def retransmit_limit(live_count: int) -> int:
     return math.ceil(_RETRANSMIT_FACTOR * math.log10(live_count + 1))
 
 
-def size_of(item: Signed | Accusation) -> int:
+def max_encoded_size(item: Signed | Accusation) -> int:
     """The most bytes that `item` takes in a datagram."""
     if isinstance(item, Signed):
         return len(item.payload) + RECORD_OVERHEAD_BYTES
     return ACCUSATION_BYTES
 
 
-class _Entry:
+class _Broadcast:
     __slots__ = ("echoes", "item", "order", "replaced", "size", "slot", "subject", "transmits")
 
     def __init__(
@@ -68,9 +68,9 @@ class BroadcastQueue:
     """
 
     def __init__(self) -> None:
-        self._heap: list[tuple[int, int, _Entry]] = []
-        self._entries: dict[Signed | Accusation, _Entry] = {}
-        self._by_subject: dict[NodeId, dict[bytes, _Entry]] = {}
+        self._heap: list[tuple[int, int, _Broadcast]] = []
+        self._entries: dict[Signed | Accusation, _Broadcast] = {}
+        self._by_subject: dict[NodeId, dict[bytes, _Broadcast]] = {}
         self.count = 0
         """The number of waiting items."""
         self._order = 0
@@ -78,69 +78,75 @@ class BroadcastQueue:
     def __len__(self) -> int:
         return self.count
 
-    def has_record_of(self, subject: NodeId) -> bool:
+    def has_record(self, subject: NodeId) -> bool:
         """Whether the record of `subject` still waits for transmissions."""
         return b"" in self._by_subject.get(subject, {})
 
     def add_record(self, subject: NodeId, record: Signed) -> None:
         """Adds a new record. All waiting news about this member is void."""
-        self.drop(subject)
+        self.discard(subject)
         self._add(subject, b"", record)
 
     def add_accusation(self, accusation: Accusation) -> None:
         """Adds an accusation. It replaces a weaker one by the same accuser."""
         self._add(NodeId(accusation.subject), accusation.accuser, accusation)
 
-    def drop(self, subject: NodeId) -> None:
+    def discard(self, subject: NodeId) -> None:
         """Removes all news about `subject`."""
         for entry in self._by_subject.pop(subject, {}).values():
-            self._void(entry)
+            self._invalidate(entry)
 
-    def keep_only(self, subject: NodeId) -> None:
+    def discard_all_except(self, subject: NodeId) -> None:
         """Removes all news about others."""
-        for other in [each for each in self._by_subject if each != subject]:
-            self.drop(other)
+        for other in [node for node in self._by_subject if node != subject]:
+            self.discard(other)
 
-    def drop_suspicions(self, subject: NodeId) -> None:
+    def discard_suspicions(self, subject: NodeId) -> None:
         """Removes suspicions against `subject`, since its death is proven."""
         for entry in list(self._by_subject.get(subject, {}).values()):
             if isinstance(entry.item, Accusation) and entry.item.verdict != "dead":
                 self._remove(entry)
 
-    def hears(self, item: Signed | Accusation) -> bool:
+    def count_echo(self, item: Signed | Accusation) -> bool:
         """Another node has sent `item`. Returns whether it waits here too, and so is not new."""
         entry = self._entries.get(item)
         if entry is None:
             return False
-        if (entry.echoes + 1) * (_SENT_PER_ECHO + 1) <= entry.transmits + 1:
+        if (entry.echoes + 1) * (_TRANSMITS_PER_ECHO + 1) <= entry.transmits + 1:
             entry.echoes += 1
             entry.transmits += 1
         return True
 
-    def take(self, room_bytes: int, limit: int) -> tuple[list[Signed], list[Accusation]]:
+    def get_broadcasts(
+        self, available_bytes: int, max_transmits: int
+    ) -> tuple[list[Signed], list[Accusation]]:
         """As many items as fit into `free_window_bytes`. Each counts as transmitted."""
         records: list[Signed] = []
         accusations: list[Accusation] = []
-        taken: list[_Entry] = []
-        skipped: list[_Entry] = []
-        while self._heap and room_bytes >= ACCUSATION_BYTES and len(skipped) < _MAX_SKIPS:
+        selected: list[_Broadcast] = []
+        skipped: list[_Broadcast] = []
+        while (
+            self._heap
+            and available_bytes >= ACCUSATION_BYTES
+            and len(skipped) < _MAX_OVERSIZED_SKIPS
+        ):
             entry = heapq.heappop(self._heap)[2]
             if entry.replaced:
                 continue
-            if entry.size > room_bytes:
+            if entry.size > available_bytes:
                 skipped.append(entry)
                 continue
-            room_bytes -= entry.size
-            taken.append(entry)
+            available_bytes -= entry.size
+            selected.append(entry)
             if isinstance(entry.item, Signed):
                 records.append(entry.item)
             else:
                 accusations.append(entry.item)
         for entry in skipped:
             self._push(entry)
-        for entry in taken:
+        for entry in selected:
             entry.transmits += 1
-            if entry.transmits < limit:
+            if entry.transmits < max_transmits:
                 self._push(entry)
             else:
                 self._remove(entry)
@@ -149,32 +155,32 @@ class BroadcastQueue:
     def _add(self, subject: NodeId, slot: bytes, item: Signed | Accusation) -> None:
         slots = self._by_subject.setdefault(subject, {})
         if (old := slots.get(slot)) is not None:
-            self._void(old)
+            self._invalidate(old)
         self._order += 1
-        entry = _Entry(subject, slot, item, size_of(item), self._order)
+        entry = _Broadcast(subject, slot, item, max_encoded_size(item), self._order)
         slots[slot] = self._entries[item] = entry
         self.count += 1
         self._push(entry)
 
-    def _push(self, entry: _Entry) -> None:
+    def _push(self, entry: _Broadcast) -> None:
         heapq.heappush(self._heap, (entry.transmits, -entry.order, entry))
 
-    def _remove(self, entry: _Entry) -> None:
+    def _remove(self, entry: _Broadcast) -> None:
         slots = self._by_subject[entry.subject]
         del slots[entry.slot]
         if not slots:
             del self._by_subject[entry.subject]
-        self._void(entry)
+        self._invalidate(entry)
 
-    def _void(self, entry: _Entry) -> None:
+    def _invalidate(self, entry: _Broadcast) -> None:
         entry.replaced = True
         del self._entries[entry.item]
         self.count -= 1
 
 
-SEAL_OVERHEAD_BYTES = 72
+ENCRYPTION_OVERHEAD_BYTES = 72
 """What sealing adds to a datagram (`gossipcache.net.datagram_crypto`)."""
-HEADER_BYTES = 112
+MAX_HEADER_BYTES = 112
 """More than any datagram takes without its gossip."""
 
 
@@ -186,19 +192,21 @@ class DatagramWriter:
         cluster_id: bytes,
         table: MemberTable,
         queue: BroadcastQueue,
-        proofs: Callable[[NodeId], tuple[Accusation, ...]],
-        emit: Callable[[Effect], None],
+        get_accusations: Callable[[NodeId], tuple[Accusation, ...]],
+        emit: Callable[[SwimEffect], None],
     ) -> None:
-        self._room_bytes = MAX_DATAGRAM_BYTES - SEAL_OVERHEAD_BYTES - HEADER_BYTES
+        self._gossip_capacity_bytes = (
+            MAX_DATAGRAM_BYTES - ENCRYPTION_OVERHEAD_BYTES - MAX_HEADER_BYTES
+        )
         self._cluster_id = cluster_id
         self._table = table
         self._queue = queue
-        self._proofs = proofs
+        self._get_accusations = get_accusations
         self._emit = emit
 
-    def post(
+    def send(
         self,
-        kind: Callable[..., Datagram],
+        message_type: Callable[..., Datagram],
         address: Address,
         recipient: Member | None,
         *,
@@ -211,15 +219,17 @@ class DatagramWriter:
         accusations: tuple[Accusation, ...] = ()
         if recipient is not None and recipient.state in ("suspect", "dead"):
             records += (recipient.record,)
-            accusations = self._proofs(recipient.node_id)[:2]
+            accusations = self._get_accusations(recipient.node_id)[:2]
         # Each item is sent a few times only, so none is sent to unknown nodes.
         if recipient is not None and self._queue.count:
-            room_bytes = self._room_bytes - ACCUSATION_BYTES * len(accusations)
-            room_bytes -= sum(size_of(record) for record in records)
-            news = self._queue.take(room_bytes, retransmit_limit(self._table.live_count))
-            records += tuple(news[0])
-            accusations += tuple(news[1])
-        message = kind(
+            available_bytes = self._gossip_capacity_bytes - ACCUSATION_BYTES * len(accusations)
+            available_bytes -= sum(max_encoded_size(record) for record in records)
+            broadcasts = self._queue.get_broadcasts(
+                available_bytes, retransmit_limit(self._table.live_count)
+            )
+            records += tuple(broadcasts[0])
+            accusations += tuple(broadcasts[1])
+        message = message_type(
             cluster_id=self._cluster_id,
             sender=self._table.me.node_id,
             records=records,

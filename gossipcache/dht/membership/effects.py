@@ -23,28 +23,28 @@ class SendDatagram(msgspec.Struct, frozen=True):
     this address."""
 
 
-class PingLink(msgspec.Struct, frozen=True):
-    """Ping `node` over a connection. If it answers, call `SwimCore.link_answered(sequence)`."""
+class SendTcpPing(msgspec.Struct, frozen=True):
+    """Ping `node` over a connection. If it answers, call `SwimCore.handle_tcp_ack(sequence)`."""
 
     node: NodeId
     sequence: int
 
 
-class RequestSync(msgspec.Struct, frozen=True):
+class StartPushPull(msgspec.Struct, frozen=True):
     """Start a push/pull with `node`."""
 
     node: NodeId
 
 
-class RequestJoin(msgspec.Struct, frozen=True):
-    """Start a push/pull with the node at `address`, then call `SwimCore.seed_answered`."""
+class StartJoin(msgspec.Struct, frozen=True):
+    """Start a push/pull with the node at `address`, then call `SwimCore.record_seed_node`."""
 
     address: Address
 
 
 class RenewLease(msgspec.Struct, frozen=True):
-    """Send `SwimCore.renewal()` to the scheduler `node`. Then call `SwimCore.lease_renewed`, or
-    `lease_failed`."""
+    """Send `SwimCore.build_lease_request()` to the scheduler `node`. Then call `SwimCore.handle_lease_response`, or
+    `on_lease_failure`."""
 
     node: NodeId
 
@@ -55,18 +55,18 @@ class MemberChanged(msgspec.Struct, frozen=True):
     member: Member
 
 
-class MemberForgotten(msgspec.Struct, frozen=True):
+class MemberReaped(msgspec.Struct, frozen=True):
     """The member was dead or gone for so long that it was removed from the list."""
 
     node_id: NodeId
 
 
-Effect = (
+SwimEffect = (
     SendDatagram
-    | PingLink
-    | RequestSync
-    | RequestJoin
+    | SendTcpPing
+    | StartPushPull
+    | StartJoin
     | RenewLease
     | MemberChanged
-    | MemberForgotten
+    | MemberReaped
 )

@@ -12,59 +12,66 @@ from collections import OrderedDict
 from gossipcache.dht.membership.table import MemberTable
 from gossipcache.model.ids import NodeId
 
-LEASE_INTERVALS = 4
+LEASE_DURATION_INTERVALS = 4
 """A lease ends after this many probe intervals. Each contact hears the peer every third one."""
-RECENT_INTERVALS = 12
+CHANGE_RETENTION_INTERVALS = 12
 """What changed in so many probe intervals is sent with the answer to a renewal."""
-MAX_DIFFERENCES = 3
+MAX_DIGEST_MISMATCHES = 3
 """After so many renewals that left the member lists different, a peer compares them as a whole."""
 
 
-class Leases:
+class LeaseTable:
     """The leases that this scheduler has given, and what it tells their peers."""
 
     def __init__(self, table: MemberTable, interval_s: float) -> None:
         self._table = table
         self._interval_s = interval_s
-        self._heard: dict[NodeId, float] = {}
+        self._renewed_at: dict[NodeId, float] = {}
         """The peers that have this scheduler as a contact, and when they last renewed."""
-        self._version = -1
-        self._changes: OrderedDict[NodeId, float] = OrderedDict()
+        self._table_version = -1
+        self._changed_at: OrderedDict[NodeId, float] = OrderedDict()
         """When each member last changed, the latest at the end."""
 
-    def renewed(self, peer: NodeId, now: float) -> None:
+    def renew(self, peer: NodeId, now: float) -> None:
         """`peer` is alive. Does nothing if others are its contacts."""
-        if peer in self._heard:
-            self._heard[peer] = now
+        if peer in self._renewed_at:
+            self._renewed_at[peer] = now
 
-    def holds(self, peer: NodeId, now: float) -> bool:
+    def is_valid(self, peer: NodeId, now: float) -> bool:
         """Whether the lease of `peer` is valid."""
-        heard = self._heard.get(peer)
-        return heard is not None and now - heard < LEASE_INTERVALS * self._interval_s
+        renewed_at = self._renewed_at.get(peer)
+        return (
+            renewed_at is not None
+            and now - renewed_at < LEASE_DURATION_INTERVALS * self._interval_s
+        )
 
-    def ended(self, now: float) -> list[NodeId]:
+    def find_expired(self, now: float) -> list[NodeId]:
         """The live peers whose lease has ended. A peer that is new here has the time of a lease to
         renew its own."""
-        if self._version != self._table.contacts_version:
-            self._version, me = self._table.contacts_version, self._table.me.node_id
-            peers = [peer for peer in self._table.peers if me in self._table.contacts(peer)]
-            self._heard = {peer: self._heard.get(peer, now) for peer in peers}
-        return [peer for peer in self._heard if not self.holds(peer, now)]
+        if self._table_version != self._table.topology_version:
+            self._table_version, me = self._table.topology_version, self._table.me.node_id
+            peers = [
+                peer
+                for peer in self._table.live_peers
+                if me in self._table.get_lease_schedulers(peer)
+            ]
+            self._renewed_at = {peer: self._renewed_at.get(peer, now) for peer in peers}
+        return [peer for peer in self._renewed_at if not self.is_valid(peer, now)]
 
-    def note(self, node: NodeId, now: float) -> None:
+    def record_change(self, node: NodeId, now: float) -> None:
         """A member has changed."""
-        self._changes[node] = now
-        self._changes.move_to_end(node)
-        self._drop_old(now)
+        self._changed_at[node] = now
+        self._changed_at.move_to_end(node)
+        self._prune_changes(now)
 
-    def changes(self, now: float) -> list[NodeId]:
+    def list_recent_changes(self, now: float) -> list[NodeId]:
         """The members that changed lately, the latest first."""
-        self._drop_old(now)
-        return list(reversed(self._changes))
+        self._prune_changes(now)
+        return list(reversed(self._changed_at))
 
-    def _drop_old(self, now: float) -> None:
-        while self._changes:
-            node, changed_at = next(iter(self._changes.items()))
-            if now - changed_at < RECENT_INTERVALS * self._interval_s:
+    def _prune_changes(self, now: float) -> None:
+        while self._changed_at:
+            node, changed_at = next(iter(self._changed_at.items()))
+            if now - changed_at < CHANGE_RETENTION_INTERVALS * self._interval_s:
                 return
-            del self._changes[node]
+            del self._changed_at[node]

@@ -28,7 +28,7 @@ K = TypeVar("K")
 T = TypeVar("T")
 
 DIGEST_BYTES = 16
-Grant = Callable[[NodeId, frozenset[str], bytes], frozenset[str]]
+RoleAuthorizer = Callable[[NodeId, frozenset[str], bytes], frozenset[str]]
 """Returns the roles that a node may have, from the roles it claims and its admission. Raises
 `NotPermitted` if it may not be here."""
 
@@ -37,7 +37,7 @@ EPOCH_ORIGIN_S = 1_704_067_200
 """Boot epochs count seconds from 2024-01-01, so that 31 bits last until 2092."""
 MAX_INCARNATION = 2**63 - 1
 MAX_NAME_BYTES = 64
-MAX_LAST_MEMBERS = 32
+MAX_SAVED_MEMBERS = 32
 MAX_PAYLOAD_BYTES = 384
 """Most bytes of a member record's payload, so that two records always fit into a datagram."""
 
@@ -49,7 +49,7 @@ def boot_incarnation(wall_time: float) -> int:
     return int(since_origin_s * (1 << COUNTER_BITS))
 
 
-def next_boot(incarnation: int) -> int:
+def next_boot_incarnation(incarnation: int) -> int:
     """The first incarnation in the boot epoch after `incarnation`."""
     return ((incarnation >> COUNTER_BITS) + 1) << COUNTER_BITS
 
@@ -71,13 +71,13 @@ class Member:
     zone: str
     """Where the node stands. Traffic within a zone is cheap. Empty: no zone."""
     record: Signed
-    claimed: frozenset[str]
+    claimed_roles: frozenset[str]
     """The roles that it claims."""
     admission: bytes
     """Proves that the schedulers have admitted the node. Empty on loopback."""
     invite: bytes
     """The invite by which the node came. Empty on loopback."""
-    mark: int
+    digest_term: int
     """16 bytes that stand for id and incarnation in the digest of a member list."""
     state: MemberState = "alive"
 
@@ -97,17 +97,17 @@ class Member:
         return self.state == "dead"
 
     @property
-    def owns_keys(self) -> bool:
+    def is_on_ring(self) -> bool:
         """Whether it is on the ring: a live and active scheduler."""
         return self.is_live and self.phase == "active" and "scheduler" in self.roles
 
-    def in_state(self, state: MemberState) -> Member:
+    def with_state(self, state: MemberState) -> Member:
         """The same member in another state."""
         return replace(self, state=state)
 
 
 @dataclass(frozen=True, slots=True)
-class LastMember:
+class SavedMember:
     """Another node of the cluster, as it was last known."""
 
     node_id: NodeId
@@ -117,7 +117,7 @@ class LastMember:
 
 
 @dataclass(frozen=True, slots=True)
-class Profile:
+class MemberProfile:
     """What a node says about itself and does not change while it runs."""
 
     cluster_id: bytes
@@ -128,7 +128,7 @@ class Profile:
     admission: bytes = b""
     zone: str = ""
 
-    def sign(self, identity: Identity, incarnation: int, phase: MemberPhase) -> Member:
+    def sign_record(self, identity: Identity, incarnation: int, phase: MemberPhase) -> Member:
         """This node's own signed record at `incarnation`."""
         payload = MemberRecord(
             cluster_id=self.cluster_id,
@@ -143,12 +143,12 @@ class Profile:
             zone=self.zone,
             admission=self.admission,
         )
-        return _member_of(identity.sign(MEMBER_DOMAIN, encode(payload)), payload)
+        return _build_member(identity.sign(MEMBER_DOMAIN, encode(payload)), payload)
 
 
-def worth_remembering(
-    me: NodeId, members: Iterable[Member], unmet: Iterable[LastMember]
-) -> tuple[LastMember, ...]:
+def select_members_to_save(
+    me: NodeId, members: Iterable[Member], missing_members: Iterable[SavedMember]
+) -> tuple[SavedMember, ...]:
     """Up to 32 other members for the next start: first live ones, among them first schedulers.
 
     Dead members and members that left come after them, since after a power loss all seem dead.
@@ -162,13 +162,13 @@ def worth_remembering(
 
     others = (member for member in members if member.node_id != me and member.address.port)
     known = [
-        LastMember(member.node_id, member.address, member.is_live)
-        for member in nsmallest(MAX_LAST_MEMBERS, others, key=rank)
+        SavedMember(member.node_id, member.address, member.is_live)
+        for member in nsmallest(MAX_SAVED_MEMBERS, others, key=rank)
     ]
-    return (*known, *unmet)[:MAX_LAST_MEMBERS]
+    return (*known, *missing_members)[:MAX_SAVED_MEMBERS]
 
 
-class Verifier:
+class GossipVerifier:
     """Checks signatures of member records and accusations for one cluster.
 
     Remembers the last good ones by their exact bytes. One verifier can serve many cores of a
@@ -176,35 +176,38 @@ class Verifier:
     """
 
     def __init__(
-        self, cluster_id: bytes, remembered: int = 4096, grant: Grant | None = None
+        self,
+        cluster_id: bytes,
+        cache_size: int = 4096,
+        authorize_roles: RoleAuthorizer | None = None,
     ) -> None:
         """Without `grant`, each node has the roles that it claims."""
         self.cluster_id = cluster_id
-        self._grant = grant
-        self._good: dict[tuple[Accusation, bytes], None] = {}
-        self._members: dict[Signed, Member] = {}
-        self._remembered = remembered
-        self.checked = 0
+        self._authorize_roles = authorize_roles
+        self._verified_accusations: dict[tuple[Accusation, bytes], None] = {}
+        self._verified_members: dict[Signed, Member] = {}
+        self._cache_size = cache_size
+        self.verify_count = 0
         """Number of signatures that were computed."""
 
     def verify(self, signed: Signed, domain: bytes) -> None:
         """Checks one signature. Raises `IntegrityError`."""
-        self.checked += 1
+        self.verify_count += 1
         verify_signature(signed, domain)
 
-    def member(self, signed: Signed) -> Member:
+    def verify_record(self, signed: Signed) -> Member:
         """The member that the record `signed` describes, alive or left.
 
         Raises `IntegrityError` for a wrong signature, cluster or address, `ProtocolError` if the
         payload cannot be decoded, `NotPermitted` if the node may not be a member.
         """
-        member = self._members.get(signed)
+        member = self._verified_members.get(signed)
         if member is None:
-            member = self._read(signed)
-            _remember(self._members, signed, member, self._remembered)
-        return self.judged(member)
+            member = self._parse_record(signed)
+            _put_bounded(self._verified_members, signed, member, self._cache_size)
+        return self.authorize(member)
 
-    def _read(self, signed: Signed) -> Member:
+    def _parse_record(self, signed: Signed) -> Member:
         self.verify(signed, MEMBER_DOMAIN)
         payload = decode(signed.payload, MemberRecord, MAX_PAYLOAD_BYTES)
         if payload.cluster_id != self.cluster_id:
@@ -213,58 +216,62 @@ class Verifier:
             raise IntegrityError("a member record without a numeric address")
         if not (payload.name + payload.zone).isprintable():
             raise IntegrityError("a member record with a name that cannot be printed")
-        return _member_of(signed, payload)
+        return _build_member(signed, payload)
 
-    def judged(self, member: Member) -> Member:
+    def authorize(self, member: Member) -> Member:
         """`member` with the roles that it may have now. Raises `NotPermitted`."""
-        if self._grant is None:
+        if self._authorize_roles is None:
             return member
-        roles = self._grant(member.node_id, member.claimed, member.admission)
+        roles = self._authorize_roles(member.node_id, member.claimed_roles, member.admission)
         return member if roles == member.roles else replace(member, roles=roles)
 
-    def own(self, me: Member) -> Member:
+    def authorize_self(self, me: Member) -> Member:
         """The same for this node, which may no longer be allowed here."""
         try:
-            return self.judged(me)
+            return self.authorize(me)
         except NotPermitted:
             return replace(me, roles=frozenset())
 
-    def accusation(self, accusation: Accusation, accuser_key: bytes) -> None:
+    def verify_accusation(self, accusation: Accusation, accuser_key: bytes) -> None:
         """Raises `IntegrityError` unless the accusation has a valid signature of `accuser_key`."""
-        claim = accusation, accuser_key
-        if claim not in self._good:
-            payload = _accused(
+        cache_key = accusation, accuser_key
+        if cache_key not in self._verified_accusations:
+            payload = _encode_accusation(
                 self.cluster_id, accusation.subject, accusation.incarnation, accusation.verdict
             )
             self.verify(Signed(payload, accuser_key, accusation.signature), ACCUSATION_DOMAIN)
-            _remember(self._good, claim, None, self._remembered)
+            _put_bounded(self._verified_accusations, cache_key, None, self._cache_size)
 
 
-def _remember(known: dict[K, T], key: K, value: T, limit: int) -> None:
-    if len(known) >= limit:
-        del known[next(iter(known))]
-    known[key] = value
+def _put_bounded(cache: dict[K, T], key: K, value: T, limit: int) -> None:
+    if len(cache) >= limit:
+        del cache[next(iter(cache))]
+    cache[key] = value
 
 
-def accuse(
+def sign_accusation(
     identity: Identity, cluster_id: bytes, subject: NodeId, incarnation: int, verdict: Verdict
 ) -> Accusation:
     """`identity`'s signed statement that `subject` is suspect or dead at `incarnation`."""
-    signed = identity.sign(ACCUSATION_DOMAIN, _accused(cluster_id, subject, incarnation, verdict))
+    signed = identity.sign(
+        ACCUSATION_DOMAIN, _encode_accusation(cluster_id, subject, incarnation, verdict)
+    )
     return Accusation(subject, incarnation, verdict, identity.node_id, signed.signature)
 
 
-def _accused(cluster_id: bytes, subject: bytes, incarnation: int, verdict: Verdict) -> bytes:
+def _encode_accusation(
+    cluster_id: bytes, subject: bytes, incarnation: int, verdict: Verdict
+) -> bytes:
     return encode_plain([cluster_id, subject, incarnation, verdict])
 
 
-def claimed_address(record: Signed) -> Address:
+def parse_unverified_address(record: Signed) -> Address:
     """The address in a member record whose signature was not checked. Raises `ProtocolError`."""
     payload = decode(record.payload, MemberRecord, MAX_PAYLOAD_BYTES)
     return Address(payload.host, payload.port)
 
 
-def _member_of(signed: Signed, payload: MemberRecord) -> Member:
+def _build_member(signed: Signed, payload: MemberRecord) -> Member:
     admission = decode_unverified_admission(payload.admission)
     return Member(
         node_id=signed.signer,
@@ -272,7 +279,7 @@ def _member_of(signed: Signed, payload: MemberRecord) -> Member:
         name=payload.name,
         address=Address(payload.host, payload.port),
         roles=frozenset(payload.roles),
-        claimed=frozenset(payload.roles),
+        claimed_roles=frozenset(payload.roles),
         incarnation=payload.incarnation,
         phase=payload.phase,
         protocol_min=payload.protocol_min,
@@ -281,12 +288,12 @@ def _member_of(signed: Signed, payload: MemberRecord) -> Member:
         record=signed,
         admission=payload.admission,
         invite=b"" if admission is None else admission.invite,
-        mark=_mark_of(signed.signer, payload.incarnation),
+        digest_term=_compute_digest_term(signed.signer, payload.incarnation),
         state="left" if payload.phase == "left" else "alive",
     )
 
 
-def _mark_of(node: NodeId, incarnation: int) -> int:
-    state = hashlib.blake2b(node, digest_size=DIGEST_BYTES, person=b"gossipcache/view")
-    state.update(incarnation.to_bytes(8, "big"))
-    return int.from_bytes(state.digest(), "big")
+def _compute_digest_term(node: NodeId, incarnation: int) -> int:
+    hasher = hashlib.blake2b(node, digest_size=DIGEST_BYTES, person=b"gossipcache/view")
+    hasher.update(incarnation.to_bytes(8, "big"))
+    return int.from_bytes(hasher.digest(), "big")

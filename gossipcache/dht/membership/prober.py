@@ -12,10 +12,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from gossipcache.dht.membership.broadcast import DatagramWriter
-from gossipcache.dht.membership.effects import Effect, PingLink
+from gossipcache.dht.membership.effects import SendTcpPing, SwimEffect
 from gossipcache.dht.membership.member import Member
 from gossipcache.dht.membership.table import MemberTable
-from gossipcache.dht.membership.timers import TimerKey, Timers
+from gossipcache.dht.membership.timers import TimerHeap, TimerKey
 from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.protocol.messages.membership import Ack, IndirectPing, Nack, Ping
@@ -23,24 +23,24 @@ from gossipcache.protocol.messages.membership import Ack, IndirectPing, Nack, Pi
 INDIRECT_PROBES = 3
 """How many members are asked to probe a target that missed a direct probe."""
 MAX_RELAYS = 256
-_NACK_SHARE = 0.8
+_NACK_TIMEOUT_FRACTION = 0.8
 """A helper gives up after this fraction of the probe timeout, so that its nack arrives in time."""
 
 
 @dataclass(slots=True)
 class _Probe:
     target: NodeId
-    fails_at: float
-    rest_s: float
+    deadline: float
+    indirect_timeout_s: float
     """The time that is left after the direct ping."""
     timer: TimerKey
-    helpers: tuple[NodeId, ...] = ()
+    relays: tuple[NodeId, ...] = ()
     nacks: tuple[NodeId, ...] = ()
     was_alive: bool = True
 
 
 @dataclass(frozen=True, slots=True)
-class _Relay:
+class _RelayedPing:
     target: NodeId
     origin: NodeId
     origin_address: Address
@@ -55,11 +55,11 @@ class Prober:
         self,
         config: SwimConfig,
         table: MemberTable,
-        timers: Timers,
+        timers: TimerHeap,
         health: LocalHealth,
         writer: DatagramWriter,
         rng: random.Random,
-        emit: Callable[[Effect], None],
+        emit: Callable[[SwimEffect], None],
     ) -> None:
         self._config = config
         self._table = table
@@ -70,130 +70,138 @@ class Prober:
         self._emit = emit
         self._probes: dict[int, _Probe] = {}
         self._sequences: dict[NodeId, int] = {}
-        self._relays: dict[int, _Relay] = {}
+        self._relayed_pings: dict[int, _RelayedPing] = {}
 
-    def start(self, target: Member, now: float, *, urgent: bool = False) -> None:
+    def start_probe(self, target: Member, now: float, *, urgent: bool = False) -> None:
         """Pings `target`, unless a probe of it runs. `urgent`: also asks helpers and tries a
         connection at once."""
         sequence = self._sequences.get(target.node_id)
         if sequence is None:
-            sequence = self._begin(target, now)
+            sequence = self._start_direct_probe(target, now)
         if urgent:
-            self._hurry(sequence, now)
+            self._escalate(sequence, now)
 
-    def refused(self, target: Member, now: float) -> None:
+    def on_port_unreachable(self, target: Member, now: float) -> None:
         """The host of `target` refused a datagram, so a connection is tried at once. The first
         member that notices this also asks helpers. If these are refused too, there are several
         accusers at once."""
-        helping = [
-            sequence for sequence, relay in self._relays.items() if relay.target == target.node_id
+        relayed = [
+            sequence
+            for sequence, relay in self._relayed_pings.items()
+            if relay.target == target.node_id
         ]
-        for sequence in helping:
+        for sequence in relayed:
             self._timers.cancel(("relay", sequence))
-            self.give_up(sequence)
-        self.start(target, now)
-        alone = bool(helping) or target.state != "alive"
-        self._hurry(self._sequences[target.node_id], now, alone=alone)
+            self.on_relay_timeout(sequence)
+        self.start_probe(target, now)
+        tcp_only = bool(relayed) or target.state != "alive"
+        self._escalate(self._sequences[target.node_id], now, tcp_only=tcp_only)
 
-    def widen(self, sequence: int, now: float, *, alone: bool = False) -> None:
+    def start_indirect_probe(self, sequence: int, now: float, *, tcp_only: bool = False) -> None:
         """The direct ping was not answered in time. Tries a connection, and asks helpers unless
         `alone`."""
         probe = self._probes[sequence]
         probe.timer = ("probe", sequence)
-        self._timers.set(probe.timer, max(probe.fails_at, now + probe.rest_s))
+        self._timers.set(probe.timer, max(probe.deadline, now + probe.indirect_timeout_s))
         if self._table.get(probe.target) is None:
             return
-        count = 0 if alone else INDIRECT_PROBES
-        helpers = self._table.sample(count, exclude=(probe.target,))
-        probe.helpers = tuple(helper.node_id for helper in helpers)
-        for helper in helpers:
-            self._writer.post(
-                IndirectPing, helper.address, helper, sequence=sequence, target=probe.target
+        count = 0 if tcp_only else INDIRECT_PROBES
+        relays = self._table.sample_schedulers(count, exclude=(probe.target,))
+        probe.relays = tuple(relay.node_id for relay in relays)
+        for relay in relays:
+            self._writer.send(
+                IndirectPing, relay.address, relay, sequence=sequence, target=probe.target
             )
-        self._emit(PingLink(probe.target, sequence))
+        self._emit(SendTcpPing(probe.target, sequence))
 
-    def fail(self, sequence: int) -> NodeId | None:
+    def on_probe_timeout(self, sequence: int) -> NodeId | None:
         """The time of a probe is over. Returns its target, and updates the local health."""
-        probe = self._finish(sequence)
+        probe = self._finish_probe(sequence)
         if probe is None:
             return None
         if probe.was_alive:
-            missing = len(probe.helpers) - len(probe.nacks)
-            self._health.worsen(missing if probe.helpers else 1)
+            missing = len(probe.relays) - len(probe.nacks)
+            self._health.record_failure(missing if probe.relays else 1)
         return probe.target
 
-    def help(self, request: IndirectPing, origin: NodeId, source: Address, now: float) -> None:
+    def relay_ping(
+        self, request: IndirectPing, origin: NodeId, source: Address, now: float
+    ) -> None:
         """Pings the target of `request` on behalf of `origin`."""
         target = self._table.get(NodeId(request.target))
-        if target is None or not target.is_live or len(self._relays) >= MAX_RELAYS:
-            self._post(Nack, source, origin, request.sequence)
+        if target is None or not target.is_live or len(self._relayed_pings) >= MAX_RELAYS:
+            self._reply(Nack, source, origin, request.sequence)
             return
-        sequence = self._new_sequence()
-        self._relays[sequence] = _Relay(target.node_id, origin, source, request.sequence)
-        self._ping(target, sequence)
-        self._timers.set(("relay", sequence), now + self._config.probe_timeout_s * _NACK_SHARE)
+        sequence = self._allocate_sequence()
+        self._relayed_pings[sequence] = _RelayedPing(
+            target.node_id, origin, source, request.sequence
+        )
+        self._send_ping(target, sequence)
+        self._timers.set(
+            ("relay", sequence), now + self._config.probe_timeout_s * _NACK_TIMEOUT_FRACTION
+        )
 
-    def give_up(self, sequence: int) -> None:
+    def on_relay_timeout(self, sequence: int) -> None:
         """The target did not answer this helper in time."""
-        relay = self._relays.pop(sequence)
-        self._post(Nack, relay.origin_address, relay.origin, relay.origin_sequence)
+        relay = self._relayed_pings.pop(sequence)
+        self._reply(Nack, relay.origin_address, relay.origin, relay.origin_sequence)
 
-    def acked(self, sequence: int, sender: NodeId) -> NodeId | None:
+    def handle_ack(self, sequence: int, sender: NodeId) -> NodeId | None:
         """`sender` has sent an ack: the target itself, or a helper that reached it. Returns the
         target of the probe that this ends."""
-        relay = self._relays.get(sequence)
+        relay = self._relayed_pings.get(sequence)
         if relay is not None and relay.target == sender:
-            del self._relays[sequence]
+            del self._relayed_pings[sequence]
             self._timers.cancel(("relay", sequence))
-            self._post(Ack, relay.origin_address, relay.origin, relay.origin_sequence)
+            self._reply(Ack, relay.origin_address, relay.origin, relay.origin_sequence)
             return None
         probe = self._probes.get(sequence)
-        if probe is None or (sender != probe.target and sender not in probe.helpers):
+        if probe is None or (sender != probe.target and sender not in probe.relays):
             return None
-        self._finish(sequence)
-        self._health.improve()
+        self._finish_probe(sequence)
+        self._health.record_success()
         return probe.target
 
-    def nacked(self, sequence: int, sender: NodeId) -> None:
+    def handle_nack(self, sequence: int, sender: NodeId) -> None:
         """A helper says that it did not reach the target either."""
         probe = self._probes.get(sequence)
-        if probe is not None and sender in probe.helpers and sender not in probe.nacks:
+        if probe is not None and sender in probe.relays and sender not in probe.nacks:
             probe.nacks += (sender,)
 
-    def link_answered(self, sequence: int) -> NodeId | None:
+    def handle_tcp_ack(self, sequence: int) -> NodeId | None:
         """The target answered over a connection. So it is alive, though its datagrams may be
         blocked. Returns the target of the probe that this ends."""
-        probe = self._finish(sequence)
+        probe = self._finish_probe(sequence)
         return None if probe is None else probe.target
 
-    def _begin(self, target: Member, now: float) -> int:
-        sequence, config, factor = self._new_sequence(), self._config, self._health.factor
+    def _start_direct_probe(self, target: Member, now: float) -> int:
+        sequence, config, factor = self._allocate_sequence(), self._config, self._health.multiplier
         self._probes[sequence] = probe = _Probe(
             target.node_id,
-            fails_at=now + config.probe_interval_s * factor,
-            rest_s=(config.probe_interval_s - config.probe_timeout_s) * factor,
+            deadline=now + config.probe_interval_s * factor,
+            indirect_timeout_s=(config.probe_interval_s - config.probe_timeout_s) * factor,
             timer=("direct", sequence),
             was_alive=target.state == "alive",
         )
         self._sequences[target.node_id] = sequence
-        self._ping(target, sequence)
+        self._send_ping(target, sequence)
         self._timers.set(probe.timer, now + config.probe_timeout_s * factor)
         return sequence
 
-    def _hurry(self, sequence: int, now: float, *, alone: bool = False) -> None:
+    def _escalate(self, sequence: int, now: float, *, tcp_only: bool = False) -> None:
         """Ends the time of the direct ping now."""
         key = self._probes[sequence].timer
         if key[0] == "direct":
             self._timers.cancel(key)
-            self.widen(sequence, now, alone=alone)
+            self.start_indirect_probe(sequence, now, tcp_only=tcp_only)
 
-    def _post(
-        self, kind: type[Ack | Nack], address: Address, origin: NodeId, sequence: int
+    def _reply(
+        self, message_type: type[Ack | Nack], address: Address, origin: NodeId, sequence: int
     ) -> None:
-        self._writer.post(kind, address, self._table.get(origin), sequence=sequence)
+        self._writer.send(message_type, address, self._table.get(origin), sequence=sequence)
 
-    def _ping(self, target: Member, sequence: int) -> None:
-        self._writer.post(
+    def _send_ping(self, target: Member, sequence: int) -> None:
+        self._writer.send(
             Ping,
             target.address,
             target,
@@ -203,38 +211,38 @@ class Prober:
             view=self._table.short_digest(),
         )
 
-    def _finish(self, sequence: int) -> _Probe | None:
+    def _finish_probe(self, sequence: int) -> _Probe | None:
         probe = self._probes.pop(sequence, None)
         if probe is not None:
             del self._sequences[probe.target]
             self._timers.cancel(probe.timer)
         return probe
 
-    def _new_sequence(self) -> int:
+    def _allocate_sequence(self) -> int:
         while True:
             # Random, so that nobody who does not see the ping can forge its ack.
             sequence = self._rng.getrandbits(32)
-            if sequence not in self._probes and sequence not in self._relays:
+            if sequence not in self._probes and sequence not in self._relayed_pings:
                 return sequence
 
 
 class LocalHealth:
     """A score from 0 (healthy) to `limit`. Probe intervals and timeouts grow with it."""
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
+    def __init__(self, max_score: int) -> None:
+        self._max_score = max_score
         self.score = 0
 
     @property
-    def factor(self) -> int:
+    def multiplier(self) -> int:
         """The factor for probe intervals and timeouts."""
         return self.score + 1
 
-    def worsen(self, by: int = 1) -> None:
+    def record_failure(self, count: int = 1) -> None:
         """A probe failed, helpers stayed silent, or this node was suspected or delayed."""
-        self.score = min(self.score + by, self._limit)
+        self.score = min(self.score + count, self._max_score)
 
-    def improve(self) -> None:
+    def record_success(self) -> None:
         """A probe was answered in time."""
         if self.score:
             self.score -= 1

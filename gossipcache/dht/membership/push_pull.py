@@ -9,8 +9,8 @@ import trio
 
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership import push_pull_codec
-from gossipcache.dht.membership.effects import Effect
-from gossipcache.dht.membership.member import LastMember, claimed_address
+from gossipcache.dht.membership.effects import SwimEffect
+from gossipcache.dht.membership.member import SavedMember, parse_unverified_address
 from gossipcache.dht.membership.swim import SwimCore
 from gossipcache.errors import (
     DuplicateNodeKey,
@@ -40,33 +40,33 @@ from gossipcache.system.env import Network
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import TokenBucket
 
-MAX_SYNCS = 8
+MAX_CONCURRENT_SYNCS = 8
 """With so many nodes at a time this one compares its list. Joins are always allowed."""
-SYNC_TIMEOUT_S = 5.0
+SYNC_REQUEST_TIMEOUT_S = 5.0
 """Timeout of each answer."""
-MAX_SYNC_S = 60.0
+SYNC_TOTAL_TIMEOUT_S = 60.0
 """Timeout of all answers together. Otherwise a member that sends tiny ranges could occupy a place
 for ever."""
-PATIENCE_S = 3.0
+JOIN_GRACE_PERIOD_S = 3.0
 """A starting node tries for this long to reach others before it reports a problem. Nodes are often
 started together, and one of them must be the first."""
-KEY_CHECK_S = 1.5
+KEY_CHECK_TIMEOUT_S = 1.5
 """How long a member may take to show that it still runs at its old address."""
-COPY_SHOWN_S = 60.0
+KEY_CONFLICT_TTL_S = 60.0
 """A copied key is reported for this long after its last sign."""
-CHECKS_PER_S, CHECKS_BURST = 10.0, 100.0
+FAILED_KEY_CHECKS_PER_S, FAILED_KEY_CHECKS_BURST = 10.0, 100.0
 """How many of these calls may lead to no node. A member could name the address of somebody else."""
-MAX_COPIES = 16
+MAX_KEY_CONFLICTS = 16
 """Most copied keys that are reported."""
-_SHOWN = 3
+_MAX_REPORTED_ADDRESSES = 3
 """Most addresses in one message."""
-_FINAL = (NotPermitted, DuplicateNodeKey, UnsupportedVersion)
+_PERMANENT_ERRORS = (NotPermitted, DuplicateNodeKey, UnsupportedVersion)
 """Errors that waiting cannot solve."""
 
 _log = logging.getLogger(__name__)
 
 
-class Syncing:
+class PushPull:
     """Both sides of the push/pulls of one node."""
 
     def __init__(
@@ -74,236 +74,250 @@ class Syncing:
         trust: TrustStore,
         links: RpcTransport,
         metrics: Metrics,
-        on_decision: Callable[[NodeId, int], Awaitable[None]] | None,
-        act: Callable[[Iterable[Effect]], None],
+        on_policy_number: Callable[[NodeId, int], Awaitable[None]] | None,
+        apply_effects: Callable[[Iterable[SwimEffect]], None],
         network: Network,
     ) -> None:
         """Make this before `links` serves. `act` carries out the effects of the core."""
         self._trust = trust
         self._links = links
         self._metrics = metrics
-        self._on_decision = on_decision
-        self._act = act
+        self._on_policy_number = on_policy_number
+        self._apply_effects = apply_effects
         self._network = network
         self._core: SwimCore | None = None
-        self._under_way: set[NodeId | Address] = set()
+        self._in_flight: set[NodeId | Address] = set()
         """The nodes with which this one compares its list now."""
         self._seeds: tuple[Address, ...] = ()
-        self._awaited: dict[NodeId | Address, Address] = {}
+        self._join_targets: dict[NodeId | Address, Address] = {}
         """The addresses to join: seeds, and members that were alive in the last run."""
-        self._failures: dict[NodeId | Address, GossipcacheError] = {}
-        self._patient_until = 0.0
-        self._checks = TokenBucket(CHECKS_PER_S, CHECKS_BURST)
-        self._copies: dict[str, float] = {}
+        self._join_errors: dict[NodeId | Address, GossipcacheError] = {}
+        self._grace_deadline = 0.0
+        self._key_check_limiter = TokenBucket(FAILED_KEY_CHECKS_PER_S, FAILED_KEY_CHECKS_BURST)
+        self._key_conflicts: dict[str, float] = {}
         """The copied keys that were found, and until when to report them."""
-        self.refusal: NotPermitted | None = None
+        self.rejection: NotPermitted | None = None
         """Why the member that was asked last does not admit this node."""
         self.joined = trio.Event()
         """Set when another member has answered. Set at once if this node expects no others."""
-        self.settled = trio.Event()
+        self.join_attempted = trio.Event()
         """Set when the node has joined, or when no expected member has answered for a while."""
-        links.register_handler(SyncOpenRequest, self._answer_open)
-        links.register_handler(SyncRangeRequest, self._answer_range)
-        links.register_handler(SyncPush, self._take_push)
+        links.register_handler(SyncOpenRequest, self._handle_open)
+        links.register_handler(SyncRangeRequest, self._handle_range)
+        links.register_handler(SyncPush, self._handle_push)
 
-    def begin(
+    def start(
         self,
         core: SwimCore,
         seeds: tuple[Address, ...],
-        last_members: tuple[LastMember, ...] = (),
+        saved_members: tuple[SavedMember, ...] = (),
     ) -> None:
-        """This node now has a member list, and joins through `seeds` or `last_members`."""
+        """This node now has a member list, and joins through `seeds` or `take_snapshot`."""
         self._core = core
         self._seeds = seeds
         # Users often start all nodes with one list of seeds. So a node can be its own seed.
-        self._awaited = {seed: seed for seed in seeds if seed != core.me.address}
-        for last in last_members:
-            if last.was_alive:
-                target = last.address if self._trust.cluster.requires_admission else last.node_id
-                self._awaited.setdefault(target, last.address)
-        self._patient_until = trio.current_time() + PATIENCE_S
-        if not self._awaited:
-            self._has_joined()
+        self._join_targets = {seed: seed for seed in seeds if seed != core.me.address}
+        for saved in saved_members:
+            if saved.was_alive:
+                target = saved.address if self._trust.cluster.requires_admission else saved.node_id
+                self._join_targets.setdefault(target, saved.address)
+        self._grace_deadline = trio.current_time() + JOIN_GRACE_PERIOD_S
+        if not self._join_targets:
+            self._mark_joined()
 
     async def sync(self, node: NodeId) -> None:
         """Compares the member lists with a member. After a failure the next comparison makes up for
         it."""
-        if len(self._under_way) < MAX_SYNCS:
+        if len(self._in_flight) < MAX_CONCURRENT_SYNCS:
             await self._push_pull(node)
 
     async def join(self, seed: Address) -> None:
         """The same with the node at the address of a seed."""
         if seed.is_dns:
-            await self._join_all(seed)
+            await self._join_dns_seed(seed)
         else:
             await self._push_pull(seed)
 
-    async def _join_all(self, seed: Address) -> None:
+    async def _join_dns_seed(self, seed: Address) -> None:
         """The same with each node that a name stands for now, except members. The core asks for
         this again and again, so nodes that get the name later are found too."""
-        core = self._running
+        core = self._running_core
         try:
-            found = await self._network.resolve(
+            addresses = await self._network.resolve(
                 Address(seed.host.removeprefix(DNS_PREFIX), seed.port)
             )
         except OSError as error:
             message = f"{seed} has no address ({error.strerror or error})"
-            self._has_failed(seed, NodeUnreachable(message))
+            self._record_failure(seed, NodeUnreachable(message))
             return
-        others = [address for address in found if address != core.me.address]
+        others = [address for address in addresses if address != core.me.address]
         for address in others:
-            held = core.table.at(address)
-            if held is None or not held.is_live:
+            member = core.table.get_by_address(address)
+            if member is None or not member.is_live:
                 await self._push_pull(address, seed)
         if not others:
-            self._awaits_no_more(seed)  # this node is the first
+            self._remove_join_target(seed)  # this node is the first
 
     async def _push_pull(self, target: NodeId | Address, seed: Address | None = None) -> None:
         """`seed`: the name that stands for `target`."""
-        core = self._running
-        if target in self._under_way:
+        core = self._running_core
+        if target in self._in_flight:
             return
-        self._under_way.add(target)
+        self._in_flight.add(target)
         # A node that joins learns only what the others know.
-        spread = not (isinstance(target, Address) and core.table.is_alone)
+        rebroadcast = not (isinstance(target, Address) and core.table.is_alone)
         try:
-            opening = self._opening(core)
+            request = self._build_open_request(core)
             if isinstance(target, Address):
                 peer, opened = await self._links.request_address(
-                    target, opening, SyncOpenResponse, SYNC_TIMEOUT_S
+                    target, request, SyncOpenResponse, SYNC_REQUEST_TIMEOUT_S
                 )
                 node = peer.node_id
-                core.seed_answered(target, node)
+                core.record_seed_node(target, node)
             else:
                 node = target
-                opened = await self._links.request(node, opening, SyncOpenResponse, SYNC_TIMEOUT_S)
+                opened = await self._links.request(
+                    node, request, SyncOpenResponse, SYNC_REQUEST_TIMEOUT_S
+                )
             if node != core.me.node_id:
-                self.refusal = None
-                await self._compare(core, node, opened, spread=spread)
+                self.rejection = None
+                await self._exchange_ranges(core, node, opened, rebroadcast=rebroadcast)
             if node != core.me.node_id or len(self._seeds) == 1:
-                self._has_joined()
+                self._mark_joined()
         except SelfConnection:
             if isinstance(target, Address):
-                self._is_own(target)
+                self._mark_own_address(target)
         except GossipcacheError as error:
             if not isinstance(target, Address):
                 self._metrics.count("syncs_failed")
-            self._has_failed(seed or target, error)
+            self._record_failure(seed or target, error)
         finally:
-            self._under_way.discard(target)
+            self._in_flight.discard(target)
 
-    async def _compare(
-        self, core: SwimCore, node: NodeId, opened: SyncOpenResponse, *, spread: bool
+    async def _exchange_ranges(
+        self, core: SwimCore, node: NodeId, opened: SyncOpenResponse, *, rebroadcast: bool
     ) -> None:
         """Exchanges what one of the two lists lacks, range by range. `spread`: what `node` sends
         may be new to other members."""
 
-        def take(records: Iterable[Signed], accusations: Iterable[Accusation]) -> None:
+        def merge(records: Iterable[Signed], accusations: Iterable[Accusation]) -> None:
             now = trio.current_time()
-            self._act(core.absorb(records, accusations, now, spread=spread, payer=node))
+            self._apply_effects(
+                core.merge_remote_state(
+                    records, accusations, now, rebroadcast=rebroadcast, sender=node
+                )
+            )
 
-        if self._on_decision is not None:
-            await self._on_decision(node, opened.decision)
-        take([opened.record], ())
+        if self._on_policy_number is not None:
+            await self._on_policy_number(node, opened.decision)
+        merge([opened.record], ())
         start = None if opened.equal else b""
-        with trio.move_on_after(MAX_SYNC_S):
+        with trio.move_on_after(SYNC_TOTAL_TIMEOUT_S):
             while start is not None:
-                asked = push_pull_codec.range_from(core.view, start)
-                found = await self._links.request(node, asked, SyncRangeResponse, SYNC_TIMEOUT_S)
-                take(found.records, found.accusations)
-                for push in push_pull_codec.pushes(core.view, found.wanted):
+                request = push_pull_codec.build_range_request(core.state, start)
+                response = await self._links.request(
+                    node, request, SyncRangeResponse, SYNC_REQUEST_TIMEOUT_S
+                )
+                merge(response.records, response.accusations)
+                for push in push_pull_codec.iter_pushes(core.state, response.wanted):
                     await self._links.notify(node, push)
-                if found.until and found.until <= start:
+                if response.until and response.until <= start:
                     raise ProtocolError("a comparison of member lists that does not advance")
-                start = found.until or None
+                start = response.until or None
             self._metrics.count("syncs_done")
             return
-        raise TimedOut(f"the views were not compared within {MAX_SYNC_S:g} s")
+        raise TimedOut(f"the views were not compared within {SYNC_TOTAL_TIMEOUT_S:g} s")
 
-    def _opening(self, core: SwimCore, copy: Signed | None = None) -> SyncOpenRequest:
-        return push_pull_codec.open_sync(
-            core.view, self._trust.cluster.cluster_id, self._trust.version, copy
+    def _build_open_request(
+        self, core: SwimCore, conflicting_record: Signed | None = None
+    ) -> SyncOpenRequest:
+        return push_pull_codec.build_open_request(
+            core.state, self._trust.cluster.cluster_id, self._trust.version, conflicting_record
         )
 
     # Joining
 
-    def problems(self) -> tuple[JoinFailure, ...]:
+    def list_problems(self) -> tuple[JoinFailure, ...]:
         """Why this node is alone unexpectedly, and which nodes use the same key."""
         now = trio.current_time()
-        copies = [
-            DuplicateNodeKey(message) for message, until in self._copies.items() if until > now
+        conflicts = [
+            DuplicateNodeKey(message)
+            for message, until in self._key_conflicts.items()
+            if until > now
         ]
-        found: list[GossipcacheError] = [*copies]
-        if not copies and self._is_alone:
-            found.append(self._why_alone())
-        return tuple(JoinFailure(each.code, each.message, each.hint) for each in found)
+        errors: list[GossipcacheError] = [*conflicts]
+        if not conflicts and self._is_join_pending:
+            errors.append(self._build_join_error())
+        return tuple(JoinFailure(failure.code, failure.message, failure.hint) for failure in errors)
 
     @property
-    def is_copy(self) -> bool:
+    def has_duplicate_key(self) -> bool:
         """Whether other members refuse this node, since another one runs with its key."""
-        return self._is_alone and any(
-            isinstance(e, DuplicateNodeKey) for e in self._failures.values()
+        return self._is_join_pending and any(
+            isinstance(e, DuplicateNodeKey) for e in self._join_errors.values()
         )
 
     @property
-    def _is_alone(self) -> bool:
+    def _is_join_pending(self) -> bool:
         """Whether no expected member has answered yet."""
         core = self._core
         return core is not None and core.table.is_alone and not self.joined.is_set()
 
-    def _has_joined(self) -> None:
+    def _mark_joined(self) -> None:
         self.joined.set()
-        self.settled.set()
+        self.join_attempted.set()
 
-    def _is_own(self, seed: Address) -> None:
+    def _mark_own_address(self, seed: Address) -> None:
         """Whether a seed is this node itself, under another name."""
         if self._core is not None:
-            self._core.seed_answered(seed, self._core.me.node_id)
-        self._awaits_no_more(seed)
+            self._core.record_seed_node(seed, self._core.me.node_id)
+        self._remove_join_target(seed)
 
-    def _awaits_no_more(self, seed: Address) -> None:
-        self._awaited.pop(seed, None)
-        if not self._awaited:
-            self._has_joined()
+    def _remove_join_target(self, seed: Address) -> None:
+        self._join_targets.pop(seed, None)
+        if not self._join_targets:
+            self._mark_joined()
 
-    def _has_failed(self, target: NodeId | Address, error: GossipcacheError) -> None:
+    def _record_failure(self, target: NodeId | Address, error: GossipcacheError) -> None:
         if self._core is None:
             return
         if isinstance(error, NotPermitted):
-            self.refusal = error
+            self.rejection = error
         if isinstance(error, DuplicateNodeKey):
-            address = target if isinstance(target, Address) else self._awaited.get(target)
+            address = target if isinstance(target, Address) else self._join_targets.get(target)
             if address is not None and error.message.startswith(REFUSAL_PREFIX):
-                error = _copied_key(self._core.me.address, address)
-            self._note_copy(error)
-        if target not in self._awaited or not self._is_alone:
+                error = _duplicate_key_error(self._core.me.address, address)
+            self._record_key_conflict(error)
+        if target not in self._join_targets or not self._is_join_pending:
             return
-        self._failures[target] = error
-        if self.settled.is_set() or self._awaited.keys() - self._failures.keys():
+        self._join_errors[target] = error
+        if self.join_attempted.is_set() or self._join_targets.keys() - self._join_errors.keys():
             return
-        is_final = all(isinstance(each, _FINAL) for each in self._failures.values())
-        if is_final or trio.current_time() >= self._patient_until:
-            self.settled.set()
-            for problem in self.problems():
+        is_permanent = all(
+            isinstance(failure, _PERMANENT_ERRORS) for failure in self._join_errors.values()
+        )
+        if is_permanent or trio.current_time() >= self._grace_deadline:
+            self.join_attempted.set()
+            for problem in self.list_problems():
                 _log.warning("%s; hint: %s", problem.message, problem.hint)
 
-    def _why_alone(self) -> GossipcacheError:
+    def _build_join_error(self) -> GossipcacheError:
         """The error of the nodes to join. Errors of seeds come first."""
-        seeds = [seed for seed in self._seeds if seed in self._awaited]
-        wanted: list[NodeId | Address] = [*(seeds or self._awaited)]
-        errors = [self._failures.get(target) for target in wanted]
+        seeds = [seed for seed in self._seeds if seed in self._join_targets]
+        targets: list[NodeId | Address] = [*(seeds or self._join_targets)]
+        errors = [self._join_errors.get(target) for target in targets]
         reasons = [
-            _reason(self._awaited[target], error)
-            for target, error in zip(wanted, errors, strict=True)
+            _describe_join_failure(self._join_targets[target], error)
+            for target, error in zip(targets, errors, strict=True)
         ]
-        told = ", ".join(reasons[:_SHOWN])
-        if len(reasons) > _SHOWN:
-            told += f", and {len(reasons) - _SHOWN} more"
-        final = [error for error in errors if isinstance(error, _FINAL)]
-        if len(final) == len(errors):
-            message = f"could not join the cluster, the node runs alone: {told}"
-            return type(final[0])(message, final[0].hint)
-        message = f"could not join the cluster yet, the node runs alone and keeps trying: {told}"
+        summary = ", ".join(reasons[:_MAX_REPORTED_ADDRESSES])
+        if len(reasons) > _MAX_REPORTED_ADDRESSES:
+            summary += f", and {len(reasons) - _MAX_REPORTED_ADDRESSES} more"
+        permanent = [error for error in errors if isinstance(error, _PERMANENT_ERRORS)]
+        if len(permanent) == len(errors):
+            message = f"could not join the cluster, the node runs alone: {summary}"
+            return type(permanent[0])(message, permanent[0].hint)
+        message = f"could not join the cluster yet, the node runs alone and keeps trying: {summary}"
         if seeds:
             hint = "start a node there, or check the address and the firewall (TCP and UDP)"
         else:
@@ -312,90 +326,99 @@ class Syncing:
 
     # Copied keys
 
-    def _note_copy(self, found: DuplicateNodeKey) -> None:
+    def _record_key_conflict(self, conflict: DuplicateNodeKey) -> None:
         now = trio.current_time()
-        self._copies = {message: until for message, until in self._copies.items() if until > now}
-        if found.message not in self._copies:
-            if len(self._copies) >= MAX_COPIES:
+        self._key_conflicts = {
+            message: until for message, until in self._key_conflicts.items() if until > now
+        }
+        if conflict.message not in self._key_conflicts:
+            if len(self._key_conflicts) >= MAX_KEY_CONFLICTS:
                 return
-            _log.warning("%s; hint: %s", found.message, found.hint)
-        self._copies[found.message] = now + COPY_SHOWN_S
+            _log.warning("%s; hint: %s", conflict.message, conflict.hint)
+        self._key_conflicts[conflict.message] = now + KEY_CONFLICT_TTL_S
 
-    def _see_copy(self, peer: Peer, record: Signed) -> None:
+    def _check_conflict_report(self, peer: Peer, record: Signed) -> None:
         """Names a copied key if the record that `peer` shows proves it.
 
         The key must have signed this record later than the one that this node knows, and with
         another address. The old records of a node that has moved prove nothing.
         """
         core = self._core
-        shown = None if core is None else core.read(record, peer.node_id, trio.current_time())
-        known = None if core is None or shown is None else core.table.get(shown.node_id)
-        if shown is None or known is None or shown.address == known.address:
+        reported = (
+            None if core is None else core.verify_record(record, peer.node_id, trio.current_time())
+        )
+        known = None if core is None or reported is None else core.table.get(reported.node_id)
+        if reported is None or known is None or reported.address == known.address:
             return
-        if shown.incarnation > known.incarnation:
-            self._note_copy(_copied_key(known.address, shown.address))
+        if reported.incarnation > known.incarnation:
+            self._record_key_conflict(_duplicate_key_error(known.address, reported.address))
 
-    async def _check_key(self, peer: Peer, record: Signed) -> None:
+    async def _check_duplicate_key(self, peer: Peer, record: Signed) -> None:
         """Raises `DuplicateNodeKey` if `peer` has the key of a member that runs elsewhere. If no node
         answers at the old address, the node has only moved."""
         core = self._core
-        held = None if core is None else core.table.get(peer.node_id)
-        if core is None or held is None or not held.is_live:
+        member = None if core is None else core.table.get(peer.node_id)
+        if core is None or member is None or not member.is_live:
             return
-        if self._checks.is_overdrawn(trio.current_time()):
+        if self._key_check_limiter.is_overdrawn(trio.current_time()):
             return
         try:
-            claimed = claimed_address(record)
-            if claimed == held.address:
+            claimed = parse_unverified_address(record)
+            if claimed == member.address:
                 return
             other, opened = await self._links.request_address(
-                held.address, self._opening(core, record), SyncOpenResponse, KEY_CHECK_S
+                member.address,
+                self._build_open_request(core, record),
+                SyncOpenResponse,
+                KEY_CHECK_TIMEOUT_S,
             )
-            if claimed_address(opened.record) != held.address:
+            if parse_unverified_address(opened.record) != member.address:
                 return
         except GossipcacheError:
-            self._checks.consume(1.0, trio.current_time())
+            self._key_check_limiter.consume(1.0, trio.current_time())
             return
         if other.node_id == peer.node_id:
-            found = _copied_key(held.address, claimed)
-            self._note_copy(found)
-            raise found
+            conflict = _duplicate_key_error(member.address, claimed)
+            self._record_key_conflict(conflict)
+            raise conflict
 
     # Push/pulls of other nodes
 
     @property
-    def _running(self) -> SwimCore:
+    def _running_core(self) -> SwimCore:
         if self._core is None:
             raise NotReady("the node is starting")
         return self._core
 
-    def absorb(
-        self, payer: NodeId, records: Iterable[Signed], accusations: Iterable[Accusation]
+    def merge_remote_state(
+        self, sender: NodeId, records: Iterable[Signed], accusations: Iterable[Accusation]
     ) -> SwimCore:
         """Handles the records that `payer` has sent. Raises `NotReady`."""
-        core = self._running
-        self._act(core.absorb(records, accusations, trio.current_time(), payer=payer))
+        core = self._running_core
+        self._apply_effects(
+            core.merge_remote_state(records, accusations, trio.current_time(), sender=sender)
+        )
         return core
 
-    async def _answer_open(self, peer: Peer, message: SyncOpenRequest) -> SyncOpenResponse:
+    async def _handle_open(self, peer: Peer, message: SyncOpenRequest) -> SyncOpenResponse:
         if message.cluster_id != self._trust.cluster.cluster_id:
             raise NotPermitted("the nodes belong to different clusters")
         if message.record.signer != peer.node_id:
             raise ProtocolError("a member record that is not of the node that sent it")
         if message.copy is not None:
-            self._see_copy(peer, message.copy)
-        await self._check_key(peer, message.record)
-        view = self.absorb(peer.node_id, [message.record], ()).view
-        return push_pull_codec.answer_open(view, message, self._trust.version)
+            self._check_conflict_report(peer, message.copy)
+        await self._check_duplicate_key(peer, message.record)
+        membership = self.merge_remote_state(peer.node_id, [message.record], ()).state
+        return push_pull_codec.build_open_response(membership, message, self._trust.version)
 
-    async def _answer_range(self, _peer: Peer, message: SyncRangeRequest) -> SyncRangeResponse:
-        return push_pull_codec.diff(self._running.view, message)
+    async def _handle_range(self, _peer: Peer, message: SyncRangeRequest) -> SyncRangeResponse:
+        return push_pull_codec.diff_range(self._running_core.state, message)
 
-    async def _take_push(self, peer: Peer, message: SyncPush) -> None:
-        self.absorb(peer.node_id, message.records, message.accusations)
+    async def _handle_push(self, peer: Peer, message: SyncPush) -> None:
+        self.merge_remote_state(peer.node_id, message.records, message.accusations)
 
 
-def _reason(address: Address, error: GossipcacheError | None) -> str:
+def _describe_join_failure(address: Address, error: GossipcacheError | None) -> str:
     """Why no node at `address` could be joined."""
     if error is None:
         return f"{address} has not answered yet"
@@ -404,10 +427,10 @@ def _reason(address: Address, error: GossipcacheError | None) -> str:
         message = f"it is no node of gossipcache ({message})"
     if str(address) in message:
         return message
-    if isinstance(error, _FINAL):
+    if isinstance(error, _PERMANENT_ERRORS):
         return f"{address} does not admit this node ({message})"
     return f"{address} answers, but {message}"
 
 
-def _copied_key(one: Address, other: Address) -> DuplicateNodeKey:
-    return DuplicateNodeKey(f"{min(one, other)} and {max(one, other)} run with the same key")
+def _duplicate_key_error(first: Address, second: Address) -> DuplicateNodeKey:
+    return DuplicateNodeKey(f"{min(first, second)} and {max(first, second)} run with the same key")

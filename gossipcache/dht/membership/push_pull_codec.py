@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
-from gossipcache.dht.membership.broadcast import ACCUSATION_BYTES, size_of
+from gossipcache.dht.membership.broadcast import ACCUSATION_BYTES, max_encoded_size
 from gossipcache.dht.membership.member import Member
-from gossipcache.dht.membership.state import View
+from gossipcache.dht.membership.state import MembershipState
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.messages.membership import (
     MAX_PAGE_BYTES,
@@ -29,52 +29,60 @@ from gossipcache.protocol.messages.membership import (
 )
 from gossipcache.protocol.signing import Signed
 
-_PAST_ALL = b"\xff" * 17
+_AFTER_LAST_ID = b"\xff" * 17
 
 
-def open_sync(
-    view: View, cluster_id: bytes, decision: int = 0, copy: Signed | None = None
+def build_open_request(
+    membership: MembershipState,
+    cluster_id: bytes,
+    policy_number: int = 0,
+    conflicting_record: Signed | None = None,
 ) -> SyncOpenRequest:
     """The first message of a push/pull. `decision` is the number of this node's decision. `copy`:
     see `SyncOpenRequest`."""
     return SyncOpenRequest(
         cluster_id=cluster_id,
-        digest=view.table.digest(),
-        record=view.me.record,
-        decision=decision,
-        copy=copy,
+        digest=membership.table.digest(),
+        record=membership.me.record,
+        decision=policy_number,
+        copy=conflicting_record,
     )
 
 
-def answer_open(view: View, message: SyncOpenRequest, decision: int = 0) -> SyncOpenResponse:
+def build_open_response(
+    membership: MembershipState, message: SyncOpenRequest, policy_number: int = 0
+) -> SyncOpenResponse:
     """The answer, after the asker's record was handled."""
-    equal = message.digest == view.table.digest()
-    return SyncOpenResponse(equal=equal, record=view.me.record, decision=decision)
+    equal = message.digest == membership.table.digest()
+    return SyncOpenResponse(equal=equal, record=membership.me.record, decision=policy_number)
 
 
-def renewed(
-    view: View, peer: NodeId, message: LeaseRenewalRequest, changes: Iterable[NodeId]
+def build_lease_response(
+    membership: MembershipState,
+    peer: NodeId,
+    message: LeaseRenewalRequest,
+    changes: Iterable[NodeId],
 ) -> LeaseRenewalResponse:
     """The answer to a renewal by `peer`. `changes`: the members that changed lately."""
-    held, page = view.table.get(peer), _Page(view)
-    if held is not None and held.state != "alive":
-        page.add(held)
-    if message.digest != view.table.digest():
+    peer_member, batch = membership.table.get(peer), _RecordBatch(membership)
+    if peer_member is not None and peer_member.state != "alive":
+        batch.add(peer_member)
+    if message.digest != membership.table.digest():
         for node in changes:
-            member = view.table.get(node)
-            if member is not None and node != peer and not page.is_full:
-                page.add(member)
+            member = membership.table.get(node)
+            if member is not None and node != peer and not batch.is_full:
+                batch.add(member)
     return LeaseRenewalResponse(
-        digest=view.table.digest(),
-        is_known=held is not None and held.incarnation >= message.incarnation,
-        records=tuple(page.records),
-        accusations=tuple(page.accusations),
+        digest=membership.table.digest(),
+        is_known=peer_member is not None and peer_member.incarnation >= message.incarnation,
+        records=tuple(batch.records),
+        accusations=tuple(batch.accusations),
     )
 
 
-def range_from(view: View, start: bytes) -> SyncRangeRequest:
+def build_range_request(membership: MembershipState, start: bytes) -> SyncRangeRequest:
     """The page of this list that begins at the id `start`."""
-    members = list(islice(view.table.since(start), MAX_PAGE_ENTRIES + 1))
+    members = list(islice(membership.table.iter_from(start), MAX_PAGE_ENTRIES + 1))
     return SyncRangeRequest(
         start=start,
         end=members[-1].node_id if len(members) > MAX_PAGE_ENTRIES else b"",
@@ -85,60 +93,64 @@ def range_from(view: View, start: bytes) -> SyncRangeRequest:
     )
 
 
-def diff(view: View, asked: SyncRangeRequest) -> SyncRangeResponse:
+def diff_range(membership: MembershipState, request: SyncRangeRequest) -> SyncRangeResponse:
     """What the asker lacks in this range, and what this list lacks."""
-    theirs = {NodeId(entry.node_id): entry for entry in asked.entries}
-    page = _Page(view)
+    remote_entries = {NodeId(entry.node_id): entry for entry in request.entries}
+    batch = _RecordBatch(membership)
     wanted: list[NodeId] = []
-    until = asked.end
-    for member in view.table.since(asked.start):
-        if member.node_id >= (asked.end or _PAST_ALL):
+    until = request.end
+    for member in membership.table.iter_from(request.start):
+        if member.node_id >= (request.end or _AFTER_LAST_ID):
             break
-        entry = theirs.get(member.node_id)
-        if page.is_full:
+        entry = remote_entries.get(member.node_id)
+        if batch.is_full:
             until = member.node_id
             break
         if entry is None:
             # Dead members that the asker does not know are left out.
             if member.is_live:
-                page.add(member)
-        elif _rank(member.incarnation, member.state) > _rank(entry.incarnation, entry.state):
-            page.add(member)
-        elif _rank(member.incarnation, member.state) < _rank(entry.incarnation, entry.state):
+                batch.add(member)
+        elif _precedence(member.incarnation, member.state) > _precedence(
+            entry.incarnation, entry.state
+        ):
+            batch.add(member)
+        elif _precedence(member.incarnation, member.state) < _precedence(
+            entry.incarnation, entry.state
+        ):
             wanted.append(member.node_id)
     wanted += [
         node
-        for node, entry in theirs.items()
-        if entry.state in ("alive", "suspect") and view.table.get(node) is None
+        for node, entry in remote_entries.items()
+        if entry.state in ("alive", "suspect") and membership.table.get(node) is None
     ]
     return SyncRangeResponse(
         until=until,
-        records=tuple(page.records),
-        accusations=tuple(page.accusations),
+        records=tuple(batch.records),
+        accusations=tuple(batch.accusations),
         wanted=tuple(wanted),
     )
 
 
-def pushes(view: View, wanted: Iterable[bytes]) -> Iterator[SyncPush]:
+def iter_pushes(membership: MembershipState, wanted: Iterable[bytes]) -> Iterator[SyncPush]:
     """The records that the other side wanted, in messages of limited size."""
-    page = _Page(view)
+    batch = _RecordBatch(membership)
     for node in wanted:
-        member = view.table.get(NodeId(node))
+        member = membership.table.get(NodeId(node))
         if member is None:
             continue
-        page.add(member)
-        if page.is_full:
-            yield page.push()
-            page = _Page(view)
-    if page.records:
-        yield page.push()
+        batch.add(member)
+        if batch.is_full:
+            yield batch.to_message()
+            batch = _RecordBatch(membership)
+    if batch.records:
+        yield batch.to_message()
 
 
-class _Page:
+class _RecordBatch:
     """Records and their accusations, up to a size at which one more still fits into a message."""
 
-    def __init__(self, view: View) -> None:
-        self._view = view
+    def __init__(self, membership: MembershipState) -> None:
+        self._membership = membership
         self._size_bytes = 0
         self.records: list[Signed] = []
         self.accusations: list[Accusation] = []
@@ -151,14 +163,16 @@ class _Page:
         )
 
     def add(self, member: Member) -> None:
-        proofs = () if member.state == "left" else self._view.proofs(member.node_id)
+        accusations = (
+            () if member.state == "left" else self._membership.get_accusations(member.node_id)
+        )
         self.records.append(member.record)
-        self.accusations += proofs
-        self._size_bytes += size_of(member.record) + ACCUSATION_BYTES * len(proofs)
+        self.accusations += accusations
+        self._size_bytes += max_encoded_size(member.record) + ACCUSATION_BYTES * len(accusations)
 
-    def push(self) -> SyncPush:
+    def to_message(self) -> SyncPush:
         return SyncPush(records=tuple(self.records), accusations=tuple(self.accusations))
 
 
-def _rank(incarnation: int, state: MemberState) -> tuple[int, bool]:
+def _precedence(incarnation: int, state: MemberState) -> tuple[int, bool]:
     return incarnation, state in ("dead", "left")

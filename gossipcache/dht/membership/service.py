@@ -17,24 +17,24 @@ import trio
 
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.effects import (
-    Effect,
     MemberChanged,
-    MemberForgotten,
-    PingLink,
+    MemberReaped,
     RenewLease,
-    RequestJoin,
-    RequestSync,
     SendDatagram,
+    SendTcpPing,
+    StartJoin,
+    StartPushPull,
+    SwimEffect,
 )
 from gossipcache.dht.membership.member import (
-    LastMember,
+    GossipVerifier,
     Member,
-    Profile,
-    Verifier,
+    MemberProfile,
+    SavedMember,
     boot_incarnation,
-    worth_remembering,
+    select_members_to_save,
 )
-from gossipcache.dht.membership.push_pull import Syncing
+from gossipcache.dht.membership.push_pull import PushPull
 from gossipcache.dht.membership.swim import SwimCore
 from gossipcache.dht.ring import Ring
 from gossipcache.errors import (
@@ -70,8 +70,8 @@ LEAVE_TIMEOUT_S = 1.5
 LEAVE_LINGER_S = 0.25
 """How long a leaving node still answers after its goodbye. To members that have not received the
 goodbye yet, a closed port looks like a crash."""
-LEASE_TIMEOUT_S = 2.0
-CUT_OFF = JoinFailure(
+LEASE_REQUEST_TIMEOUT_S = 2.0
+ISOLATED_PROBLEM = JoinFailure(
     NodeUnreachable.code,
     "no scheduler of the cluster answers this node, so its list of members may be old",
     "check the network of this machine, and whether the schedulers run",
@@ -80,10 +80,10 @@ M = TypeVar("M", bound=Message)
 
 _log = logging.getLogger(__name__)
 
-_MAX_RECEIVED_BYTES = 2048
+_MAX_INCOMING_DATAGRAM_BYTES = 2048
 _RECEIVE_RETRY_S = 0.01
-_FLUSH_LOOK_S = 0.02
-_MAX_SENDERS = 1024
+_FLUSH_POLL_INTERVAL_S = 0.02
+_MAX_CACHED_SENDER_KEYS = 1024
 
 
 class MembershipService:
@@ -99,13 +99,13 @@ class MembershipService:
         links: RpcTransport,
         metrics: Metrics,
         admission: bytes = b"",
-        on_decision: Callable[[NodeId, int], Awaitable[None]] | None = None,
-        budget: PerSourceRateLimiter | None = None,
+        on_policy_number: Callable[[NodeId, int], Awaitable[None]] | None = None,
+        verify_limiter: PerSourceRateLimiter | None = None,
     ) -> None:
         """`trust` says which roles members may have. `admission` proves this node's own.
         `on_decision` is called with a node and the number of the last decision that it knows.
         `budget` limits the signatures checked for one node."""
-        self._budget = budget
+        self._verify_limiter = verify_limiter
         self._trust = trust
         self._admission = admission
         self._env = env
@@ -115,43 +115,45 @@ class MembershipService:
         self._metrics = metrics
         self._core: SwimCore | None = None
         self._nursery: trio.Nursery | None = None
-        self._transport = Transport(security, metrics)
-        self._rest = trio.CancelScope()
+        self._transport = DatagramTransport(security, metrics)
+        self._timer_scope = trio.CancelScope()
         """The timer loop sleeps in this scope until `_due`."""
-        self._due = math.inf
-        self._owners: set[NodeId] = set()
+        self._timer_deadline = math.inf
+        self._ring_members: set[NodeId] = set()
         self._roles = frozenset[str](config.roles)
         self._ring = Ring()
-        self._ring_is_stale = False
-        self._listed: tuple[Member, ...] | None = None
+        self._is_ring_stale = False
+        self._cached_members: tuple[Member, ...] | None = None
         self._changed = trio.Event()
         self._changed_at = 0.0
         self._down_since: dict[NodeId, float] = {}
         """When members died or left (seconds since 1970)."""
-        self._syncing = Syncing(trust, links, metrics, on_decision, self._act, env.network)
+        self._push_pull = PushPull(
+            trust, links, metrics, on_policy_number, self._apply_effects, env.network
+        )
         self.version = 0
         """Grows with each change of the member list."""
-        self.joined = self._syncing.joined
+        self.joined = self._push_pull.joined
         """Set when another member has answered. Set at once if this node expects no others."""
-        self.settled = self._syncing.settled
+        self.join_attempted = self._push_pull.join_attempted
         """Set when the node has joined, or when no expected member has answered for a while."""
-        links.register_handler(TcpPingRequest, self._answer_ping)
-        links.register_handler(LeaseRenewalRequest, self._answer_renewal)
+        links.register_handler(TcpPingRequest, self._handle_tcp_ping)
+        links.register_handler(LeaseRenewalRequest, self._handle_lease_renewal)
 
     async def run(
         self,
         datagrams: DatagramSocket | None,
         advertise: Address | None,
-        last_members: tuple[LastMember, ...] = (),
+        saved_members: tuple[SavedMember, ...] = (),
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Takes part in the cluster until cancelled. Started when this node is a member.
 
         `advertise` is the address for others. Without `datagrams` the node stays alone.
-        `last_members` are called like seeds.
+        `take_snapshot` are called like seeds.
         """
-        profile = Profile(
+        profile = MemberProfile(
             self._trust.cluster.cluster_id,
             self._config.name,
             advertise or Address("localhost", 0),
@@ -164,9 +166,9 @@ class MembershipService:
             self._config.swim,
             self._identity,
             profile,
-            verifier=Verifier(
+            verifier=GossipVerifier(
                 self._trust.cluster.cluster_id,
-                grant=self._trust.authorize_member
+                authorize_roles=self._trust.authorize_member
                 if self._trust.cluster.requires_admission
                 else None,
             ),
@@ -175,76 +177,78 @@ class MembershipService:
             now=trio.current_time(),
             incarnation=boot_incarnation(self._env.wall_time()),
             seeds=seeds,
-            last_members=last_members,
-            is_closed=self._trust.cluster.requires_admission,
-            budget=self._budget,
+            saved_members=saved_members,
+            is_authenticated=self._trust.cluster.requires_admission,
+            verify_limiter=self._verify_limiter,
         )
         self._transport.datagrams = datagrams
-        self._due = _deadline(core)
-        self._note(core.me)
-        self._syncing.begin(core, seeds, last_members)
+        self._timer_deadline = _next_deadline(core)
+        self._on_member_changed(core.me)
+        self._push_pull.start(core, seeds, saved_members)
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                keep_time = partial(self._keep_time, core)
-                nursery.start_soon(supervise, self._metrics, "the membership's clock", keep_time)
+                timer_loop = partial(self._timer_loop, core)
+                nursery.start_soon(supervise, self._metrics, "the membership's clock", timer_loop)
                 if datagrams is not None:
-                    receive = partial(self._receive, core, datagrams)
-                    nursery.start_soon(supervise, self._metrics, "the datagrams", receive)
+                    receive_loop = partial(self._receive_loop, core, datagrams)
+                    nursery.start_soon(supervise, self._metrics, "the datagrams", receive_loop)
                 task_status.started()
         finally:
             self._nursery = self._transport.datagrams = None
 
     def set_active(self) -> None:
         """This node is ready. If it is a scheduler, it joins the ring."""
-        self._enter("active")
+        self._set_phase("active")
 
-    def reconsider(self) -> None:
+    def reauthorize_members(self) -> None:
         """The rights of nodes have changed. Nodes that may no longer be here are removed."""
         if self._core is not None:
-            self._act(self._core.reconsider(trio.current_time()))
+            self._apply_effects(self._core.reauthorize_members(trio.current_time()))
 
-    def show_admission(self, admission: bytes) -> None:
+    def update_admission(self, admission: bytes) -> None:
         """This node has a new certificate. All members hear of it."""
         self._admission = admission
         if self._core is not None:
-            self._act(self._core.show_admission(admission, trio.current_time()))
+            self._apply_effects(self._core.update_admission(admission, trio.current_time()))
 
-    def meet(self, members: Sequence[Member]) -> None:
+    def preload_members(self, members: Sequence[Member]) -> None:
         """Knows all these live members at once, as after push/pulls that are long over. For large
         simulated clusters."""
         assert self._core is not None
-        self._core.table.fill(members)
-        self._core.view.queue.drop(self._identity.node_id)
-        self._owners = {member.node_id for member in self._core.table if member.owns_keys}
-        self._ring_is_stale = True
-        self._bump()
+        self._core.table.bulk_add(members)
+        self._core.state.queue.discard(self._identity.node_id)
+        self._ring_members = {member.node_id for member in self._core.table if member.is_on_ring}
+        self._is_ring_stale = True
+        self._notify_changed()
 
-    def move(self, address: Address) -> None:
+    def update_address(self, address: Address) -> None:
         """This node has another address. All members hear of it."""
         if self._core is not None:
-            self._act(self._core.move(address, trio.current_time()))
+            self._apply_effects(self._core.update_address(address, trio.current_time()))
 
     async def leave(self) -> None:
         """Says goodbye. Returns when enough members know it, or after 1.5 s."""
-        self._enter("left")
+        self._set_phase("left")
         core = self._core
-        if self._nursery is None or core is None or core.is_flushed:
+        if self._nursery is None or core is None or core.is_own_record_flushed:
             return
         with trio.move_on_after(LEAVE_TIMEOUT_S):
-            while not core.is_flushed:  # noqa: ASYNC110
-                await trio.sleep(_FLUSH_LOOK_S)
+            while not core.is_own_record_flushed:  # noqa: ASYNC110
+                await trio.sleep(_FLUSH_POLL_INTERVAL_S)
             await trio.sleep(LEAVE_LINGER_S)
 
     def members(self) -> tuple[Member, ...]:
         """All known members by id, with this node and dead ones."""
-        if self._listed is None:
-            self._listed = () if self._core is None else tuple(self._core.table)
-        return self._listed
+        if self._cached_members is None:
+            self._cached_members = () if self._core is None else tuple(self._core.table)
+        return self._cached_members
 
     def schedulers(self) -> list[NodeId]:
         """The schedulers that are alive or suspect, with this node if it is one."""
-        return [one.node_id for one in self.members() if one.is_live and one.is_scheduler]
+        return [
+            member.node_id for member in self.members() if member.is_live and member.is_scheduler
+        ]
 
     @property
     def me(self) -> Member:
@@ -257,13 +261,13 @@ class MembershipService:
         """See `MemberTable.digest`."""
         return b"" if self._core is None else self._core.table.digest()
 
-    def member(self, node_id: NodeId) -> Member | None:
+    def get_member(self, node_id: NodeId) -> Member | None:
         """One member, in any state."""
         return None if self._core is None else self._core.table.get(node_id)
 
     def is_alive(self, node_id: NodeId) -> bool:
         """Whether it is alive, or suspect."""
-        member = self.member(node_id)
+        member = self.get_member(node_id)
         return member is not None and member.is_live
 
     def down_since(self, node_id: NodeId) -> float | None:
@@ -273,7 +277,7 @@ class MembershipService:
 
     def zone_of(self, node_id: NodeId) -> str:
         """The zone that a member names, or an empty text."""
-        member = self.member(node_id)
+        member = self.get_member(node_id)
         return "" if member is None else member.zone
 
     def lease_schedulers(self, node_id: NodeId) -> list[NodeId]:
@@ -282,223 +286,229 @@ class MembershipService:
         where no firewall stands between them."""
         if not self._trust.cluster.requires_admission:
             return []
-        member = self.member(node_id)
+        member = self.get_member(node_id)
         if self._core is None or member is None or member.is_scheduler:
-            return list(self.ring().contacts(node_id))
-        return self._core.table.contacts(node_id)
+            return list(self.ring().successors(node_id))
+        return self._core.table.get_lease_schedulers(node_id)
 
     def ring(self) -> Ring:
         """The ring of the active schedulers that are alive or suspect."""
-        if self._ring_is_stale:
-            self._ring = Ring(self._owners)
-            self._ring_is_stale = False
+        if self._is_ring_stale:
+            self._ring = Ring(self._ring_members)
+            self._is_ring_stale = False
         return self._ring
 
     def resolve(self, node_id: NodeId) -> Address | None:
         """The address of a member: from its own signed record, or from the last run."""
-        member = self.member(node_id)
+        member = self.get_member(node_id)
         if member is None:
-            return None if self._core is None else self._core.address_of_unmet(node_id)
+            return None if self._core is None else self._core.get_saved_address(node_id)
         return None if member.address.port == 0 else member.address
 
-    def problems(self) -> tuple[JoinFailure, ...]:
+    def list_problems(self) -> tuple[JoinFailure, ...]:
         """Why this node is alone unexpectedly, whether it has lost its schedulers, and which nodes
         use the same key."""
         if self._core is None:
             return ()
-        found, refusal = self._syncing.problems(), self._syncing.refusal
-        is_cut_off = self._core.is_cut_off(trio.current_time())
-        if refusal is not None and not found and (is_cut_off or self._core.table.is_alone):
-            reason = refusal.message.removeprefix(REFUSAL_PREFIX)
+        problems, rejection = self._push_pull.list_problems(), self._push_pull.rejection
+        is_isolated = self._core.is_isolated(trio.current_time())
+        if rejection is not None and not problems and (is_isolated or self._core.table.is_alone):
+            reason = rejection.message.removeprefix(REFUSAL_PREFIX)
             message = f"the cluster does not admit this node any more ({reason})"
-            return (JoinFailure(refusal.code, message, refusal.hint),)
-        return (*found, CUT_OFF) if is_cut_off else found
+            return (JoinFailure(rejection.code, message, rejection.hint),)
+        return (*problems, ISOLATED_PROBLEM) if is_isolated else problems
 
     @property
-    def is_copy(self) -> bool:
-        """See `Syncing.is_copy`."""
-        return self._syncing.is_copy
+    def has_duplicate_key(self) -> bool:
+        """See `PushPull.has_duplicate_key`."""
+        return self._push_pull.has_duplicate_key
 
-    def last_members(self) -> tuple[LastMember, ...]:
+    def take_snapshot(self) -> tuple[SavedMember, ...]:
         """The other members that the next start should call."""
         if self._core is None:
             return ()
-        return worth_remembering(self._identity.node_id, self._core.table, self._core.unmet)
+        return select_members_to_save(
+            self._identity.node_id, self._core.table, self._core.missing_members
+        )
 
-    def report_refused(self, node_id: NodeId) -> None:
+    def on_connection_refused(self, node_id: NodeId) -> None:
         """A connection to the node was refused or broke. Its process may have ended."""
         if self._core is not None:
-            self._act(self._core.report_refused(node_id, trio.current_time()))
+            self._apply_effects(self._core.on_connection_refused(node_id, trio.current_time()))
 
     @property
-    def quiet_s(self) -> float:
+    def time_since_change_s(self) -> float:
         """How long ago the member list last changed."""
         return trio.current_time() - self._changed_at
 
-    async def wait_change(self, seen: int) -> int:
+    async def wait_for_change(self, last_version: int) -> int:
         """Waits until `version` differs from `seen`, and returns it."""
-        while self.version == seen:
+        while self.version == last_version:
             await self._changed.wait()
         return self.version
 
-    def _enter(self, phase: MemberPhase) -> None:
+    def _set_phase(self, phase: MemberPhase) -> None:
         if self._core is not None:
-            self._act(self._core.enter(phase, trio.current_time()))
+            self._apply_effects(self._core.set_phase(phase, trio.current_time()))
 
     # Effects
 
-    def _act(self, effects: Iterable[Effect]) -> None:
+    def _apply_effects(self, effects: Iterable[SwimEffect]) -> None:
         for effect in effects:
             match effect:
                 case SendDatagram(address, message, key):
                     self._transport.send(address, message, key)
                 case MemberChanged(member):
-                    self._note(member)
-                case MemberForgotten(node):
+                    self._on_member_changed(member)
+                case MemberReaped(node):
                     self._down_since.pop(node, None)
-                    self._bump()
-                case PingLink(node, sequence):
-                    self._spawn(self._ping_link, node, sequence)
-                case RequestSync(node):
-                    self._spawn(self._syncing.sync, node)
-                case RequestJoin(address):
-                    self._spawn(self._syncing.join, address)
+                    self._notify_changed()
+                case SendTcpPing(node, sequence):
+                    self._spawn(self._send_tcp_ping, node, sequence)
+                case StartPushPull(node):
+                    self._spawn(self._push_pull.sync, node)
+                case StartJoin(address):
+                    self._spawn(self._push_pull.join, address)
                 case RenewLease(node):
                     self._spawn(self._renew_lease, node)
         if self._core is not None:
-            self._sleep_until(_deadline(self._core))
+            self._reschedule_timer(_next_deadline(self._core))
 
-    def _spawn(self, work: Callable[..., Awaitable[None]], *args: object) -> None:
+    def _spawn(self, async_fn: Callable[..., Awaitable[None]], *args: object) -> None:
         if self._nursery is not None:
             self._nursery.start_soon(
-                run_and_log_errors, self._metrics, "a word with a member", work, *args
+                run_and_log_errors, self._metrics, "a word with a member", async_fn, *args
             )
 
-    def _note(self, member: Member) -> None:
-        if member.owns_keys != (member.node_id in self._owners):
-            self._owners ^= {member.node_id}
-            self._ring_is_stale = True
+    def _on_member_changed(self, member: Member) -> None:
+        if member.is_on_ring != (member.node_id in self._ring_members):
+            self._ring_members ^= {member.node_id}
+            self._is_ring_stale = True
         if member.is_live:
             self._down_since.pop(member.node_id, None)
         else:
             self._down_since.setdefault(member.node_id, self._env.wall_time())
         if member.node_id == self._identity.node_id and member.roles != self._roles:
             self._roles = member.roles
-            if missing := sorted(member.claimed - member.roles):
+            if missing := sorted(member.claimed_roles - member.roles):
                 _log.warning(
                     "this node may not be %s; the schedulers have not admitted it as such",
                     " and ".join(missing),
                 )
         _log.info("member %s (%s) is %s", member.name, member.node_id.hex(), member.state)
-        self._bump()
+        self._notify_changed()
 
-    def _bump(self) -> None:
+    def _notify_changed(self) -> None:
         self.version += 1
         self._changed_at = trio.current_time()
-        self._listed = None
+        self._cached_members = None
         self._changed.set()
         self._changed = trio.Event()
 
     # Time and datagrams
 
-    async def _keep_time(self, core: SwimCore) -> None:
+    async def _timer_loop(self, core: SwimCore) -> None:
         while True:
-            with trio.CancelScope(deadline=self._due) as self._rest:
+            with trio.CancelScope(deadline=self._timer_deadline) as self._timer_scope:
                 await trio.sleep_forever()
-            self._act(core.handle_timeout(trio.current_time()))
+            self._apply_effects(core.handle_timeout(trio.current_time()))
 
-    def _sleep_until(self, due: float) -> None:
-        if due != self._due:
-            self._due = self._rest.deadline = due
+    def _reschedule_timer(self, deadline: float) -> None:
+        if deadline != self._timer_deadline:
+            self._timer_deadline = self._timer_scope.deadline = deadline
 
-    async def _receive(self, core: SwimCore, datagrams: DatagramSocket) -> None:
+    async def _receive_loop(self, core: SwimCore, datagrams: DatagramSocket) -> None:
         while True:
             try:
                 message, source = await self._transport.receive(datagrams)
             except DatagramRefused as refusal:
-                self._act(core.address_refused(refusal.address, trio.current_time()))
+                self._apply_effects(core.on_port_unreachable(refusal.address, trio.current_time()))
             else:
                 # A bug in the handling of one datagram must not stop the others.
                 with log_errors(self._metrics, f"a datagram from {source}"):
-                    self._act(core.receive(message, source, trio.current_time()))
+                    self._apply_effects(core.handle_datagram(message, source, trio.current_time()))
 
     # Datagrams of other services
 
     def send_datagram(self, node: NodeId, message: Message) -> None:
         """Sends `message` to a member as a datagram, if its address is known."""
-        address, member = self.resolve(node), self.member(node)
+        address, member = self.resolve(node), self.get_member(node)
         if address is not None:
             self._transport.send(address, message, None if member is None else member.public_key)
 
-    def hear(self, kind: type[M], handler: Callable[[M], None]) -> None:
+    def register_datagram_handler(
+        self, message_type: type[M], handler: Callable[[M], None]
+    ) -> None:
         """Sets the handler for datagrams of `kind`."""
-        self._transport.hear(kind, handler)
+        self._transport.register_handler(message_type, handler)
 
     # Connections
 
-    async def _ping_link(self, node: NodeId, sequence: int) -> None:
+    async def _send_tcp_ping(self, node: NodeId, sequence: int) -> None:
         timeout_s = self._config.swim.probe_interval_s
         try:
             await self._links.request(node, TcpPingRequest(), TcpPingResponse, timeout_s)
         except GossipcacheError:
             return
         if self._core is not None:
-            self._act(self._core.link_answered(sequence, trio.current_time()))
+            self._apply_effects(self._core.handle_tcp_ack(sequence, trio.current_time()))
 
     async def _renew_lease(self, node: NodeId) -> None:
-        core, timeout_s = self._core, LEASE_TIMEOUT_S
+        core, timeout_s = self._core, LEASE_REQUEST_TIMEOUT_S
         assert core is not None
         try:
-            answer = await self._links.request(
-                node, core.renewal(), LeaseRenewalResponse, timeout_s
+            response = await self._links.request(
+                node, core.build_lease_request(), LeaseRenewalResponse, timeout_s
             )
         except GossipcacheError as error:
             if isinstance(error, NotPermitted):
-                self._syncing.refusal = error
-            self._act(core.lease_failed(node, trio.current_time()))
+                self._push_pull.rejection = error
+            self._apply_effects(core.on_lease_failure(node, trio.current_time()))
         else:
-            self._syncing.refusal = None
-            self._act(core.lease_renewed(node, answer, trio.current_time()))
+            self._push_pull.rejection = None
+            self._apply_effects(core.handle_lease_response(node, response, trio.current_time()))
 
-    async def _answer_renewal(
+    async def _handle_lease_renewal(
         self, peer: Peer, message: LeaseRenewalRequest
     ) -> LeaseRenewalResponse:
         if self._core is None:
             raise NotReady("the node is starting")
-        answer, effects = self._core.renew(peer.node_id, message, trio.current_time())
-        self._act(effects)
-        return answer
+        response, effects = self._core.handle_lease_request(
+            peer.node_id, message, trio.current_time()
+        )
+        self._apply_effects(effects)
+        return response
 
-    async def _answer_ping(self, _peer: Peer, _message: TcpPingRequest) -> TcpPingResponse:
+    async def _handle_tcp_ping(self, _peer: Peer, _message: TcpPingRequest) -> TcpPingResponse:
         return TcpPingResponse()
 
 
-def _deadline(core: SwimCore) -> float:
+def _next_deadline(core: SwimCore) -> float:
     due = core.next_timeout()
     return math.inf if due is None else due
 
 
-class Transport:
+class DatagramTransport:
     """Sends and receives messages as sealed datagrams, for membership and for others."""
 
     def __init__(self, security: TransportSecurity, metrics: Metrics) -> None:
         self._security, self._metrics = security, metrics
-        self._kinds: Any = Datagram
-        self._hearers: dict[type, Callable[[Any], None]] = {}
-        self._senders: OrderedDict[Address, PublicKey] = OrderedDict()
+        self._message_types: Any = Datagram
+        self._handlers: dict[type, Callable[[Any], None]] = {}
+        self._sender_keys: OrderedDict[Address, PublicKey] = OrderedDict()
         """The keys of the last senders, since an answer can go to a node that is no member yet."""
         self.datagrams: DatagramSocket | None = None
         """None while the node has no network. Messages are then lost."""
 
-    def hear(self, kind: type[M], handler: Callable[[M], None]) -> None:
+    def register_handler(self, message_type: type[M], handler: Callable[[M], None]) -> None:
         """Sets the handler for messages of `kind`, which do not belong to membership."""
-        self._hearers[kind] = handler
-        self._kinds |= kind
+        self._handlers[message_type] = handler
+        self._message_types |= message_type
 
     def send(self, address: Address, message: Message, key: PublicKey | None = None) -> None:
         """Sends `message` to the owner of `key`, or to the last sender at this address. It can be
         lost. (Members cannot be told apart by address: anybody may name any.)"""
-        key = key or self._senders.get(address)
+        key = key or self._sender_keys.get(address)
         if self.datagrams is None or key is None:
             return
         data = self._security.encrypt_datagram(encode(message), key)
@@ -521,20 +531,20 @@ class Transport:
                 self._metrics.count("datagram_errors")
                 await trio.sleep(_RECEIVE_RETRY_S)
                 continue
-            message = self._opened(data, source)
+            message = self._decode_datagram(data, source)
             if message is None:
                 continue
-            if (handler := self._hearers.get(type(message))) is None:
+            if (handler := self._handlers.get(type(message))) is None:
                 return message, source
             handler(message)
 
-    def _opened(self, data: bytes, source: Address) -> Any:
+    def _decode_datagram(self, data: bytes, source: Address) -> Any:
         self._metrics.count("datagrams_received")
         try:
-            if len(data) > _MAX_RECEIVED_BYTES:
+            if len(data) > _MAX_INCOMING_DATAGRAM_BYTES:
                 raise ProtocolError("a datagram that is too large")
-            key, text = self._security.decrypt_datagram(data)
-            message = decode(text, self._kinds)
+            key, plaintext = self._security.decrypt_datagram(data)
+            message = decode(plaintext, self._message_types)
             if isinstance(message, Gossip) and message.sender != derive_node_id(key):
                 raise IntegrityError("a datagram in the name of another node")
         except IntegrityError:
@@ -542,35 +552,35 @@ class Transport:
         except ProtocolError:
             self._metrics.count("datagrams_malformed")
         else:
-            self._senders[source] = key
-            self._senders.move_to_end(source)
-            if len(self._senders) > _MAX_SENDERS:
-                self._senders.popitem(last=False)
+            self._sender_keys[source] = key
+            self._sender_keys.move_to_end(source)
+            if len(self._sender_keys) > _MAX_CACHED_SENDER_KEYS:
+                self._sender_keys.popitem(last=False)
             return message
         return None
 
 
-PING_INTERVAL_S = 20.0
+KEEPALIVE_INTERVAL_S = 20.0
 """Often enough for a firewall, which forgets connections that carry nothing."""
-PING_TIMEOUT_S = 5.0
+KEEPALIVE_TIMEOUT_S = 5.0
 
 
-async def keep_contacts(links: RpcTransport, membership: MembershipService, me: NodeId) -> None:
+async def keepalive_loop(links: RpcTransport, membership: MembershipService, me: NodeId) -> None:
     """Pings the contacts of this node over connections, until cancelled. This happens at once if
     the contacts or the address of this node have changed."""
 
-    def contacts() -> tuple[Address | None, list[NodeId]]:
+    def get_endpoints() -> tuple[Address | None, list[NodeId]]:
         return membership.resolve(me), membership.lease_schedulers(me)
 
     async def ping(node: NodeId) -> None:
         with suppress(GossipcacheError):
-            await links.request(node, TcpPingRequest(), TcpPingResponse, PING_TIMEOUT_S)
+            await links.request(node, TcpPingRequest(), TcpPingResponse, KEEPALIVE_TIMEOUT_S)
 
     while True:
-        seen, called = membership.version, contacts()
+        version, endpoints = membership.version, get_endpoints()
         async with trio.open_nursery() as nursery:
-            for node in called[1]:
+            for node in endpoints[1]:
                 nursery.start_soon(ping, node)
-            with trio.move_on_after(PING_INTERVAL_S):
-                while contacts() == called:
-                    seen = await membership.wait_change(seen)
+            with trio.move_on_after(KEEPALIVE_INTERVAL_S):
+                while get_endpoints() == endpoints:
+                    version = await membership.wait_for_change(version)

@@ -13,34 +13,34 @@ from typing import Protocol
 
 import trio
 
-from gossipcache.dht.membership.member import MAX_LAST_MEMBERS, LastMember
+from gossipcache.dht.membership.member import MAX_SAVED_MEMBERS, SavedMember
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import NODE_ID_BYTES, NodeId, parse_address
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import write_file_atomically
 
-FILE_NAME = "members.json"
-SETTLE_S = 0.2
+SNAPSHOT_FILE_NAME = "members.json"
+DEBOUNCE_S = 0.2
 """Wait this long after a change, since news of several members often comes together."""
-WRITE_INTERVAL_S = 2.0
+MIN_WRITE_INTERVAL_S = 2.0
 """The file is not written more often than this."""
-RETRY_S = 30.0
+WRITE_RETRY_INTERVAL_S = 30.0
 """Pause after a failed write."""
-_VERSION = 1
+_FORMAT_VERSION = 1
 _MAX_FILE_BYTES = 64 * 1024
 
 _log = logging.getLogger(__name__)
 
 
-class _Membership(Protocol):
+class _SnapshotSource(Protocol):
     version: int
 
-    def last_members(self) -> tuple[LastMember, ...]: ...
+    def take_snapshot(self) -> tuple[SavedMember, ...]: ...
 
-    async def wait_change(self, seen: int) -> int: ...
+    async def wait_for_change(self, last_version: int) -> int: ...
 
 
-class LastMembers:
+class MemberSnapshot:
     """Reads the file when the node starts, and keeps it up to date while the node runs."""
 
     def __init__(self, env: Env, path: PurePath, cluster_id: bytes) -> None:
@@ -48,10 +48,10 @@ class LastMembers:
         self._env = env
         self._path = path
         self._cluster_id = cluster_id
-        self._written: tuple[LastMember, ...] | None = None
+        self._written: tuple[SavedMember, ...] | None = None
         """What the file holds; None if it has to be written anew."""
 
-    async def load(self) -> tuple[LastMember, ...]:
+    async def load(self) -> tuple[SavedMember, ...]:
         """The members of last time; none if there is no file, or only a damaged one."""
         try:
             self._written = await self._env.workers.run(self._read)
@@ -60,29 +60,29 @@ class LastMembers:
             _log.warning("cannot read the members of last time in %s (%s)", self._path, error)
         return ()
 
-    async def keep(self, membership: _Membership) -> None:
+    async def save_loop(self, membership: _SnapshotSource) -> None:
         """Writes the file whenever other members are to be remembered, until cancelled."""
         has_failed = False
         while True:
-            seen = membership.version
-            await trio.sleep(SETTLE_S)
-            members = membership.last_members()
+            version = membership.version
+            await trio.sleep(DEBOUNCE_S)
+            members = membership.take_snapshot()
             if members == self._written:
-                await membership.wait_change(seen)
+                await membership.wait_for_change(version)
                 continue
             try:
-                await self._env.workers.run(lambda wanted=members: self._write(wanted))  # type: ignore[misc]
+                await self._env.workers.run(lambda snapshot=members: self._write(snapshot))  # type: ignore[misc]
             except (OSError, GossipcacheError) as error:
                 if not has_failed:
                     _log.warning("cannot write %s (%s); trying on", self._path, error)
                 has_failed = True
-                await trio.sleep(RETRY_S)
+                await trio.sleep(WRITE_RETRY_INTERVAL_S)
             else:
                 has_failed = False
                 self._written = members
-                await trio.sleep(WRITE_INTERVAL_S)
+                await trio.sleep(MIN_WRITE_INTERVAL_S)
 
-    def _read(self) -> tuple[LastMember, ...] | None:
+    def _read(self) -> tuple[SavedMember, ...] | None:
         disk = self._env.disk
         if disk.stat(self._path) is None:
             return ()
@@ -91,13 +91,13 @@ class LastMembers:
             fields = json.loads(file.read_at(0, _MAX_FILE_BYTES))
         finally:
             file.close()
-        if fields["version"] != _VERSION or fields["cluster"] != self._cluster_id.hex():
+        if fields["version"] != _FORMAT_VERSION or fields["cluster"] != self._cluster_id.hex():
             return None
-        return tuple(map(_member_of, fields["members"][:MAX_LAST_MEMBERS]))
+        return tuple(map(_parse_member, fields["members"][:MAX_SAVED_MEMBERS]))
 
-    def _write(self, members: tuple[LastMember, ...]) -> None:
+    def _write(self, members: tuple[SavedMember, ...]) -> None:
         fields = {
-            "version": _VERSION,
+            "version": _FORMAT_VERSION,
             "cluster": self._cluster_id.hex(),
             "members": [
                 {
@@ -113,9 +113,9 @@ class LastMembers:
         )
 
 
-def _member_of(fields: dict[str, object]) -> LastMember:
+def _parse_member(fields: dict[str, object]) -> SavedMember:
     node_id = bytes.fromhex(str(fields["id"]))
     if len(node_id) != NODE_ID_BYTES:
         raise ValueError("a node id of the wrong length")
     address = parse_address(str(fields["address"]))
-    return LastMember(NodeId(node_id), address, bool(fields["was_alive"]))
+    return SavedMember(NodeId(node_id), address, bool(fields["was_alive"]))

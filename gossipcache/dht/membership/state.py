@@ -14,24 +14,24 @@ from dataclasses import replace
 
 from gossipcache.dht.membership.broadcast import GOSSIP_PERIODS, BroadcastQueue
 from gossipcache.dht.membership.effects import (
-    Effect,
     MemberChanged,
-    MemberForgotten,
-    RequestJoin,
-    RequestSync,
+    MemberReaped,
+    StartJoin,
+    StartPushPull,
+    SwimEffect,
 )
 from gossipcache.dht.membership.member import (
     MAX_INCARNATION,
+    GossipVerifier,
     Member,
-    Profile,
-    Verifier,
-    accuse,
-    next_boot,
+    MemberProfile,
+    next_boot_incarnation,
+    sign_accusation,
 )
 from gossipcache.dht.membership.prober import LocalHealth
 from gossipcache.dht.membership.suspicion import Suspicion
 from gossipcache.dht.membership.table import MemberTable
-from gossipcache.dht.membership.timers import Timers
+from gossipcache.dht.membership.timers import TimerHeap
 from gossipcache.errors import NotPermitted
 from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address, NodeId, derive_node_id
@@ -41,15 +41,15 @@ from gossipcache.system.metrics import Metrics
 
 MAX_MEMBERS = 20_000
 _KEY_CHECK_INTERVAL_S = 10.0
-_MAX_NEWER = 2
-_INVITE_SHARE = 0.75
+_MAX_SUPERSEDING_RECORDS = 2
+_MAX_FRACTION_PER_INVITE = 0.75
 """The nodes of one invite take at most this fraction of all places, since one code is enough for
 any number of keys."""
-_HEALERS = 12
+_HEAL_FANOUT = 12
 """When a dead member returns, about this many members compare their lists with it."""
 
 
-class View:
+class MembershipState:
     """The member table, and the rules for changing it. Its timers are ("suspicion" | "forget", node
     id), "heal" and "refute"."""
 
@@ -57,13 +57,13 @@ class View:
         self,
         config: SwimConfig,
         identity: Identity,
-        profile: Profile,
-        verifier: Verifier,
-        timers: Timers,
+        profile: MemberProfile,
+        verifier: GossipVerifier,
+        timers: TimerHeap,
         health: LocalHealth,
         metrics: Metrics,
         rng: random.Random,
-        emit: Callable[[Effect], None],
+        emit: Callable[[SwimEffect], None],
         incarnation: int,
     ) -> None:
         self._config = config
@@ -76,20 +76,22 @@ class View:
         self._rng = rng
         self._emit = emit
         self._suspicions: dict[NodeId, Suspicion] = {}
-        self._came_by: Counter[bytes] = Counter()
+        self._members_per_invite: Counter[bytes] = Counter()
         """How many members came by each invite."""
-        self._key_checked_at = float("-inf")
-        self._refutable_at = float("-inf")
-        self._claimed = 0
+        self._next_key_check_at = float("-inf")
+        self._next_refutation_at = float("-inf")
+        self._max_foreign_incarnation = 0
         """The highest incarnation that an earlier run of this node has signed."""
-        self._accused = 0
+        self._last_accused_incarnation = 0
         """The last incarnation of this node that others have accused. Many accusers of one show no
         more than one."""
-        self.on_unconfirmed: Callable[[Member, float], None] = lambda _member, _now: None
+        self.on_remote_suspicion: Callable[[Member, float], None] = lambda _member, _now: None
         """Called when this node suspects a member because of others, so that it can probe it."""
-        self.on_last_look: Callable[[Member, float], None] = lambda _member, _now: None
+        self.on_final_probe: Callable[[Member, float], None] = lambda _member, _now: None
         """Called before this node declares a member dead."""
-        self.table = MemberTable(verifier.own(profile.sign(identity, incarnation, "joining")), rng)
+        self.table = MemberTable(
+            verifier.authorize_self(profile.sign_record(identity, incarnation, "joining")), rng
+        )
         self.queue = BroadcastQueue()
         self.queue.add_record(self.me.node_id, self.me.record)
 
@@ -98,72 +100,78 @@ class View:
         """This node."""
         return self.table.me
 
-    def proofs(self, node: NodeId) -> tuple[Accusation, ...]:
+    def get_accusations(self, node: NodeId) -> tuple[Accusation, ...]:
         """The accusations that make `node` suspect or dead."""
         suspicion = self._suspicions.get(node)
-        return () if suspicion is None else suspicion.proofs
+        return () if suspicion is None else suspicion.accusations
 
-    def learn(self, record: Signed, now: float, *, spread: bool = True) -> None:
+    def apply_record(self, record: Signed, now: float, *, rebroadcast: bool = True) -> None:
         """Accepts a member record if it is newer. `spread` passes it on. Raises `IntegrityError` or
         `ProtocolError` if it is invalid."""
         node = derive_node_id(record.key)
-        held = self.table.get(node)
-        if held is not None and held.record == record:
+        current = self.table.get(node)
+        if current is not None and current.record == record:
             return
         try:
-            member = self._verifier.member(record)
+            member = self._verifier.verify_record(record)
         except NotPermitted:
             self._metrics.count("members_unadmitted")
             return
-        if held is None:
-            self._welcome(member, now, spread)
+        if current is None:
+            self._add_member(member, now, rebroadcast)
         elif node == self.me.node_id:
-            self._meet_own_key(member, now)
+            self._check_duplicate_key(member, now)
             if member.incarnation >= self.me.incarnation:
-                self._claimed = max(self._claimed, member.incarnation)
-                self._refute_soon(now)
-        elif member.incarnation > held.incarnation:
-            self._renew(held, member, now, spread)
+                self._max_foreign_incarnation = max(
+                    self._max_foreign_incarnation, member.incarnation
+                )
+                self._schedule_refutation(now)
+        elif member.incarnation > current.incarnation:
+            self._update_member(current, member, now, rebroadcast)
 
-    def _meet_own_key(self, member: Member, now: float) -> None:
+    def _check_duplicate_key(self, member: Member, now: float) -> None:
         """Another process has signed a record with this node's key. If a node answers at the
         address in it, the key was copied. Otherwise the record is from an earlier run."""
         is_later = member.incarnation >= self.me.incarnation
-        if is_later and member.address != self.me.address and now >= self._key_checked_at:
-            self._key_checked_at = now + _KEY_CHECK_INTERVAL_S
-            self._emit(RequestJoin(member.address))
+        if is_later and member.address != self.me.address and now >= self._next_key_check_at:
+            self._next_key_check_at = now + _KEY_CHECK_INTERVAL_S
+            self._emit(StartJoin(member.address))
 
-    def accused(self, accusation: Accusation, now: float) -> None:
+    def apply_accusation(self, accusation: Accusation, now: float) -> None:
         """Counts an accusation. One against this node is refuted. Raises `IntegrityError` if it is
         forged."""
         subject, accuser = NodeId(accusation.subject), NodeId(accusation.accuser)
-        held = self.table.get(subject)
-        if held is None or held.incarnation != accusation.incarnation or held.state == "left":
+        current = self.table.get(subject)
+        if (
+            current is None
+            or current.incarnation != accusation.incarnation
+            or current.state == "left"
+        ):
             return
         # Most are repetitions, so the cheapest check comes first.
         suspicion = self._suspicions.get(subject)
-        if suspicion is not None and not suspicion.is_news(accusation):
+        if suspicion is not None and not suspicion.is_informative(accusation):
             return
-        witness = self.table.get(accuser)
-        if witness is None or accuser in (subject, self.me.node_id):
+        accuser_member = self.table.get(accuser)
+        if accuser_member is None or accuser in (subject, self.me.node_id):
             return
-        if not witness.is_scheduler:
+        if not accuser_member.is_scheduler:
             return  # Anybody can make many peers.
-        self._verifier.accusation(accusation, witness.public_key)
-        if held is self.me:
-            if self._accused != held.incarnation:
-                self._accused = held.incarnation
-                self._health.worsen()
-            self._refute_soon(now)
+        self._verifier.verify_accusation(accusation, accuser_member.public_key)
+        if current is self.me:
+            if self._last_accused_incarnation != current.incarnation:
+                self._last_accused_incarnation = current.incarnation
+                self._health.record_failure()
+            self._schedule_refutation(now)
         else:
-            self._count(held, accusation, now)
+            self._add_accusation(current, accusation, now)
 
-    def _refute_soon(self, now: float) -> None:
+    def _schedule_refutation(self, now: float) -> None:
         # Limited in rate, so that two processes with one key do not flood the cluster.
-        if now >= self._refutable_at:
+        if now >= self._next_refutation_at:
             self.refute(now)
         else:
-            self._timers.set("refute", self._refutable_at)
+            self._timers.set("refute", self._next_refutation_at)
 
     def refute(self, now: float) -> None:
         """Signs a higher incarnation than all claims about this node so far."""
@@ -171,165 +179,174 @@ class View:
         if me.phase == "left":
             return
         incarnation = me.incarnation + 1
-        if self._claimed >= me.incarnation:
-            incarnation = next_boot(self._claimed)
+        if self._max_foreign_incarnation >= me.incarnation:
+            incarnation = next_boot_incarnation(self._max_foreign_incarnation)
         if incarnation > MAX_INCARNATION:
             self._metrics.count("gossip_incarnations_exhausted")
             return
-        self._refutable_at = now + GOSSIP_PERIODS * self._config.probe_interval_s
+        self._next_refutation_at = now + GOSSIP_PERIODS * self._config.probe_interval_s
         self._metrics.count("gossip_refutations")
-        self._sign(incarnation, me.phase)
+        self._publish_own_record(incarnation, me.phase)
 
-    def newer_than(self, accusations: Iterable[Accusation]) -> tuple[Signed, ...]:
+    def find_superseding_records(self, accusations: Iterable[Accusation]) -> tuple[Signed, ...]:
         """Some records that make `accusations` void, for a node with old news."""
-        found: dict[NodeId, Signed] = {}
+        records: dict[NodeId, Signed] = {}
         for accusation in accusations:
-            held = self.table.get(NodeId(accusation.subject))
-            if held is not None and held.is_live and held.incarnation > accusation.incarnation:
-                found[held.node_id] = held.record
-        return tuple(found.values())[:_MAX_NEWER]
+            current = self.table.get(NodeId(accusation.subject))
+            if (
+                current is not None
+                and current.is_live
+                and current.incarnation > accusation.incarnation
+            ):
+                records[current.node_id] = current.record
+        return tuple(records.values())[:_MAX_SUPERSEDING_RECORDS]
 
-    def suspect(self, node: NodeId, now: float, *, refused: bool = False) -> None:
+    def mark_suspect(self, node: NodeId, now: float, *, refused: bool = False) -> None:
         """This node got no answer from `node`, or was refused."""
-        held = self.table.get(node)
-        if held is None or not held.is_live or node == self.me.node_id:
+        current = self.table.get(node)
+        if current is None or not current.is_live or node == self.me.node_id:
             return
         suspicion = self._suspicions.get(node)
-        accusation = self._accuse(held, "suspect")
+        accusation = self._sign_accusation(current, "suspect")
         if suspicion is None or (
-            self.me.node_id not in suspicion and (refused or suspicion.is_news(accusation))
+            self.me.node_id not in suspicion and (refused or suspicion.is_informative(accusation))
         ):
-            self._count(held, accusation, now)
+            self._add_accusation(current, accusation, now)
         if refused:
-            self._suspicions[node].refused(now)
-            self._await(node, self._suspicions[node])
+            self._suspicions[node].record_refusal(now)
+            self._set_suspicion_timer(node, self._suspicions[node])
 
-    def answered(self, node: NodeId, now: float) -> None:
+    def extend_suspicion(self, node: NodeId, now: float) -> None:
         """`node` answered this node. Its time to refute begins anew, but only its own refutation
         ends the suspicion."""
         suspicion = self._suspicions.get(node)
         if suspicion is not None and ("suspicion", node) in self._timers:
-            suspicion.answered(now)
-            self._await(node, suspicion)
+            suspicion.restart_timeout(now)
+            self._set_suspicion_timer(node, suspicion)
 
-    def conclude(self, node: NodeId, now: float) -> None:
+    def on_suspicion_timeout(self, node: NodeId, now: float) -> None:
         """The time of the suspicion of `node` is almost over. This node probes it once more, or
         declares it dead if it has done so."""
-        held, suspicion = self.table.get(node), self._suspicions.get(node)
-        if held is None or suspicion is None:
+        current, suspicion = self.table.get(node), self._suspicions.get(node)
+        if current is None or suspicion is None:
             return
-        if suspicion.is_looked_at:
-            self.declare_dead(node, now)
+        if suspicion.is_final_probe_sent:
+            self.mark_dead(node, now)
             return
-        suspicion.looked(now)
-        self._await(node, suspicion)
-        self.on_last_look(held, now)
+        suspicion.record_final_probe(now)
+        self._set_suspicion_timer(node, suspicion)
+        self.on_final_probe(current, now)
 
-    def declare_dead(self, node: NodeId, now: float) -> None:
+    def mark_dead(self, node: NodeId, now: float) -> None:
         """Declares `node` dead: it did not refute in time, or its death is proven."""
-        held, suspicion = self.table.get(node), self._suspicions.get(node)
-        if held is None or suspicion is None or not held.is_live:
+        current, suspicion = self.table.get(node), self._suspicions.get(node)
+        if current is None or suspicion is None or not current.is_live:
             return
-        accusation = self._accuse(held, "dead")
-        if suspicion.is_news(accusation):
+        accusation = self._sign_accusation(current, "dead")
+        if suspicion.is_informative(accusation):
             suspicion.add(accusation)
             self.queue.add_accusation(accusation)
-        if suspicion.is_proven(self.me.node_id):
-            self.queue.drop_suspicions(node)
+        if suspicion.has_death_quorum(self.me.node_id):
+            self.queue.discard_suspicions(node)
         self._timers.cancel(("suspicion", node))
-        self._put(held.in_state("dead"))
+        self._store_member(current.with_state("dead"))
         self._timers.set(("forget", node), now + self._config.dead_member_ttl_s)
 
-    def forget(self, node: NodeId) -> None:
+    def reap(self, node: NodeId) -> None:
         """Removes members that were dead or gone for long enough."""
         self._suspicions.pop(node, None)
-        held = self.table.get(node)
-        assert held is not None
-        self._came_by[held.invite] -= 1
-        self.table.forget(node)
-        self._emit(MemberForgotten(node))
+        current = self.table.get(node)
+        assert current is not None
+        self._members_per_invite[current.invite] -= 1
+        self.table.remove(node)
+        self._emit(MemberReaped(node))
 
-    def reconsider(self) -> None:
+    def reauthorize_members(self) -> None:
         """The rights of members have changed. Judges each member again."""
-        for held in list(self.table):
+        for current in list(self.table):
             try:
-                if held.node_id == self.me.node_id:
-                    judged = self._verifier.own(held)
+                if current.node_id == self.me.node_id:
+                    authorized = self._verifier.authorize_self(current)
                 else:
-                    judged = self._verifier.judged(held)
+                    authorized = self._verifier.authorize(current)
             except NotPermitted:
-                self._expel(held)
+                self._remove_revoked(current)
                 continue
-            if judged.roles != held.roles:
-                self._put(judged)
+            if authorized.roles != current.roles:
+                self._store_member(authorized)
 
-    def _expel(self, held: Member) -> None:
-        node = held.node_id
+    def _remove_revoked(self, current: Member) -> None:
+        node = current.node_id
         self._metrics.count("members_expelled")
         self._timers.cancel(("suspicion", node))
         self._timers.cancel(("forget", node))
-        self.queue.drop(node)
-        if held.is_live:
-            self._put(held.in_state("left"))
-        self.forget(node)
+        self.queue.discard(node)
+        if current.is_live:
+            self._store_member(current.with_state("left"))
+        self.reap(node)
 
-    def show_admission(self, admission: bytes) -> None:
+    def update_admission(self, admission: bytes) -> None:
         """This node has a new certificate, and tells all members."""
         self._profile = replace(self._profile, admission=admission)
-        self.enter(self.me.phase)
+        self.set_phase(self.me.phase)
 
-    def move(self, address: Address) -> None:
+    def update_address(self, address: Address) -> None:
         """This node has another address, and tells all members."""
         self._profile = replace(self._profile, address=address)
-        self.enter(self.me.phase)
+        self.set_phase(self.me.phase)
 
-    def enter(self, phase: MemberPhase) -> None:
+    def set_phase(self, phase: MemberPhase) -> None:
         """This node joins, becomes active or leaves, and says so."""
-        self._sign(self.me.incarnation + 1, phase)
+        self._publish_own_record(self.me.incarnation + 1, phase)
 
-    def _welcome(self, member: Member, now: float, spread: bool) -> None:
+    def _add_member(self, member: Member, now: float, rebroadcast: bool) -> None:
         if member.state == "left":
             return
-        most = MAX_MEMBERS
-        is_crowd = member.invite and self._came_by[member.invite] >= _INVITE_SHARE * most
-        if is_crowd or len(self.table) >= most:
+        max_members = MAX_MEMBERS
+        is_invite_full = (
+            member.invite
+            and self._members_per_invite[member.invite] >= _MAX_FRACTION_PER_INVITE * max_members
+        )
+        if is_invite_full or len(self.table) >= max_members:
             self._metrics.count("members_refused")
             return
-        self._put(member)
-        self.table.probe_soon(member.node_id)
-        if spread:
+        self._store_member(member)
+        self.table.add_probe_target(member.node_id)
+        if rebroadcast:
             self.queue.add_record(member.node_id, member.record)
 
-    def _renew(self, held: Member, member: Member, now: float, spread: bool) -> None:
+    def _update_member(
+        self, current: Member, member: Member, now: float, rebroadcast: bool
+    ) -> None:
         node = member.node_id
         self._suspicions.pop(node, None)
         self._timers.cancel(("suspicion", node))
-        self._put(member)
-        if spread:
+        self._store_member(member)
+        if rebroadcast:
             self.queue.add_record(node, member.record)
         else:
-            self.queue.drop(node)
+            self.queue.discard(node)
         if not member.is_live:
             self._timers.set(("forget", node), now + self._config.dead_member_ttl_s)
             return
         self._timers.cancel(("forget", node))
-        if not held.is_live:
-            self.table.probe_soon(node)
-            self._heal(held, now)
+        if not current.is_live:
+            self.table.add_probe_target(node)
+            self._heal_partition(current, now)
 
-    def _heal(self, held: Member, now: float) -> None:
+    def _heal_partition(self, current: Member, now: float) -> None:
         """A partition may have ended, so the whole member lists are compared. After many deaths,
         all members do this. After a single death a few are enough, since gossip spreads the
         record."""
-        if held.state != "dead" or "heal" in self._timers or not self.me.is_scheduler:
+        if current.state != "dead" or "heal" in self._timers or not self.me.is_scheduler:
             return
-        share = _HEALERS * (1 + self.table.dead_count) / self.table.live_count
-        if share >= 1 or self._rng.random() < share:
+        probability = _HEAL_FANOUT * (1 + self.table.dead_count) / self.table.live_count
+        if probability >= 1 or self._rng.random() < probability:
             self._timers.set("heal", now + self._config.probe_interval_s)
-            self._emit(RequestSync(held.node_id))
+            self._emit(StartPushPull(current.node_id))
 
-    def _count(self, held: Member, accusation: Accusation, now: float) -> None:
-        node = held.node_id
+    def _add_accusation(self, current: Member, accusation: Accusation, now: float) -> None:
+        node = current.node_id
         suspicion = self._suspicions.get(node)
         is_new = suspicion is None
         if suspicion is None:
@@ -337,32 +354,36 @@ class View:
             self._suspicions[node] = suspicion
         suspicion.add(accusation)
         self.queue.add_accusation(accusation)
-        if not held.is_live:
+        if not current.is_live:
             return
-        if held.state == "alive":
-            self._put(held.in_state("suspect"))
-        if suspicion.is_proven(self.me.node_id):
-            self.declare_dead(node, now)
+        if current.state == "alive":
+            self._store_member(current.with_state("suspect"))
+        if suspicion.has_death_quorum(self.me.node_id):
+            self.mark_dead(node, now)
             return
-        self._await(node, suspicion)
+        self._set_suspicion_timer(node, suspicion)
         if is_new and accusation.accuser != self.me.node_id:
-            self.on_unconfirmed(held.in_state("suspect"), now)
+            self.on_remote_suspicion(current.with_state("suspect"), now)
 
-    def _await(self, node: NodeId, suspicion: Suspicion) -> None:
-        self._timers.set(("suspicion", node), suspicion.next_step(self.me.node_id))
+    def _set_suspicion_timer(self, node: NodeId, suspicion: Suspicion) -> None:
+        self._timers.set(("suspicion", node), suspicion.next_timeout(self.me.node_id))
 
-    def _accuse(self, held: Member, verdict: Verdict) -> Accusation:
-        return accuse(
-            self._identity, self._profile.cluster_id, held.node_id, held.incarnation, verdict
+    def _sign_accusation(self, current: Member, verdict: Verdict) -> Accusation:
+        return sign_accusation(
+            self._identity, self._profile.cluster_id, current.node_id, current.incarnation, verdict
         )
 
-    def _sign(self, incarnation: int, phase: MemberPhase) -> None:
-        self._put(self._verifier.own(self._profile.sign(self._identity, incarnation, phase)))
+    def _publish_own_record(self, incarnation: int, phase: MemberPhase) -> None:
+        self._store_member(
+            self._verifier.authorize_self(
+                self._profile.sign_record(self._identity, incarnation, phase)
+            )
+        )
         self.queue.add_record(self.me.node_id, self.me.record)
 
-    def _put(self, member: Member) -> None:
-        if (held := self.table.get(member.node_id)) is not None:
-            self._came_by[held.invite] -= 1
-        self._came_by[member.invite] += 1
+    def _store_member(self, member: Member) -> None:
+        if (current := self.table.get(member.node_id)) is not None:
+            self._members_per_invite[current.invite] -= 1
+        self._members_per_invite[member.invite] += 1
         self.table.put(member)
         self._emit(MemberChanged(member))

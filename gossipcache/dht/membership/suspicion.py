@@ -14,7 +14,7 @@ UNCONFIRMED_SUSPICION_FACTOR = 4.0
 DEATH_QUORUM = 2
 """A suspicion ends early when this many members accuse, at least one of them with the verdict
 "dead". So no single member can have another one declared dead."""
-MAX_REFUSAL_WITNESSES = 3
+MAX_REFUSAL_CONFIRMATIONS = 3
 """If the member refused this node's connection, up to this many other accusers shorten its time to
 answer."""
 
@@ -27,90 +27,96 @@ class Suspicion:
     """
 
     def __init__(self, config: SwimConfig, live_count: int, now: float) -> None:
-        self._started = now
-        self._minimum_s = (
+        self._started_at = now
+        self._min_timeout_s = (
             config.suspicion_factor
             * max(1.0, (1 + math.log10(live_count)) / 2)
             * config.probe_interval_s
         )
-        self._maximum_s = self._minimum_s * UNCONFIRMED_SUSPICION_FACTOR
-        self._interval_s = config.probe_interval_s
+        self._max_timeout_s = self._min_timeout_s * UNCONFIRMED_SUSPICION_FACTOR
+        self._probe_interval_s = config.probe_interval_s
         # This node and the subject itself do not count.
-        self._confirmations = max(0, min(INDIRECT_PROBES, live_count - 2))
+        self._expected_confirmations = max(0, min(INDIRECT_PROBES, live_count - 2))
         self._accusations: dict[NodeId, Accusation] = {}
         self._refused_at: float | None = None
-        self._looked_at: float | None = None
+        self._final_probe_at: float | None = None
 
     def __contains__(self, accuser: NodeId) -> bool:
         return accuser in self._accusations
 
     @property
-    def proofs(self) -> tuple[Accusation, ...]:
+    def accusations(self) -> tuple[Accusation, ...]:
         """All accusations, those with "dead" first."""
-        return tuple(sorted(self._accusations.values(), key=lambda one: one.verdict != "dead"))
+        return tuple(
+            sorted(self._accusations.values(), key=lambda accusation: accusation.verdict != "dead")
+        )
 
-    def is_news(self, accusation: Accusation) -> bool:
+    def is_informative(self, accusation: Accusation) -> bool:
         """Whether this accusation is needed: from another accuser while there are few, or a further
         "dead" before there are `DEATH_QUORUM`."""
         known = self._accusations.get(NodeId(accusation.accuser))
         if accusation.verdict != "dead":
-            return known is None and len(self._accusations) <= self._confirmations
+            return known is None and len(self._accusations) <= self._expected_confirmations
         if known is not None and known.verdict == "dead":
             return False
-        return len(self._deaths()) < DEATH_QUORUM
+        return len(self._find_death_accusers()) < DEATH_QUORUM
 
     def add(self, accusation: Accusation) -> None:
         """Counts an accusation with a valid signature."""
         self._accusations[NodeId(accusation.accuser)] = accusation
 
-    def refused(self, now: float) -> None:
+    def record_refusal(self, now: float) -> None:
         """The member refused this node's own connection."""
         if self._refused_at is None:
             self._refused_at = now
 
-    def answered(self, now: float) -> None:
+    def restart_timeout(self, now: float) -> None:
         """The member answered this node. Its time to refute begins anew."""
-        self._started = now
-        self._refused_at = self._looked_at = None
+        self._started_at = now
+        self._refused_at = self._final_probe_at = None
 
-    def looked(self, now: float) -> None:
+    def record_final_probe(self, now: float) -> None:
         """This node probes the member once more before it declares it dead."""
-        self._looked_at = now
+        self._final_probe_at = now
 
-    def next_step(self, me: NodeId) -> float:
+    def next_timeout(self, me: NodeId) -> float:
         """When the last probe is due, or after it the declaration. A node that saw the failure
         itself probes in time for the end. A node that only heard of it first waits for the
         others."""
         deadline = self.deadline()
         if self._refused_at is not None:
             return deadline
-        if self._looked_at is not None:
-            return max(deadline, self._looked_at + self._interval_s)
-        return deadline - self._interval_s if me in self else deadline
+        if self._final_probe_at is not None:
+            return max(deadline, self._final_probe_at + self._probe_interval_s)
+        return deadline - self._probe_interval_s if me in self else deadline
 
     @property
-    def is_looked_at(self) -> bool:
+    def is_final_probe_sent(self) -> bool:
         """Whether the last probe was made, so that only the declaration is left."""
-        return self._looked_at is not None or self._refused_at is not None
+        return self._final_probe_at is not None or self._refused_at is not None
 
     def deadline(self) -> float:
         """The member is declared dead at this time unless it refutes."""
-        confirmed = max(0, len(self._accusations) - 1)
-        if self._confirmations == 0:
-            length_s = self._minimum_s
+        confirmations = max(0, len(self._accusations) - 1)
+        if self._expected_confirmations == 0:
+            timeout_s = self._min_timeout_s
         else:
-            share = math.log(confirmed + 1) / math.log(self._confirmations + 1)
-            length_s = self._maximum_s - share * (self._maximum_s - self._minimum_s)
-        deadline = self._started + max(length_s, self._minimum_s)
+            fraction = math.log(confirmations + 1) / math.log(self._expected_confirmations + 1)
+            timeout_s = self._max_timeout_s - fraction * (self._max_timeout_s - self._min_timeout_s)
+        deadline = self._started_at + max(timeout_s, self._min_timeout_s)
         if self._refused_at is not None:
-            share = 1 / (1 + min(confirmed, MAX_REFUSAL_WITNESSES))
-            deadline = min(deadline, self._refused_at + self._interval_s * share)
+            fraction = 1 / (1 + min(confirmations, MAX_REFUSAL_CONFIRMATIONS))
+            deadline = min(deadline, self._refused_at + self._probe_interval_s * fraction)
         return deadline
 
-    def is_proven(self, me: NodeId) -> bool:
+    def has_death_quorum(self, me: NodeId) -> bool:
         """Whether enough members, with this node, say that the member is dead."""
-        return len(self._deaths() | ({me} & self._accusations.keys())) >= DEATH_QUORUM
+        return len(self._find_death_accusers() | ({me} & self._accusations.keys())) >= DEATH_QUORUM
 
-    def _deaths(self) -> set[NodeId]:
+    def _find_death_accusers(self) -> set[NodeId]:
         """The accusers that say "dead"."""
-        return {NodeId(one.accuser) for one in self._accusations.values() if one.verdict == "dead"}
+        return {
+            NodeId(accusation.accuser)
+            for accusation in self._accusations.values()
+            if accusation.verdict == "dead"
+        }

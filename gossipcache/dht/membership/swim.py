@@ -2,7 +2,7 @@
 
 `SwimCore` takes datagrams, answers over connections and the time, and returns effects. `View`
 decides what to believe, and `Prober` finds failures. `AntiEntropy` compares member lists,
-`DatagramWriter` writes datagrams, and `Timers` holds the deadlines. Almost all inputs cost at most
+`DatagramWriter` writes datagrams, and `TimerHeap` holds the deadlines. Almost all inputs cost at most
 O(log n).
 
 Sources: SWIM (Das et al., 2002), Lifeguard (Dadgar et al., 2018), memberlist.
@@ -15,19 +15,14 @@ from collections.abc import Hashable, Iterable
 from typing import TypeVar
 
 from gossipcache.dht.membership import push_pull_codec
-from gossipcache.dht.membership.anti_entropy import FLOOD, AntiEntropy
+from gossipcache.dht.membership.anti_entropy import MAX_GOSSIP_BACKLOG, AntiEntropy
 from gossipcache.dht.membership.broadcast import GOSSIP_PERIODS, DatagramWriter
-from gossipcache.dht.membership.effects import (
-    Effect,
-    MemberChanged,
-    RenewLease,
-    RequestSync,
-)
-from gossipcache.dht.membership.leases import MAX_DIFFERENCES, Leases
-from gossipcache.dht.membership.member import LastMember, Member, Profile, Verifier
+from gossipcache.dht.membership.effects import MemberChanged, RenewLease, StartPushPull, SwimEffect
+from gossipcache.dht.membership.leases import MAX_DIGEST_MISMATCHES, LeaseTable
+from gossipcache.dht.membership.member import GossipVerifier, Member, MemberProfile, SavedMember
 from gossipcache.dht.membership.prober import LocalHealth, Prober
-from gossipcache.dht.membership.state import View
-from gossipcache.dht.membership.timers import TimerKey, Timers
+from gossipcache.dht.membership.state import MembershipState
+from gossipcache.dht.membership.timers import TimerHeap, TimerKey
 from gossipcache.errors import IntegrityError, NotPermitted, ProtocolError
 from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address, NodeId
@@ -59,14 +54,14 @@ MAX_LOCAL_HEALTH_SCORE = 8
 """Lifeguard's saturation limit: a slow node multiplies its timeouts by at most this plus one."""
 T = TypeVar("T", bound=Signed | Accusation)
 
-_UNCONFIRMED_PROBES = 4
+_CONFIRMATION_FANOUT = 4
 """When a member is suspected, the next three schedulers by id probe it too, and about this many
 others, chosen at random."""
-SILENT_INTERVALS = 10
+PEER_ISOLATION_INTERVALS = 10
 """After this many probe intervals without a scheduler, a peer is cut off."""
-_DEAF_INTERVALS = 60
+_SCHEDULER_ISOLATION_INTERVALS = 60
 """After this many probe intervals without any message, this node itself is cut off."""
-_DEAF_SHARE = 4
+_ISOLATION_PROBE_DIVISOR = 4
 """It then probes this fraction of the others at once."""
 
 
@@ -77,42 +72,42 @@ class SwimCore:
         self,
         config: SwimConfig,
         identity: Identity,
-        profile: Profile,
+        profile: MemberProfile,
         *,
-        verifier: Verifier,
+        verifier: GossipVerifier,
         metrics: Metrics,
         rng: random.Random,
         now: float,
         incarnation: int,
         seeds: tuple[Address, ...] = (),
-        last_members: tuple[LastMember, ...] = (),
-        is_closed: bool = True,
-        budget: PerSourceRateLimiter | None = None,
+        saved_members: tuple[SavedMember, ...] = (),
+        is_authenticated: bool = True,
+        verify_limiter: PerSourceRateLimiter | None = None,
     ) -> None:
-        """`incarnation` is `boot_incarnation(wall time)`. `seeds` and `last_members` are nodes to
+        """`incarnation` is `boot_incarnation(wall time)`. `seeds` and `take_snapshot` are nodes to
         join (see `AntiEntropy`). `budget` limits the signatures that are checked for one node."""
         self._verifier = verifier
-        self._budget = budget or PerSourceRateLimiter()
+        self._verify_limiter = verify_limiter or PerSourceRateLimiter()
         self._config = config
         self._cluster_id = profile.cluster_id
-        self._is_closed = is_closed
+        self._is_authenticated = is_authenticated
         self._rng = rng
         self._metrics = metrics
-        self._heard_at = now
-        self._effects: list[Effect] = []
-        self._gave_way = False
-        self._probes_successor = False
-        self._timers = Timers()
+        self._last_received_at = now
+        self._effects: list[SwimEffect] = []
+        self._timers_postponed = False
+        self._is_successor_turn = False
+        self._timers = TimerHeap()
         self._health = LocalHealth(MAX_LOCAL_HEALTH_SCORE)
         emit = self._emit
-        self.view = View(
+        self.state = MembershipState(
             config, identity, profile, verifier, self._timers, self._health, metrics, rng,
             emit, incarnation,
         )  # fmt: skip
-        self.table = self.view.table
-        self._queue = self.view.queue
+        self.table = self.state.table
+        self._queue = self.state.queue
         self._writer = DatagramWriter(
-            profile.cluster_id, self.table, self._queue, self.view.proofs, emit
+            profile.cluster_id, self.table, self._queue, self.state.get_accusations, emit
         )
         self._prober = Prober(
             config,
@@ -123,18 +118,18 @@ class SwimCore:
             rng,
             emit,
         )
-        self.view.on_unconfirmed = self._look
-        self.view.on_last_look = lambda member, at: self._start_probe(member.node_id, at)
+        self.state.on_remote_suspicion = self._confirm_suspicion
+        self.state.on_final_probe = lambda member, at: self._start_probe(member.node_id, at)
         self._timers.set("probe-tick", now + rng.random() * config.probe_interval_s)
-        self._leases = Leases(self.table, config.probe_interval_s)
-        self._renewals = 0
-        self._differences = 0
+        self._leases = LeaseTable(self.table, config.probe_interval_s)
+        self._renewal_count = 0
+        self._digest_mismatches = 0
         """How many renewals in turn left this peer with another member list."""
         self._renewed_at = now
         """When a scheduler last renewed the lease of this peer."""
         self._anti_entropy = AntiEntropy(
-            config, self.table, self._queue, self._timers, rng, self._prober.start, emit,
-            seeds, last_members, is_closed, now,
+            config, self.table, self._queue, self._timers, rng, self._prober.start_probe, emit,
+            seeds, saved_members, is_authenticated, now,
         )  # fmt: skip
 
     @property
@@ -144,9 +139,9 @@ class SwimCore:
 
     def next_timeout(self) -> float | None:
         """When to call `handle_timeout`."""
-        return self._timers.next()
+        return self._timers.next_deadline()
 
-    def receive(self, message: Datagram, source: Address, now: float) -> list[Effect]:
+    def handle_datagram(self, message: Datagram, source: Address, now: float) -> list[SwimEffect]:
         """Handles a datagram that was opened and decoded."""
         sender = NodeId(message.sender)
         if message.cluster_id != self._cluster_id:
@@ -157,222 +152,239 @@ class SwimCore:
         newer: tuple[Signed, ...] = ()
         # On loopback all clusters look alike. A port may have changed hands, and the news is for
         # its former user.
-        is_ours = self._is_closed or self.table.get(sender) is not None
-        if is_ours and (message.records or message.accusations):
-            records, accusations = self._news(message.records), self._news(message.accusations)
-            self._take_in(records, accusations, now, source)
-            newer = self.view.newer_than(accusations)
-        held = self.table.get(sender)
-        if held is not None:
-            self._heard_at = now
-        source = _return_address(message, held, source)
+        is_trusted = self._is_authenticated or self.table.get(sender) is not None
+        if is_trusted and (message.records or message.accusations):
+            records, accusations = (
+                self._filter_echoes(message.records),
+                self._filter_echoes(message.accusations),
+            )
+            self._apply_updates(records, accusations, now, source)
+            newer = self.state.find_superseding_records(accusations)
+        sender_member = self.table.get(sender)
+        if sender_member is not None:
+            self._last_received_at = now
+        source = _choose_reply_address(message, sender_member, source)
         match message:
             case Ping():
-                self._answer(message, held, source, newer)
+                self._handle_ping(message, sender_member, source, newer)
             case IndirectPing():
-                if self._leases.holds(NodeId(message.target), now):
-                    self._writer.post(Ack, source, held, sequence=message.sequence)
+                if self._leases.is_valid(NodeId(message.target), now):
+                    self._writer.send(Ack, source, sender_member, sequence=message.sequence)
                 else:
-                    self._prober.help(message, sender, source, now)
+                    self._prober.relay_ping(message, sender, source, now)
             case Ack():
-                if (reached := self._prober.acked(message.sequence, sender)) is not None:
-                    self.view.answered(reached, now)
+                if (reached := self._prober.handle_ack(message.sequence, sender)) is not None:
+                    self.state.extend_suspicion(reached, now)
                     if not message.differs:
-                        self._anti_entropy.agreed()
+                        self._anti_entropy.on_digest_match()
                 if message.outdated:
                     newer = (self.me.record, *newer)
                 if message.differs:
-                    self._anti_entropy.differed(sender, now)
+                    self._anti_entropy.on_digest_mismatch(sender, now)
             case Nack():
-                self._prober.nacked(message.sequence, sender)
+                self._prober.handle_nack(message.sequence, sender)
         if newer and not isinstance(message, Ping):
-            self._writer.post(Gossip, source, held, records=newer)
-        if held is not None and held.state == "dead" and not isinstance(message, Ack):
+            self._writer.send(Gossip, source, sender_member, records=newer)
+        if (
+            sender_member is not None
+            and sender_member.state == "dead"
+            and not isinstance(message, Ack)
+        ):
             self._start_probe(sender, now)
-        return self._finish(now)
+        return self._flush_effects(now)
 
-    def absorb(
+    def merge_remote_state(
         self,
         records: Iterable[Signed],
         accusations: Iterable[Accusation],
         now: float,
         *,
-        spread: bool = True,
-        payer: NodeId | None = None,
-    ) -> list[Effect]:
+        rebroadcast: bool = True,
+        sender: NodeId | None = None,
+    ) -> list[SwimEffect]:
         """Handles the records of a push/pull with `payer`. Without `spread` they are not passed on:
         a joining node learns only what others know, and a flood spreads by more push/pulls."""
-        self._heard_at = now
+        self._last_received_at = now
         records = tuple(records)
-        spread = spread and len(records) <= FLOOD
-        self._take_in(records, accusations, now, payer, spread=spread)
-        self._anti_entropy.brought(len(records), now)
-        if payer is not None:
-            self._is_told(payer)
-        return self._finish(now)
+        rebroadcast = rebroadcast and len(records) <= MAX_GOSSIP_BACKLOG
+        self._apply_updates(records, accusations, now, sender, rebroadcast=rebroadcast)
+        self._anti_entropy.on_records_pulled(len(records), now)
+        if sender is not None:
+            self._on_own_record_delivered(sender)
+        return self._flush_effects(now)
 
-    def handle_timeout(self, now: float) -> list[Effect]:
+    def handle_timeout(self, now: float) -> list[SwimEffect]:
         """Does everything that is due.
 
         If this call comes too late, the process was suspended or is overloaded. Answers may wait to
         be read. So the deadlines move once, instead of declaring all members dead, and the local
         health gets worse. The next call does what is due, however late it is.
         """
-        due = self._timers.next()
-        late_s = 0.0 if due is None else now - due
-        self._gave_way = late_s > MAX_TIMER_LAG_S and not self._gave_way
-        if self._gave_way:
-            self._timers.delay(late_s + MAX_TIMER_LAG_S)
-            self._heard_at += late_s
-            self._health.worsen()
-            return self._finish(now)
+        due = self._timers.next_deadline()
+        lag_s = 0.0 if due is None else now - due
+        self._timers_postponed = lag_s > MAX_TIMER_LAG_S and not self._timers_postponed
+        if self._timers_postponed:
+            self._timers.postpone_all(lag_s + MAX_TIMER_LAG_S)
+            self._last_received_at += lag_s
+            self._health.record_failure()
+            return self._flush_effects(now)
         while (key := self._timers.pop_due(now)) is not None:
-            self._fire(key, now)
-        return self._finish(now)
+            self._dispatch_timer(key, now)
+        return self._flush_effects(now)
 
-    def report_refused(self, node: NodeId, now: float) -> list[Effect]:
+    def on_connection_refused(self, node: NodeId, now: float) -> list[SwimEffect]:
         """A connection to `node` was refused: no process listens there."""
-        held = self.table.get(node) if self.me.is_scheduler else None
-        if held is None or not held.is_live or ("refused", node) in self._timers:
+        member = self.table.get(node) if self.me.is_scheduler else None
+        if member is None or not member.is_live or ("refused", node) in self._timers:
             return []
         # Not again for a while: a node that refutes may be reachable by datagrams only.
         self._timers.set(("refused", node), now + 5 * self._config.probe_interval_s)
-        self.view.suspect(node, now, refused=True)
+        self.state.mark_suspect(node, now, refused=True)
         self._start_probe(node, now, urgent=True)
         # A proven death is reported at once.
         self._timers.set("gossip-tick", now)
-        return self._finish(now)
+        return self._flush_effects(now)
 
-    def address_refused(self, address: Address, now: float) -> list[Effect]:
+    def on_port_unreachable(self, address: Address, now: float) -> list[SwimEffect]:
         """A host reported that a datagram to `address` was refused. It is not certain which one. So
         this node probes the member at once, but does not accuse it yet."""
-        held = self.table.at(address) if self.me.is_scheduler else None
-        if held is not None and held.is_live and ("refused", held.node_id) not in self._timers:
-            self._prober.refused(held, now)
-        return self._finish(now)
+        member = self.table.get_by_address(address) if self.me.is_scheduler else None
+        if (
+            member is not None
+            and member.is_live
+            and ("refused", member.node_id) not in self._timers
+        ):
+            self._prober.on_port_unreachable(member, now)
+        return self._flush_effects(now)
 
-    def link_answered(self, sequence: int, now: float) -> list[Effect]:
-        """The node of a `PingLink` has answered."""
-        self._heard_at = now
-        if (reached := self._prober.link_answered(sequence)) is not None:
-            self.view.answered(reached, now)
-        return self._finish(now)
+    def handle_tcp_ack(self, sequence: int, now: float) -> list[SwimEffect]:
+        """The node of a `SendTcpPing` has answered."""
+        self._last_received_at = now
+        if (reached := self._prober.handle_tcp_ack(sequence)) is not None:
+            self.state.extend_suspicion(reached, now)
+        return self._flush_effects(now)
 
     # Leases
 
-    def renewal(self) -> LeaseRenewalRequest:
+    def build_lease_request(self) -> LeaseRenewalRequest:
         """What this peer tells a scheduler to renew its lease."""
         return LeaseRenewalRequest(incarnation=self.me.incarnation, digest=self.table.digest())
 
-    def renew(
+    def handle_lease_request(
         self, peer: NodeId, message: LeaseRenewalRequest, now: float
-    ) -> tuple[LeaseRenewalResponse, list[Effect]]:
+    ) -> tuple[LeaseRenewalResponse, list[SwimEffect]]:
         """Renews the lease of `peer`. Returns the answer."""
-        self._leases.renewed(peer, now)
-        self.view.answered(peer, now)
-        answer = push_pull_codec.renewed(self.view, peer, message, self._leases.changes(now))
-        return answer, self._finish(now)
+        self._leases.renew(peer, now)
+        self.state.extend_suspicion(peer, now)
+        response = push_pull_codec.build_lease_response(
+            self.state, peer, message, self._leases.list_recent_changes(now)
+        )
+        return response, self._flush_effects(now)
 
-    def lease_renewed(self, node: NodeId, answer: LeaseRenewalResponse, now: float) -> list[Effect]:
+    def handle_lease_response(
+        self, node: NodeId, response: LeaseRenewalResponse, now: float
+    ) -> list[SwimEffect]:
         """The scheduler `node` has renewed the lease of this peer."""
-        self._heard_at = self._renewed_at = now
-        self._take_in(answer.records, answer.accusations, now, node, spread=False)
-        if answer.is_known:
-            self._is_told(node)
-        if answer.digest == self.table.digest():
-            self._differences = 0
-            self._anti_entropy.agreed()
+        self._last_received_at = self._renewed_at = now
+        self._apply_updates(response.records, response.accusations, now, node, rebroadcast=False)
+        if response.is_known:
+            self._on_own_record_delivered(node)
+        if response.digest == self.table.digest():
+            self._digest_mismatches = 0
+            self._anti_entropy.on_digest_match()
         else:
-            self._differences += 1
-        if not answer.is_known or self._differences >= MAX_DIFFERENCES:
-            self._differences = 0
-            self._emit(RequestSync(node))
-        return self._finish(now)
+            self._digest_mismatches += 1
+        if not response.is_known or self._digest_mismatches >= MAX_DIGEST_MISMATCHES:
+            self._digest_mismatches = 0
+            self._emit(StartPushPull(node))
+        return self._flush_effects(now)
 
-    def lease_failed(self, node: NodeId, now: float) -> list[Effect]:
+    def on_lease_failure(self, node: NodeId, now: float) -> list[SwimEffect]:
         """The scheduler `node` did not answer. If it is a contact, any other scheduler is asked,
         since all contacts may have died at once."""
-        contacts = self.table.contacts(self.me.node_id)
+        contacts = self.table.get_lease_schedulers(self.me.node_id)
         if node in contacts:
-            for other in self.table.sample(1, exclude=tuple(contacts)):
+            for other in self.table.sample_schedulers(1, exclude=tuple(contacts)):
                 self._emit(RenewLease(other.node_id))
-        return self._finish(now)
+        return self._flush_effects(now)
 
-    def is_cut_off(self, now: float) -> bool:
+    def is_isolated(self, now: float) -> bool:
         """Whether this is a peer whose schedulers have not answered for a while. Then its member
         list may be old."""
         silent_s = now - self._renewed_at
-        is_peer = not self.me.is_scheduler and bool(self.table.contacts(self.me.node_id))
-        return is_peer and silent_s > SILENT_INTERVALS * self._config.probe_interval_s
+        is_peer = not self.me.is_scheduler and bool(
+            self.table.get_lease_schedulers(self.me.node_id)
+        )
+        return is_peer and silent_s > PEER_ISOLATION_INTERVALS * self._config.probe_interval_s
 
-    def _is_told(self, node: NodeId) -> None:
+    def _on_own_record_delivered(self, node: NodeId) -> None:
         """`node` has the latest record of this one. A peer need not tell more nodes."""
-        if not self.me.is_scheduler and node in self.table.contacts(self.me.node_id):
-            self._queue.drop(self.me.node_id)
+        if not self.me.is_scheduler and node in self.table.get_lease_schedulers(self.me.node_id):
+            self._queue.discard(self.me.node_id)
 
-    def _probe_peers(self, now: float) -> None:
+    def _probe_expired_peers(self, now: float) -> None:
         """Probes the peers whose leases have ended."""
-        for peer in self._leases.ended(now):
-            held = self.table.get(peer)
-            if held is not None and held.state == "alive":
+        for peer in self._leases.find_expired(now):
+            member = self.table.get(peer)
+            if member is not None and member.state == "alive":
                 self._start_probe(peer, now)
 
     @property
-    def unmet(self) -> tuple[LastMember, ...]:
+    def missing_members(self) -> tuple[SavedMember, ...]:
         """The members of the last run that have not answered since."""
-        return self._anti_entropy.unmet
+        return self._anti_entropy.missing_members
 
-    def address_of_unmet(self, node: NodeId) -> Address | None:
+    def get_saved_address(self, node: NodeId) -> Address | None:
         """The last address of such a member."""
-        return self._anti_entropy.address_of_unmet(node)
+        return self._anti_entropy.get_saved_address(node)
 
-    def seed_answered(self, address: Address, node: NodeId) -> None:
+    def record_seed_node(self, address: Address, node: NodeId) -> None:
         """`node` has the address of a seed. The seed is not tried again while that node is live."""
-        self._anti_entropy.seed_answered(address, node)
+        self._anti_entropy.record_seed_node(address, node)
 
-    def enter(self, phase: MemberPhase, now: float) -> list[Effect]:
+    def set_phase(self, phase: MemberPhase, now: float) -> list[SwimEffect]:
         """Changes the phase of this node, and tells others."""
         if self.me.phase != phase:
-            self.view.enter(phase)
+            self.state.set_phase(phase)
             if phase == "left":
                 self._timers.set("gossip-tick", now)
                 if not self.me.is_scheduler:
-                    for contact in self.table.contacts(self.me.node_id):
-                        self._emit(RequestSync(contact))
-        return self._finish(now)
+                    for contact in self.table.get_lease_schedulers(self.me.node_id):
+                        self._emit(StartPushPull(contact))
+        return self._flush_effects(now)
 
-    def reconsider(self, now: float) -> list[Effect]:
+    def reauthorize_members(self, now: float) -> list[SwimEffect]:
         """The rights of members have changed."""
-        self.view.reconsider()
-        return self._finish(now)
+        self.state.reauthorize_members()
+        return self._flush_effects(now)
 
-    def show_admission(self, admission: bytes, now: float) -> list[Effect]:
+    def update_admission(self, admission: bytes, now: float) -> list[SwimEffect]:
         """This node has a new certificate."""
-        self.view.show_admission(admission)
-        return self._finish(now)
+        self.state.update_admission(admission)
+        return self._flush_effects(now)
 
-    def move(self, address: Address, now: float) -> list[Effect]:
+    def update_address(self, address: Address, now: float) -> list[SwimEffect]:
         """This node has another address."""
-        self.view.move(address)
+        self.state.update_address(address)
         self._timers.set("gossip-tick", now)
-        return self._finish(now)
+        return self._flush_effects(now)
 
     @property
-    def is_flushed(self) -> bool:
+    def is_own_record_flushed(self) -> bool:
         """Whether this node's latest record was sent often enough."""
-        alone = self.table.live_count == 1
-        return alone or not self._queue.has_record_of(self.me.node_id)
+        is_alone = self.table.live_count == 1
+        return is_alone or not self._queue.has_record(self.me.node_id)
 
-    def _emit(self, effect: Effect) -> None:
+    def _emit(self, effect: SwimEffect) -> None:
         self._effects.append(effect)
 
-    def _finish(self, now: float) -> list[Effect]:
+    def _flush_effects(self, now: float) -> list[SwimEffect]:
         if self.me.is_scheduler:
             for effect in self._effects:
                 if isinstance(effect, MemberChanged):
-                    self._leases.note(effect.member.node_id, now)
+                    self._leases.record_change(effect.member.node_id, now)
         else:
-            self._queue.keep_only(self.me.node_id)
+            self._queue.discard_all_except(self.me.node_id)
         if (
             self._queue.count
             and self.me.is_scheduler
@@ -383,78 +395,81 @@ class SwimCore:
         effects, self._effects = self._effects, []
         return effects
 
-    def _news(self, items: Iterable[T]) -> list[T]:
+    def _filter_echoes(self, items: Iterable[T]) -> list[T]:
         """The items that do not wait in this node's own queue."""
-        return [item for item in items if not self._queue.hears(item)]
+        return [item for item in items if not self._queue.count_echo(item)]
 
-    def _take_in(
+    def _apply_updates(
         self,
         records: Iterable[Signed],
         accusations: Iterable[Accusation],
         now: float,
-        payer: NodeId | Address | None,
+        sender: NodeId | Address | None,
         *,
-        spread: bool = True,
+        rebroadcast: bool = True,
     ) -> None:
         """Handles what `payer` has sent. The signature checks count against `payer`: a node for
         connections, an address for datagrams."""
         items: list[Signed | Accusation] = [*records, *accusations]
-        spent = self._budget.has_charged_sources and self._budget.is_exhausted(
-            self._payer_key(payer), now
+        is_throttled = (
+            self._verify_limiter.has_charged_sources
+            and self._verify_limiter.is_exhausted(self._get_rate_limit_key(sender), now)
         )
         for item in items:
-            if spent:
+            if is_throttled:
                 self._metrics.count("gossip_unchecked")
                 return
-            checked = self._verifier.checked
+            count_before = self._verifier.verify_count
             try:
                 if isinstance(item, Signed):
-                    self.view.learn(item, now, spread=spread)
+                    self.state.apply_record(item, now, rebroadcast=rebroadcast)
                 else:
-                    self.view.accused(item, now)
-                cost = self._verifier.checked - checked
+                    self.state.apply_accusation(item, now)
+                cost = self._verifier.verify_count - count_before
             except (IntegrityError, ProtocolError):
                 self._metrics.count("gossip_forged")
                 cost = INVALID_SIGNATURE_COST
-            if cost and payer is not None:
-                self._budget.charge(self._payer_key(payer), cost, now)
-                spent = self._budget.is_exhausted(self._payer_key(payer), now)
+            if cost and sender is not None:
+                self._verify_limiter.charge(self._get_rate_limit_key(sender), cost, now)
+                is_throttled = self._verify_limiter.is_exhausted(
+                    self._get_rate_limit_key(sender), now
+                )
 
-    def read(self, record: Signed, payer: NodeId, now: float) -> Member | None:
+    def verify_record(self, record: Signed, sender: NodeId, now: float) -> Member | None:
         """The member in a record that `payer` has sent. Does not change the member list. None if
         the record is invalid, or `payer` has sent too many."""
-        if self._budget.is_exhausted(payer, now):
+        if self._verify_limiter.is_exhausted(sender, now):
             return None
         try:
-            member = self._verifier.member(record)
+            member = self._verifier.verify_record(record)
         except (IntegrityError, NotPermitted, ProtocolError):
-            self._budget.charge(payer, INVALID_SIGNATURE_COST, now)
+            self._verify_limiter.charge(sender, INVALID_SIGNATURE_COST, now)
             return None
-        self._budget.charge(payer, 1, now)
+        self._verify_limiter.charge(sender, 1, now)
         return member
 
-    def _payer_key(self, payer: NodeId | Address | None) -> Hashable:
+    def _get_rate_limit_key(self, sender: NodeId | Address | None) -> Hashable:
         """The budget for signature checks. A node has one for connections and one for datagrams,
         since a source address can be forged. All nodes that are no members share one."""
-        if isinstance(payer, Address) and self.table.at(payer) is None:
+        if isinstance(sender, Address) and self.table.get_by_address(sender) is None:
             return NON_MEMBER_SOURCE
-        return payer
+        return sender
 
-    def _answer(
+    def _handle_ping(
         self,
         ping: Ping,
-        held: Member | None,
+        sender: Member | None,
         source: Address,
         newer: tuple[Signed, ...],
     ) -> None:
         if ping.target != self.table.me.node_id:
             return
-        outdated = held is None or held.incarnation < ping.incarnation
-        differs = ping.view != self.table.short_digest() and self._anti_entropy.is_due
-        self._writer.post(
+        outdated = sender is None or sender.incarnation < ping.incarnation
+        differs = ping.view != self.table.short_digest() and self._anti_entropy.needs_push_pull
+        self._writer.send(
             Ack,
             source,
-            held,
+            sender,
             records=newer,
             sequence=ping.sequence,
             outdated=outdated,
@@ -464,68 +479,77 @@ class SwimCore:
     def _start_probe(self, node: NodeId, now: float, *, urgent: bool = False) -> None:
         target = self.table.get(node) if self.me.is_scheduler else None
         if target is not None and target.node_id != self.me.node_id:
-            self._prober.start(target, now, urgent=urgent)
+            self._prober.start_probe(target, now, urgent=urgent)
 
-    def _look(self, member: Member, now: float) -> None:
+    def _confirm_suspicion(self, member: Member, now: float) -> None:
         # The next schedulers by id always probe it, so that enough others confirm a death soon.
-        is_near = self.me.node_id in self.table.contacts(member.node_id)
-        if is_near or self._rng.random() * self.table.live_count < _UNCONFIRMED_PROBES:
+        is_successor = self.me.node_id in self.table.get_lease_schedulers(member.node_id)
+        if is_successor or self._rng.random() * self.table.live_count < _CONFIRMATION_FANOUT:
             self._start_probe(member.node_id, now)
 
-    def _fire(self, key: TimerKey, now: float) -> None:
+    def _dispatch_timer(self, key: TimerKey, now: float) -> None:
         match key:
             case "probe-tick":
-                self._probe_tick(now)
+                self._on_probe_tick(now)
             case "direct", int(sequence):
-                self._prober.widen(sequence, now)
+                self._prober.start_indirect_probe(sequence, now)
             case "probe", int(sequence):
-                if (failed := self._prober.fail(sequence)) is not None:
-                    self.view.suspect(failed, now)
+                if (failed := self._prober.on_probe_timeout(sequence)) is not None:
+                    self.state.mark_suspect(failed, now)
             case "relay", int(sequence):
-                self._prober.give_up(sequence)
+                self._prober.on_relay_timeout(sequence)
             case "suspicion", bytes(node):
-                self.view.conclude(NodeId(node), now)
+                self.state.on_suspicion_timeout(NodeId(node), now)
             case "forget", bytes(node):
-                self.view.forget(NodeId(node))
+                self.state.reap(NodeId(node))
             case "refute":
-                self.view.refute(now)
+                self.state.refute(now)
             case "gossip-tick":
-                self._gossip_tick()
+                self._on_gossip_tick()
             case "catch-up":
                 self._anti_entropy.catch_up()
             case "sync-tick":
-                self._anti_entropy.sync_tick(now)
+                self._anti_entropy.on_sync_tick(now)
             case "reconnect-tick":
-                self._anti_entropy.reconnect_tick(now, is_cut_off=self.is_cut_off(now))
+                self._anti_entropy.on_reconnect_tick(now, is_isolated=self.is_isolated(now))
 
-    def _probe_tick(self, now: float) -> None:
+    def _on_probe_tick(self, now: float) -> None:
         if not self.me.is_scheduler:
             self._timers.set("probe-tick", now + self._config.probe_interval_s)
-            if contacts := self.table.contacts(self.me.node_id):
-                self._renewals += 1
-                self._emit(RenewLease(contacts[self._renewals % len(contacts)]))
+            if contacts := self.table.get_lease_schedulers(self.me.node_id):
+                self._renewal_count += 1
+                self._emit(RenewLease(contacts[self._renewal_count % len(contacts)]))
             return
-        interval_s = self._config.probe_interval_s * self._health.factor
+        interval_s = self._config.probe_interval_s * self._health.multiplier
         self._timers.set("probe-tick", now + interval_s)
         # Every other probe goes to the successor, so that none waits long for its first probe,
         # as one may that is only met by chance; the rotation finds what a neighbour misses.
-        self._probes_successor = not self._probes_successor
-        target = self.table.successor() if self._probes_successor else self.table.next_probe()
+        self._is_successor_turn = not self._is_successor_turn
+        target = (
+            self.table.get_successor()
+            if self._is_successor_turn
+            else self.table.next_probe_target()
+        )
         if target is not None:
-            self._prober.start(target, now)
-        self._probe_peers(now)
-        if now - self._heard_at > _DEAF_INTERVALS * self._config.probe_interval_s:
-            for member in self.table.sample(self.table.live_count // _DEAF_SHARE):
-                self._prober.start(member, now)
+            self._prober.start_probe(target, now)
+        self._probe_expired_peers(now)
+        if (
+            now - self._last_received_at
+            > _SCHEDULER_ISOLATION_INTERVALS * self._config.probe_interval_s
+        ):
+            for member in self.table.sample_schedulers(
+                self.table.live_count // _ISOLATION_PROBE_DIVISOR
+            ):
+                self._prober.start_probe(member, now)
 
-    def _gossip_tick(self) -> None:
-        for member in self.table.sample(GOSSIP_FANOUT):
+    def _on_gossip_tick(self) -> None:
+        for member in self.table.sample_schedulers(GOSSIP_FANOUT):
             if not self._queue.count:
                 break
-            self._writer.post(Gossip, member.address, member)
+            self._writer.send(Gossip, member.address, member)
 
 
-def _return_address(message: Datagram, sender: Member | None, source: Address) -> Address:
+def _choose_reply_address(message: Datagram, sender: Member | None, source: Address) -> Address:
     """Where to send an answer: to the address that the sender has signed. So nobody gets answers by
     repeating a datagram. If the sender is not known, or says that it has a newer record, the answer
     goes to the source address."""

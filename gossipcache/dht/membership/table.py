@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 
 from gossipcache.dht.membership.member import DIGEST_BYTES, Member
-from gossipcache.dht.ring import CONTACTS
+from gossipcache.dht.ring import LEASE_SCHEDULERS
 from gossipcache.model.ids import Address, NodeId
 
 
@@ -22,22 +22,22 @@ class MemberTable:
 
     def __init__(self, me: Member, rng: random.Random) -> None:
         self._rng = rng
-        self._me = me.node_id
+        self._own_id = me.node_id
         self.me = me
         """This node."""
         self._members: dict[NodeId, Member] = {}
         self.get: Callable[[NodeId], Member | None] = self._members.get
         """A member, or this node."""
-        self._sorted: list[NodeId] = []
-        self._live: list[NodeId] = []
+        self._sorted_ids: list[NodeId] = []
+        self._live_schedulers: list[NodeId] = []
         """The other live schedulers, by id."""
-        self._down: list[NodeId] = []
+        self._dead_schedulers: list[NodeId] = []
         """The dead schedulers, by id."""
-        self.peers: list[NodeId] = []
+        self.live_peers: list[NodeId] = []
         """The other live members that are no schedulers, by id."""
-        self.contacts_version = 0
+        self.topology_version = 0
         """Grows when `contacts` may give other results, or `peers` has changed."""
-        self._rotation: list[NodeId] = []
+        self._probe_order: list[NodeId] = []
         self._by_address: dict[Address, NodeId] = {}
         self._digest = 0
         self._short_digest: bytes | None = None
@@ -47,33 +47,38 @@ class MemberTable:
         return len(self._members)
 
     def __iter__(self) -> Iterator[Member]:
-        return (self._members[node] for node in self._sorted)
+        return (self._members[node] for node in self._sorted_ids)
 
     @property
     def live_count(self) -> int:
         """The number of alive and suspect schedulers, and this node."""
-        return len(self._live) + 1
+        return len(self._live_schedulers) + 1
 
     @property
     def dead_count(self) -> int:
         """The number of dead schedulers, without those that left."""
-        return len(self._down)
+        return len(self._dead_schedulers)
 
     @property
     def is_alone(self) -> bool:
         """Whether no other member is live."""
-        return not self._live and not self.peers
+        return not self._live_schedulers and not self.live_peers
 
-    def contacts(self, node: NodeId) -> list[NodeId]:
+    def get_lease_schedulers(self, node: NodeId) -> list[NodeId]:
         """The three live schedulers with which the peer `node` has a lease: the next ones by id."""
-        place = bisect_left(self._live, node)
-        near = {*self._live[place : place + CONTACTS + 1], *self._live[: CONTACTS + 1]}
+        index = bisect_left(self._live_schedulers, node)
+        candidates = {
+            *self._live_schedulers[index : index + LEASE_SCHEDULERS + 1],
+            *self._live_schedulers[: LEASE_SCHEDULERS + 1],
+        }
         if self.me.is_live and self.me.is_scheduler:
-            near.add(self._me)
-        near.discard(node)
-        return sorted(near, key=lambda each: (each < node, each))[:CONTACTS]
+            candidates.add(self._own_id)
+        candidates.discard(node)
+        return sorted(candidates, key=lambda candidate: (candidate < node, candidate))[
+            :LEASE_SCHEDULERS
+        ]
 
-    def at(self, address: Address) -> Member | None:
+    def get_by_address(self, address: Address) -> Member | None:
         """The member that last named this address."""
         node = self._by_address.get(address)
         return None if node is None else self._members.get(node)
@@ -83,47 +88,50 @@ class MemberTable:
         node = member.node_id
         old = self._members.get(node)
         if old is None:
-            insort(self._sorted, node)
+            insort(self._sorted_ids, node)
         elif old.is_live:
-            self._digest -= old.mark
+            self._digest -= old.digest_term
         if old is not None and old.address != member.address:
-            self._release(old)
+            self._release_address(old)
         self._members[node] = member
         self._short_digest = None
         if member.is_live:
-            self._digest += member.mark
+            self._digest += member.digest_term
             # A member that others begin to suspect does not take its address back from a new one.
-            is_same = old is not None and (old.address, old.mark) == (member.address, member.mark)
+            is_same = old is not None and (old.address, old.digest_term) == (
+                member.address,
+                member.digest_term,
+            )
             if not is_same or member.address not in self._by_address:
                 self._by_address[member.address] = node
-        if node == self._me:
+        if node == self._own_id:
             self.me = member
-            self.contacts_version += 1
+            self.topology_version += 1
         else:
-            self._sort_in(node, old, member)
+            self._reindex(node, old, member)
 
-    def fill(self, members: Sequence[Member]) -> None:
-        """Adds live members that are not known yet. Has the same effect as `put` and `probe_soon`
+    def bulk_add(self, members: Sequence[Member]) -> None:
+        """Adds live members that are not known yet. Has the same effect as `put` and `add_probe_target`
         for each, in a tenth of the time. Skips this node."""
-        others = {member.node_id: member for member in members if member.node_id != self._me}
+        others = {member.node_id: member for member in members if member.node_id != self._own_id}
         self._members.update(others)
-        self._sorted = sorted(self._members)
+        self._sorted_ids = sorted(self._members)
         schedulers = [node for node, member in others.items() if member.is_scheduler]
-        self._live = sorted([*self._live, *schedulers])
-        self.peers = sorted([*self.peers, *(others.keys() - schedulers)])
-        self.contacts_version += 1
+        self._live_schedulers = sorted([*self._live_schedulers, *schedulers])
+        self.live_peers = sorted([*self.live_peers, *(others.keys() - schedulers)])
+        self.topology_version += 1
         self._by_address.update((member.address, node) for node, member in others.items())
-        self._rotation += schedulers
-        self._rng.shuffle(self._rotation)
-        self._digest += sum(member.mark for member in others.values())
+        self._probe_order += schedulers
+        self._rng.shuffle(self._probe_order)
+        self._digest += sum(member.digest_term for member in others.values())
         self._short_digest = None
 
-    def forget(self, node: NodeId) -> None:
+    def remove(self, node: NodeId) -> None:
         """Removes a member that is not live."""
         member = self._members.pop(node)
-        self._release(member)
-        del self._sorted[bisect_left(self._sorted, node)]
-        self._sort_in(node, member, None)
+        self._release_address(member)
+        del self._sorted_ids[bisect_left(self._sorted_ids, node)]
+        self._reindex(node, member, None)
 
     def digest(self) -> bytes:
         """16 bytes that are equal if two lists have the same live members with the same
@@ -136,9 +144,9 @@ class MemberTable:
             self._short_digest = self.digest()[-8:]
         return self._short_digest
 
-    def sample(self, count: int, exclude: tuple[NodeId, ...] = ()) -> list[Member]:
+    def sample_schedulers(self, count: int, exclude: tuple[NodeId, ...] = ()) -> list[Member]:
         """Up to `count` different random live schedulers, without this node."""
-        live = self._live
+        live = self._live_schedulers
         if len(live) <= count + len(exclude):
             chosen = [node for node in live if node not in exclude]
             self._rng.shuffle(chosen)
@@ -150,59 +158,63 @@ class MemberTable:
                     chosen.append(node)
         return [self._members[node] for node in chosen[:count]]
 
-    def random_dead(self) -> Member | None:
+    def choose_dead_scheduler(self) -> Member | None:
         """A random dead scheduler, without those that left."""
-        return self._members[self._rng.choice(self._down)] if self._down else None
+        return (
+            self._members[self._rng.choice(self._dead_schedulers)]
+            if self._dead_schedulers
+            else None
+        )
 
-    def successor(self) -> Member | None:
+    def get_successor(self) -> Member | None:
         """The next live scheduler by id. After the last one comes the first."""
-        live = self._live
+        live = self._live_schedulers
         if not live:
             return None
-        place = bisect_left(live, self._me)
-        return self._members[live[place if place < len(live) else 0]]
+        index = bisect_left(live, self._own_id)
+        return self._members[live[index if index < len(live) else 0]]
 
-    def next_probe(self) -> Member | None:
+    def next_probe_target(self) -> Member | None:
         """The next scheduler in a random order in which each live one comes once (SWIM, 4.3)."""
-        for _turn in range(2):
-            while self._rotation:
-                member = self._members.get(self._rotation.pop())
+        for _attempt in range(2):
+            while self._probe_order:
+                member = self._members.get(self._probe_order.pop())
                 if member is not None and member.is_live and member.is_scheduler:
                     return member
-            self._rotation = list(self._live)
-            self._rng.shuffle(self._rotation)
+            self._probe_order = list(self._live_schedulers)
+            self._rng.shuffle(self._probe_order)
         return None
 
-    def probe_soon(self, node: NodeId) -> None:
+    def add_probe_target(self, node: NodeId) -> None:
         """Puts a new scheduler at a random place of the current order."""
         if not self._members[node].is_scheduler:
             return
-        rotation = self._rotation
-        rotation.insert(int(self._rng.random() * (len(rotation) + 1)), node)
+        order = self._probe_order
+        order.insert(int(self._rng.random() * (len(order) + 1)), node)
 
-    def since(self, start: bytes) -> Iterator[Member]:
+    def iter_from(self, start: bytes) -> Iterator[Member]:
         """The members by id, from the id `start` on. The list must stay the same meanwhile."""
-        place = bisect_left(self._sorted, start)
-        return (self._members[node] for node in islice(self._sorted, place, None))
+        index = bisect_left(self._sorted_ids, start)
+        return (self._members[node] for node in islice(self._sorted_ids, index, None))
 
-    def _sort_in(self, node: NodeId, old: Member | None, new: Member | None) -> None:
-        before, after = self._list_of(old), self._list_of(new)
+    def _reindex(self, node: NodeId, old: Member | None, new: Member | None) -> None:
+        before, after = self._select_index(old), self._select_index(new)
         if before is after:
             return
         if before is not None:
             del before[bisect_left(before, node)]
         if after is not None:
             insort(after, node)
-        self.contacts_version += 1
+        self.topology_version += 1
 
-    def _list_of(self, member: Member | None) -> list[NodeId] | None:
+    def _select_index(self, member: Member | None) -> list[NodeId] | None:
         """The list in which another member has its place."""
         if member is None:
             return None
         if member.is_live:
-            return self._live if member.is_scheduler else self.peers
-        return self._down if member.is_dead and member.is_scheduler else None
+            return self._live_schedulers if member.is_scheduler else self.live_peers
+        return self._dead_schedulers if member.is_dead and member.is_scheduler else None
 
-    def _release(self, member: Member) -> None:
+    def _release_address(self, member: Member) -> None:
         if self._by_address.get(member.address) == member.node_id:
             del self._by_address[member.address]

@@ -6,10 +6,10 @@ import heapq
 
 TimerKey = str | tuple[str, bytes | int]
 """What happens, and to which member or probe."""
-_MIN_HEAP = 64
+_MIN_COMPACTION_SIZE = 64
 
 
-class Timers:
+class TimerHeap:
     """At most one deadline for each key. Setting and moving cost O(log n)."""
 
     __slots__ = ("_heap", "_order", "_orders")
@@ -31,17 +31,17 @@ class Timers:
         self._orders[key] = order
         heap = self._heap
         heapq.heappush(heap, (deadline, order, key))
-        if len(heap) > _MIN_HEAP and len(heap) > 4 * len(self._orders):
-            self._rebuild()
+        if len(heap) > _MIN_COMPACTION_SIZE and len(heap) > 4 * len(self._orders):
+            self._compact()
         elif heap[0][1] != order:
-            self._settle()
+            self._pop_stale()
 
     def cancel(self, key: TimerKey) -> None:
         """Removes the deadline of `key`, if it has one."""
         if self._orders.pop(key, None) is not None:
-            self._settle()
+            self._pop_stale()
 
-    def next(self) -> float | None:
+    def next_deadline(self) -> float | None:
         """The earliest deadline."""
         return self._heap[0][0] if self._heap else None
 
@@ -52,19 +52,19 @@ class Timers:
             return None
         key = heapq.heappop(heap)[2]
         del self._orders[key]
-        self._settle()
+        self._pop_stale()
         return key
 
-    def delay(self, delay_s: float) -> None:
+    def postpone_all(self, delay_s: float) -> None:
         """Moves all deadlines later, by the time in which this process did not run."""
         self._heap = [(at + delay_s, order, key) for at, order, key in self._heap]
-        self._rebuild()
+        self._compact()
 
-    def _settle(self) -> None:
+    def _pop_stale(self) -> None:
         heap, orders = self._heap, self._orders
         while heap and orders.get(heap[0][2]) != heap[0][1]:
             heapq.heappop(heap)
 
-    def _rebuild(self) -> None:
-        self._heap = [each for each in self._heap if self._orders.get(each[2]) == each[1]]
+    def _compact(self) -> None:
+        self._heap = [entry for entry in self._heap if self._orders.get(entry[2]) == entry[1]]
         heapq.heapify(self._heap)

@@ -1,6 +1,6 @@
 """What a write does to the record of a task, and who may make it.
 
-Schedulers check each write by `Write.apply`. Nodes trust what schedulers answer.
+Schedulers check each write by `RecordMutation.apply`. Nodes trust what schedulers answer.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from gossipcache.dht.records.acceptor import Replica, encoded, replicas_of, value_of
+from gossipcache.dht.records.acceptor import Acceptor, decode_value, encode_value, get_replicas
 from gossipcache.errors import ClockSkew, Conflict, NotPermitted, StaleVersion, TimedOut
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import decode, encode_plain
@@ -36,17 +36,17 @@ from gossipcache.protocol.messages.records import (
     RecordValue,
 )
 
-CLOCK_SKEW_MS = 300_000
+MAX_CLOCK_SKEW_MS = 300_000
 """How far ahead the clock of a publisher may be. If it is further behind, the record gets a later
 version than the manifest."""
-TOMBSTONE_S = 30 * 24 * 3600.0
-_ENDLESS = b"expires_at" + encode_plain(None)
+TOMBSTONE_RETENTION_S = 30 * 24 * 3600.0
+_NO_EXPIRY_MARKER = b"expires_at" + encode_plain(None)
 """Stands in the manifest of a task that does not expire."""
-MAX_COPIES_BY_OTHERS = 3
+MAX_COPIES_BY_NON_PUBLISHER = 3
 """So many copies may a node ask for that did not publish the task."""
 
 
-def manifest_of(value: RecordValue) -> SignedManifest | None:
+def decode_manifest(value: RecordValue) -> SignedManifest | None:
     """The manifest with its renewal. A scheduler has checked the signatures."""
     if value.manifest is None:
         return None
@@ -55,11 +55,11 @@ def manifest_of(value: RecordValue) -> SignedManifest | None:
     return signed if value.renewal is None else apply_renewal(signed, value.renewal)
 
 
-def live_manifest(value: RecordValue | None, now_s: float) -> SignedManifest | None:
+def decode_live_manifest(value: RecordValue | None, now_s: float) -> SignedManifest | None:
     """The manifest, if the task was not deleted and has not expired."""
     if value is None or value.tombstone is not None:
         return None
-    found = manifest_of(value)
+    found = decode_manifest(value)
     return None if found is None or found.manifest.is_expired(now_s) else found
 
 
@@ -81,22 +81,22 @@ class TaskRecord:
 
 
 @lru_cache(maxsize=8192)
-def record_of(value: bytes) -> TaskRecord | None:
+def decode_record(value: bytes) -> TaskRecord | None:
     """The record in a register's value, None if there is none. A scheduler has checked the
     signatures."""
-    found = value_of(Register(value=value))
-    task = None if found is None else manifest_of(found)
+    found = decode_value(Register(value=value))
+    task = None if found is None else decode_manifest(found)
     if found is None or task is None:
         return None
     if found.tombstone is None:
         return TaskRecord(task, None, found.version, found.history)
     tombstone = decode(found.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES)
-    dead = SignedTombstone(found.tombstone, task, tombstone)
-    return TaskRecord(None, dead, found.version, found.history)
+    signed_tombstone = SignedTombstone(found.tombstone, task, tombstone)
+    return TaskRecord(None, signed_tombstone, found.version, found.history)
 
 
 @dataclass
-class Write:
+class RecordMutation:
     """A change of one record, as its scheduler carries it out."""
 
     change: RecordChange
@@ -104,10 +104,10 @@ class Write:
     """The manifest in `change`, checked."""
     sender: NodeId
     cluster_id: bytes
-    wall_s: Callable[[], float]
+    get_cluster_time: Callable[[], float]
     """The clock of the schedulers, in seconds since 1970. They tell it while they are asked for the
     record, so it is read after that."""
-    forgotten: int
+    max_purged_version: int
     """The highest version that the schedulers have forgotten."""
     may_write: Callable[[NodeId, NodeId], bool]
     """Whether the first node may replace or delete what the second one published."""
@@ -117,7 +117,7 @@ class Write:
     """Set by `apply`: the time."""
     last_version: int = 0
     """Set by `apply`: the version of the record before this write."""
-    is_present: bool = False
+    is_redundant: bool = False
     """Set by `apply`: the record is as wanted because of another write."""
 
     def apply(self, register: Register) -> Register | None:
@@ -126,39 +126,39 @@ class Write:
         Raises `Conflict`, `NotPermitted`, `ClockSkew`, `StaleVersion` if the manifest must be signed
         for a later version, and `TimedOut` if it is not known whether an earlier try succeeded.
         """
-        self.now_s = self.wall_s()
-        value, change = value_of(register), self.change
+        self.now_s = self.get_cluster_time()
+        value, change = decode_value(register), self.change
         history = () if value is None else value.history
-        self.last_version = max(register.version, 0 if value else self.forgotten)
+        self.last_version = max(register.version, 0 if value else self.max_purged_version)
         if any(one.write_id == change.write_id for one in history):
             return None
         if change.seen is None:
             change = self.change = replace(change, seen=register.version)
         elif len(history) == MAX_HISTORY_ENTRIES and change.seen < history[0].version:
             raise TimedOut("the record was changed too often to know whether a write succeeded")
-        changed = self._changed(value)
-        self.is_present = changed is None
+        changed = self._compute_value(value)
+        self.is_redundant = changed is None
         if changed is None:
             return None
         digest, publisher = "", self.sender
         if self.manifest is not None:
             digest, publisher = self.manifest.manifest.digest, self.manifest.publisher
-        elif changed.tombstone is None and (renewed := manifest_of(changed)) is not None:
+        elif changed.tombstone is None and (renewed := decode_manifest(changed)) is not None:
             digest = renewed.manifest.digest
         revision = RecordRevision(
             changed.version, int(self.now_s), publisher, digest, change.write_id
         )
         changed = replace(changed, history=(*history, revision)[-MAX_HISTORY_ENTRIES:])
-        return Register(version=changed.version, value=encoded(changed))
+        return Register(version=changed.version, value=encode_value(changed))
 
-    def _changed(self, value: RecordValue | None) -> RecordValue | None:
+    def _compute_value(self, value: RecordValue | None) -> RecordValue | None:
         """The record after the change, without the new line of its history."""
         change, last = self.change, self.last_version
         version = max(last + 1, int(self.now_s * 1000))
         if change.tombstone is not None:
-            return self._deleted(value, version)
+            return self._apply_tombstone(value, version)
         if change.renewal is not None and not change.is_restore:
-            return self._renewed(value, version)
+            return self._apply_renewal(value, version)
         if self.manifest is None:
             raise NotPermitted("a change without content")
         version = self.manifest.manifest.generation
@@ -170,11 +170,11 @@ class Write:
         elif version <= last:
             raise StaleVersion(f"the record has version {last} already")
         # The next version must always be free, also after the highest that the clock allows.
-        if version > max(last, self.now_s * 1000) + CLOCK_SKEW_MS:
+        if version > max(last, self.now_s * 1000) + MAX_CLOCK_SKEW_MS:
             raise ClockSkew("the clock of the publisher is ahead of the scheduler's")
         if not change.is_restore:
-            # A scheduler that was down looks for the latest versions only (`find_missed`).
-            version = max(version, int(self.now_s * 1000) - CLOCK_SKEW_MS)
+            # A scheduler that was down looks for the latest versions only (`find_missed_writes`).
+            version = max(version, int(self.now_s * 1000) - MAX_CLOCK_SKEW_MS)
         renewal = None
         if change.renewal is not None:
             # Without its renewal, a restored task would fall back to its first, shorter life.
@@ -188,54 +188,54 @@ class Write:
     def _may_request_copies(
         self, node: NodeId, current: SignedManifest, renewed: SignedManifest
     ) -> bool:
-        limit = max(current.manifest.copies, MAX_COPIES_BY_OTHERS)
+        limit = max(current.manifest.copies, MAX_COPIES_BY_NON_PUBLISHER)
         return renewed.manifest.copies <= limit or self.may_write(node, current.publisher)
 
-    def _may_restore(self, value: RecordValue | None, mine: SignedManifest) -> bool:
+    def _may_restore(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
         """Whether the manifest takes its place again: there is no record, or one from an old disk,
         which names or deletes earlier content. Or what stands there is false."""
-        generation = mine.manifest.generation
-        known = None if value is None else manifest_of(value)
+        generation = manifest.manifest.generation
+        known = None if value is None else decode_manifest(value)
         if value is not None and known is not None:
             if generation <= known.manifest.generation:
                 return False
-            is_own = mine.publisher == known.publisher
-            is_false = self.is_trusted and self.change.disproves == known.hash
-            if not (value.tombstone is not None or is_own or is_false):
+            is_own = manifest.publisher == known.publisher
+            is_forged = self.is_trusted and self.change.disproves == known.hash
+            if not (value.tombstone is not None or is_own or is_forged):
                 return False
-        if generation <= self.forgotten:
+        if generation <= self.max_purged_version:
             raise Conflict("the record may have been deleted and forgotten")
         return True
 
-    def _may_publish(self, value: RecordValue | None, mine: SignedManifest) -> bool:
+    def _may_publish(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
         """Whether the manifest takes its place now. False if the same content stands there."""
-        condition, live = self.change.condition, live_manifest(value, self.now_s)
+        condition, live = self.change.condition, decode_live_manifest(value, self.now_s)
         if live is None:
             if condition not in ("", "none", "any"):
                 raise Conflict(f"no content stands here, and not {condition}")
             return True
-        found = live.manifest.digest
-        if condition == "none" or (condition not in ("", "any") and found != condition):
-            raise Conflict(f"other content stands here: {found}")
-        if found == mine.manifest.digest:
+        live_digest = live.manifest.digest
+        if condition == "none" or (condition not in ("", "any") and live_digest != condition):
+            raise Conflict(f"other content stands here: {live_digest}")
+        if live_digest == manifest.manifest.digest:
             return False
         if not condition:
-            raise Conflict(f"other content stands here: {found}")
-        if not self.may_write(mine.publisher, live.publisher):
+            raise Conflict(f"other content stands here: {live_digest}")
+        if not self.may_write(manifest.publisher, live.publisher):
             raise NotPermitted("only its publisher may replace this content")
         return True
 
-    def _renewed(self, value: RecordValue | None, version: int) -> RecordValue:
-        standing = live_manifest(value, self.now_s)
-        if value is None or standing is None or self.change.renewal is None:
+    def _apply_renewal(self, value: RecordValue | None, version: int) -> RecordValue:
+        current = decode_live_manifest(value, self.now_s)
+        if value is None or current is None or self.change.renewal is None:
             raise Conflict("the task was deleted or has expired")
         renewal = decode(self.change.renewal.payload, Renewal, MAX_RENEWAL_BYTES)
-        if renewal.manifest_name != standing.hash:
+        if renewal.manifest_name != current.hash:
             raise Conflict("the task was replaced by now")
-        renewed = verify_renewal(standing, self.change.renewal)
-        if not self._may_request_copies(self.sender, standing, renewed):
+        renewed = verify_renewal(current, self.change.renewal)
+        if not self._may_request_copies(self.sender, current, renewed):
             raise NotPermitted(
-                f"only its publisher may ask for more than {MAX_COPIES_BY_OTHERS} copies of it"
+                f"only its publisher may ask for more than {MAX_COPIES_BY_NON_PUBLISHER} copies of it"
             )
         if renewed.manifest.needed_by != renewal.needed_by:
             raise Conflict("more tasks need this content by now")  # The renewal would forget them.
@@ -245,15 +245,17 @@ class Write:
             raise Conflict("cannot renew the task: it already has a longer life or more copies")
         return replace(value, version=version, renewal=renewed.renewal)
 
-    def _deleted(self, value: RecordValue | None, version: int) -> RecordValue | None:
+    def _apply_tombstone(self, value: RecordValue | None, version: int) -> RecordValue | None:
         if value is None or value.manifest is None or self.change.tombstone is None:
             raise Conflict("there is no such task")
         if value.tombstone is not None:
             return None
         if self.change.condition not in ("", str(value.version)):
             raise Conflict("the record has changed by now")
-        named = decode(self.change.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES).manifest_name
-        if (known := manifest_of(value)) is not None and named != known.hash:
+        target_hash = decode(
+            self.change.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES
+        ).manifest_name
+        if (known := decode_manifest(value)) is not None and target_hash != known.hash:
             raise Conflict("the task was replaced by now")
         tombstone = verify_tombstone(self.change.tombstone, value.manifest, self.cluster_id)
         if not self.may_write(tombstone.signer, tombstone.manifest.publisher):
@@ -261,31 +263,31 @@ class Write:
         return RecordValue(version=version, manifest=value.manifest, tombstone=tombstone.signed)
 
 
-def policy_number(change: RecordChange) -> int:
+def get_required_policy_number(change: RecordChange) -> int:
     """The number of the charter that the sender of a deletion knew."""
     if change.tombstone is None:
         return 0
     return decode(change.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES).policy_number
 
 
-def due(replica: Replica, before_s: float) -> list[TaskId]:
+def find_purgeable(acceptor: Acceptor, cutoff_s: float) -> list[TaskId]:
     """The records whose owner this scheduler is, and whose tasks were deleted or had expired before
     this time (seconds since 1970)."""
-    members = replica.ring.members
+    members = acceptor.ring.members
     return [
         key
-        for key, register in replica.registers.items()
-        if register.version < before_s * 1000  # This line and the next one save decoding.
-        and (b"tombstone" in register.value or _ENDLESS not in register.value)
-        and replicas_of(members, key)[:1] == (replica.me,)
-        and was_over(register, before_s)
+        for key, register in acceptor.registers.items()
+        if register.version < cutoff_s * 1000  # This line and the next one save decoding.
+        and (b"tombstone" in register.value or _NO_EXPIRY_MARKER not in register.value)
+        and get_replicas(members, key)[:1] == (acceptor.me,)
+        and is_purgeable(register, cutoff_s)
     ]
 
 
-def was_over(register: Register, before_s: float) -> bool:
+def is_purgeable(register: Register, cutoff_s: float) -> bool:
     """Whether the task was deleted or had expired before this time (seconds since 1970)."""
-    if register.version >= before_s * 1000:
+    if register.version >= cutoff_s * 1000:
         return False
-    value = value_of(register)
+    value = decode_value(register)
     is_known = value is not None and (value.manifest or value.tombstone) is not None
-    return is_known and live_manifest(value, before_s) is None
+    return is_known and decode_live_manifest(value, cutoff_s) is None

@@ -10,8 +10,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from itertools import chain
 
-from gossipcache.dht.records.acceptor import Replica, replicas_of
-from gossipcache.dht.records.mutations import record_of
+from gossipcache.dht.records.acceptor import Acceptor, get_replicas
+from gossipcache.dht.records.mutations import decode_record
 from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId
 from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES
 from gossipcache.protocol.messages.records import (
@@ -23,86 +23,89 @@ from gossipcache.protocol.messages.records import (
     TaskName,
 )
 
-MAX_LEARNED = 200
+INDEX_BATCH_SIZE = 200
 """How many names are read before other work goes on. This takes about 3 ms. More names than these
 are sorted together."""
-MAX_SCANNED = 2000
+MAX_SCANNED_PER_PAGE = 2000
 """A page looks at so many names. Most of them can be of deleted tasks."""
-_ROW_BYTES = 80
+_ROW_OVERHEAD_BYTES = 80
 """Most bytes of a task in a message, beside its name and its holders."""
 
-_Name = tuple[str, str, TaskId]
+_IndexEntry = tuple[str, str, TaskId]
 """The cid, the tag, and the id of a task."""
 
 
-class Names:
+class NameIndex:
     """The names of the tasks in `replica`."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
-        self._sorted: list[_Name] = []
+    def __init__(self, acceptor: Acceptor) -> None:
+        self._acceptor = acceptor
+        self._entries: list[_IndexEntry] = []
         """A name stays here until a page finds that its task was deleted."""
-        self._new: dict[_Name, None] = {}
+        self._unsorted: dict[_IndexEntry, None] = {}
 
-    def learn(self) -> bool:
+    def index_next_batch(self) -> bool:
         """Reads the names in some new records, the latest first. Call this until it returns
         False."""
-        unnamed, registers = self._replica.unnamed, self._replica.registers
-        for _ in range(min(MAX_LEARNED, len(unnamed))):
-            key, _ = unnamed.popitem()
-            record = record_of(registers[key].value)
+        unindexed, registers = self._acceptor.unindexed_keys, self._acceptor.registers
+        for _ in range(min(INDEX_BATCH_SIZE, len(unindexed))):
+            key, _ = unindexed.popitem()
+            record = decode_record(registers[key].value)
             if record is not None and record.manifest is not None:
                 manifest = record.manifest.manifest
-                self._new[manifest.cid, manifest.tag, key] = None
-        return bool(unnamed)
+                self._unsorted[manifest.cid, manifest.tag, key] = None
+        return bool(unindexed)
 
-    def page(
+    def list_page(
         self,
         message: ListTasksRequest,
         now_s: float,
-        copies: Callable[[TaskId, bytes], Sequence[NodeId]],
+        get_holders: Callable[[TaskId, bytes], Sequence[NodeId]],
     ) -> ListTasksResponse:
         """The next tasks in order, as many as fit into a message. `copies` returns the nodes that
         have all pieces of a manifest."""
-        self._sort()
-        start = bisect_left(self._sorted, (message.prefix,))
+        self._merge_unsorted()
+        start = bisect_left(self._entries, (message.prefix,))
         if message.after is not None:
             after = message.after.cid, message.after.tag
-            start = max(start, bisect_right(self._sorted, after, key=lambda name: name[:2]))
-        scanned = self._sorted[start : start + MAX_SCANNED]
-        last = scanned[-1] if start + MAX_SCANNED < len(self._sorted) else None
-        before: _Name | None = None
+            start = max(start, bisect_right(self._entries, after, key=lambda name: name[:2]))
+        scanned = self._entries[start : start + MAX_SCANNED_PER_PAGE]
+        last = scanned[-1] if start + MAX_SCANNED_PER_PAGE < len(self._entries) else None
+        previous: _IndexEntry | None = None
         tasks: list[ListedTask] = []
-        left_bytes = MAX_RESPONSE_ROWS_BYTES
+        remaining_bytes = MAX_RESPONSE_ROWS_BYTES
         for name in scanned:
             if not name[0].startswith(message.prefix):
                 last = None
                 break
-            if (task := self._listed(name, now_s, copies)) is not None:
-                left_bytes -= _size_bytes(task)
-                if left_bytes < 0 or len(tasks) == MAX_TASKS_PER_PAGE:
-                    last = before
+            if (task := self._build_row(name, now_s, get_holders)) is not None:
+                remaining_bytes -= _estimate_row_size(task)
+                if remaining_bytes < 0 or len(tasks) == MAX_TASKS_PER_PAGE:
+                    last = previous
                     break
                 tasks.append(task)
-            before = name
+            previous = name
         return ListTasksResponse(
             tasks=tuple(tasks), until=None if last is None else TaskName(*last[:2])
         )
 
-    def _listed(
-        self, name: _Name, now_s: float, copies: Callable[[TaskId, bytes], Sequence[NodeId]]
+    def _build_row(
+        self,
+        name: _IndexEntry,
+        now_s: float,
+        get_holders: Callable[[TaskId, bytes], Sequence[NodeId]],
     ) -> ListedTask | None:
         key = name[2]
-        record = record_of(self._replica.find(key).value)
+        record = decode_record(self._acceptor.get_register(key).value)
         if record is None or (task := record.manifest) is None:
-            del self._sorted[bisect_left(self._sorted, name)]
+            del self._entries[bisect_left(self._entries, name)]
             return None
         manifest = task.manifest
         if manifest.is_expired(now_s):
             return None
-        if self._replica.me not in replicas_of(self._replica.ring.members, key):
+        if self._acceptor.me not in get_replicas(self._acceptor.ring.members, key):
             return None  # Such a record can be outdated.
-        holders = copies(key, task.hash)
+        holders = get_holders(key, task.hash)
         return ListedTask(
             TaskName(manifest.cid, manifest.tag),
             record.version,
@@ -113,18 +116,18 @@ class Names:
             tuple(holders[:MAX_LISTED_HOLDERS]),
         )
 
-    def _sort(self) -> None:
-        new, self._new = self._new, {}
-        if len(new) > MAX_LEARNED:
-            self._sorted = sorted(dict.fromkeys(chain(self._sorted, new)))
+    def _merge_unsorted(self) -> None:
+        new, self._unsorted = self._unsorted, {}
+        if len(new) > INDEX_BATCH_SIZE:
+            self._entries = sorted(dict.fromkeys(chain(self._entries, new)))
             return
         for name in new:
-            at = bisect_left(self._sorted, name)
-            if self._sorted[at : at + 1] != [name]:
-                self._sorted.insert(at, name)
+            index = bisect_left(self._entries, name)
+            if self._entries[index : index + 1] != [name]:
+                self._entries.insert(index, name)
 
 
-def _size_bytes(task: ListedTask) -> int:
+def _estimate_row_size(task: ListedTask) -> int:
     """Most bytes that the task takes in a message."""
     name_bytes = len(task.name.cid.encode()) + len(task.name.tag.encode())
-    return name_bytes + len(task.holders) * (NODE_ID_BYTES + 1) + _ROW_BYTES
+    return name_bytes + len(task.holders) * (NODE_ID_BYTES + 1) + _ROW_OVERHEAD_BYTES

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from gossipcache.dht.records.acceptor import Replica, newest, quorum, replicas_of
+from gossipcache.dht.records.acceptor import Acceptor, get_replicas, pick_newest, quorum_size
 from gossipcache.errors import GossipcacheError, TimedOut
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import Message
@@ -27,28 +27,28 @@ from gossipcache.protocol.messages.paxos import (
     VersionedRing,
 )
 
-ATTEMPTS = 8
-PAUSE_S = 0.05
+MAX_WRITE_ATTEMPTS = 8
+BASE_BACKOFF_S = 0.05
 """After a refusal, a proposer waits up to this long, and longer each time."""
 
-Answers = dict[NodeId, Message]
-Results = dict[TaskId, Register | GossipcacheError]
+Responses = dict[NodeId, Message]
+RegisterResults = dict[TaskId, Register | GossipcacheError]
 
 
-class Network(Protocol):
+class PaxosTransport(Protocol):
     """How a scheduler reaches the others, and itself."""
 
-    async def ask(
-        self, messages: Mapping[NodeId, Message], enough: Callable[[Answers], bool]
-    ) -> Answers:
+    async def multicast(
+        self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[Responses], bool]
+    ) -> Responses:
         """Sends a message to each node. Returns the answers when they are `enough`, or all have
         come, or the time is over."""
 
-    async def pause(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         """Waits."""
 
 
-class Change(Protocol):
+class ChangeFunction(Protocol):
     """A write to one record."""
 
     def apply(self, register: Register) -> Register | None:
@@ -57,7 +57,7 @@ class Change(Protocol):
 
 
 @dataclass
-class Forget:
+class PurgeRecord:
     """Removes a record, if it still has this version."""
 
     version: int
@@ -67,39 +67,43 @@ class Forget:
         return Register() if register.version == self.version else None
 
 
-Changes = Mapping[TaskId, Change | None]
+ChangeBatch = Mapping[TaskId, ChangeFunction | None]
 """What to do with each record. None: complete the newest write, and leave the record as it is."""
 
 
 class Proposer:
     """The reads and writes of one scheduler. Write a record by one call at a time."""
 
-    def __init__(self, replica: Replica, network: Network, rng: random.Random) -> None:
-        self.replica = replica
-        self.network = network
+    def __init__(self, acceptor: Acceptor, transport: PaxosTransport, rng: random.Random) -> None:
+        self.acceptor = acceptor
+        self.transport = transport
         self.rng = rng
-        self._name = rng.randbytes(8)
+        self._proposer_id = rng.randbytes(8)
         """A new one for each start, since the counter begins anew."""
         self._counter = 0
 
-    async def read(self, keys: Iterable[TaskId]) -> Results:
+    async def read(self, keys: Iterable[TaskId]) -> RegisterResults:
         """The records on which the replicas agree. For others, completes the newest write. Those
         without an answer are missing in the result."""
-        ring = self.replica.ring
-        answers = await self._ask(
+        ring = self.acceptor.ring
+        responses = await self._run_phase(
             ring, keys, lambda keys: PaxosReadRequest(ring=ring, keys=tuple(keys))
         )
-        agreed = {key: _agreed(ring, key, registers) for key, registers in answers.items()}
-        found: Results = {key: one for key, one in agreed.items() if one is not None}
-        return found | await self.write({key: None for key in agreed if key not in found})
+        committed = {
+            key: _find_committed(ring, key, registers) for key, registers in responses.items()
+        }
+        found: RegisterResults = {
+            key: register for key, register in committed.items() if register is not None
+        }
+        return found | await self.write({key: None for key in committed if key not in found})
 
-    async def write(self, changes: Changes) -> Results:
+    async def write(self, changes: ChangeBatch) -> RegisterResults:
         """The records after the changes, or the error of each.
 
         `TimedOut` means that the result is not known: the write can still take effect.
         """
-        pending, found = dict(changes), Results()
-        for attempt in range(ATTEMPTS):
+        pending, found = dict(changes), RegisterResults()
+        for attempt in range(MAX_WRITE_ATTEMPTS):
             if not pending:
                 return found
             done = await self.write_once(pending)
@@ -107,116 +111,122 @@ class Proposer:
             for key in done:
                 del pending[key]
             if not done:
-                await self.network.pause(PAUSE_S * 2 ** min(attempt, 4) * self.rng.random())
-        return found | dict.fromkeys(pending, no_answer())
+                await self.transport.sleep(
+                    BASE_BACKOFF_S * 2 ** min(attempt, 4) * self.rng.random()
+                )
+        return found | dict.fromkeys(pending, quorum_timeout_error())
 
-    async def complete(self, keys: Iterable[TaskId]) -> Results:
+    async def repair(self, keys: Iterable[TaskId]) -> RegisterResults:
         """Has all replicas store these records as they are. Returns those that all have stored."""
-        return await self.write_once(dict.fromkeys(keys), everywhere=True)
+        return await self.write_once(dict.fromkeys(keys), require_all=True)
 
-    async def forget(self, keys: Iterable[TaskId], is_old: Callable[[Register], bool]) -> None:
+    async def purge(self, keys: Iterable[TaskId], should_purge: Callable[[Register], bool]) -> None:
         """Removes records if they are old. First all replicas store them, so that no earlier value
         is left. `is_http10` is called after that, when the others have told their clocks."""
-        stored = await self.complete(keys)
+        stored = await self.repair(keys)
         await self.write_once(
             {
-                key: Forget(one.version)
-                for key, one in stored.items()
-                if isinstance(one, Register) and is_old(one)
+                key: PurgeRecord(register.version)
+                for key, register in stored.items()
+                if isinstance(register, Register) and should_purge(register)
             }
         )
 
-    async def write_once(self, changes: Changes, *, everywhere: bool = False) -> Results:
+    async def write_once(
+        self, changes: ChangeBatch, *, require_all: bool = False
+    ) -> RegisterResults:
         """Tries each change once. Those that met a refusal or silence are missing in the result.
         `everywhere`: all replicas must store the records, also unchanged ones."""
-        ring = self.replica.ring
+        ring = self.acceptor.ring
         self._counter += 1
-        ballot = Ballot(ring.number, self._counter, self._name, ring.lineage)
-        promised = await self._ask(
+        ballot = Ballot(ring.number, self._counter, self._proposer_id, ring.lineage)
+        promised = await self._run_phase(
             ring,
             changes,
             lambda keys: PaxosPrepareRequest(ring=ring, keys=tuple(keys), ballot=ballot),
         )
-        results: Results = {}
+        results: RegisterResults = {}
         proposals: dict[TaskId, Proposal] = {}
         for key, registers in promised.items():
-            agreed = _agreed(ring, key, registers)
-            register = agreed or newest(registers)
+            committed = _find_committed(ring, key, registers)
+            register = committed or pick_newest(registers)
             change, changed = changes[key], None
             try:
                 changed = change.apply(register) if change is not None else None
                 results[key] = chosen = changed or register
             except GossipcacheError as error:
                 results[key], chosen = error, register
-            if changed is not None or agreed is None or everywhere:
+            if changed is not None or committed is None or require_all:
                 # Others may have seen the newest value. So it must be complete before an answer.
                 proposals[key] = Proposal(key, chosen.version, chosen.value)
-        stored = await self._ask(
+        stored = await self._run_phase(
             ring,
             proposals,
             lambda keys: PaxosAcceptRequest(
                 ring=ring, ballot=ballot, proposals=tuple(proposals[key] for key in keys)
             ),
-            everywhere=everywhere,
+            require_all=require_all,
         )
         return {
-            key: found for key, found in results.items() if key in stored or key not in proposals
+            key: result for key, result in results.items() if key in stored or key not in proposals
         }
 
-    async def _ask(
+    async def _run_phase(
         self,
         ring: VersionedRing,
         keys: Iterable[TaskId],
-        message: Callable[[list[TaskId]], Message],
+        build_request: Callable[[list[TaskId]], Message],
         *,
-        everywhere: bool = False,
+        require_all: bool = False,
     ) -> dict[TaskId, list[Register]]:
         """Sends each replica the message about its records. Returns the registers of those records
         for which a majority has answered, or all."""
         by_node: dict[NodeId, list[TaskId]] = {}
         needed: dict[TaskId, int] = {}
         for key in keys:
-            replicas = replicas_of(ring.members, key)
-            needed[key] = len(replicas) if everywhere else quorum(replicas)
+            replicas = get_replicas(ring.members, key)
+            needed[key] = len(replicas) if require_all else quorum_size(replicas)
             for node in replicas:
                 by_node.setdefault(node, []).append(key)
 
-        def told(answers: Answers) -> dict[TaskId, list[Register]]:
+        def collect_quorums(responses: Responses) -> dict[TaskId, list[Register]]:
             found: dict[TaskId, list[Register]] = {}
-            for node, answer in answers.items():
-                for key, one in zip(by_node[node], _rows(answer), strict=False):
-                    if one.is_ok:
-                        found.setdefault(key, []).append(one.register)
+            for node, response in responses.items():
+                for key, row in zip(by_node[node], _get_rows(response), strict=False):
+                    if row.is_ok:
+                        found.setdefault(key, []).append(row.register)
             return {key: rows for key, rows in found.items() if len(rows) >= needed[key]}
 
         if not needed:
             return {}
-        answers = await self.network.ask(
-            {node: message(keys) for node, keys in by_node.items()},
-            lambda answers: len(told(answers)) == len(needed),
+        responses = await self.transport.multicast(
+            {node: build_request(keys) for node, keys in by_node.items()},
+            lambda responses: len(collect_quorums(responses)) == len(needed),
         )
-        for node, answer in answers.items():
-            if isinstance(answer, PaxosResponse) and answer.ring is not None:
-                self.replica.meet(node, answer.ring)
-            for one in _rows(answer):
-                self._counter = max(self._counter, one.register.promised.counter)
-        return told(answers)
+        for node, response in responses.items():
+            if isinstance(response, PaxosResponse) and response.ring is not None:
+                self.acceptor.observe_ring(node, response.ring)
+            for row in _get_rows(response):
+                self._counter = max(self._counter, row.register.promised.counter)
+        return collect_quorums(responses)
 
 
-def _rows(answer: Message) -> tuple[RegisterResult, ...]:
-    return answer.answers if isinstance(answer, PaxosResponse) else ()
+def _get_rows(response: Message) -> tuple[RegisterResult, ...]:
+    return response.answers if isinstance(response, PaxosResponse) else ()
 
 
-def _agreed(ring: VersionedRing, key: TaskId, registers: Collection[Register]) -> Register | None:
+def _find_committed(
+    ring: VersionedRing, key: TaskId, registers: Collection[Register]
+) -> Register | None:
     """The register that a majority of the replicas store, if the answers show it."""
-    needed = quorum(replicas_of(ring.members, key))
-    for one in registers:
-        if sum(other.accepted == one.accepted for other in registers) >= needed:
-            return one
+    needed = quorum_size(get_replicas(ring.members, key))
+    for register in registers:
+        if sum(other.accepted == register.accepted for other in registers) >= needed:
+            return register
     return None
 
 
-def no_answer() -> TimedOut:
+def quorum_timeout_error() -> TimedOut:
     """The error if a record can be neither read nor written."""
     return TimedOut(
         "too few schedulers answered for the record",

@@ -7,7 +7,7 @@ from pathlib import PurePath
 
 import trio
 
-from gossipcache.dht.records.acceptor import Replica, Stored
+from gossipcache.dht.records.acceptor import Acceptor, PendingWrite
 from gossipcache.errors import GossipcacheError, IntegrityError, NotReady
 from gossipcache.system.concurrency import log_errors
 from gossipcache.system.env import Env
@@ -17,73 +17,73 @@ from gossipcache.system.metrics import Metrics
 
 @dataclass(eq=False)
 class _Batch:
-    changes: list[Stored] = field(default_factory=list)
+    changes: list[PendingWrite] = field(default_factory=list)
     error: OSError | GossipcacheError | None = None
 
 
-class RecordLog:
+class WriteAheadLog:
     """Writes groups of changes of `replica` to the `Journal`, which this log owns."""
 
-    def __init__(self, env: Env, path: PurePath, metrics: Metrics, replica: Replica) -> None:
-        self._replica = replica
+    def __init__(self, env: Env, path: PurePath, metrics: Metrics, acceptor: Acceptor) -> None:
+        self._acceptor = acceptor
         self._env = env
         self._path = path
         self._metrics = metrics
         self._journal: Journal | None = None
-        self._gathering = _Batch()
+        self._open_batch = _Batch()
         self._lock = trio.Lock()
-        self.damaged = trio.Event()
+        self.corrupted = trio.Event()
         """Set when the journal cannot be read any more. `open` sets it aside."""
 
     async def open(self) -> None:
         """Opens the journal and loads it, in a worker. A damaged one is set aside."""
         try:
-            await self._env.workers.run(self._open)
+            await self._env.workers.run(self._load_journal)
         except IntegrityError:
             self._metrics.count("record_journals_damaged")
-            await self._env.workers.run(self._open)
+            await self._env.workers.run(self._load_journal)
 
-    def _open(self) -> None:
+    def _load_journal(self) -> None:
         journal = Journal.open(self._env.disk, self._path, reserve=True)
         for key, value in journal.items():
-            self._replica.load(key, value)
+            self._acceptor.load(key, value)
         self._journal = journal
 
-    async def write(self) -> None:
+    async def commit(self) -> None:
         """Returns when all changes of the replica are durable.
 
         Raises `NoSpace`, `OSError`. Then the replica is as before these changes. A cancellation
         does not stop the write.
         """
-        batch = self._gathering
-        batch.changes += self._replica.take_changes()
+        batch = self._open_batch
+        batch.changes += self._acceptor.pop_pending_writes()
         if not batch.changes and not self._lock.locked():
             return
         with trio.CancelScope(shield=True):
             async with self._lock:
-                if batch is self._gathering:
-                    self._gathering = _Batch()
-                    await self._write(batch)
+                if batch is self._open_batch:
+                    self._open_batch = _Batch()
+                    await self._write_batch(batch)
         if batch.error is not None:
             raise batch.error
 
-    async def _write(self, batch: _Batch) -> None:
+    async def _write_batch(self, batch: _Batch) -> None:
         journal = self._journal
         if journal is None:
             batch.error = NotReady("this scheduler is stopping")
         elif batch.changes:
             try:
-                changes = [(one.key, one.value) for one in batch.changes]
+                changes = [(change.key, change.value) for change in batch.changes]
                 await self._env.workers.run(lambda: journal.write(changes))
             except (OSError, GossipcacheError) as error:
                 self._metrics.count("record_journal_failures")
                 # Changes that were made since then depend on the lost ones, so they fail too.
-                later, self._gathering = self._gathering, _Batch()
+                later, self._open_batch = self._open_batch, _Batch()
                 batch.error = later.error = error
-                since = [*later.changes, *self._replica.take_changes()]
-                self._replica.undo([*batch.changes, *since])
+                dependent = [*later.changes, *self._acceptor.pop_pending_writes()]
+                self._acceptor.roll_back([*batch.changes, *dependent])
                 if isinstance(error, IntegrityError):
-                    self.damaged.set()
+                    self.corrupted.set()
 
     async def close(self) -> None:
         """Releases the journal once the last write has ended."""

@@ -124,7 +124,7 @@ class Names:
                     read = partial(reader.read, 0, MAX_VALUE_BYTES)
                     data = await unless_gone(self._node, query, read)
             except (Conflict, IntegrityError, TaskNotFound) as error:
-                record = self._node.services.records.last_read(derive_task_id(cid, tag))
+                record = self._node.services.records.get_cached(derive_task_id(cid, tag))
                 if record is not None and record.manifest is not None and record.version > version:
                     version = record.version  # Other content may have taken its place meanwhile.
                 elif isinstance(error, TaskNotFound):

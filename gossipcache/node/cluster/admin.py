@@ -23,12 +23,12 @@ from gossipcache.node.context import NodeContext
 from gossipcache.protocol.policy import INVITE_ID_BYTES
 from gossipcache.protocol.signing import SEED_BYTES
 
-_ROLES: dict[Role | None, int] = {
+_ROLE_FLAGS: dict[Role | None, int] = {
     "peer": ROLE_PEER, "scheduler": ROLE_PEER | ROLE_SCHEDULER, None: ROLE_PEER | ROLE_AUTO_SCHEDULER,
 }  # fmt: skip
 
 
-def cluster_view(services: NodeContext) -> ClusterInfo:
+def describe_cluster(services: NodeContext) -> ClusterInfo:
     """The settings and revocations, as far as this node knows them."""
     trust, credentials = services.policy.trust, services.policy.credentials
     policy = trust.policy
@@ -44,7 +44,7 @@ def cluster_view(services: NodeContext) -> ClusterInfo:
     )  # fmt: skip
 
 
-async def invite(
+async def create_invite(
     services: NodeContext, role: Role | None, ttl_s: float | None, addresses: Sequence[Address] = ()
 ) -> InviteInfo:
     """Makes a code. `role` None: the first five nodes become schedulers, later ones peers.
@@ -56,51 +56,53 @@ async def invite(
         )
     authority = services.policy.authority
     invite_id = services.env.entropy(INVITE_ID_BYTES)
-    ends_at = None if ttl_s is None else services.env.wall_time() + ttl_s
-    token = sign_invite_claims(authority.signing_key, invite_id, _ROLES[role], ends_at)
+    expires_at = None if ttl_s is None else services.env.wall_time() + ttl_s
+    token = sign_invite_claims(authority.signing_key, invite_id, _ROLE_FLAGS[role], expires_at)
     code = format_invite_token(
-        hash_root_certificate(authority.root), token, addresses or entrances(services)
+        hash_root_certificate(authority.root), token, addresses or seed_addresses(services)
     )
-    end = None if ends_at is None else int(ends_at)
+    expiry = None if expires_at is None else int(expires_at)
     log_event(services, "invite", invite=invite_id, role=role or "auto")
-    return InviteInfo(code, invite_id.hex(), role or "auto", end)
+    return InviteInfo(code, invite_id.hex(), role or "auto", expiry)
 
 
-def entrances(services: NodeContext) -> list[Address]:
+def seed_addresses(services: NodeContext) -> list[Address]:
     """This node's address and those of some other live schedulers, which newcomers can ask."""
     membership = services.membership
-    others = [membership.member(node) for node in services.other_alive_members()]
-    schedulers = [one.node_id for one in others if one and one.is_scheduler]
-    found = [membership.resolve(node) for node in (services.node_id, *schedulers)]
-    return [address for address in found if address is not None][:MAX_ADDRESSES]
+    others = [membership.get_member(node) for node in services.other_alive_members()]
+    schedulers = [member.node_id for member in others if member and member.is_scheduler]
+    addresses = [membership.resolve(node) for node in (services.node_id, *schedulers)]
+    return [address for address in addresses if address is not None][:MAX_ADDRESSES]
 
 
-async def recover(
+async def recover_cluster(
     services: NodeContext, root_seed: bytes, without: Sequence[str]
 ) -> KeyRotationProgress:
     """Replaces the signing key by the root key of the recovery file, and puts out the nodes
-    `without` (ids or names). See `Decisions.recover`."""
-    present = services.policy.trust.keys
-    if present is None:
+    `without` (ids or names). See `PolicyService.rotate_signing_key`."""
+    current_keys = services.policy.trust.keys
+    if current_keys is None:
         raise NotPermitted("this node belongs to no cluster", "run `gossipcache cluster init`")
-    revoked = [_node(services, name) for name in without]
+    revoked = [_resolve_node(services, name) for name in without]
     seed = services.env.entropy(SEED_BYTES)
-    new = await services.env.workers.run(lambda: rotate_signing_key(root_seed, seed, present))
-    renewed = await services.policy.recover(new, revoked)
+    new_key = await services.env.workers.run(
+        lambda: rotate_signing_key(root_seed, seed, current_keys)
+    )
+    renewed = await services.policy.rotate_signing_key(new_key, revoked)
     log_event(services, "replace the signing key", without=",".join(without))
     return KeyRotationProgress(*renewed)
 
 
-def _node(services: NodeContext, name: str) -> NodeId:
+def _resolve_node(services: NodeContext, name: str) -> NodeId:
     """The node with this name or id. Members that have been away for a day are not listed, and can
     be named by their id. Raises `TaskNotFound`."""
     if (node_id := parse_node_id(name)) is not None:
         return node_id
-    nodes = [each.node_id for each in services.membership.members() if each.name == name]
+    nodes = [member.node_id for member in services.membership.members() if member.name == name]
     if len(nodes) != 1:
-        why = "several members have this name" if nodes else "no invite and no member"
+        reason = "several members have this name" if nodes else "no invite and no member"
         raise TaskNotFound(
-            f"{name!r}: {why}",
+            f"{name!r}: {reason}",
             "`gossipcache members` shows the ids of all nodes that were there today; give the id of"
             " any other one",
         )
@@ -118,23 +120,23 @@ def _check_revocable(services: NodeContext, node: NodeId, name: str) -> None:
         )
 
 
-async def revoke(services: NodeContext, name: str, *, with_nodes: bool) -> None:
+async def revoke_invite_or_node(services: NodeContext, name: str, *, with_nodes: bool) -> None:
     """Closes the invite `name`, and with `with_nodes` puts out all nodes that came by it. Or puts
     out the node with this id or name. Raises `TaskNotFound` if there is neither, and `NotPermitted`
     if a scheduler would be put out."""
-    decisions, members = services.policy, services.membership.members()
+    policy_service, members = services.policy, services.membership.members()
     if re.fullmatch(f"[0-9a-f]{{{2 * INVITE_ID_BYTES}}}", name):
-        kind = "revoked_invites" if with_nodes else "closed_invites"
+        field = "revoked_invites" if with_nodes else "closed_invites"
         # The name of a node can look like an invite. Then both go.
         named = [member for member in members if member.name == name]
-        came = [member for member in members if with_nodes and member.invite.hex() == name]
-        for member in (*named, *came):
+        invited = [member for member in members if with_nodes and member.invite.hex() == name]
+        for member in (*named, *invited):
             _check_revocable(services, member.node_id, member.name)
         nodes = [member.node_id for member in named]
-        await decisions.decide(**{kind: [bytes.fromhex(name)]}, revoked_nodes=nodes)
+        await policy_service.amend_policy(**{field: [bytes.fromhex(name)]}, revoked_nodes=nodes)
         log_event(services, "revoke an invite", invite=name, with_nodes=with_nodes)
         return
-    node = _node(services, name)
+    node = _resolve_node(services, name)
     _check_revocable(services, node, name)
-    await decisions.decide(revoked_nodes=[node])
+    await policy_service.amend_policy(revoked_nodes=[node])
     log_event(services, "revoke a node", revoked=node, name=name)

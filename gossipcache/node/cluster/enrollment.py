@@ -19,7 +19,7 @@ from gossipcache.auth.trust import hash_root_certificate
 from gossipcache.errors import Busy, GossipcacheError, IntegrityError, NotPermitted, NotReady
 from gossipcache.model.config import Role
 from gossipcache.model.ids import Address, NodeId
-from gossipcache.node.cluster.policy_sync import Decisions
+from gossipcache.node.cluster.policy_sync import PolicyService
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
     JOIN_DOMAIN,
@@ -37,63 +37,63 @@ from gossipcache.system.env import ByteStream, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import TokenBucket
 
-_QUESTIONS: Any = RootCertificateRequest | EnrollmentRequest
-_MAX_QUESTIONS = 4
+_REQUEST_TYPES: Any = RootCertificateRequest | EnrollmentRequest
+_MAX_REQUESTS_PER_CONNECTION = 4
 JOINS_PER_S, JOINS_BURST = 20.0, 200.0
 """Limits for each invite, so that nobody can fill the member list by one code at once."""
-ARRIVAL_S = 300.0
+PENDING_SCHEDULER_TTL_S = 300.0
 """A new scheduler counts for so long before it is a member."""
 
 
-class Newcomers:
+class EnrollmentServer:
     """Admits nodes by their codes."""
 
     def __init__(
         self,
         env: Env,
-        decisions: Decisions,
+        policy_service: PolicyService,
         metrics: Metrics,
-        schedulers: Callable[[], Iterable[NodeId]],
-        members: Callable[[], Iterable[Address]],
+        get_schedulers: Callable[[], Iterable[NodeId]],
+        get_seed_addresses: Callable[[], Iterable[Address]],
     ) -> None:
         """`schedulers`: the live ones, with this node. Dead ones do not count: if machines are
         replaced one after the other, the new ones have to become schedulers. `members`: addresses
         that a newcomer can join through."""
-        self._env, self._decisions, self._metrics = env, decisions, metrics
-        self._schedulers, self._members = schedulers, members
-        self._made_schedulers: dict[NodeId, float] = {}
+        self._env, self._policy_service, self._metrics = env, policy_service, metrics
+        self._get_schedulers, self._get_seed_addresses = get_schedulers, get_seed_addresses
+        self._pending_schedulers: dict[NodeId, float] = {}
         """When each was admitted. They count before they are members. Otherwise many could come at
         once."""
-        self._paces: dict[bytes, TokenBucket] = {}
+        self._rate_limiters: dict[bytes, TokenBucket] = {}
         """By invite. Only schedulers can make invites."""
 
-    async def answer(self, stream: ByteStream) -> None:
+    async def serve_connection(self, stream: ByteStream) -> None:
         """Answers what a newcomer asks on its connection."""
-        for _ in range(_MAX_QUESTIONS):
-            question = await _receive(stream)
-            if question is None:
+        for _ in range(_MAX_REQUESTS_PER_CONNECTION):
+            request = await _receive_request(stream)
+            if request is None:
                 return
             try:
-                answer = await self._answer(question)
+                response = await self._handle_request(request)
             except GossipcacheError as error:
                 self._metrics.count("newcomers_refused")
                 is_busy = isinstance(error, Busy | NotReady)
-                answer = HandshakeRefusal(
+                response = HandshakeRefusal(
                     code="busy" if is_busy else "not_permitted", message=error.message[:256]
                 )
-            data = encode(answer)
+            data = encode(response)
             await stream.send_all(len(data).to_bytes(LENGTH_PREFIX_BYTES) + data)
 
-    async def _answer(self, question: RootCertificateRequest | EnrollmentRequest) -> Message:
-        credentials = self._decisions.credentials
+    async def _handle_request(self, request: RootCertificateRequest | EnrollmentRequest) -> Message:
+        credentials = self._policy_service.credentials
         if credentials is None:
             raise NotPermitted("the node belongs to no cluster")
-        if isinstance(question, RootCertificateRequest):
+        if isinstance(request, RootCertificateRequest):
             return RootCertificateResponse(certificate=credentials.root)
-        return await self._admit(question.request, hash_root_certificate(credentials.root))
+        return await self._enroll(request.request, hash_root_certificate(credentials.root))
 
-    async def _admit(self, signed: Signed, own_root_hash: bytes) -> EnrollmentResponse:
-        authority, trust = self._decisions.authority, self._decisions.trust
+    async def _enroll(self, signed: Signed, own_root_hash: bytes) -> EnrollmentResponse:
+        authority, trust = self._policy_service.authority, self._policy_service.trust
         request = decode(verify(signed, JOIN_DOMAIN), EnrollmentClaim)
         if request.root_hash != own_root_hash:
             raise IntegrityError("a request to another cluster")
@@ -106,12 +106,14 @@ class Newcomers:
             raise NotPermitted("this node was revoked; without HOME/node.key it joins as a new one")
         if token.invite in policy.closed_invites:
             raise NotPermitted("the code was revoked")
-        pace = self._paces.setdefault(token.invite, TokenBucket(JOINS_PER_S, JOINS_BURST))
-        if pace.is_overdrawn(trio.current_time()):
+        limiter = self._rate_limiters.setdefault(
+            token.invite, TokenBucket(JOINS_PER_S, JOINS_BURST)
+        )
+        if limiter.is_overdrawn(trio.current_time()):
             # This costs nothing. Otherwise many that try again would keep each other out.
             raise Busy("too many nodes join by this code at once")
-        pace.consume(1.0, trio.current_time())
-        roles = self._roles(token, signed.signer)
+        limiter.consume(1.0, trio.current_time())
+        roles = self._assign_roles(token, signed.signer)
         chain, admission = await self._env.workers.run(
             lambda: authority.admit(signed.key, roles, token.invite)
         )
@@ -124,33 +126,37 @@ class Newcomers:
             roles=roles,
             signing_keys=trust.signed_keys,
             policy=trust.signed_policy,
-            members=tuple(str(address) for address in self._members())[:8],
+            members=tuple(str(address) for address in self._get_seed_addresses())[:8],
         )
 
-    def _roles(self, token: InviteClaims, node: NodeId) -> tuple[Role, ...]:
+    def _assign_roles(self, token: InviteClaims, node: NodeId) -> tuple[Role, ...]:
         is_scheduler = bool(token.roles & ROLE_SCHEDULER)
         if token.roles & ROLE_AUTO_SCHEDULER:
             now = trio.current_time()
-            arriving = {one for one, at in self._made_schedulers.items() if now < at + ARRIVAL_S}
-            known = {*self._schedulers(), *arriving}
+            pending = {
+                scheduler
+                for scheduler, enrolled_at in self._pending_schedulers.items()
+                if now < enrolled_at + PENDING_SCHEDULER_TTL_S
+            }
+            known = {*self._get_schedulers(), *pending}
             is_scheduler = node in known or len(known) < MAX_AUTO_SCHEDULERS
         if is_scheduler:
-            self._made_schedulers[node] = trio.current_time()
+            self._pending_schedulers[node] = trio.current_time()
         roles: list[Role] = ["peer"] if token.roles & ROLE_PEER else []
         return (*roles, "scheduler") if is_scheduler else ("peer",)
 
 
-async def _receive(stream: ByteStream) -> RootCertificateRequest | EnrollmentRequest | None:
+async def _receive_request(stream: ByteStream) -> RootCertificateRequest | EnrollmentRequest | None:
     """The next question; None at the end of the connection."""
-    data, wanted = b"", LENGTH_PREFIX_BYTES
-    while len(data) < wanted:
-        more = await stream.receive_some(wanted - len(data))
-        if not more:
+    data, expected_bytes = b"", LENGTH_PREFIX_BYTES
+    while len(data) < expected_bytes:
+        chunk = await stream.receive_some(expected_bytes - len(data))
+        if not chunk:
             return None
-        data += more
+        data += chunk
         if len(data) == LENGTH_PREFIX_BYTES:
-            wanted += min(int.from_bytes(data), MAX_ENROLLMENT_MESSAGE_BYTES)
-    question: RootCertificateRequest | EnrollmentRequest = decode(
-        data[LENGTH_PREFIX_BYTES:], _QUESTIONS
+            expected_bytes += min(int.from_bytes(data), MAX_ENROLLMENT_MESSAGE_BYTES)
+    request: RootCertificateRequest | EnrollmentRequest = decode(
+        data[LENGTH_PREFIX_BYTES:], _REQUEST_TYPES
     )
-    return question
+    return request

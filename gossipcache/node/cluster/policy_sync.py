@@ -55,18 +55,18 @@ from gossipcache.system.env import Env
 from gossipcache.system.filesystem import write_file_atomically
 from gossipcache.system.metrics import Metrics
 
-FANOUT = 4
-ASKED_AT_ONCE = 3
-SCHEDULERS_ASKED = 32
+GOSSIP_FANOUT = 4
+MAX_POLICY_FETCH_ATTEMPTS = 3
+KEY_REQUEST_FANOUT = 32
 REQUEST_TIMEOUT_S = 2.0
-KEY_RETRY_S = 1.0
+KEY_RETRY_INTERVAL_S = 1.0
 """How often a node that lacks a certificate or the signing key asks for it."""
-RENEWAL_S = 20.0
+CERTIFICATE_RENEWAL_TIMEOUT_S = 20.0
 """How long live members may take to get new certificates, before the old ones end."""
 R = TypeVar("R", bound=Message)
 
 
-class Decisions:
+class PolicyService:
     """Keeps the `TrustStore` of this node up to date, and helps other nodes to do so."""
 
     def __init__(
@@ -78,8 +78,8 @@ class Decisions:
         links: RpcTransport,
         metrics: Metrics,
         path: PurePath,
-        schedulers: Callable[[], Iterable[NodeId]],
-        others: Callable[[], Iterable[NodeId]],
+        get_schedulers: Callable[[], Iterable[NodeId]],
+        get_members: Callable[[], Iterable[NodeId]],
         on_change: Callable[[], None],
         on_renewed: Callable[[Credentials], None],
     ) -> None:
@@ -93,34 +93,34 @@ class Decisions:
         self._links = links
         self._metrics = metrics
         self._path = path
-        self._schedulers = schedulers
-        self._others = others
+        self._get_schedulers = get_schedulers
+        self._get_members = get_members
         self._on_change = on_change
         self._on_renewed = on_renewed
-        self._to_renew: dict[NodeId, frozenset[str]] = {}
+        self._pending_renewals: dict[NodeId, frozenset[str]] = {}
         """While this node replaces the signing key: who gets a new certificate, and the roles."""
-        self._news = trio.Event()
-        self._decided = trio.Event()
+        self._broadcast_needed = trio.Event()
+        self._policy_changed = trio.Event()
         """Set by the next decision."""
-        self._unstored = trio.Event()
+        self._save_failed = trio.Event()
         """Set after the credentials could not be stored, until they are."""
-        self._is_replacing = False
-        self._reaching = trio.Lock()
-        self._writing = trio.Lock()
-        links.register_handler(PolicyRequest, self._answer)
-        links.register_handler(PolicyUpdate, self._hear)
-        links.register_handler(SigningKeyRequest, self._give_signing_key)
-        links.register_handler(CertificateRenewalRequest, self._renew)
+        self._is_rotating = False
+        self._fetch_lock = trio.Lock()
+        self._save_lock = trio.Lock()
+        links.register_handler(PolicyRequest, self._handle_policy_request)
+        links.register_handler(PolicyUpdate, self._handle_policy_update)
+        links.register_handler(SigningKeyRequest, self._handle_signing_key_request)
+        links.register_handler(CertificateRenewalRequest, self._handle_certificate_request)
 
     async def run(self) -> None:
         """Passes decisions on until cancelled. A scheduler also gets the signing key."""
         async with trio.open_nursery() as nursery:
-            for what, work in (
-                ("passing decisions on", self._follow_news),
-                ("keeping the certificate and the signing key", self._keep_keys),
-                ("storing the credentials", self._store_again),
+            for name, loop in (
+                ("passing decisions on", self._broadcast_loop),
+                ("keeping the certificate and the signing key", self._key_refresh_loop),
+                ("storing the credentials", self._save_retry_loop),
             ):
-                nursery.start_soon(supervise, self._metrics, what, work)
+                nursery.start_soon(supervise, self._metrics, name, loop)
 
     # Deciding
 
@@ -128,13 +128,13 @@ class Decisions:
     def authority(self) -> CertificateAuthority:
         """What signs certificates and policies. Raises `NotPermitted` if this node is no scheduler,
         `NotReady` if it has not got the signing key yet."""
-        credentials = self._of_scheduler()
+        credentials = self._require_scheduler()
         authority = load_authority(credentials)
-        if authority is None or self._lacks_signing_key(credentials):
+        if authority is None or self._needs_signing_key(credentials):
             raise NotReady("this scheduler has not got the signing key yet")
         return authority
 
-    def _of_scheduler(self) -> Credentials:
+    def _require_scheduler(self) -> Credentials:
         """The credentials of this scheduler. Raises `NotPermitted` if this node is none."""
         if self.credentials is None:
             raise NotPermitted("this node belongs to no cluster", "run `gossipcache cluster init`")
@@ -145,136 +145,136 @@ class Decisions:
             )
         return self.credentials
 
-    async def decide(self, **changes: Any) -> Policy:
+    async def amend_policy(self, **changes: Any) -> Policy:
         """Signs the next policy with these changes (see `amended`). On return it is durable here
         and on its way to all members. Raises `NotPermitted`, `NotReady`, `UsageError`."""
         authority, policy = self.authority, self.trust.policy
         assert policy is not None
-        await self._sign(authority, amend_policy(policy, **changes))
+        await self._sign_and_apply(authority, amend_policy(policy, **changes))
         assert self.trust.policy is not None
         return self.trust.policy
 
-    async def _sign(self, authority: CertificateAuthority, policy: Policy) -> None:
-        await self.enact(None, sign_policy(policy, authority.signing_key))
+    async def _sign_and_apply(self, authority: CertificateAuthority, policy: Policy) -> None:
+        await self.apply_update(None, sign_policy(policy, authority.signing_key))
 
-    async def enact(self, signing_keys: Signed | None, policy: Signed | None) -> bool:
+    async def apply_update(self, signing_keys: Signed | None, policy: Signed | None) -> bool:
         """Accepts decisions that are newer. Durable on return. Raises the errors of
         `TrustStore.apply_update`, and `OSError`."""
         before = self.trust.policy
         if not self.trust.apply_update(signing_keys, policy):
             return False
-        self._keep_revocations(before)
+        self._merge_revocations(before)
         self._metrics.count("decisions_enacted")
         self._on_change()
-        self._news.set()
-        self._decided.set()
-        self._decided = trio.Event()
-        await self._store()
+        self._broadcast_needed.set()
+        self._policy_changed.set()
+        self._policy_changed = trio.Event()
+        await self._save_credentials()
         return True
 
-    def _keep_revocations(self, before: Policy | None) -> None:
+    def _merge_revocations(self, before: Policy | None) -> None:
         """If two schedulers changed the policy at once, the one of them that signed the policy that
         was given up adds its revocations to the other one. This waits for nothing: after a full
         disk or a cancellation nobody else would know them."""
         policy, credentials = self.trust.policy, self.credentials
         if before is None or policy is None or credentials is None:
             return
-        if (both := merge_revocations(policy, before)) is policy or self._lacks_signing_key(
+        if (combined := merge_revocations(policy, before)) is policy or self._needs_signing_key(
             credentials
         ):
             return
         if (authority := load_authority(credentials)) is not None:
-            self.trust.apply_update(None, sign_policy(both, authority.signing_key))
+            self.trust.apply_update(None, sign_policy(combined, authority.signing_key))
 
     # Passing on
 
-    async def _follow_news(self) -> None:
+    async def _broadcast_loop(self) -> None:
         while True:
-            await self._news.wait()
-            self._news = trio.Event()
-            await self._spread()
+            await self._broadcast_needed.wait()
+            self._broadcast_needed = trio.Event()
+            await self._broadcast()
 
-    async def meet(self, node: NodeId, number: int) -> None:
+    async def sync_with(self, node: NodeId, number: int) -> None:
         """`node` knows the decisions up to `number`. The node that knows less gets the rest."""
         if number > self.trust.version:
-            await self._ask(node)
+            await self._fetch_policy(node)
         elif number < self.trust.version:
-            await self._links.notify(node, self._all())
+            await self._links.notify(node, self._build_update())
 
-    async def reach(self, number: int) -> None:
+    async def ensure_policy(self, number: int) -> None:
         """Returns once policy `number` is known. Raises `NotReady` if no member asked has it."""
         if number <= self.trust.policy_number:
             return
-        async with self._reaching:
-            for node in self._sample(ASKED_AT_ONCE):
+        async with self._fetch_lock:
+            for node in self._sample_members(MAX_POLICY_FETCH_ATTEMPTS):
                 if number <= self.trust.policy_number:
                     return
                 with suppress(GossipcacheError):
-                    await self._ask(node)
+                    await self._fetch_policy(node)
         if number > self.trust.policy_number:
             self._metrics.count("decisions_missed")
             raise NotReady(f"no member asked knows policy {number}")
 
-    async def _ask(self, node: NodeId) -> None:
+    async def _fetch_policy(self, node: NodeId) -> None:
         if self.trust.cluster.requires_admission:
-            held = await self._links.request(
+            response = await self._links.request(
                 node, PolicyRequest(), PolicyResponse, REQUEST_TIMEOUT_S
             )
-            await self.enact(held.signing_keys, held.policy)
+            await self.apply_update(response.signing_keys, response.policy)
 
-    def _all(self) -> PolicyUpdate:
+    def _build_update(self) -> PolicyUpdate:
         keys, policy = self.trust.signed_keys, self.trust.signed_policy
         assert keys is not None
         assert policy is not None
         return PolicyUpdate(signing_keys=keys, policy=policy)
 
-    async def _spread(self) -> None:
-        news = self._all()
+    async def _broadcast(self) -> None:
+        update = self._build_update()
 
-        async def tell(node: NodeId) -> None:
+        async def notify(node: NodeId) -> None:
             with trio.move_on_after(REQUEST_TIMEOUT_S), suppress(GossipcacheError):
-                await self._links.notify(node, news)
+                await self._links.notify(node, update)
 
         async with trio.open_nursery() as nursery:
-            for node in self._sample(FANOUT):
-                nursery.start_soon(tell, node)
+            for node in self._sample_members(GOSSIP_FANOUT):
+                nursery.start_soon(notify, node)
 
-    def _sample(self, count: int) -> list[NodeId]:
-        others = sorted(self._others())
+    def _sample_members(self, count: int) -> list[NodeId]:
+        others = sorted(self._get_members())
         return self._env.rng.sample(others, min(count, len(others)))
 
-    async def _answer(self, _peer: Peer, _message: PolicyRequest) -> PolicyResponse:
+    async def _handle_policy_request(self, _peer: Peer, _message: PolicyRequest) -> PolicyResponse:
         return PolicyResponse(signing_keys=self.trust.signed_keys, policy=self.trust.signed_policy)
 
-    async def _hear(self, _peer: Peer, message: PolicyUpdate) -> None:
+    async def _handle_policy_update(self, _peer: Peer, message: PolicyUpdate) -> None:
         try:
-            await self.enact(message.signing_keys, message.policy)
+            await self.apply_update(message.signing_keys, message.policy)
         except (IntegrityError, ProtocolError):
             self._metrics.count("decisions_forged")
             raise
 
     # The signing key
 
-    async def _keep_keys(self) -> None:
+    async def _key_refresh_loop(self) -> None:
         """Gets what this node lacks from other schedulers: a certificate by the current signing
         key, and for a scheduler the key itself."""
         while (credentials := self.credentials) is not None:
-            decided = self._decided
-            if not self._is_current(credentials.admission):
-                await self._ask_schedulers(
-                    CertificateRenewalRequest(), EnrollmentResponse, self._take_renewal
+            policy_changed = self._policy_changed
+            if not self._is_admission_current(credentials.admission):
+                await self._query_schedulers(
+                    CertificateRenewalRequest(), EnrollmentResponse, self._install_certificate
                 )
-            elif self._lacks_signing_key(credentials):
-                await self._ask_schedulers(
-                    SigningKeyRequest(), SigningKeyResponse, self._take_signing_key
+            elif self._needs_signing_key(credentials):
+                await self._query_schedulers(
+                    SigningKeyRequest(), SigningKeyResponse, self._install_signing_key
                 )
             else:
-                await decided.wait()
+                await policy_changed.wait()
                 continue
-            await trio.sleep(KEY_RETRY_S)
+            await trio.sleep(KEY_RETRY_INTERVAL_S)
         await trio.sleep_forever()
 
-    def _is_current(self, admission: bytes) -> bool:
+    def _is_admission_current(self, admission: bytes) -> bool:
         """Whether the current signing key has signed this admission of this node."""
         try:
             found = self.trust.verify_claims(self._node_id, admission)
@@ -282,39 +282,41 @@ class Decisions:
             return False
         return found.signing_key == self.trust.signing_keys[0]
 
-    def _lacks_signing_key(self, credentials: Credentials) -> bool:
-        held = credentials.signing_seed
+    def _needs_signing_key(self, credentials: Credentials) -> bool:
+        seed = credentials.signing_seed
         return "scheduler" in credentials.roles and (
-            not held or Identity(held).public_key != self.trust.signing_keys[0]
+            not seed or Identity(seed).public_key != self.trust.signing_keys[0]
         )
 
-    async def _ask_schedulers(
-        self, question: Message, reply: type[R], take: Callable[[R], Awaitable[bool]]
+    async def _query_schedulers(
+        self, request: Message, response_type: type[R], accept: Callable[[R], Awaitable[bool]]
     ) -> None:
         """Takes the first answer that fits. Asks many at once: who has stolen a key can have
         schedulers that do not answer."""
 
-        async def ask(node: NodeId) -> None:
+        async def query(node: NodeId) -> None:
             with suppress(GossipcacheError):
-                if await take(await self._links.request(node, question, reply, REQUEST_TIMEOUT_S)):
+                if await accept(
+                    await self._links.request(node, request, response_type, REQUEST_TIMEOUT_S)
+                ):
                     nursery.cancel_scope.cancel()
 
-        found = sorted(self._schedulers())
+        schedulers = sorted(self._get_schedulers())
         async with trio.open_nursery() as nursery:
-            for node in self._env.rng.sample(found, min(SCHEDULERS_ASKED, len(found))):
-                nursery.start_soon(ask, node)
+            for node in self._env.rng.sample(schedulers, min(KEY_REQUEST_FANOUT, len(schedulers))):
+                nursery.start_soon(query, node)
 
-    async def _take_signing_key(self, held: SigningKeyResponse) -> bool:
-        if Identity(held.seed).public_key != self.trust.signing_keys[0]:
+    async def _install_signing_key(self, response: SigningKeyResponse) -> bool:
+        if Identity(response.seed).public_key != self.trust.signing_keys[0]:
             return False
         assert self.credentials is not None
         self.credentials = self.credentials._replace(
-            signing_seed=held.seed, signing_certificate=held.certificate
+            signing_seed=response.seed, signing_certificate=response.certificate
         )
-        await self._store()
+        await self._save_credentials()
         return True
 
-    async def _give_signing_key(
+    async def _handle_signing_key_request(
         self, peer: Peer, _message: SigningKeyRequest
     ) -> SigningKeyResponse:
         # Not `peer.roles`: during a recovery those may come from a certificate by the stolen key.
@@ -330,8 +332,8 @@ class Decisions:
 
     # Replacing the signing key
 
-    async def recover(
-        self, new: SigningKeyRotation, without: Collection[NodeId]
+    async def rotate_signing_key(
+        self, new_key: SigningKeyRotation, revoked_nodes: Collection[NodeId]
     ) -> tuple[int, int]:
         """Replaces the signing key, and puts out the nodes `without`. Live members get new
         certificates meanwhile, so that nothing stops. Returns how many did, and of how many.
@@ -341,77 +343,85 @@ class Decisions:
         this cluster, or if this node is no scheduler or is to go itself. Raises `Conflict` if the
         key is being replaced already, and `UsageError` if there is no room for more revocations.
         """
-        self._of_scheduler()
-        if self._node_id in without:
+        self._require_scheduler()
+        if self._node_id in revoked_nodes:
             raise NotPermitted(
                 "this node has to stay: it gives the others their new certificates",
                 "run the command on another scheduler",
             )
-        if self._is_replacing:
+        if self._is_rotating:
             raise Conflict("the signing key is being replaced already", "try again in a minute")
-        self._is_replacing = True
+        self._is_rotating = True
         try:
-            return await self._replace_signing_key(new, without)
+            return await self._run_rotation(new_key, revoked_nodes)
         finally:
-            self._is_replacing = False
+            self._is_rotating = False
 
-    async def _replace_signing_key(
-        self, new: SigningKeyRotation, without: Collection[NodeId]
+    async def _run_rotation(
+        self, new_key: SigningKeyRotation, revoked_nodes: Collection[NodeId]
     ) -> tuple[int, int]:
-        credentials, policy = self._of_scheduler(), self.trust.policy
+        credentials, policy = self._require_scheduler(), self.trust.policy
         assert policy is not None
-        amend_policy(policy, revoked_nodes=without)  # Raises its error before anything has changed.
+        amend_policy(
+            policy, revoked_nodes=revoked_nodes
+        )  # Raises its error before anything has changed.
         members = {
-            node: self.trust.cached_claims(node) for node in self._others() if node not in without
+            node: self.trust.cached_claims(node)
+            for node in self._get_members()
+            if node not in revoked_nodes
         }
-        if new.transitional_keys.key != self.trust.cluster.root_key:
+        if new_key.transitional_keys.key != self.trust.cluster.root_key:
             raise NotPermitted("the recovery file belongs to another cluster")
         # Other nodes hear of the new key from now on. If it were lost, none could sign any more.
         credentials = credentials._replace(
-            signing_seed=new.seed, signing_certificate=new.certificate
+            signing_seed=new_key.seed, signing_certificate=new_key.certificate
         )
-        async with self._writing:
-            await self._write(credentials._replace(signing_keys=encode(new.transitional_keys)))
-            if not self.trust.apply_update(new.transitional_keys, None):
+        async with self._save_lock:
+            await self._write_credentials(
+                credentials._replace(signing_keys=encode(new_key.transitional_keys))
+            )
+            if not self.trust.apply_update(new_key.transitional_keys, None):
                 raise Conflict("the signing key was replaced just now", "run the command again")
             self.credentials = credentials
         authority = self.authority
-        self._to_renew = {node: known.roles for node, known in members.items() if known}
+        self._pending_renewals = {node: known.roles for node, known in members.items() if known}
         try:
-            await self._take_renewal(
-                await self._certify(authority, self._own_key, frozenset(credentials.roles))
+            await self._install_certificate(
+                await self._issue_certificate(
+                    authority, self._own_key, frozenset(credentials.roles)
+                )
             )
-            self._check_sole(new)
+            self._check_no_concurrent_rotation(new_key)
             policy = cap_policy_number(self.trust.policy or policy)
-            await self._sign(authority, amend_policy(policy, revoked_nodes=without))
-            with trio.move_on_after(RENEWAL_S):
-                while not all(map(self.trust.has_current_admission, self._to_renew)):  # noqa: ASYNC110
+            await self._sign_and_apply(authority, amend_policy(policy, revoked_nodes=revoked_nodes))
+            with trio.move_on_after(CERTIFICATE_RENEWAL_TIMEOUT_S):
+                while not all(map(self.trust.has_current_admission, self._pending_renewals)):  # noqa: ASYNC110
                     await trio.sleep(0.05)
-            renewed, total = (
-                sum(map(self.trust.has_current_admission, self._to_renew)),
-                len(self._to_renew),
-            )
+            renewed = sum(map(self.trust.has_current_admission, self._pending_renewals))
+            total = len(self._pending_renewals)
         finally:
-            self._to_renew = {}
-        self._check_sole(new)
-        await self.enact(new.final_keys, None)
+            self._pending_renewals = {}
+        self._check_no_concurrent_rotation(new_key)
+        await self.apply_update(new_key.final_keys, None)
         return renewed + 1, total + 1
 
-    def _check_sole(self, new: SigningKeyRotation) -> None:
+    def _check_no_concurrent_rotation(self, new_key: SigningKeyRotation) -> None:
         """Raises `Conflict` if another scheduler replaces the key too, and all go by its key."""
-        if self.trust.signed_keys != new.transitional_keys:
+        if self.trust.signed_keys != new_key.transitional_keys:
             raise Conflict(
                 "another scheduler replaces the signing key at the same time",
                 "wait a minute, and run the command again if a node is still to go",
             )
 
-    async def _renew(self, peer: Peer, _message: CertificateRenewalRequest) -> EnrollmentResponse:
-        roles = self._to_renew.get(peer.node_id)
+    async def _handle_certificate_request(
+        self, peer: Peer, _message: CertificateRenewalRequest
+    ) -> EnrollmentResponse:
+        roles = self._pending_renewals.get(peer.node_id)
         if roles is None:
             raise NotPermitted("this scheduler gives no new certificate to the node")
-        return await self._certify(self.authority, peer.public_key, roles)
+        return await self._issue_certificate(self.authority, peer.public_key, roles)
 
-    async def _certify(
+    async def _issue_certificate(
         self, authority: CertificateAuthority, key: PublicKey, roles: frozenset[str]
     ) -> EnrollmentResponse:
         sorted_roles = cast("tuple[Role, ...]", tuple(sorted(roles)))
@@ -420,30 +430,30 @@ class Decisions:
         chain, admission = await self._env.workers.run(
             lambda: authority.admit(key, sorted_roles, invite)
         )
-        news = self._all()
+        update = self._build_update()
         return EnrollmentResponse(
             chain=chain, admission=admission, roles=sorted_roles,
-            signing_keys=news.signing_keys, policy=news.policy, members=(),
+            signing_keys=update.signing_keys, policy=update.policy, members=(),
         )  # fmt: skip
 
-    async def _take_renewal(self, given: EnrollmentResponse) -> bool:
+    async def _install_certificate(self, response: EnrollmentResponse) -> bool:
         assert self.credentials is not None
-        if not self._is_current(given.admission):
+        if not self._is_admission_current(response.admission):
             return False
         self.credentials = self.credentials._replace(
-            chain=given.chain, admission=given.admission, roles=given.roles
+            chain=response.chain, admission=response.admission, roles=response.roles
         )
         self._on_renewed(self.credentials)  # also if the disk is full: the old one ends soon
-        await self._store()
+        await self._save_credentials()
         return True
 
     # The disk
 
-    async def _store(self) -> None:
+    async def _save_credentials(self) -> None:
         """A cancellation does not stop this, as when the connection ends that brought the news.
-        After a failure, as by a full disk, `_store_again` does this."""
+        After a failure, as by a full disk, `_save_retry_loop` does this."""
         with trio.CancelScope(shield=True):
-            async with self._writing:
+            async with self._save_lock:
                 if self.credentials is None:
                     return
                 keys, policy = self.trust.signed_keys, self.trust.signed_policy
@@ -453,24 +463,24 @@ class Decisions:
                     signing_keys=encode(keys), policy=encode(policy)
                 )
                 try:
-                    await self._write(self.credentials)
+                    await self._write_credentials(self.credentials)
                 except (OSError, GossipcacheError):
-                    self._unstored.set()
+                    self._save_failed.set()
                     raise
-                if self._unstored.is_set():
-                    self._unstored = trio.Event()
+                if self._save_failed.is_set():
+                    self._save_failed = trio.Event()
 
-    async def _store_again(self) -> None:
+    async def _save_retry_loop(self) -> None:
         while True:
-            await self._unstored.wait()
-            await self._store()
+            await self._save_failed.wait()
+            await self._save_credentials()
 
-    async def _write(self, credentials: Credentials) -> None:
+    async def _write_credentials(self, credentials: Credentials) -> None:
         data = encode_credentials(credentials)
         await self._env.workers.run(lambda: write_file_atomically(self._env.disk, self._path, data))
 
 
-def trust_in(credentials: Credentials | None, trust: TrustStore) -> TrustStore:
+def restore_trust(credentials: Credentials | None, trust: TrustStore) -> TrustStore:
     """`trust` with the decisions that the `credentials` name."""
     if credentials is not None:
         trust.apply_update(

@@ -7,12 +7,7 @@ from contextlib import suppress
 import trio
 
 from gossipcache.dht.membership.member import COUNTER_BITS
-from gossipcache.errors import (
-    GossipcacheError,
-    NodeUnreachable,
-    NotPermitted,
-    TimedOut,
-)
+from gossipcache.errors import GossipcacheError, NodeUnreachable, NotPermitted, TimedOut
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import DeletedCopy, DeleteResult
 from gossipcache.model.units import format_time
@@ -95,7 +90,7 @@ def _build_result(copies: tuple[DeletedCopy, ...], record_copies: int) -> Delete
 
 
 def _describe_copy(services: NodeContext, node: NodeId, failure: str = "") -> DeletedCopy:
-    member, down_since = services.membership.member(node), services.membership.down_since(node)
+    member, down_since = services.membership.get_member(node), services.membership.down_since(node)
     if failure and down_since is not None:
         failure = _format_offline_since(services, down_since)
     return DeletedCopy(
@@ -179,7 +174,7 @@ async def accept_tombstone(services: NodeContext, tombstone: Signed, manifest: S
     replicas remember the deletion.
     """
     verified = verify_tombstone(tombstone, manifest, services.cluster.cluster_id)
-    await services.policy.reach(verified.tombstone.policy_number)
+    await services.policy.ensure_policy(verified.tombstone.policy_number)
     store, task_id = services.store, verified.task_id
     stored = store.find(task_id) or store.earlier().get(task_id)
     if stored is None or stored.generation > verified.tombstone.generation:
@@ -218,7 +213,7 @@ async def tombstone_repair_loop(services: NodeContext) -> None:
     """
     version, seen = services.membership.version, _scheduler_boots(services)
     while True:
-        version = await services.membership.wait_change(version)
+        version = await services.membership.wait_for_change(version)
         before, seen = seen, _scheduler_boots(services)
         if seen - before:
             for delay_s in TOMBSTONE_CHECK_DELAYS_S:

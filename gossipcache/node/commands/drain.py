@@ -101,7 +101,7 @@ async def handle_successor_request(
     services: NodeContext, _peer: Peer, _request: SuccessorRequest
 ) -> SuccessorResponse:
     """Report whether this node can take over from a draining scheduler."""
-    is_staying = services.membership.me.owns_keys and not services.drain_lock.locked()
+    is_staying = services.membership.me.is_on_ring and not services.drain_lock.locked()
     return SuccessorResponse(is_staying=is_staying)
 
 

@@ -16,7 +16,7 @@ from pathlib import PurePath
 import msgspec
 import trio
 
-from gossipcache.dht.records.client import Published
+from gossipcache.dht.records.client import PublishResult
 from gossipcache.dht.records.mutations import TaskRecord
 from gossipcache.errors import (
     Conflict,
@@ -234,7 +234,7 @@ async def _refuse_large(services: NodeContext, request: ImportRequest, source: D
         return
     with suppress(TimedOut):
         task_id = derive_task_id(request.cid, request.tag)
-        standing = await services.records.manifest(task_id, timeout_s=PUBLISH_TIMEOUT_S)
+        standing = await services.records.read_manifest(task_id, timeout_s=PUBLISH_TIMEOUT_S)
         if standing is not None and standing.manifest.size != size:
             _check_condition(services, request, "", standing)
 
@@ -334,13 +334,13 @@ async def _publish(
             if before is None or before.manifest.digest != content.ingested.digest:
                 published = await _write_record(services, content, staging, record)
             else:
-                published = Published(before, services.records.copies, adopted=True)
+                published = PublishResult(before, services.records.write_quorum, adopted=True)
             while (tree := await _tree_of(services, content, staging, published.manifest)) is None:
                 published = await _replace_false(services, content, staging, published)
             standing = published.manifest
             renewed = await _renew(services, content, standing)
             if renewed is not standing:
-                published = Published(renewed, services.records.copies, adopted=True)
+                published = PublishResult(renewed, services.records.write_quorum, adopted=True)
             if published.adopted:
                 # Somebody else has published this content.
                 content = replace(content, request=content.request._replace(user=None))
@@ -381,7 +381,7 @@ async def _renew(
             return renewed
         except Conflict:
             # If another renewal came first, ours has to include it.
-            latest = await records.manifest(current.task_id, timeout_s=PUBLISH_TIMEOUT_S)
+            latest = await records.read_manifest(current.task_id, timeout_s=PUBLISH_TIMEOUT_S)
             if latest is None or latest.hash != current.hash or latest.manifest == current.manifest:
                 raise
             current = latest
@@ -389,7 +389,7 @@ async def _renew(
 
 async def _write_record(
     services: NodeContext, content: Content, staging: Staging, record: TaskRecord | None
-) -> Published:
+) -> PublishResult:
     """Writes the record of new content. The content is durable before that.
 
     Until the record has changed, this node may give the old content of the name, or fetch it. So
@@ -403,7 +403,11 @@ async def _write_record(
         first = _as_coming(services, mine)
     await _adopt(services, content, staging, first, content.ingested.tree, published=False)
     return await services.records.publish(
-        mine, sign, condition=_condition(content.request), seen=seen, timeout_s=PUBLISH_TIMEOUT_S
+        mine,
+        sign,
+        condition=_condition(content.request),
+        seen_version=seen,
+        timeout_s=PUBLISH_TIMEOUT_S,
     )
 
 
@@ -434,8 +438,8 @@ async def _tree_of(
 
 
 async def _replace_false(
-    services: NodeContext, content: Content, staging: Staging, published: Published
-) -> Published:
+    services: NodeContext, content: Content, staging: Staging, published: PublishResult
+) -> PublishResult:
     """Has a scheduler replace a false manifest by one of this node; see `deliveries`. Raises
     `IntegrityError` if that fails, or if the cid does not name its content."""
     standing, failure = published.manifest, ""
@@ -445,9 +449,13 @@ async def _replace_false(
         await _adopt(services, content, staging, mine, tree, published=False)
         for node in services.record_replicas(content.task_id):
             failures = await bring(services, mine, [node])
-            found = await services.records.manifest(content.task_id, timeout_s=PUBLISH_TIMEOUT_S)
+            found = await services.records.read_manifest(
+                content.task_id, timeout_s=PUBLISH_TIMEOUT_S
+            )
             if found is not None and found.hash != standing.hash:
-                return Published(found, services.records.copies, adopted=found.hash != mine.hash)
+                return PublishResult(
+                    found, services.records.write_quorum, adopted=found.hash != mine.hash
+                )
             failure = "".join(f"; {error}" for error in failures.values())
     raise IntegrityError(
         f"{content.cid!r} has the digest of this content, but not its bytes"
@@ -528,7 +536,7 @@ def _check_condition(
 
 
 def described(
-    content: Content, published: Published, present: bool, started: float
+    content: Content, published: PublishResult, present: bool, started: float
 ) -> ImportResult:
     """The result of an import that began at `started`."""
     manifest = published.manifest.manifest
@@ -541,7 +549,7 @@ def described(
         piece_size=manifest.piece_size,
         pieces=manifest.piece_count,
         publisher=published.manifest.publisher.hex(),
-        record_copies=published.copies,
+        record_copies=published.record_replicas,
         already_present=present,
         seconds=trio.current_time() - started,
         expires_at=manifest.expires_at,
@@ -619,6 +627,6 @@ async def _announce(services: NodeContext, signed: SignedManifest, *, pinned: bo
     try:
         await services.announcer.flush(task_id, REPLACED_AFTER_S)
     except TimedOut:
-        standing = await services.records.manifest(task_id, timeout_s=ANNOUNCE_TIMEOUT_S)
+        standing = await services.records.read_manifest(task_id, timeout_s=ANNOUNCE_TIMEOUT_S)
         if standing is not None and standing.hash == signed.hash:
             await services.announcer.flush(task_id, ANNOUNCE_TIMEOUT_S)

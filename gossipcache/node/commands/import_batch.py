@@ -15,7 +15,7 @@ from functools import partial
 
 import trio
 
-from gossipcache.dht.records.client import Published
+from gossipcache.dht.records.client import PublishResult
 from gossipcache.errors import Conflict, GossipcacheError, NoSpace, NotReady, normalize_error
 from gossipcache.model.ids import TaskId
 from gossipcache.model.results import BatchItemResult, ImportResult
@@ -85,7 +85,7 @@ class _Batch:
     others: list[tuple[int, ImportRequest, bytes]] = field(default_factory=list)
     """Requests that are imported one by one."""
     failed: list[tuple[int, GossipcacheError]] = field(default_factory=list)
-    to_copy: list[tuple[_File, Published, ImportResult]] = field(default_factory=list)
+    to_copy: list[tuple[_File, PublishResult, ImportResult]] = field(default_factory=list)
     """Imported files that need copies on other nodes."""
 
     async def run(self, entries: Sequence[tuple[ImportRequest, bytes]]) -> None:
@@ -183,11 +183,11 @@ class _Batch:
 
     async def _publish(self, taken: list[_File], started: float) -> None:
         services = self.services
-        standing: list[tuple[_File, Published]] = []
+        standing: list[tuple[_File, PublishResult]] = []
 
         async def publish(file: _File) -> None:
             published = await result_or_error(lambda: self._published(file))
-            if isinstance(published, Published):
+            if isinstance(published, PublishResult):
                 standing.append((file, published))
             elif published is None:
                 self.others.append((file.number, file.content.request, file.data))
@@ -221,7 +221,7 @@ class _Batch:
             else:
                 self.tell(file.number, result)
 
-    async def _published(self, file: _File) -> Published | None:
+    async def _published(self, file: _File) -> PublishResult | None:
         """None if the name has a record already. The caller then imports the file on its own, which
         can replace other content."""
         services, sign = self.services, partial(signed_for, self.services, file.content)
@@ -234,7 +234,7 @@ class _Batch:
             raise
         return published if published.manifest.hash == file.mine.hash else None
 
-    async def _copy(self, imported: tuple[_File, Published, ImportResult]) -> None:
+    async def _copy(self, imported: tuple[_File, PublishResult, ImportResult]) -> None:
         file, published, result = imported
         request, standing = file.content.request, published.manifest
         done = await with_copies(self.services, request, result, standing, ProgressTracker())

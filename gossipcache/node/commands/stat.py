@@ -12,11 +12,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.dht.records.mutations import TaskRecord
-from gossipcache.errors import (
-    GossipcacheError,
-    NodeUnreachable,
-    TimedOut,
-)
+from gossipcache.errors import GossipcacheError, NodeUnreachable, TimedOut
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import (
     ChangeEvent,
@@ -36,7 +32,7 @@ from gossipcache.model.results import (
     WatchResult,
 )
 from gossipcache.model.units import format_time
-from gossipcache.node.cluster.health_checks import read_clock
+from gossipcache.node.cluster.health_checks import measure_clock_skew
 from gossipcache.node.content.availability import (
     ANNOUNCED_S,
     RECORD_TIMEOUT_S,
@@ -116,7 +112,7 @@ async def stat(
 
 def _is_record_recent(services: NodeContext, task_id: TaskId) -> bool:
     """Whether the record was written so lately that its holder may not be announced yet."""
-    return services.records.age_s(task_id) < ANNOUNCED_S
+    return services.records.get_cached_age_s(task_id) < ANNOUNCED_S
 
 
 async def _find_manifest_and_holders(
@@ -204,7 +200,7 @@ async def _probe_holders(
 
     async def probe(node: NodeId) -> None:
         try:
-            await read_clock(services, node, dials=True)
+            await measure_clock_skew(services, node, force_dial=True)
         except NodeUnreachable:
             faults[node] = "unreachable"
             return
@@ -274,7 +270,7 @@ def _describe_local_copy(stored: StoredTask | None) -> LocalCopy:
 def _describe_holder(
     services: NodeContext, holder: HolderInfo, unreachable: frozenset[NodeId]
 ) -> HolderStatus:
-    member = services.membership.member(holder.node_id)
+    member = services.membership.get_member(holder.node_id)
     return HolderStatus(
         node=holder.node_id.hex(),
         name=services.name_of(holder.node_id),
@@ -304,7 +300,7 @@ async def wait_for_version(
     """
     task_id = derive_task_id(query.cid, query.tag)
     with trio.move_on_after(timeout_s):
-        record = services.records.last_read(task_id)
+        record = services.records.get_cached(task_id)
         if record is None or record.version != after:
             record = await _try_read_record(services, task_id)
         while record is None or not _has_new_content(record, after):
@@ -314,14 +310,14 @@ async def wait_for_version(
             else:
                 services.version_polls[task_id] = poll_done = trio.Event()
                 try:
-                    await services.records.await_version(task_id, known)
+                    await services.records.wait_for_update(task_id, known)
                     later = await _try_read_record(services, task_id)
                     if later is None or later.version <= known:
                         await trio.sleep(RETRY_INTERVAL_S)
                 finally:
                     del services.version_polls[task_id]
                     poll_done.set()
-            record = services.records.last_read(task_id)
+            record = services.records.get_cached(task_id)
         return WatchResult(query.cid, query.tag, _describe_version(services, record.history[-1]))
     return WatchResult(query.cid, query.tag, None)
 
@@ -357,7 +353,7 @@ async def list_cluster(
     page = await services.records.list_tasks(prefix, None if after is None else TaskName(*after))
     return ClusterTasks(
         tasks=tuple(_describe_task(services, task) for task in page.tasks),
-        silent=tuple(_describe_node(services, node) for node in page.silent),
+        silent=tuple(_describe_node(services, node) for node in page.unresponsive),
         next=None if page.until is None else (page.until.cid, page.until.tag),
     )
 
@@ -477,9 +473,9 @@ async def diagnose(services: NodeContext, query: TaskQuery) -> TaskDiagnosis:
     results: dict[NodeId, ProbedNode] = {}
 
     async def probe(node: NodeId) -> None:
-        member, failure = services.membership.member(node), ""
+        member, failure = services.membership.get_member(node), ""
         try:
-            await read_clock(services, node)
+            await measure_clock_skew(services, node)
         except GossipcacheError as error:
             failure = error.message
         address = "" if member is None else str(member.address)

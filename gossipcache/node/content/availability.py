@@ -20,7 +20,7 @@ from gossipcache.errors import (
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.units import format_count, format_time
 from gossipcache.net.interface import Peer
-from gossipcache.node.cluster.health_checks import read_clock
+from gossipcache.node.cluster.health_checks import measure_clock_skew
 from gossipcache.node.context import NodeContext, format_task_name, not_found_error
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.messages.diagnostics import (
@@ -59,17 +59,17 @@ async def handle_ask_cause(
 ) -> AvailabilityResponse:
     """Answers `AvailabilityRequest`. `list_lost_holders`: see `SchedulerServer`."""
     task_id, now = TaskId(message.task_id), services.env.wall_time()
-    record = services.records.local(task_id)
+    record = services.records.get_local(task_id)
     manifest = None if record is None or record.manifest is None else record.manifest.manifest
     ends_at = 0 if manifest is None or manifest.expires_at is None else manifest.expires_at
     offline = []
     for node in lost_holders(task_id)[:MAX_OFFLINE_COPIES]:
-        member, since = services.membership.member(node), services.membership.down_since(node)
+        member, since = services.membership.get_member(node), services.membership.down_since(node)
         if member is not None and since is not None:
             offline_ms = max(0, int(1000 * (now - since)))
             offline.append(OfflineCopy(node, member.name, str(member.address), offline_ms))
     return AvailabilityResponse(
-        tags=services.records.known_tags(message.cid)[:MAX_TAGS],
+        tags=services.records.list_local_tags(message.cid)[:MAX_TAGS],
         expired_at=ends_at if ends_at <= now else 0,
         offline=tuple(offline),
     )
@@ -170,7 +170,7 @@ def _is_cut_off(services: NodeContext) -> bool:
 
 def is_settled(services: NodeContext) -> bool:
     """Whether all holders have had the time to announce themselves to the current replicas."""
-    return services.membership.quiet_s > REANNOUNCED_S or _is_alone(services)
+    return services.membership.time_since_change_s > REANNOUNCED_S or _is_alone(services)
 
 
 def _is_alone(services: NodeContext) -> bool:
@@ -185,7 +185,7 @@ async def is_replaced(services: NodeContext, signed: SignedManifest) -> bool:
     """Whether the record of the task has another manifest now."""
     timeout_s = services.config.records.request_timeout_s
     try:
-        standing = await services.records.manifest(signed.task_id, timeout_s=timeout_s)
+        standing = await services.records.read_manifest(signed.task_id, timeout_s=timeout_s)
     except TimedOut:
         return False
     return standing is not None and standing.hash != signed.hash
@@ -334,7 +334,7 @@ async def _withheld(
     if cause is not None:
         return LostCopy(where, _CAUSES[cause])
     try:
-        await read_clock(services, node, dials=True)
+        await measure_clock_skew(services, node, force_dial=True)
     except NodeUnreachable:
         return LostCopy(where, _CAUSES["unreachable"])
     except GossipcacheError:
@@ -391,5 +391,5 @@ def _offline(services: NodeContext, node: NodeId) -> LostCopy:
 
 
 def _where(services: NodeContext, node: NodeId) -> str:
-    member = services.membership.member(node)
+    member = services.membership.get_member(node)
     return node.hex() if member is None else f"{member.name} {member.address}"

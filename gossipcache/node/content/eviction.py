@@ -269,7 +269,7 @@ async def drop_if_over(services: NodeContext, task_id: TaskId) -> bool:
         timeout_s = services.config.records.request_timeout_s
         record = await services.records.read(task_id, timeout_s=timeout_s)
     except TimedOut:
-        record = services.records.last_read(task_id)
+        record = services.records.get_cached(task_id)
         if record is None or record.generation <= stored.generation:
             raise
     if record is None:

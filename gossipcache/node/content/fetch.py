@@ -143,7 +143,7 @@ async def read_record(
     """The record of the task. While the ring changes, a missing record is looked for again."""
     deadline = trio.current_time() + min(timeout_s, SETTLE_S)
     while True:
-        is_settled = services.records.is_settled
+        is_settled = services.records.is_stable
         task_id = derive_task_id(query.cid, query.tag)
         record = await services.records.read(task_id, timeout_s=timeout_s)
         if record is not None or is_settled or trio.current_time() >= deadline:

@@ -170,7 +170,7 @@ def able_nodes(services: NodeContext) -> list[NodeId]:
 
 
 def _zone(services: NodeContext, node: NodeId) -> str:
-    member = services.membership.member(node)
+    member = services.membership.get_member(node)
     return "" if member is None else member.zone
 
 
@@ -234,7 +234,7 @@ async def keep_copies(services: NodeContext) -> None:
         )
         services.metrics.set("tasks_short_of_copies", len(short))
         with trio.move_on_after(REVIEW_INTERVAL_S):
-            await services.membership.wait_change(seen)
+            await services.membership.wait_for_change(seen)
         await trio.sleep(SETTLE_S)
 
 

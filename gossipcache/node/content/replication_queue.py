@@ -332,7 +332,7 @@ class OneParent:
 async def disprove(services: NodeContext, mine: SignedManifest) -> None:
     """Puts `mine` in the place of the manifest in the record, if that one is false. Call this on a
     scheduler that has the content. Raises `TimedOut`."""
-    standing = await services.records.manifest(mine.task_id, timeout_s=RECORD_TIMEOUT_S)
+    standing = await services.records.read_manifest(mine.task_id, timeout_s=RECORD_TIMEOUT_S)
     if standing is not None:
         manifest = standing.manifest
         if await services.env.workers.run(lambda: _is_true(services.store, manifest)):

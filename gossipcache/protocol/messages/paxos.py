@@ -155,7 +155,7 @@ class TransferredRegister(CompactRecord, frozen=True):
 
 class StateTransferResponse(Message, frozen=True, kw_only=True, tag="registers_copied"):
     """Records by id. `until`: ask again from here on; empty if these were the last ones.
-    The last three fields are those of `State` in `dht/records/acceptor.py`."""
+    The last three fields are those of `AcceptorState` in `dht/records/acceptor.py`."""
 
     ring: VersionedRing | None = None
     rows: tuple[TransferredRegister, ...] = ()

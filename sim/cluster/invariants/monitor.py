@@ -81,7 +81,7 @@ async def _watch_view(cluster: SimCluster, instance: NodeInstance) -> None:
     version, epoch = -1, b""
     before: tuple[Member, ...] = ()
     while True:
-        version = await membership.wait_change(version)
+        version = await membership.wait_for_change(version)
         if instance.is_stopping:
             return
         now = membership.members()
@@ -144,7 +144,7 @@ def _instances_with_id(cluster: SimCluster, node_id: str) -> list[NodeInstance]:
 
 
 def _own_incarnation(instance: NodeInstance) -> int:
-    me = instance.node.services.membership.member(instance.node.node_id)
+    me = instance.node.services.membership.get_member(instance.node.node_id)
     return me.incarnation if me is not None else 0
 
 

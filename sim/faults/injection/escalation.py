@@ -6,7 +6,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from gossipcache.dht.membership.member import Profile, accuse
+from gossipcache.dht.membership.member import MemberProfile, sign_accusation
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.protocol.codec import Message
@@ -47,11 +47,12 @@ async def _mint(strike: Strike, fault: MintedKeys) -> Bites:
     random = world.streams.get(f"liar/{fault.node}")
     keys = [Identity(random.randbytes(SEED_BYTES)) for _ in range(fault.keys)]
     cluster_id = liar.cluster.cluster_id
-    profile = Profile(cluster_id, "minted", me.address, frozenset(("peer", "scheduler")))
+    profile = MemberProfile(cluster_id, "minted", me.address, frozenset(("peer", "scheduler")))
     push = SyncPush(
-        records=tuple(profile.sign(key, 1, "active").record for key in keys),
+        records=tuple(profile.sign_record(key, 1, "active").record for key in keys),
         accusations=tuple(
-            accuse(key, cluster_id, victim.node_id, victim.incarnation, "dead") for key in keys
+            sign_accusation(key, cluster_id, victim.node_id, victim.incarnation, "dead")
+            for key in keys
         ),
     )
     before = _counted(strike, "members_unadmitted")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from gossipcache.dht.membership.member import COUNTER_BITS, Member, accuse
+from gossipcache.dht.membership.member import COUNTER_BITS, Member, sign_accusation
 from gossipcache.model.ids import Address
 from gossipcache.protocol.codec import decode, encode
 from gossipcache.protocol.messages.membership import MEMBER_DOMAIN, Accusation, Gossip, MemberRecord
@@ -48,7 +48,7 @@ async def gossip(
 def seen_by(world: SimCluster, viewer: str, subject: str) -> Member | None:
     """What a node knows of another one."""
     membership = world.node(viewer).services.membership
-    return membership.member(world.machines[subject].identity.node_id)
+    return membership.get_member(world.machines[subject].identity.node_id)
 
 
 def death(
@@ -57,7 +57,9 @@ def death(
     """`liar` swears that `victim` is dead: at the incarnation it has, at one far ahead, or at
     the one `before`."""
     incarnation = victim.incarnation + (FAR_AHEAD if ahead else 0) - before
-    return accuse(liar.identity, liar.cluster.cluster_id, victim.node_id, incarnation, "dead")
+    return sign_accusation(
+        liar.identity, liar.cluster.cluster_id, victim.node_id, incarnation, "dead"
+    )
 
 
 def in_the_name_of(accuser: SimMachine, accusation: Accusation) -> Accusation:

@@ -210,6 +210,6 @@ async def _clone(strike: Strike, fault: ClonedKey) -> Bites:
         membership = world.node(name).services.membership
         believed = membership.resolve(clone.identity.node_id)
         confused += name != clone.name and believed is not None and believed.host == clone.ip
-        confused += any(each.code == DuplicateNodeKey.code for each in membership.problems())
+        confused += any(each.code == DuplicateNodeKey.code for each in membership.list_problems())
     await kill(world, clone.name)
     return lambda: confused

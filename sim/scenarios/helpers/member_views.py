@@ -14,7 +14,7 @@ from sim.cluster.cluster import SimCluster
 def member_on(world: SimCluster, viewer: str, name: str) -> Member | None:
     """What a node knows of another machine's."""
     node_id = world.machines[name].identity.node_id
-    return world.node(viewer).services.membership.member(node_id)
+    return world.node(viewer).services.membership.get_member(node_id)
 
 
 def state_on(world: SimCluster, viewer: str, name: str) -> str:
@@ -36,7 +36,7 @@ async def never_dead(world: SimCluster, name: str, viewers: Iterable[str]) -> As
     async def look(viewer: str) -> None:
         seen = -1
         while True:
-            seen = await world.node(viewer).services.membership.wait_change(seen)
+            seen = await world.node(viewer).services.membership.wait_for_change(seen)
             if state_on(world, viewer, name) == "dead":
                 world.report_violation(f"{viewer} holds {name} for dead, which is well")
                 return

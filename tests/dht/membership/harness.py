@@ -9,14 +9,19 @@ from dataclasses import replace
 
 from gossipcache.dht.membership import push_pull_codec
 from gossipcache.dht.membership.effects import (
-    Effect,
-    PingLink,
     RenewLease,
-    RequestJoin,
-    RequestSync,
     SendDatagram,
+    SendTcpPing,
+    StartJoin,
+    StartPushPull,
+    SwimEffect,
 )
-from gossipcache.dht.membership.member import LastMember, Profile, Verifier, boot_incarnation
+from gossipcache.dht.membership.member import (
+    GossipVerifier,
+    MemberProfile,
+    SavedMember,
+    boot_incarnation,
+)
 from gossipcache.dht.membership.swim import SwimCore
 from gossipcache.model.config import ALL_ROLES, Role, SwimConfig
 from gossipcache.model.ids import Address, NodeId
@@ -30,9 +35,11 @@ CLUSTER_ID = b"a-test!!"
 LATENCY_S = 0.001
 
 
-def profile(number: int, port: int | None = None, roles: frozenset[Role] = ALL_ROLES) -> Profile:
+def profile(
+    number: int, port: int | None = None, roles: frozenset[Role] = ALL_ROLES
+) -> MemberProfile:
     address = Address(f"10.0.{number // 256}.{number % 256}", port or 7000)
-    return Profile(CLUSTER_ID, f"node-{number}", address, roles)
+    return MemberProfile(CLUSTER_ID, f"node-{number}", address, roles)
 
 
 class VirtualCluster:
@@ -52,8 +59,8 @@ class VirtualCluster:
         self.datagrams = 0
         self.renewals = 0
         self.largest_answer = 0
-        self.log: list[tuple[float, int, Effect]] = []
-        self._verifier = Verifier(CLUSTER_ID, 100_000)
+        self.log: list[tuple[float, int, SwimEffect]] = []
+        self._verifier = GossipVerifier(CLUSTER_ID, 100_000)
         self._paused: set[int] = set()
         self._numbers: dict[Address, int] = {}
         self._events: list[tuple[float, int, Callable[[], None]]] = []
@@ -70,7 +77,7 @@ class VirtualCluster:
         port: int | None = None,
         wall: float = 0,
         roles: frozenset[Role] = ALL_ROLES,
-        last_members: tuple[LastMember, ...] = (),
+        last_members: tuple[SavedMember, ...] = (),
         at: int | None = None,
     ) -> SwimCore:
         """Starts (or restarts) a node; `wall` is added to its wall clock. `at`: it has the address
@@ -88,11 +95,11 @@ class VirtualCluster:
             now=self.now,
             incarnation=boot_incarnation(START_S + self.now + wall),
             seeds=tuple(profile(seed).address for seed in join),
-            last_members=last_members,
+            saved_members=last_members,
         )
         self._numbers = {a: n for a, n in self._numbers.items() if n != number}
         self._numbers[own.address] = number
-        self._act(number, core.enter("active", self.now))
+        self._act(number, core.set_phase("active", self.now))
         return core
 
     def grow(self, count: int) -> None:
@@ -107,7 +114,7 @@ class VirtualCluster:
         address = profile(number, port).address
         self._numbers = {a: n for a, n in self._numbers.items() if n != number}
         self._numbers[address] = number
-        self._act(number, self.cores[number].move(address, self.now))
+        self._act(number, self.cores[number].update_address(address, self.now))
 
     def crash(self, number: int) -> None:
         del self.cores[number]
@@ -119,7 +126,7 @@ class VirtualCluster:
         self._paused.remove(number)
         self._wake(number)
 
-    def act(self, number: int, effects: list[Effect]) -> None:
+    def act(self, number: int, effects: list[SwimEffect]) -> None:
         """Carries out what an input that the test gave by itself returned."""
         self._act(number, effects)
 
@@ -158,22 +165,22 @@ class VirtualCluster:
         self._order += 1
         heapq.heappush(self._events, (when, self._order, event))
 
-    def _act(self, number: int, effects: list[Effect]) -> None:
+    def _act(self, number: int, effects: list[SwimEffect]) -> None:
         for effect in effects:
             self.log.append((self.now, number, effect))
             match effect:
                 case SendDatagram(address, message):
                     self._send(number, address, message)
-                case PingLink(node, sequence):
+                case SendTcpPing(node, sequence):
                     self._ping_link(number, node, sequence)
                 case RenewLease(node):
                     self._renew(number, node)
-                case RequestSync(node):
+                case StartPushPull(node):
                     self._sync(number, self._reach(number, self._address_of(number, node), node))
-                case RequestJoin(address):
+                case StartJoin(address):
                     peer = self._reach(number, address)
                     if peer is not None:
-                        self.cores[number].seed_answered(address, node_id(peer))
+                        self.cores[number].record_seed_node(address, node_id(peer))
                         self._sync(number, peer)
         self._schedule(number)
 
@@ -198,7 +205,7 @@ class VirtualCluster:
                 self._at(self.now + 0.1, deliver)
                 return
             decoded: Datagram = decode(data, Datagram)  # type: ignore[arg-type]
-            self._act(peer, core.receive(decoded, source, self.now))
+            self._act(peer, core.handle_datagram(decoded, source, self.now))
 
         self._at(self.now + LATENCY_S * (1 + self.rng.random()), deliver)
 
@@ -229,47 +236,56 @@ class VirtualCluster:
         if number in self._paused:
             self._at(self.now + 0.1, lambda: self._answered(number, core, sequence))
         elif self.cores.get(number) is core:
-            self._act(number, core.link_answered(sequence, self.now))
+            self._act(number, core.handle_tcp_ack(sequence, self.now))
 
     def _bounced(self, number: int, core: SwimCore, address: Address) -> None:
         if self.cores.get(number) is core:
-            self._act(number, core.address_refused(address, self.now))
+            self._act(number, core.on_port_unreachable(address, self.now))
 
     def _refused(self, number: int, core: SwimCore, node: NodeId) -> None:
         if self.cores.get(number) is core:
-            self._act(number, core.report_refused(node, self.now))
+            self._act(number, core.on_connection_refused(node, self.now))
 
     def _renew(self, number: int, node: NodeId) -> None:
         core = self.cores[number]
         peer = self._reach(number, self._address_of(number, node), node)
         if peer is None:
-            self._act(number, core.lease_failed(node, self.now))
+            self._act(number, core.on_lease_failure(node, self.now))
             return
         self.renewals += 1
-        renewal = core.renewal()
-        answer, effects = self.cores[peer].renew(node_id(number), renewal, self.now)
+        renewal = core.build_lease_request()
+        answer, effects = self.cores[peer].handle_lease_request(node_id(number), renewal, self.now)
         self._act(peer, effects)
         self.largest_answer = max(self.largest_answer, len(encode(answer)))
-        self._act(number, core.lease_renewed(node, answer, self.now))
+        self._act(number, core.handle_lease_response(node, answer, self.now))
 
     def _sync(self, asker: int, answerer: int | None) -> None:
         if answerer is None or answerer == asker:
             return
         one, other = self.cores[asker], self.cores[answerer]
         spread = one.table.live_count > 1
-        opened = push_pull_codec.open_sync(one.view, CLUSTER_ID)
-        self._act(answerer, other.absorb([opened.record], [], self.now))
-        answer = push_pull_codec.answer_open(other.view, opened)
+        opened = push_pull_codec.build_open_request(one.state, CLUSTER_ID)
+        self._act(answerer, other.merge_remote_state([opened.record], [], self.now))
+        answer = push_pull_codec.build_open_response(other.state, opened)
         peer = node_id(answerer)
-        self._act(asker, one.absorb([answer.record], [], self.now, payer=peer))
+        self._act(asker, one.merge_remote_state([answer.record], [], self.now, sender=peer))
         start = None if answer.equal else b""
         while start is not None:
-            found = push_pull_codec.diff(other.view, push_pull_codec.range_from(one.view, start))
+            found = push_pull_codec.diff_range(
+                other.state, push_pull_codec.build_range_request(one.state, start)
+            )
             assert len(encode(found)) <= 64 * 1024
-            self._act(asker, one.absorb(found.records, found.accusations, self.now, spread=spread))
-            for push in push_pull_codec.pushes(one.view, found.wanted):
+            self._act(
+                asker,
+                one.merge_remote_state(
+                    found.records, found.accusations, self.now, rebroadcast=spread
+                ),
+            )
+            for push in push_pull_codec.iter_pushes(one.state, found.wanted):
                 assert len(encode(push)) <= 64 * 1024
-                self._act(answerer, other.absorb(push.records, push.accusations, self.now))
+                self._act(
+                    answerer, other.merge_remote_state(push.records, push.accusations, self.now)
+                )
             start = found.until or None
 
     def _schedule(self, number: int) -> None:

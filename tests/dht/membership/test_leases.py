@@ -6,9 +6,14 @@ import random
 
 import pytest
 
-from gossipcache.dht.membership.effects import MemberChanged, RenewLease, RequestSync, SendDatagram
-from gossipcache.dht.membership.leases import LEASE_INTERVALS, Leases
-from gossipcache.dht.membership.member import accuse
+from gossipcache.dht.membership.effects import (
+    MemberChanged,
+    RenewLease,
+    SendDatagram,
+    StartPushPull,
+)
+from gossipcache.dht.membership.leases import LEASE_DURATION_INTERVALS, LeaseTable
+from gossipcache.dht.membership.member import sign_accusation
 from gossipcache.dht.membership.table import MemberTable
 from gossipcache.model.config import Role
 from gossipcache.protocol.messages.membership import Ack, IndirectPing, LeaseRenewalResponse
@@ -32,22 +37,24 @@ def cluster() -> VirtualCluster:
 
 
 def contacts(cluster: VirtualCluster, peer: int) -> list[int]:
-    found = cluster.cores[peer].table.contacts(node_id(peer))
+    found = cluster.cores[peer].table.get_lease_schedulers(node_id(peer))
     return [number for number in SCHEDULERS if node_id(number) in found]
 
 
 def test_all_nodes_name_the_same_three_contacts_of_a_peer(cluster: VirtualCluster) -> None:
     for peer in PEERS:
-        named = {tuple(core.table.contacts(node_id(peer))) for core in cluster.cores.values()}
+        named = {
+            tuple(core.table.get_lease_schedulers(node_id(peer))) for core in cluster.cores.values()
+        }
         assert len(named) == 1
         assert len(contacts(cluster, peer)) == 3
 
 
 def test_a_peer_whose_contact_is_silent_asks_one_other_scheduler(cluster: VirtualCluster) -> None:
     core, (silent, *_) = cluster.cores[9], contacts(cluster, 9)
-    (effect,) = core.lease_failed(node_id(silent), cluster.now)
+    (effect,) = core.on_lease_failure(node_id(silent), cluster.now)
     assert isinstance(effect, RenewLease)
-    assert effect.node not in core.table.contacts(node_id(9))
+    assert effect.node not in core.table.get_lease_schedulers(node_id(9))
 
 
 def test_idle_peers_send_no_datagrams_and_nobody_is_suspected(cluster: VirtualCluster) -> None:
@@ -66,7 +73,7 @@ def test_the_death_of_a_peer_is_known_everywhere(cluster: VirtualCluster, is_not
         cluster.crash(9)
         for contact in called:
             core = cluster.cores[contact]
-            cluster.act(contact, core.report_refused(node_id(9), cluster.now))
+            cluster.act(contact, core.on_connection_refused(node_id(9), cluster.now))
     else:
         cluster.pause(9)
     others = set(ALL) - {9}
@@ -87,7 +94,7 @@ def test_peers_go_on_when_all_their_contacts_die_at_once() -> None:
     for number in range(8, 12):
         cluster.start(number, join=[0], roles=PEER)
     cluster.run_until(lambda: cluster.agree(range(12)), 10)
-    gone = cluster.cores[8].table.contacts(node_id(8))
+    gone = cluster.cores[8].table.get_lease_schedulers(node_id(8))
     for number in range(8):
         if node_id(number) in gone:
             cluster.crash(number)
@@ -120,9 +127,9 @@ def test_a_peer_finds_the_cluster_though_all_schedulers_were_replaced_meanwhile(
 
 def test_a_peer_that_leaves_is_not_taken_for_dead(cluster: VirtualCluster) -> None:
     core = cluster.cores[9]
-    assert core.is_flushed
-    cluster.act(9, core.enter("left", cluster.now))
-    assert core.is_flushed
+    assert core.is_own_record_flushed
+    cluster.act(9, core.set_phase("left", cluster.now))
+    assert core.is_own_record_flushed
     cluster.crash(9)
     others = set(ALL) - {9}
     assert cluster.run_until(lambda: all(cluster.state(n, 9) == "left" for n in others), 10) < 5
@@ -133,9 +140,11 @@ def test_what_a_peer_says_about_others_is_not_believed(cluster: VirtualCluster) 
     for victim in victims:
         for liar in (9, 10, 11):
             incarnation = cluster.cores[victim].me.incarnation
-            lie = accuse(identity(liar), CLUSTER_ID, node_id(victim), incarnation, "dead")
+            lie = sign_accusation(identity(liar), CLUSTER_ID, node_id(victim), incarnation, "dead")
             for number, core in cluster.cores.items():
-                cluster.act(number, core.absorb([], [lie], cluster.now, payer=node_id(liar)))
+                cluster.act(
+                    number, core.merge_remote_state([], [lie], cluster.now, sender=node_id(liar))
+                )
     cluster.run(30)
     assert not [effect for _, _, effect in cluster.log if isinstance(effect, MemberChanged)]
 
@@ -145,7 +154,9 @@ def test_news_comes_with_the_renewal_and_needs_no_comparison(cluster: VirtualClu
     cluster.start(26, join=[0])
     assert cluster.run_until(lambda: cluster.agree(range(27)), 10) < 5
     cluster.run(10)
-    compared = [n for _, n, effect in cluster.log if n in PEERS and isinstance(effect, RequestSync)]
+    compared = [
+        n for _, n, effect in cluster.log if n in PEERS and isinstance(effect, StartPushPull)
+    ]
     assert len(compared) <= 3, "of 20 peers"
     assert cluster.largest_answer < 64 * 1024
 
@@ -157,7 +168,7 @@ def test_a_contact_answers_for_a_peer_that_others_cannot_reach(cluster: VirtualC
     asked = IndirectPing(
         cluster_id=CLUSTER_ID, sender=node_id(asker), sequence=7, target=node_id(9)
     )
-    effects = cluster.cores[contact].receive(asked, profile(asker).address, cluster.now)
+    effects = cluster.cores[contact].handle_datagram(asked, profile(asker).address, cluster.now)
     (answer,) = [effect for effect in effects if isinstance(effect, SendDatagram)]
     assert answer.address == profile(asker).address
     assert isinstance(answer.message, Ack)
@@ -171,7 +182,7 @@ def test_a_peer_compares_whole_lists_after_three_renewals_that_left_a_difference
 
     def compares(digest: bytes) -> bool:
         answer = LeaseRenewalResponse(digest=digest, is_known=True, records=(), accusations=())
-        return RequestSync(contact) in core.lease_renewed(contact, answer, cluster.now)
+        return StartPushPull(contact) in core.handle_lease_response(contact, answer, cluster.now)
 
     same, other = core.table.digest(), bytes(16)
     found = [compares(digest) for digest in (other, other, same, other, other, other, other, other)]
@@ -180,16 +191,16 @@ def test_a_peer_compares_whole_lists_after_three_renewals_that_left_a_difference
 
 def test_a_peer_without_its_schedulers_says_so_and_returns(cluster: VirtualCluster) -> None:
     core = cluster.cores[9]
-    assert not core.is_cut_off(cluster.now)
+    assert not core.is_isolated(cluster.now)
     cluster.cut = lambda one, other: 9 in (one, other)
     cluster.run(9)
-    assert not core.is_cut_off(cluster.now)
+    assert not core.is_isolated(cluster.now)
     cluster.run(11)
-    assert core.is_cut_off(cluster.now)
+    assert core.is_isolated(cluster.now)
     assert cluster.state(0, 9) == "dead"
     cluster.cut = lambda _one, _other: False
     assert cluster.run_until(lambda: cluster.agree(ALL), 10) < 5
-    assert not core.is_cut_off(cluster.now)
+    assert not core.is_isolated(cluster.now)
 
 
 def test_a_peer_does_not_hurry_when_its_schedulers_refuse_connections(
@@ -197,18 +208,18 @@ def test_a_peer_does_not_hurry_when_its_schedulers_refuse_connections(
 ) -> None:
     core = cluster.cores[9]
     for number in SCHEDULERS:
-        assert core.report_refused(node_id(number), cluster.now) == []
-        assert core.address_refused(cluster.cores[number].me.address, cluster.now) == []
+        assert core.on_connection_refused(node_id(number), cluster.now) == []
+        assert core.on_port_unreachable(cluster.cores[number].me.address, cluster.now) == []
     assert (core.next_timeout() or 0) > cluster.now
 
 
 def test_a_new_peer_does_not_prolong_the_leases_of_others() -> None:
-    scheduler = profile(0).sign(identity(0), 1, "active")
-    silent, new = (profile(n, roles=PEER).sign(identity(n), 1, "active") for n in (1, 2))
+    scheduler = profile(0).sign_record(identity(0), 1, "active")
+    silent, new = (profile(n, roles=PEER).sign_record(identity(n), 1, "active") for n in (1, 2))
     table = MemberTable(scheduler, random.Random(1))
-    leases = Leases(table, interval_s=1.0)
+    leases = LeaseTable(table, interval_s=1.0)
     table.put(silent)
-    assert leases.ended(0.0) == []
+    assert leases.find_expired(0.0) == []
     table.put(new)
-    assert leases.ended(LEASE_INTERVALS - 1.0) == []
-    assert leases.ended(LEASE_INTERVALS) == [silent.node_id]
+    assert leases.find_expired(LEASE_DURATION_INTERVALS - 1.0) == []
+    assert leases.find_expired(LEASE_DURATION_INTERVALS) == [silent.node_id]

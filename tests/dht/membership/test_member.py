@@ -8,11 +8,11 @@ import pytest
 from gossipcache.dht.membership.member import (
     MAX_INCARNATION,
     MAX_PAYLOAD_BYTES,
-    Profile,
-    Verifier,
-    accuse,
+    GossipVerifier,
+    MemberProfile,
     boot_incarnation,
-    next_boot,
+    next_boot_incarnation,
+    sign_accusation,
 )
 from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.model.ids import Address
@@ -22,14 +22,14 @@ from gossipcache.protocol.signing import Signed
 from tests.dht.membership.harness import CLUSTER_ID, profile
 from tests.fakes.identities import identity, node_id
 
-VERIFIER = Verifier(CLUSTER_ID)
+VERIFIER = GossipVerifier(CLUSTER_ID)
 
 
 def test_a_record_gives_back_the_member_that_signed_it() -> None:
-    member = profile(1).sign(identity(1), 77, "active")
-    assert VERIFIER.member(member.record) == member
+    member = profile(1).sign_record(identity(1), 77, "active")
+    assert VERIFIER.verify_record(member.record) == member
     assert member.node_id == node_id(1)
-    assert (member.state, member.is_live, member.owns_keys) == ("alive", True, True)
+    assert (member.state, member.is_live, member.is_on_ring) == ("alive", True, True)
 
 
 @pytest.mark.parametrize(
@@ -43,34 +43,34 @@ def test_a_record_gives_back_the_member_that_signed_it() -> None:
     ],
 )
 def test_who_owns_keys(phase: str, state: str, owns: bool) -> None:
-    member = profile(1).sign(identity(1), 1, phase)  # type: ignore[arg-type]
-    assert member.in_state(state).owns_keys is owns  # type: ignore[arg-type]
+    member = profile(1).sign_record(identity(1), 1, phase)  # type: ignore[arg-type]
+    assert member.with_state(state).is_on_ring is owns  # type: ignore[arg-type]
 
 
 def test_a_peer_without_the_role_of_scheduler_owns_no_keys() -> None:
-    only_peer = Profile(CLUSTER_ID, "p", Address("10.0.0.1", 1), frozenset(("peer",)))
-    assert not only_peer.sign(identity(1), 1, "active").owns_keys
+    only_peer = MemberProfile(CLUSTER_ID, "p", Address("10.0.0.1", 1), frozenset(("peer",)))
+    assert not only_peer.sign_record(identity(1), 1, "active").is_on_ring
 
 
 def test_an_altered_record_is_refused() -> None:
-    record = profile(1).sign(identity(1), 77, "active").record
+    record = profile(1).sign_record(identity(1), 77, "active").record
     altered = record.payload.replace(b"node-1", b"node-2")
     with pytest.raises(IntegrityError):
-        VERIFIER.member(msgspec.structs.replace(record, payload=altered))
+        VERIFIER.verify_record(msgspec.structs.replace(record, payload=altered))
     with pytest.raises(IntegrityError):
-        VERIFIER.member(msgspec.structs.replace(record, key=identity(2).public_key))
+        VERIFIER.verify_record(msgspec.structs.replace(record, key=identity(2).public_key))
 
 
 def test_a_record_for_another_purpose_or_cluster_or_without_address_is_refused() -> None:
-    payload = profile(1).sign(identity(1), 77, "active").record.payload
+    payload = profile(1).sign_record(identity(1), 77, "active").record.payload
     with pytest.raises(IntegrityError):
-        VERIFIER.member(identity(1).sign(b"something else", payload))
-    elsewhere = Profile(b"another!", "n", Address("10.0.0.1", 1), frozenset())
+        VERIFIER.verify_record(identity(1).sign(b"something else", payload))
+    elsewhere = MemberProfile(b"another!", "n", Address("10.0.0.1", 1), frozenset())
     with pytest.raises(IntegrityError, match="another cluster"):
-        VERIFIER.member(elsewhere.sign(identity(1), 1, "active").record)
-    portless = Profile(CLUSTER_ID, "n", Address("localhost", 0), frozenset())
+        VERIFIER.verify_record(elsewhere.sign_record(identity(1), 1, "active").record)
+    portless = MemberProfile(CLUSTER_ID, "n", Address("localhost", 0), frozenset())
     with pytest.raises(IntegrityError, match="address"):
-        VERIFIER.member(portless.sign(identity(1), 1, "active").record)
+        VERIFIER.verify_record(portless.sign_record(identity(1), 1, "active").record)
 
 
 @pytest.mark.parametrize(
@@ -89,22 +89,22 @@ def test_a_record_for_another_purpose_or_cluster_or_without_address_is_refused()
     ],
 )
 def test_nobody_looks_up_a_name_on_a_members_word(host: str) -> None:
-    named = Profile(CLUSTER_ID, "n", Address(host, 1), frozenset())
+    named = MemberProfile(CLUSTER_ID, "n", Address(host, 1), frozenset())
     with pytest.raises(IntegrityError, match="numeric"):
-        VERIFIER.member(named.sign(identity(1), 1, "active").record)
+        VERIFIER.verify_record(named.sign_record(identity(1), 1, "active").record)
 
 
 def test_a_name_cannot_drive_a_terminal() -> None:
     for name in ("\x1b[2J", "a\nb", "\u202e"):
-        member = Profile(CLUSTER_ID, name, Address("10.0.0.1", 1), frozenset())
+        member = MemberProfile(CLUSTER_ID, name, Address("10.0.0.1", 1), frozenset())
         with pytest.raises(IntegrityError, match="printed"):
-            VERIFIER.member(member.sign(identity(1), 1, "active").record)
+            VERIFIER.verify_record(member.sign_record(identity(1), 1, "active").record)
 
 
 def test_a_zone_travels_in_the_record_and_can_drive_no_terminal() -> None:
     def read(zone: str) -> str:
-        made = Profile(CLUSTER_ID, "n", Address("10.0.0.1", 1), frozenset(), zone=zone)
-        return VERIFIER.member(made.sign(identity(1), 1, "active").record).zone
+        made = MemberProfile(CLUSTER_ID, "n", Address("10.0.0.1", 1), frozenset(), zone=zone)
+        return VERIFIER.verify_record(made.sign_record(identity(1), 1, "active").record).zone
 
     assert read("rack 7") == "rack 7"
     assert read("") == ""
@@ -115,7 +115,7 @@ def test_a_zone_travels_in_the_record_and_can_drive_no_terminal() -> None:
 
 
 def test_the_longest_record_is_read() -> None:
-    longest = Profile(
+    longest = MemberProfile(
         CLUSTER_ID,
         "ñ" * 32,
         Address("2001:db8:1111:2222:3333:4444:5555:6666%en0", 65535),
@@ -123,47 +123,49 @@ def test_the_longest_record_is_read() -> None:
         bytes(MAX_ADMISSION_BYTES),
         "ü" * (MAX_ZONE_BYTES // 2),
     )
-    member = longest.sign(identity(1), MAX_INCARNATION, "joining")
+    member = longest.sign_record(identity(1), MAX_INCARNATION, "joining")
     assert len(member.record.payload) <= MAX_PAYLOAD_BYTES
 
 
 def test_a_signed_payload_that_is_no_record_is_refused() -> None:
     for payload in (b"", b"\x80", b"\xff", bytes(1000)):
         with pytest.raises(ProtocolError):
-            VERIFIER.member(identity(1).sign(b"gossipcache/member/1", payload))
+            VERIFIER.verify_record(identity(1).sign(b"gossipcache/member/1", payload))
 
 
 def test_an_accusation_holds_only_for_what_its_accuser_signed() -> None:
-    accusation = accuse(identity(1), CLUSTER_ID, node_id(2), 5, "suspect")
-    VERIFIER.accusation(accusation, identity(1).public_key)
+    accusation = sign_accusation(identity(1), CLUSTER_ID, node_id(2), 5, "suspect")
+    VERIFIER.verify_accusation(accusation, identity(1).public_key)
     for change in ({"incarnation": 6}, {"verdict": "dead"}, {"subject": node_id(3)}):
         with pytest.raises(IntegrityError):
-            VERIFIER.accusation(
+            VERIFIER.verify_accusation(
                 msgspec.structs.replace(accusation, **change),
                 identity(1).public_key,
             )
     with pytest.raises(IntegrityError):
-        VERIFIER.accusation(accusation, identity(3).public_key)
+        VERIFIER.verify_accusation(accusation, identity(3).public_key)
 
 
 def test_long_names_are_cut_at_a_character() -> None:
-    member = Profile(CLUSTER_ID, "ñ" * 60, Address("10.0.0.1", 1), frozenset()).sign(
+    member = MemberProfile(CLUSTER_ID, "ñ" * 60, Address("10.0.0.1", 1), frozenset()).sign_record(
         identity(1), 1, "active"
     )
     assert member.name == "ñ" * 32
 
 
 def test_the_verifier_remembers_a_limited_number() -> None:
-    verifier = Verifier(CLUSTER_ID, remembered=2)
-    records: list[Signed] = [profile(n).sign(identity(n), 1, "active").record for n in range(4)]
+    verifier = GossipVerifier(CLUSTER_ID, cache_size=2)
+    records: list[Signed] = [
+        profile(n).sign_record(identity(n), 1, "active").record for n in range(4)
+    ]
     for record in records * 2:
-        verifier.member(record)
-    assert len(verifier._members) == 2
+        verifier.verify_record(record)
+    assert len(verifier._verified_members) == 2
 
 
 def test_incarnations_grow_with_every_boot() -> None:
     first = boot_incarnation(1_800_000_000.0)
     assert boot_incarnation(1_800_000_000.001) > first + 1000
-    assert next_boot(first + 5) > first + 5
-    assert next_boot(first + 5) >> 32 == (first >> 32) + 1
+    assert next_boot_incarnation(first + 5) > first + 5
+    assert next_boot_incarnation(first + 5) >> 32 == (first >> 32) + 1
     assert 0 < boot_incarnation(0) < first < boot_incarnation(1e12) < 2**63

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from gossipcache.dht.membership import push_pull_codec
-from gossipcache.dht.membership.effects import RequestSync
+from gossipcache.dht.membership.effects import StartPushPull
 from gossipcache.model.ids import Address
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, encode
 from gossipcache.protocol.messages.membership import (
@@ -23,7 +23,7 @@ from tests.fakes.identities import identity, node_id
 def records(numbers: range) -> list[Signed]:
     return [
         replace(profile(n), address=Address("10.1.0.1", 1 + n))
-        .sign(identity(n), 5, "active")
+        .sign_record(identity(n), 5, "active")
         .record
         for n in numbers
     ]
@@ -32,15 +32,17 @@ def records(numbers: range) -> list[Signed]:
 def exchange(cluster: VirtualCluster, asker: int, answerer: int) -> list[SyncRangeResponse]:
     """All pages of one push/pull, applied on both sides."""
     one, other = cluster.cores[asker], cluster.cores[answerer]
-    other.absorb([one.me.record], [], cluster.now)
+    other.merge_remote_state([one.me.record], [], cluster.now)
     found = []
     start: bytes | None = b""
     while start is not None:
-        page = push_pull_codec.diff(other.view, push_pull_codec.range_from(one.view, start))
-        one.absorb(page.records, page.accusations, cluster.now)
-        for push in push_pull_codec.pushes(one.view, page.wanted):
+        page = push_pull_codec.diff_range(
+            other.state, push_pull_codec.build_range_request(one.state, start)
+        )
+        one.merge_remote_state(page.records, page.accusations, cluster.now)
+        for push in push_pull_codec.iter_pushes(one.state, page.wanted):
             assert len(encode(push)) <= MAX_MESSAGE_BYTES
-            other.absorb(push.records, push.accusations, cluster.now)
+            other.merge_remote_state(push.records, push.accusations, cluster.now)
         found.append(page)
         start = page.until or None
     return found
@@ -49,15 +51,17 @@ def exchange(cluster: VirtualCluster, asker: int, answerer: int) -> list[SyncRan
 def test_equal_views_are_done_after_the_digest() -> None:
     cluster = VirtualCluster()
     cluster.grow(4)
-    one, other = cluster.cores[0].view, cluster.cores[1].view
-    assert push_pull_codec.answer_open(other, push_pull_codec.open_sync(one, CLUSTER_ID)).equal
+    one, other = cluster.cores[0].state, cluster.cores[1].state
+    assert push_pull_codec.build_open_response(
+        other, push_pull_codec.build_open_request(one, CLUSTER_ID)
+    ).equal
 
 
 def test_only_missing_records_are_sent_both_ways() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
-    cluster.cores[0].absorb(records(range(10, 13)), [], cluster.now)
-    cluster.cores[1].absorb(records(range(12, 15)), [], cluster.now)
+    cluster.cores[0].merge_remote_state(records(range(10, 13)), [], cluster.now)
+    cluster.cores[1].merge_remote_state(records(range(12, 15)), [], cluster.now)
     (page,) = exchange(cluster, 0, 1)
     assert len(page.records) == 2
     assert set(page.wanted) == {node_id(10), node_id(11)}
@@ -69,19 +73,22 @@ def test_a_large_view_is_exchanged_in_pages_of_limited_size() -> None:
     cluster = VirtualCluster()
     cluster.start(0)
     cluster.start(1)
-    cluster.cores[0].absorb(records(range(10, 900)), [], cluster.now)
+    cluster.cores[0].merge_remote_state(records(range(10, 900)), [], cluster.now)
     pages = exchange(cluster, 1, 0)
     assert len(pages) > 2
     assert all(len(encode(page)) <= MAX_MESSAGE_BYTES for page in pages)
     assert cluster.live(0) == cluster.live(1)
-    assert len(push_pull_codec.range_from(cluster.cores[0].view, b"").entries) == MAX_PAGE_ENTRIES
+    assert (
+        len(push_pull_codec.build_range_request(cluster.cores[0].state, b"").entries)
+        == MAX_PAGE_ENTRIES
+    )
 
 
 def test_a_large_view_is_pushed_to_a_small_one() -> None:
     cluster = VirtualCluster()
     cluster.start(0)
     cluster.start(1)
-    cluster.cores[0].absorb(records(range(10, 900)), [], cluster.now)
+    cluster.cores[0].merge_remote_state(records(range(10, 900)), [], cluster.now)
     pages = exchange(cluster, 0, 1)
     assert len(pages) == 2
     assert cluster.live(0) == cluster.live(1)
@@ -94,14 +101,14 @@ def test_the_dead_come_with_their_proofs_and_pending_never_hear_of_them() -> Non
     cluster.run_until(lambda: cluster.agree(range(4)), limit_s=20)
     cluster.run(1)
     whole = SyncRangeRequest(start=b"", end=b"", entries=())
-    assert len(push_pull_codec.diff(cluster.cores[0].view, whole).records) == 4
+    assert len(push_pull_codec.diff_range(cluster.cores[0].state, whole).records) == 4
     stale = VirtualCluster()
     stale.grow(5)
-    page = push_pull_codec.diff(
-        cluster.cores[0].view, push_pull_codec.range_from(stale.cores[1].view, b"")
+    page = push_pull_codec.diff_range(
+        cluster.cores[0].state, push_pull_codec.build_range_request(stale.cores[1].state, b"")
     )
     assert {accusation.subject for accusation in page.accusations} == {node_id(4)}
-    stale.cores[1].absorb(page.records, page.accusations, stale.now)
+    stale.cores[1].merge_remote_state(page.records, page.accusations, stale.now)
     assert stale.state(1, 4) == "dead", "two members say so"
 
 
@@ -113,12 +120,12 @@ def test_views_that_differ_after_gossip_came_to_rest_are_merged_within_seconds(
     cluster.grow(4)
     cluster.run(10)
     for core in cluster.cores.values():
-        assert len(core.view.queue) == 0
+        assert len(core.state.queue) == 0
     extra = cluster.start(5)
-    cluster.cores[2].absorb([extra.me.record], [], cluster.now, spread=False)
+    cluster.cores[2].merge_remote_state([extra.me.record], [], cluster.now, rebroadcast=False)
     cluster.log.clear()
     cluster.run_until(lambda: cluster.agree([0, 1, 2, 3, 5]), limit_s=6)
-    assert any(isinstance(effect, RequestSync) for _, _, effect in cluster.log)
+    assert any(isinstance(effect, StartPushPull) for _, _, effect in cluster.log)
 
 
 def test_views_that_agree_are_not_compared_again_over_a_link() -> None:
@@ -127,4 +134,4 @@ def test_views_that_agree_are_not_compared_again_over_a_link() -> None:
     cluster.run(60)
     cluster.log.clear()
     cluster.run(300)
-    assert not any(isinstance(effect, RequestSync) for _, _, effect in cluster.log)
+    assert not any(isinstance(effect, StartPushPull) for _, _, effect in cluster.log)

@@ -17,9 +17,14 @@ from msgspec.structs import replace
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER, TrustStore
 from gossipcache.dht.membership import service
-from gossipcache.dht.membership.member import LastMember
-from gossipcache.dht.membership.push_pull import MAX_COPIES, MAX_SYNC_S, MAX_SYNCS, PATIENCE_S
-from gossipcache.dht.membership.service import CUT_OFF, MembershipService, keep_contacts
+from gossipcache.dht.membership.member import SavedMember
+from gossipcache.dht.membership.push_pull import (
+    JOIN_GRACE_PERIOD_S,
+    MAX_CONCURRENT_SYNCS,
+    MAX_KEY_CONFLICTS,
+    SYNC_TOTAL_TIMEOUT_S,
+)
+from gossipcache.dht.membership.service import ISOLATED_PROBLEM, MembershipService, keepalive_loop
 from gossipcache.errors import (
     ClusterMismatch,
     NodeUnreachable,
@@ -32,7 +37,7 @@ from gossipcache.model.config import ALL_ROLES, NodeConfig, Role
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.datagram_crypto import DatagramCipher
 from gossipcache.net.interface import Peer
-from gossipcache.node.cluster.policy_sync import trust_in
+from gossipcache.node.cluster.policy_sync import restore_trust
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.messages.membership import (
     Gossip,
@@ -122,7 +127,7 @@ class Node:
         self.links = FakeLinks(
             network.board, self.identity, address(number),
             resolve=lambda node: self.service.resolve(node),
-            on_refused=lambda node: self.service.report_refused(node),
+            on_refused=lambda node: self.service.on_connection_refused(node),
         )  # fmt: skip
         self.datagrams = FakeDatagrams(network, address(number))
         env = dataclasses.replace(fake_env(seed=number), network=cast(Any, network))
@@ -135,7 +140,7 @@ class Node:
             zone=zone,
         )
         credentials = None if cluster is None else cluster.issue_credentials(self.identity, roles)
-        self.trust = trust_in(
+        self.trust = restore_trust(
             credentials, TrustStore(LOOPBACK_CLUSTER if cluster is None else cluster.cluster)
         )
         self.boxes = boxes = cast(Any, DatagramCipher(self.identity, env.entropy))
@@ -146,7 +151,7 @@ class Node:
         self.scope = trio.CancelScope()
 
     async def run(
-        self, last_members: tuple[LastMember, ...] = (), *, task_status: trio.TaskStatus[None]
+        self, last_members: tuple[SavedMember, ...] = (), *, task_status: trio.TaskStatus[None]
     ) -> None:
         self.network.nodes[address(self.number)] = self
         self.network.board.connect(self.links)
@@ -250,7 +255,7 @@ async def test_nodes_find_each_other_by_a_name_that_they_all_have(
     nodes = [Node(network, number, join=(name,)) for number in range(3)]
     await nursery.start(nodes[0].run)
     await trio.sleep(10)
-    (problem,) = nodes[0].service.problems()
+    (problem,) = nodes[0].service.list_problems()
     assert "alone and keeps trying: dns:gossipcache:7101 has no address" in problem.message
     network.named = [address(0)]
     await until(nodes[0].service.joined.is_set)
@@ -289,7 +294,7 @@ async def test_a_killed_node_is_found_dead_and_leaves_the_ring(
         await until(lambda: [nodes[0].live(), nodes[1].live()] == [2, 2])
         assert trio.current_time() - killed_at < 4
         await until(lambda: len(nodes[0].service.ring().members) == 2)
-        member = nodes[0].service.member(node_id(2))
+        member = nodes[0].service.get_member(node_id(2))
         assert member is not None
         assert member.state == "dead"
         assert not nodes[0].service.is_alive(node_id(2))
@@ -313,7 +318,7 @@ async def test_a_node_that_leaves_has_told_the_others_when_leave_returns(
         assert trio.current_time() - left_at <= 1.5
         await until(lambda: all(node.live() == 3 for node in nodes[:3]), limit_s=3)
         await trio.sleep(30)
-        states = [node.service.member(node_id(3)) for node in nodes[:3]]
+        states = [node.service.get_member(node_id(3)) for node in nodes[:3]]
         assert [member and member.state for member in states] == ["left"] * 3
 
 
@@ -336,7 +341,7 @@ async def test_a_peer_waits_until_a_scheduler_has_heard_its_goodbye(
         await peer.service.leave()
         peer.scope.cancel()
         await trio.sleep(30)
-        member = scheduler.service.member(node_id(1))
+        member = scheduler.service.get_member(node_id(1))
         assert member is not None
         assert member.state == "left"
 
@@ -347,7 +352,7 @@ async def test_a_revoked_node_is_no_member_any_more(autojump_clock: trio.testing
         policy = amend_policy(node.trust.policy, revoked_nodes=[node_id(2)])
         signing_key = Identity(CLUSTER.issue_credentials(node.identity).signing_seed)
         node.trust.apply_update(None, sign_policy(policy, signing_key))
-        node.service.reconsider()
+        node.service.reauthorize_members()
         assert {member.node_id for member in node.service.members()} == {node_id(0), node_id(1)}
         assert node_id(2) not in node.service.ring().members
 
@@ -376,10 +381,10 @@ async def test_a_peer_that_no_scheduler_answers_says_so(
         peer = Node(network, 1, join=(0,), roles=PEER)
         await nursery.start(peer.run)
         await until(lambda: peer.live() == 2)
-        assert peer.service.problems() == ()
+        assert peer.service.list_problems() == ()
         network.board.silence(scheduler.identity.node_id)
         await trio.sleep(15)
-        assert peer.service.problems() == (CUT_OFF,)
+        assert peer.service.list_problems() == (ISOLATED_PROBLEM,)
 
 
 @pytest.mark.parametrize("roles", [PEER, ALL_ROLES])
@@ -399,7 +404,7 @@ async def test_a_node_that_the_cluster_admits_no_more_says_so(
             scheduler.links.handlers[kind] = refuse
         scheduler.datagrams.is_down = True
         await trio.sleep(60)
-        (problem,) = node.service.problems()
+        (problem,) = node.service.list_problems()
         assert "does not admit this node any more (it was revoked)" in problem.message
 
 
@@ -407,9 +412,9 @@ async def test_a_member_shows_its_new_address_and_certificate_without_a_restart(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(2) as (_, (node, other), _nursery):
-        other.service.show_admission(CLUSTER.issue_credentials(other.identity, PEER).admission)
+        other.service.update_admission(CLUSTER.issue_credentials(other.identity, PEER).admission)
         await until(lambda: node.service.ring().members == (node_id(0),))
-        other.service.move(address(5))
+        other.service.update_address(address(5))
         await until(lambda: node.service.resolve(node_id(1)) == address(5))
 
 
@@ -418,7 +423,7 @@ async def test_a_node_that_was_never_admitted_is_no_member(
 ) -> None:
     async with cluster_of(2) as (network, nodes, nursery):
         stranger = Node(network, 2, join=(0,))
-        stranger.service.show_admission(b"")
+        stranger.service.update_admission(b"")
         await nursery.start(stranger.run)
         await trio.sleep(5)
         assert [node.live() for node in nodes] == [2, 2]
@@ -430,7 +435,7 @@ async def test_a_node_says_which_role_the_schedulers_have_not_given_it(
 ) -> None:
     async with cluster_of(1) as (network, _, nursery):
         node = Node(network, 1, join=(0,))
-        node.service.show_admission(CLUSTER.issue_credentials(node.identity, PEER).admission)
+        node.service.update_admission(CLUSTER.issue_credentials(node.identity, PEER).admission)
         await nursery.start(node.run)
         assert "this node may not be scheduler" in caplog.text
 
@@ -448,7 +453,7 @@ async def test_a_node_keeps_connections_to_its_contacts(
             ]
 
         sent.clear()
-        nursery.start_soon(keep_contacts, node.links, node.service, me)
+        nursery.start_soon(keepalive_loop, node.links, node.service, me)
         await trio.sleep(10)
         contacts = [other.identity.node_id for other in others]
         assert sorted(pinged()) == sorted(contacts)
@@ -467,8 +472,8 @@ async def test_wait_change_wakes_at_each_change(autojump_clock: trio.testing.Moc
         seen = nodes[0].service.version
         await nursery.start(Node(network, 2, join=(1,)).run)
         with trio.fail_after(5):
-            assert await nodes[0].service.wait_change(seen) > seen
-        assert nodes[0].service.version == await nodes[0].service.wait_change(seen)
+            assert await nodes[0].service.wait_for_change(seen) > seen
+        assert nodes[0].service.version == await nodes[0].service.wait_for_change(seen)
 
 
 async def test_garbage_is_dropped_and_counted(autojump_clock: trio.testing.MockClock) -> None:
@@ -494,7 +499,7 @@ async def test_a_node_with_another_secret_learns_and_changes_nothing(
         assert nodes[0].live() == 2
         assert not stranger.service.joined.is_set()
         assert "different clusters" in caplog.text
-        (problem,) = stranger.service.problems()
+        (problem,) = stranger.service.list_problems()
         assert "different clusters" in problem.message
 
 
@@ -521,17 +526,17 @@ async def test_a_seed_that_is_not_there_yet_is_awaited_with_a_warning(
     network = FakeNetwork()
     early, late = Node(network, 1, join=(0,)), Node(network, 0)
     await nursery.start(early.run)
-    await trio.sleep(PATIENCE_S / 2)
-    assert not early.service.settled.is_set()
+    await trio.sleep(JOIN_GRACE_PERIOD_S / 2)
+    assert not early.service.join_attempted.is_set()
     await trio.sleep(10)
     assert not early.service.joined.is_set()
     assert caplog.text.count("could not join") == 1
-    assert early.service.settled.is_set(), "it goes on alone"
+    assert early.service.join_attempted.is_set(), "it goes on alone"
     await nursery.start(late.run)
     with trio.fail_after(5):
         await early.service.joined.wait()
     assert early.live() == 2
-    assert early.service.problems() == ()
+    assert early.service.list_problems() == ()
     nursery.cancel_scope.cancel()
 
 
@@ -547,8 +552,8 @@ async def test_a_node_hears_at_once_what_no_waiting_mends(
     node.links.request_address = refuse  # type: ignore[method-assign,assignment]
     await nursery.start(node.run)
     with trio.fail_after(1):
-        await node.service.settled.wait()
-    (problem,) = node.service.problems()
+        await node.service.join_attempted.wait()
+    (problem,) = node.service.list_problems()
     assert problem.code == "other_cluster"
     assert (
         f"{address(9)} does not admit this node (it belongs to another cluster)" in problem.message
@@ -572,7 +577,7 @@ async def test_a_lone_node_names_what_is_wrong_with_each_seed(
     node.links.request_address = fail  # type: ignore[method-assign,assignment]
     await nursery.start(node.run)
     await trio.sleep(10)
-    (problem,) = node.service.problems()
+    (problem,) = node.service.list_problems()
     assert problem.message == (
         "could not join the cluster yet, the node runs alone and keeps trying: "
         f"{address(2)} refused the connection, "
@@ -591,7 +596,7 @@ async def test_a_node_says_which_seed_it_still_waits_for(
     network.board.silence(silent.identity.node_id)
     await nursery.start(node.run)
     await trio.sleep(1)
-    (problem,) = node.service.problems()
+    (problem,) = node.service.list_problems()
     assert problem.message.endswith(f"{address(2)} has not answered yet")
     nursery.cancel_scope.cancel()
 
@@ -639,14 +644,14 @@ async def test_the_contacts_of_a_peer_are_the_schedulers_that_give_it_a_lease(
 
 
 def test_a_node_remembers_the_keys_of_the_last_strangers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "_MAX_SENDERS", 2)
+    monkeypatch.setattr(service, "_MAX_CACHED_SENDER_KEYS", 2)
     node, stranger = Node(FakeNetwork(), 1), Node(FakeNetwork(), 2)
     said = encode(Gossip(cluster_id=bytes(8), sender=stranger.identity.node_id))
     transport = node.service._transport
     for number in (3, 4, 3, 5):
         sealed = stranger.boxes.encrypt_datagram(said, node.identity.public_key)
-        assert transport._opened(sealed, address(number)) is not None
-    assert list(transport._senders) == [address(3), address(5)]
+        assert transport._decode_datagram(sealed, address(number)) is not None
+    assert list(transport._sender_keys) == [address(3), address(5)]
 
 
 async def test_a_copied_key_is_named_by_both_nodes_and_changes_no_view(
@@ -656,8 +661,8 @@ async def test_a_copied_key_is_named_by_both_nodes_and_changes_no_view(
         copy = Node(network, 7, join=(0,), key=2)
         await nursery.start(copy.run)
         both = (nodes[2], copy)
-        await until(lambda: all(node.service.problems() for node in both), limit_s=5)
-        said = {each.service.problems()[0].message for each in both}
+        await until(lambda: all(node.service.list_problems() for node in both), limit_s=5)
+        said = {each.service.list_problems()[0].message for each in both}
         assert said == {f"{address(2)} and {address(7)} run with the same key"}
         refuted = [node.metrics.value("gossip_refutations") for node in nodes]
         await trio.sleep(60)
@@ -665,27 +670,27 @@ async def test_a_copied_key_is_named_by_both_nodes_and_changes_no_view(
         assert {node.service.resolve(node_id(2)) for node in nodes} == {address(2)}
         copy.scope.cancel()
         await trio.sleep(70)
-        assert not any(node.service.problems() for node in nodes)
+        assert not any(node.service.list_problems() for node in nodes)
 
 
 async def test_a_member_that_shows_many_copies_of_its_key_does_not_fill_the_list_of_problems(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(2) as (_, (node, liar), _nursery):
-        syncing, me = liar.service._syncing, liar.service.me
-        profile = syncing._running.view._profile
-        for number in range(MAX_COPIES + 1):
+        syncing, me = liar.service._push_pull, liar.service.me
+        profile = syncing._running_core.state._profile
+        for number in range(MAX_KEY_CONFLICTS + 1):
             elsewhere = dataclasses.replace(profile, address=address(100 + number))
-            record = elsewhere.sign(liar.identity, me.incarnation + 1, "active").record
-            opening = syncing._opening(syncing._running, record)
+            record = elsewhere.sign_record(liar.identity, me.incarnation + 1, "active").record
+            opening = syncing._build_open_request(syncing._running_core, record)
             await liar.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
-        assert len(node.service.problems()) == MAX_COPIES
+        assert len(node.service.list_problems()) == MAX_KEY_CONFLICTS
 
 
 async def test_a_node_compares_its_list_with_a_few_others_at_a_time(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with cluster_of(MAX_SYNCS + 2) as (_, (node, *others), nursery):
+    async with cluster_of(MAX_CONCURRENT_SYNCS + 2) as (_, (node, *others), nursery):
         asked: list[Peer] = []
 
         async def hang(peer: Peer, _message: SyncOpenRequest) -> None:
@@ -694,9 +699,9 @@ async def test_a_node_compares_its_list_with_a_few_others_at_a_time(
 
         for other in others:
             other.links.handlers[SyncOpenRequest] = hang
-            nursery.start_soon(node.service._syncing.sync, other.identity.node_id)
+            nursery.start_soon(node.service._push_pull.sync, other.identity.node_id)
         await trio.sleep(1.0)
-        assert [peer.node_id for peer in asked].count(node.identity.node_id) == MAX_SYNCS
+        assert [peer.node_id for peer in asked].count(node.identity.node_id) == MAX_CONCURRENT_SYNCS
 
 
 async def test_a_node_compares_its_list_with_a_slow_member_once_at_a_time(
@@ -711,7 +716,7 @@ async def test_a_node_compares_its_list_with_a_slow_member_once_at_a_time(
 
         slow.links.handlers[SyncOpenRequest] = hang
         for _ in range(3):
-            nursery.start_soon(node.service._syncing.sync, slow.identity.node_id)
+            nursery.start_soon(node.service._push_pull.sync, slow.identity.node_id)
         await trio.sleep(1.0)
         assert len(asked) == 1
 
@@ -722,7 +727,7 @@ async def test_a_node_that_restarts_at_another_address_is_no_copy(
     async with cluster_of(3) as (network, nodes, nursery):
         nodes[2].scope.cancel()
         await trio.sleep(0.1)
-        known = nodes[0].service.member(node_id(2))
+        known = nodes[0].service.get_member(node_id(2))
         assert known is not None
         old = known.record
         forged = Signed(old.payload, old.key, bytes(64))
@@ -730,14 +735,16 @@ async def test_a_node_that_restarts_at_another_address_is_no_copy(
         await nursery.start(moved.run)
         await until(lambda: nodes[1].service.resolve(node_id(2)) == address(7), limit_s=5)
         everybody = (nodes[0], nodes[1], moved)
-        assert not any(node.service.problems() for node in everybody)
+        assert not any(node.service.list_problems() for node in everybody)
         # Nor can a liar say so, with the old record of the node that moved.
         liar = nodes[1]
         for record in (old, forged):
-            opening = liar.service._syncing._opening(liar.service._syncing._running, record)
+            opening = liar.service._push_pull._build_open_request(
+                liar.service._push_pull._running_core, record
+            )
             for node in (nodes[0], moved):
                 await liar.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
-        assert not any(node.service.problems() for node in everybody)
+        assert not any(node.service.list_problems() for node in everybody)
 
 
 async def test_a_member_that_never_ends_a_comparison_is_given_up(
@@ -760,8 +767,8 @@ async def test_a_member_that_never_ends_a_comparison_is_given_up(
         answer = liar.links.handlers[SyncOpenRequest]
         liar.links.handlers |= {SyncOpenRequest: differ, SyncRangeRequest: go_on_for_ever}
         for number in (1, 2):
-            with trio.fail_after(MAX_SYNC_S + 5):
-                await node.service._syncing.sync(liar.identity.node_id)
+            with trio.fail_after(SYNC_TOTAL_TIMEOUT_S + 5):
+                await node.service._push_pull.sync(liar.identity.node_id)
             assert node.metrics.value("syncs_failed") == number
 
 
@@ -781,7 +788,7 @@ async def test_a_comparison_that_does_not_advance_ends_at_once(
         answer = liar.links.handlers[SyncOpenRequest]
         liar.links.handlers |= {SyncOpenRequest: differ, SyncRangeRequest: stand_still}
         with trio.fail_after(1.0):
-            await node.service._syncing.sync(liar.identity.node_id)
+            await node.service._push_pull.sync(liar.identity.node_id)
         assert node.metrics.value("syncs_failed") == 1
 
 
@@ -789,7 +796,9 @@ async def test_a_member_opens_no_comparison_in_the_name_of_another(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with cluster_of(3) as (_, (node, liar, other), _nursery):
-        opening = liar.service._syncing._opening(other.service._syncing._running)
+        opening = liar.service._push_pull._build_open_request(
+            other.service._push_pull._running_core
+        )
         with pytest.raises(ProtocolError, match="not of the node that sent it"):
             await liar.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
         opening = replace(opening, record=liar.service.me.record, cluster_id=b"another!")

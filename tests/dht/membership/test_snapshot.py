@@ -11,8 +11,8 @@ import pytest
 import trio
 import trio.testing
 
-from gossipcache.dht.membership.member import LastMember, Member, worth_remembering
-from gossipcache.dht.membership.snapshot import RETRY_S, LastMembers
+from gossipcache.dht.membership.member import Member, SavedMember, select_members_to_save
+from gossipcache.dht.membership.snapshot import WRITE_RETRY_INTERVAL_S, MemberSnapshot
 from gossipcache.model.ids import NodeId
 from gossipcache.system.filesystem import write_file_atomically
 from sim.storage.disk import SimDisk
@@ -26,12 +26,12 @@ CLUSTER_ID = b"cluster1"
 
 
 def member(number: int, *, roles: tuple[str, ...] = ("scheduler",)) -> Member:
-    signed = profile(number).sign(identity(number), 1, "active")
+    signed = profile(number).sign_record(identity(number), 1, "active")
     return replace(signed, roles=frozenset(roles))
 
 
-def last(number: int, *, was_alive: bool = True) -> LastMember:
-    return LastMember(node_id(number), address(number), was_alive)
+def last(number: int, *, was_alive: bool = True) -> SavedMember:
+    return SavedMember(node_id(number), address(number), was_alive)
 
 
 class Watched:
@@ -39,32 +39,32 @@ class Watched:
 
     def __init__(self) -> None:
         self.version = 0
-        self._members: tuple[LastMember, ...] = ()
+        self._members: tuple[SavedMember, ...] = ()
         self._changed = trio.Event()
 
-    def last_members(self) -> tuple[LastMember, ...]:
+    def take_snapshot(self) -> tuple[SavedMember, ...]:
         return self._members
 
-    def become(self, *members: LastMember) -> None:
+    def become(self, *members: SavedMember) -> None:
         self._members, self.version = members, self.version + 1
         self._changed.set()
         self._changed = trio.Event()
 
-    async def wait_change(self, seen: int) -> int:
-        while self.version == seen:
+    async def wait_for_change(self, last_version: int) -> int:
+        while self.version == last_version:
             await self._changed.wait()
         return self.version
 
 
-def file_on(disk: SimDisk, cluster_id: bytes = CLUSTER_ID) -> LastMembers:
-    return LastMembers(fake_env(disk), PATH, cluster_id)
+def file_on(disk: SimDisk, cluster_id: bytes = CLUSTER_ID) -> MemberSnapshot:
+    return MemberSnapshot(fake_env(disk), PATH, cluster_id)
 
 
 @asynccontextmanager
 async def kept(disk: SimDisk) -> AsyncIterator[Watched]:
     watched, file = Watched(), file_on(disk)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(file.keep, watched)
+        nursery.start_soon(file.save_loop, watched)
         yield watched
         nursery.cancel_scope.cancel()
 
@@ -73,11 +73,11 @@ def test_live_schedulers_come_first_and_the_number_is_bounded() -> None:
     me = NodeId(bytes(16))
     peers = [member(number, roles=("peer",)) for number in range(20)]
     schedulers = [member(number) for number in range(20, 40)]
-    gone = [member(40).in_state("left"), member(41).in_state("dead")]
-    chosen = worth_remembering(me, [*gone, *peers, *schedulers], [last(50)])
+    gone = [member(40).with_state("left"), member(41).with_state("dead")]
+    chosen = select_members_to_save(me, [*gone, *peers, *schedulers], [last(50)])
     assert {each.node_id for each in chosen[:20]} == {each.node_id for each in schedulers}
     assert len(chosen) == 32
-    few = worth_remembering(me, [*gone, peers[0]], [last(50)])
+    few = select_members_to_save(me, [*gone, peers[0]], [last(50)])
     assert [each.was_alive for each in few] == [True, False, False, True]
     assert few[0].node_id == node_id(0)
     assert few[3] == last(50), "who has not answered yet is not forgotten"
@@ -88,7 +88,7 @@ def test_all_nodes_of_a_large_cluster_together_remember_everybody() -> None:
     remembered = {
         last.node_id
         for each in everybody
-        for last in worth_remembering(each.node_id, everybody, ())
+        for last in select_members_to_save(each.node_id, everybody, ())
     }
     assert len(remembered) == 100
 
@@ -115,7 +115,7 @@ async def test_the_file_of_another_cluster_is_written_anew(
         await trio.sleep(1)
     moved = file_on(disk, b"another1")
     assert await moved.load() == ()
-    nursery.start_soon(moved.keep, Watched())
+    nursery.start_soon(moved.save_loop, Watched())
     await trio.sleep(1)
     assert await file_on(disk).load() == ()
     assert await file_on(disk, b"another1").load() == ()
@@ -149,15 +149,15 @@ async def test_a_full_disk_keeps_the_old_file_until_there_is_room(
         await trio.sleep(5)
         disk.medium.capacity_bytes = 0
         watched.become(last(2))
-        await trio.sleep(3 * RETRY_S)
+        await trio.sleep(3 * WRITE_RETRY_INTERVAL_S)
         assert await file_on(disk).load() == (last(1),)
         disk.medium.capacity_bytes = 2**30
-        await trio.sleep(RETRY_S)
+        await trio.sleep(WRITE_RETRY_INTERVAL_S)
         assert await file_on(disk).load() == (last(2),)
         assert caplog.text.count("cannot write") == 1
         disk.medium.capacity_bytes = 0
         watched.become(last(3))
-        await trio.sleep(RETRY_S)
+        await trio.sleep(WRITE_RETRY_INTERVAL_S)
         assert caplog.text.count("cannot write") == 2, "this is another failure"
 
 
@@ -172,7 +172,7 @@ async def test_a_node_finds_its_last_members_without_a_seed(
     await nursery.start(late.run, (last(7, was_alive=False),))
     assert late.service.joined.is_set(), "it does not wait for who was gone"
     await until(lambda: early.live() == late.live() == 2, limit_s=5)
-    assert {each.node_id for each in late.service.last_members()} == {node_id(1), node_id(7)}
+    assert {each.node_id for each in late.service.take_snapshot()} == {node_id(1), node_id(7)}
     nursery.cancel_scope.cancel()
 
 
@@ -196,7 +196,7 @@ async def test_on_loopback_only_the_member_itself_counts_at_its_address(
     network = FakeNetwork()
     stranger, node = Node(network, 2, cluster=None), Node(network, 1, cluster=None)
     await nursery.start(stranger.run)
-    reused = LastMember(node_id(5), address(2), was_alive=True)
+    reused = SavedMember(node_id(5), address(2), was_alive=True)
     await nursery.start(node.run, (reused,))
     await trio.sleep(60)
     assert (stranger.live(), node.live()) == (1, 1), "two clusters became one"
@@ -236,5 +236,5 @@ async def test_on_loopback_a_seed_that_answers_ends_the_old_cluster(
     await nursery.start(moving.run, (last(1),))
     await trio.sleep(60)
     assert (old.live(), new.live(), moving.live()) == (1, 2, 2)
-    assert [each.node_id for each in moving.service.last_members()] == [node_id(2)]
+    assert [each.node_id for each in moving.service.take_snapshot()] == [node_id(2)]
     nursery.cancel_scope.cancel()

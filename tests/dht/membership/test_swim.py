@@ -9,15 +9,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossipcache.dht.membership.broadcast import GOSSIP_PERIODS, SEAL_OVERHEAD_BYTES
+from gossipcache.dht.membership.broadcast import ENCRYPTION_OVERHEAD_BYTES, GOSSIP_PERIODS
 from gossipcache.dht.membership.effects import (
-    Effect,
     MemberChanged,
-    MemberForgotten,
-    RequestSync,
+    MemberReaped,
     SendDatagram,
+    StartPushPull,
+    SwimEffect,
 )
-from gossipcache.dht.membership.member import MAX_INCARNATION, LastMember, Profile, accuse
+from gossipcache.dht.membership.member import (
+    MAX_INCARNATION,
+    MemberProfile,
+    SavedMember,
+    sign_accusation,
+)
 from gossipcache.dht.membership.prober import MAX_RELAYS
 from gossipcache.errors import NotPermitted
 from gossipcache.model.ids import Address, NodeId
@@ -126,10 +131,12 @@ def test_only_the_proofs_of_a_death_travel_on() -> None:
     core = cluster.cores[0]
     claims: list[tuple[int, Verdict]] = [(1, "suspect"), (2, "dead"), (3, "dead")]
     for accuser, verdict in claims:
-        claim = accuse(identity(accuser), CLUSTER_ID, node_id(7), member.incarnation, verdict)
-        core.receive(gossip(accuser, accusations=(claim,)), HERE, cluster.now)
+        claim = sign_accusation(
+            identity(accuser), CLUSTER_ID, node_id(7), member.incarnation, verdict
+        )
+        core.handle_datagram(gossip(accuser, accusations=(claim,)), HERE, cluster.now)
     assert cluster.state(0, 7) == "dead"
-    _, accusations = core.view.queue.take(10_000, 10)
+    _, accusations = core.state.queue.get_broadcasts(10_000, 10)
     assert {one.verdict for one in accusations} == {"dead"}
 
 
@@ -151,7 +158,7 @@ def test_a_machine_that_vanished_is_dead_after_the_suspicion() -> None:
 def test_a_refused_connection_starts_the_suspicion_and_the_probes_at_once() -> None:
     cluster = VirtualCluster()
     cluster.grow(5)
-    effects = cluster.cores[0].report_refused(node_id(3), cluster.now)
+    effects = cluster.cores[0].on_connection_refused(node_id(3), cluster.now)
     pings = [e for e in effects if isinstance(e, SendDatagram) and isinstance(e.message, Ping)]
     assert [ping.address for ping in pings] == [profile(3).address]
     assert cluster.state(0, 3) == "suspect"
@@ -165,12 +172,12 @@ def test_a_refused_connection_starts_the_suspicion_and_the_probes_at_once() -> N
 def test_a_node_that_refuses_connections_and_answers_pings_is_not_suspected_each_time() -> None:
     cluster = VirtualCluster()
     cluster.grow(5)
-    cluster.act(0, cluster.cores[0].report_refused(node_id(3), cluster.now))
+    cluster.act(0, cluster.cores[0].on_connection_refused(node_id(3), cluster.now))
     cluster.run(2)
     assert cluster.state(0, 3) == "alive"
-    assert cluster.cores[0].report_refused(node_id(3), cluster.now) == []
+    assert cluster.cores[0].on_connection_refused(node_id(3), cluster.now) == []
     cluster.run(4)
-    assert cluster.cores[0].report_refused(node_id(3), cluster.now) != []
+    assert cluster.cores[0].on_connection_refused(node_id(3), cluster.now) != []
 
 
 def test_many_accusers_of_one_silence_slow_a_node_down_no_more_than_one() -> None:
@@ -180,8 +187,8 @@ def test_many_accusers_of_one_silence_slow_a_node_down_no_more_than_one() -> Non
     for silence in (1, 2):
         incarnation = core.me.incarnation
         for accuser in range(1, 9):
-            claim = accuse(identity(accuser), CLUSTER_ID, node_id(0), incarnation, "dead")
-            core.receive(gossip(accuser, accusations=(claim,)), HERE, cluster.now)
+            claim = sign_accusation(identity(accuser), CLUSTER_ID, node_id(0), incarnation, "dead")
+            core.handle_datagram(gossip(accuser, accusations=(claim,)), HERE, cluster.now)
         assert core._health.score == silence
 
 
@@ -191,7 +198,7 @@ def test_a_dead_member_that_speaks_is_probed_at_once() -> None:
     cluster.crash(3)
     cluster.run_until(lambda: cluster.state(0, 3) == "dead", limit_s=20)
     cluster.run(3)
-    effects = cluster.cores[0].receive(gossip(3), profile(3).address, cluster.now)
+    effects = cluster.cores[0].handle_datagram(gossip(3), profile(3).address, cluster.now)
     (ping,) = [effect for effect in effects if isinstance(effect, SendDatagram)]
     assert isinstance(ping.message, Ping)
     assert ping.address == profile(3).address
@@ -201,7 +208,7 @@ def test_a_dead_member_that_speaks_is_probed_at_once() -> None:
 def test_a_refused_datagram_is_a_reason_to_look_not_an_accusation() -> None:
     cluster = VirtualCluster()
     cluster.grow(5)
-    effects = cluster.cores[0].address_refused(profile(3).address, cluster.now)
+    effects = cluster.cores[0].on_port_unreachable(profile(3).address, cluster.now)
     assert any(isinstance(effect, SendDatagram) for effect in effects)
     assert cluster.state(0, 3) == "alive"
 
@@ -211,9 +218,9 @@ def test_helpers_that_are_refused_too_accuse_at_once(seed: int) -> None:
     cluster = VirtualCluster(seed=seed)
     cluster.grow(8)
     cluster.crash(3)
-    cluster.act(0, cluster.cores[0].address_refused(profile(3).address, cluster.now))
+    cluster.act(0, cluster.cores[0].on_port_unreachable(profile(3).address, cluster.now))
     cluster.run(GOSSIP_PERIODS * cluster.config.probe_interval_s + 0.05)
-    accusers = {one.accuser for one in cluster.cores[0].view.proofs(node_id(3))}
+    accusers = {one.accuser for one in cluster.cores[0].state.get_accusations(node_id(3))}
     assert node_id(0) in accusers
     assert len(accusers) >= 3
     cluster.run(1.5)
@@ -236,7 +243,7 @@ def test_a_suspect_that_answers_has_more_time_to_refute() -> None:
     cluster.pause(1)
     cluster.run_until(lambda: cluster.state(0, 1) == "suspect", limit_s=10)
     for _ in range(60):
-        cluster.cores[0].view.answered(node_id(1), cluster.now)
+        cluster.cores[0].state.extend_suspicion(node_id(1), cluster.now)
         cluster.run(1)
     assert cluster.state(0, 1) == "suspect"
 
@@ -254,7 +261,7 @@ def test_a_process_that_is_back_within_the_grace_is_never_called_dead() -> None:
     cluster.grow(8)
     cluster.log.clear()
     cluster.crash(3)
-    cluster.act(0, cluster.cores[0].address_refused(profile(3).address, cluster.now))
+    cluster.act(0, cluster.cores[0].on_port_unreachable(profile(3).address, cluster.now))
     cluster.run(0.05)
     cluster.start(3, join=[1])
     cluster.run(30)
@@ -282,8 +289,8 @@ def test_a_paused_node_neither_dies_for_good_nor_buries_the_others() -> None:
 def test_leaving_is_seen_as_left_not_as_death_and_coming_back_works() -> None:
     cluster = VirtualCluster()
     cluster.grow(5)
-    cluster.act(4, cluster.cores[4].enter("left", cluster.now))
-    cluster.run_until(lambda: cluster.cores[4].is_flushed, limit_s=3)
+    cluster.act(4, cluster.cores[4].set_phase("left", cluster.now))
+    cluster.run_until(lambda: cluster.cores[4].is_own_record_flushed, limit_s=3)
     cluster.crash(4)
     cluster.run(5)
     assert {cluster.state(number, 4) for number in range(4)} == {"left"}
@@ -297,7 +304,7 @@ def test_a_node_that_has_left_calls_nobody() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     cluster.start(3, join=[9])
-    cluster.act(3, cluster.cores[3].enter("left", cluster.now))
+    cluster.act(3, cluster.cores[3].set_phase("left", cluster.now))
     cluster.run(2)
     cluster.log.clear()
     cluster.run(60)
@@ -373,7 +380,7 @@ def test_few_merge_views_with_one_that_comes_back_alone() -> None:
     cluster.log.clear()
     cluster.start(3, join=[0])
     cluster.run_until(lambda: cluster.agree(range(60)), limit_s=3)
-    merging = {one for _, one, e in cluster.log if e == RequestSync(node_id(3))}
+    merging = {one for _, one, e in cluster.log if e == StartPushPull(node_id(3))}
     assert 0 < len(merging) < 30
 
 
@@ -397,7 +404,7 @@ def test_a_member_that_comes_back_from_the_dead_is_not_forgotten() -> None:
     cluster.resume(2)
     cluster.run(200)
     assert cluster.agree(range(3))
-    assert not [effect for _, _, effect in cluster.log if isinstance(effect, MemberForgotten)]
+    assert not [effect for _, _, effect in cluster.log if isinstance(effect, MemberReaped)]
 
 
 def test_a_dead_member_that_is_revoked_is_forgotten_once() -> None:
@@ -411,15 +418,15 @@ def test_a_dead_member_that_is_revoked_is_forgotten_once() -> None:
             raise NotPermitted("revoked")
         return claimed
 
-    cluster._verifier._grant = grant
-    cluster.act(0, cluster.cores[0].reconsider(cluster.now))
+    cluster._verifier._authorize_roles = grant
+    cluster.act(0, cluster.cores[0].reauthorize_members(cluster.now))
     cluster.run(200)
     assert cluster.state(0, 2) is None
 
 
 def test_a_node_that_is_alone_calls_its_last_members_without_end() -> None:
     cluster = VirtualCluster(config=config(dead_member_ttl_s=100.0))
-    cluster.start(0, last_members=(LastMember(node_id(1), profile(1).address, was_alive=True),))
+    cluster.start(0, last_members=(SavedMember(node_id(1), profile(1).address, was_alive=True),))
     cluster.run(200)
     cluster.start(1)
     assert cluster.run_until(lambda: cluster.agree(range(2)), limit_s=10) < 3
@@ -432,8 +439,8 @@ def test_a_member_that_refuted_can_be_suspected_again_by_the_same_accuser() -> N
     for _ in range(2):
         accused = core.table.get(node_id(3))
         assert accused is not None
-        doubt = accuse(identity(1), CLUSTER_ID, node_id(3), accused.incarnation, "suspect")
-        cluster.act(0, core.receive(gossip(1, accusations=(doubt,)), HERE, cluster.now))
+        doubt = sign_accusation(identity(1), CLUSTER_ID, node_id(3), accused.incarnation, "suspect")
+        cluster.act(0, core.handle_datagram(gossip(1, accusations=(doubt,)), HERE, cluster.now))
         assert cluster.state(0, 3) == "suspect"
         cluster.run_until(lambda: cluster.state(0, 3) == "alive", limit_s=5)
 
@@ -444,8 +451,8 @@ def test_a_member_refutes_a_second_suspicion_that_follows_at_once() -> None:
     core = cluster.cores[3]
     for _ in range(2):
         doubted = core.me.incarnation
-        doubt = accuse(identity(1), CLUSTER_ID, node_id(3), doubted, "suspect")
-        cluster.act(3, core.receive(gossip(1, accusations=(doubt,)), HERE, cluster.now))
+        doubt = sign_accusation(identity(1), CLUSTER_ID, node_id(3), doubted, "suspect")
+        cluster.act(3, core.handle_datagram(gossip(1, accusations=(doubt,)), HERE, cluster.now))
     cluster.run(GOSSIP_PERIODS * core._config.probe_interval_s)
     assert core.me.incarnation > doubted
 
@@ -454,8 +461,8 @@ def test_a_record_of_an_earlier_run_does_not_stand_beside_that_of_this_one() -> 
     cluster = VirtualCluster()
     cluster.grow(4)
     core = cluster.cores[3]
-    earlier = profile(3, port=7999).sign(identity(3), core.me.incarnation, "active")
-    cluster.act(3, core.absorb([earlier.record], [], cluster.now))
+    earlier = profile(3, port=7999).sign_record(identity(3), core.me.incarnation, "active")
+    cluster.act(3, core.merge_remote_state([earlier.record], [], cluster.now))
     assert core.me.incarnation > earlier.incarnation
 
 
@@ -463,24 +470,26 @@ def test_a_node_that_leaves_says_so_at_once() -> None:
     cluster = VirtualCluster()
     cluster.grow(4)
     core = cluster.cores[3]
-    core.enter("left", cluster.now)
+    core.set_phase("left", cluster.now)
     assert core.next_timeout() == cluster.now
 
 
 def test_datagrams_stay_below_the_limit_whatever_they_carry() -> None:
     cluster = VirtualCluster(loss=0.2)
-    long_name = Profile(
+    long_name = MemberProfile(
         CLUSTER_ID, "ñ" * 100, Address("2001:db8:1111:2222:3333:4444:5555:6666", 65535), frozenset()
     )
-    member = long_name.sign(identity(99), 2**62, "joining")
+    member = long_name.sign_record(identity(99), 2**62, "joining")
     for number in range(12):
         cluster.start(number, join=[0] if number else [])
-        cluster.act(number, cluster.cores[number].absorb([member.record], [], cluster.now))
+        cluster.act(
+            number, cluster.cores[number].merge_remote_state([member.record], [], cluster.now)
+        )
     for number in range(4):
         cluster.run(3)
         cluster.crash(number)
     cluster.run(30)
-    assert 800 < cluster.largest_datagram + SEAL_OVERHEAD_BYTES <= 1400
+    assert 800 < cluster.largest_datagram + ENCRYPTION_OVERHEAD_BYTES <= 1400
 
 
 def test_a_suspect_is_told_of_its_accusers_in_a_datagram_of_limited_size() -> None:
@@ -493,23 +502,25 @@ def test_a_suspect_is_told_of_its_accusers_in_a_datagram_of_limited_size() -> No
             member = core.table.get(node_id(subject))
             assert member is not None
             doubts.append(
-                accuse(identity(accuser), CLUSTER_ID, member.node_id, member.incarnation, "suspect")
+                sign_accusation(
+                    identity(accuser), CLUSTER_ID, member.node_id, member.incarnation, "suspect"
+                )
             )
-    core.receive(gossip(1, accusations=tuple(doubts)), HERE, cluster.now)
+    core.handle_datagram(gossip(1, accusations=tuple(doubts)), HERE, cluster.now)
     for subject in range(3, 20):
-        for effect in core.report_refused(node_id(subject), cluster.now):
+        for effect in core.on_connection_refused(node_id(subject), cluster.now):
             if isinstance(effect, SendDatagram) and isinstance(effect.message, Ping):
                 told = [one.subject for one in effect.message.accusations[:2]]
                 assert told == [effect.message.target] * 2
-                assert len(encode(effect.message)) + SEAL_OVERHEAD_BYTES <= 1400
+                assert len(encode(effect.message)) + ENCRYPTION_OVERHEAD_BYTES <= 1400
 
 
 def test_a_node_that_was_suspected_gives_others_more_time() -> None:
     cluster = VirtualCluster()
     cluster.grow(6)
     core = cluster.cores[3]
-    doubt = accuse(identity(1), CLUSTER_ID, node_id(3), core.me.incarnation, "suspect")
-    cluster.act(3, core.receive(gossip(1, accusations=(doubt,)), HERE, cluster.now))
+    doubt = sign_accusation(identity(1), CLUSTER_ID, node_id(3), core.me.incarnation, "suspect")
+    cluster.act(3, core.handle_datagram(gossip(1, accusations=(doubt,)), HERE, cluster.now))
     cluster.log.clear()
     cluster.run(3)
     pings = [
@@ -534,12 +545,12 @@ def test_a_helper_that_repeats_itself_does_not_make_a_node_hurry() -> None:
     cluster.grow(5)
     cluster.pause(4)
     core = cluster.cores[0]
-    effects = core.address_refused(profile(4).address, cluster.now)
+    effects = core.on_port_unreachable(profile(4).address, cluster.now)
     sent = [effect.message for effect in effects if isinstance(effect, SendDatagram)]
     (sequence,) = {message.sequence for message in sent if isinstance(message, IndirectPing)}
     for helper in (1, 2, 3) * 5:
         nack = Nack(cluster_id=CLUSTER_ID, sender=node_id(helper), sequence=sequence)
-        cluster.act(0, core.receive(nack, profile(helper).address, cluster.now))
+        cluster.act(0, core.handle_datagram(nack, profile(helper).address, cluster.now))
     cluster.run(2)
     assert core._health.score == 0
 
@@ -560,9 +571,11 @@ def test_a_forged_record_is_dropped_and_counted() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     core = cluster.cores[0]
-    genuine = profile(2, port=6666).sign(identity(1), core.me.incarnation + 99, "active").record
+    genuine = (
+        profile(2, port=6666).sign_record(identity(1), core.me.incarnation + 99, "active").record
+    )
     forged = Signed(genuine.payload, identity(2).public_key, genuine.signature)
-    cluster.act(0, core.receive(gossip(1, records=(forged,)), HERE, cluster.now))
+    cluster.act(0, core.handle_datagram(gossip(1, records=(forged,)), HERE, cluster.now))
     assert cluster.metrics.value("gossip_forged") == 1
     held = core.table.get(node_id(2))
     assert held is not None
@@ -585,7 +598,7 @@ def test_a_ping_is_answered_elsewhere_only_if_its_sender_has_a_newer_record(is_n
         incarnation=asker.incarnation + is_newer,
         view=core.table.short_digest(),
     )
-    (answer,) = core.receive(ping, HERE, cluster.now)
+    (answer,) = core.handle_datagram(ping, HERE, cluster.now)
     assert isinstance(answer, SendDatagram)
     assert isinstance(answer.message, Ack)
     assert answer.address == (HERE if is_newer else asker.address)
@@ -595,7 +608,7 @@ def test_a_stranger_is_answered_but_no_news_is_spent_on_it() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     core = cluster.cores[0]
-    core.enter("joining", cluster.now)
+    core.set_phase("joining", cluster.now)
     ping = Ping(
         cluster_id=CLUSTER_ID,
         sender=node_id(9),
@@ -605,21 +618,23 @@ def test_a_stranger_is_answered_but_no_news_is_spent_on_it() -> None:
         view=bytes(8),
     )
     for _ in range(100):
-        answer = core.receive(ping, HERE, cluster.now)[0]
+        answer = core.handle_datagram(ping, HERE, cluster.now)[0]
         assert isinstance(answer, SendDatagram)
         assert answer.address == HERE
         assert not answer.message.records
-    assert core.view.queue.has_record_of(node_id(0))
+    assert core.state.queue.has_record(node_id(0))
 
 
 def test_a_record_or_datagram_of_another_cluster_is_dropped() -> None:
     cluster = VirtualCluster()
     cluster.grow(2)
     core = cluster.cores[0]
-    stranger = Profile(b"another!", "x", HERE, frozenset()).sign(identity(9), 1, "active")
-    core.receive(gossip(1, records=(stranger.record,)), HERE, cluster.now)
+    stranger = MemberProfile(b"another!", "x", HERE, frozenset()).sign_record(
+        identity(9), 1, "active"
+    )
+    core.handle_datagram(gossip(1, records=(stranger.record,)), HERE, cluster.now)
     assert core.table.get(node_id(9)) is None
-    assert core.receive(Gossip(cluster_id=b"another!", sender=node_id(1)), HERE, 0) == []
+    assert core.handle_datagram(Gossip(cluster_id=b"another!", sender=node_id(1)), HERE, 0) == []
     assert cluster.metrics.value("gossip_foreign") == 1
 
 
@@ -629,9 +644,9 @@ def test_a_forged_accusation_is_dropped_and_counted() -> None:
     core = cluster.cores[0]
     held = core.table.get(node_id(3))
     assert held is not None
-    true = accuse(identity(1), CLUSTER_ID, held.node_id, held.incarnation, "dead")
+    true = sign_accusation(identity(1), CLUSTER_ID, held.node_id, held.incarnation, "dead")
     forged = Accusation(true.subject, true.incarnation, true.verdict, node_id(2), true.signature)
-    core.receive(gossip(1, accusations=(forged,)), HERE, cluster.now)
+    core.handle_datagram(gossip(1, accusations=(forged,)), HERE, cluster.now)
     assert cluster.metrics.value("gossip_forged") == 1
     assert cluster.state(0, 3) == "alive"
 
@@ -644,12 +659,12 @@ def test_a_node_that_sends_many_forgeries_silences_only_itself() -> None:
     assert held is not None
     forged = Accusation(held.node_id, held.incarnation, "dead", node_id(2), bytes(64))
     lies = gossip(1, accusations=(forged,) * (SIGNATURE_CHECK_BURST // INVALID_SIGNATURE_COST + 1))
-    core.receive(lies, profile(1).address, cluster.now)
+    core.handle_datagram(lies, profile(1).address, cluster.now)
     assert cluster.metrics.value("gossip_unchecked") == 1
-    newcomers = [profile(number).sign(identity(number), 5, "active") for number in (8, 9)]
+    newcomers = [profile(number).sign_record(identity(number), 5, "active") for number in (8, 9)]
     for sender, newcomer in zip((1, 2), newcomers, strict=True):
         news = gossip(sender, records=(newcomer.record,))
-        core.receive(news, profile(sender).address, cluster.now)
+        core.handle_datagram(news, profile(sender).address, cluster.now)
     assert cluster.state(0, 8) is None
     assert cluster.state(0, 9) == "alive"
 
@@ -662,11 +677,11 @@ def test_one_liar_can_kill_nobody_however_often_it_says_so() -> None:
         for observer in range(6):
             held = cluster.cores[observer].table.get(node_id(3))
             assert held is not None
-            lie = accuse(identity(5), CLUSTER_ID, held.node_id, held.incarnation, "dead")
+            lie = sign_accusation(identity(5), CLUSTER_ID, held.node_id, held.incarnation, "dead")
             core = cluster.cores[observer]
             if observer != 5:
                 message = gossip(5, accusations=(lie, lie))
-                cluster.act(observer, core.receive(message, HERE, cluster.now))
+                cluster.act(observer, core.handle_datagram(message, HERE, cluster.now))
         cluster.run(1)
     cluster.run(5)
     assert cluster.agree(range(6))
@@ -679,10 +694,12 @@ def test_an_accusation_of_an_incarnation_never_signed_changes_nothing() -> None:
     cluster.grow(4)
     core = cluster.cores[3]
     before = core.me
-    lie = accuse(identity(1), CLUSTER_ID, node_id(3), 2**63 - 1, "dead")
+    lie = sign_accusation(identity(1), CLUSTER_ID, node_id(3), 2**63 - 1, "dead")
     for observer in range(4):
         core = cluster.cores[observer]
-        cluster.act(observer, core.receive(gossip(1, accusations=(lie,)), HERE, cluster.now))
+        cluster.act(
+            observer, core.handle_datagram(gossip(1, accusations=(lie,)), HERE, cluster.now)
+        )
     assert cluster.cores[3].me == before
     assert cluster.agree(range(4))
 
@@ -691,11 +708,11 @@ def test_an_ack_by_another_than_the_target_or_its_helpers_does_not_count() -> No
     cluster = VirtualCluster()
     cluster.grow(3)
     core = cluster.cores[0]
-    effects = core.report_refused(node_id(1), cluster.now)
+    effects = core.on_connection_refused(node_id(1), cluster.now)
     ping = next(e.message for e in effects if isinstance(e, SendDatagram))
     assert isinstance(ping, Ping)
     stranger = Ack(cluster_id=CLUSTER_ID, sender=node_id(77), sequence=ping.sequence)
-    core.receive(stranger, HERE, cluster.now)
+    core.handle_datagram(stranger, HERE, cluster.now)
     assert ("probe", ping.sequence) in core._timers
 
 
@@ -703,8 +720,8 @@ def test_the_table_does_not_grow_beyond_its_limit(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr("gossipcache.dht.membership.state.MAX_MEMBERS", 10)
     cluster = VirtualCluster()
     core = cluster.start(0)
-    records = tuple(profile(n).sign(identity(n), 5, "active").record for n in range(1, 30))
-    core.absorb(records, [], cluster.now)
+    records = tuple(profile(n).sign_record(identity(n), 5, "active").record for n in range(1, 30))
+    core.merge_remote_state(records, [], cluster.now)
     assert len(core.table) == 10
     assert cluster.metrics.value("members_refused") == 20
 
@@ -718,7 +735,9 @@ def test_the_nodes_of_one_invite_leave_places_to_others(monkeypatch: pytest.Monk
         for number in numbers:
             admission = Admission(CLUSTER_ID, node_id(number), ("peer",), invite)
             admitted = replace(profile(number), admission=sign_admission(admission, identity(0)))
-            core.absorb([admitted.sign(identity(number), 5, "active").record], [], cluster.now)
+            core.merge_remote_state(
+                [admitted.sign_record(identity(number), 5, "active").record], [], cluster.now
+            )
         assert len(core.table) == before + places
 
 
@@ -732,8 +751,8 @@ def test_a_forgotten_member_leaves_its_place_to_others_of_its_invite(
     def say(number: int, incarnation: int, phase: MemberPhase) -> None:
         admission = Admission(CLUSTER_ID, node_id(number), ("peer",), b"12345")
         own = replace(profile(number), admission=sign_admission(admission, identity(0)))
-        record = own.sign(identity(number), incarnation, phase).record
-        cluster.act(0, core.absorb([record], [], cluster.now))
+        record = own.sign_record(identity(number), incarnation, phase).record
+        cluster.act(0, core.merge_remote_state([record], [], cluster.now))
 
     for number in range(1, 8):
         say(number, 5, "active")
@@ -752,9 +771,9 @@ def test_a_record_with_the_highest_incarnation_does_not_end_the_node() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     core = cluster.cores[2]
-    last = profile(2, port=7777).sign(identity(2), MAX_INCARNATION, "active").record
+    last = profile(2, port=7777).sign_record(identity(2), MAX_INCARNATION, "active").record
     before = core.me
-    cluster.act(2, core.receive(gossip(1, records=(last,)), HERE, cluster.now))
+    cluster.act(2, core.handle_datagram(gossip(1, records=(last,)), HERE, cluster.now))
     assert cluster.metrics.value("gossip_incarnations_exhausted") == 1
     assert core.me == before
 
@@ -763,7 +782,9 @@ def test_a_node_has_ended_its_help_when_the_target_answers() -> None:
     cluster = VirtualCluster()
     cluster.grow(3)
     for sequence in range(MAX_RELAYS + 1):
-        effects = cluster.cores[0].receive(for_help(sequence), profile(1).address, cluster.now)
+        effects = cluster.cores[0].handle_datagram(
+            for_help(sequence), profile(1).address, cluster.now
+        )
         (sent,) = [effect.message for effect in effects if isinstance(effect, SendDatagram)]
         assert isinstance(sent, Ping)
         cluster.act(0, effects)
@@ -776,7 +797,7 @@ def test_a_node_helps_with_a_limited_number_of_probes() -> None:
     core = cluster.cores[0]
 
     def helps(sequence: int) -> bool:
-        effects = core.receive(for_help(sequence), profile(1).address, cluster.now)
+        effects = core.handle_datagram(for_help(sequence), profile(1).address, cluster.now)
         kinds = [type(effect.message) for effect in effects if isinstance(effect, SendDatagram)]
         assert kinds in ([Ping], [Nack])
         return kinds == [Ping]
@@ -793,8 +814,8 @@ def test_two_processes_with_one_key_do_not_flood_the_cluster() -> None:
     clone = profile(2, port=7777)
     core = cluster.cores[2]
     for _step in range(200):
-        record = clone.sign(identity(2), core.me.incarnation + 1, "active").record
-        cluster.act(2, core.receive(gossip(1, records=(record,)), HERE, cluster.now))
+        record = clone.sign_record(identity(2), core.me.incarnation + 1, "active").record
+        cluster.act(2, core.handle_datagram(gossip(1, records=(record,)), HERE, cluster.now))
         cluster.run(0.01)
     assert cluster.metrics.value("gossip_refutations") <= 2 / 0.2 + 2
 
@@ -855,7 +876,7 @@ def test_a_node_whose_loop_is_late_blames_itself_not_the_others() -> None:
     cluster = VirtualCluster()
     cluster.grow(5)
     core, now = cluster.cores[0], cluster.now
-    effects: list[Effect] = []
+    effects: list[SwimEffect] = []
     while not any(isinstance(getattr(e, "message", None), Ping) for e in effects):
         now = core.next_timeout() or now
         effects = core.handle_timeout(now)
@@ -901,10 +922,12 @@ def test_one_liar_cannot_keep_a_node_from_refuting() -> None:
     core = cluster.cores[3]
     cluster.log.clear()
     for _round in range(40):
-        lie = accuse(identity(5), CLUSTER_ID, node_id(3), core.me.incarnation, "dead")
+        lie = sign_accusation(identity(5), CLUSTER_ID, node_id(3), core.me.incarnation, "dead")
         for observer in (0, 1, 2, 3, 4):
             message = gossip(5, accusations=(lie,))
-            cluster.act(observer, cluster.cores[observer].receive(message, HERE, cluster.now))
+            cluster.act(
+                observer, cluster.cores[observer].handle_datagram(message, HERE, cluster.now)
+            )
         cluster.run(1)
     dead = [e for _, _, e in cluster.log if isinstance(e, MemberChanged) and not e.member.is_live]
     assert dead == []

@@ -10,8 +10,8 @@ from pathlib import PurePath
 import trio
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
-from gossipcache.dht.records.client import Published, RecordService
-from gossipcache.dht.records.server import Surroundings
+from gossipcache.dht.records.client import PublishResult, RecordClient
+from gossipcache.dht.records.server import RecordDependencies
 from gossipcache.dht.ring import Ring
 from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
@@ -53,19 +53,19 @@ class Node:
         )
         roles = frozenset(("peer", "scheduler") if self.is_scheduler else ("peer",))
         self.links = links = cluster.board.join(self.identity, roles)
-        around = Surroundings(
+        around = RecordDependencies(
             ring=lambda: Ring(cluster.live),
             is_alive=cluster.is_alive,
             schedulers=lambda: cluster.live,
             is_sole_scheduler=lambda: cluster.live == [self.node_id],
-            share_of=cluster.invites.get,
+            get_quota_invite=cluster.invites.get,
             may_write=lambda signer, publisher: cluster.anyone or publisher == signer,
-            reach_policy=cluster.reach_policy,
-            on_void=lambda node, count: cluster.voids.update({node: count}),
-            copies=lambda _task_id, _manifest_name: (),
-            on_over=lambda task_id: self.over.append(task_id),
+            ensure_policy=cluster.reach_policy,
+            on_invalid_signatures=lambda node, count: cluster.voids.update({node: count}),
+            get_holders=lambda _task_id, _manifest_name: (),
+            on_superseded=lambda task_id: self.over.append(task_id),
         )
-        self.service = RecordService(
+        self.service = RecordClient(
             env, RecordConfig(), self.node_id, LOOPBACK_CLUSTER.cluster_id, LoopbackTransport(links, links.me),
             self.metrics, around, PurePath("/records"), is_scheduler=self.is_scheduler,
         )  # fmt: skip
@@ -83,7 +83,7 @@ class Node:
         self.scope.cancel()
         self.cluster.set_live([node for node in self.cluster.live if node != self.node_id])
 
-    async def publish(self, cid: str, content: str = "content", **options: object) -> Published:
+    async def publish(self, cid: str, content: str = "content", **options: object) -> PublishResult:
         """Publishes a task as this node."""
 
         def sign(version: int) -> SignedManifest:
@@ -149,7 +149,7 @@ class Cluster:
         """These schedulers are alive now."""
         self.live = sorted(live)
         for node in self.nodes:
-            node.service.members_changed()
+            node.service.on_members_changed()
 
     async def settle(self) -> None:
         """Waits until all live schedulers are on one ring, with all their records."""

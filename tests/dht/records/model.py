@@ -1,6 +1,6 @@
 """A cluster of schedulers in which everything goes wrong, and a checker of what clients saw.
 
-The schedulers run the code of the product: `Replica`, `Proposer`, `Agreement` and `Write`. Only the
+The schedulers run the code of the product: `Replica`, `Proposer`, `Reconfigurer` and `RecordMutation`. Only the
 clock, the network and the disk are made up. One seed is one history. Messages are late or lost.
 Schedulers crash, lose their disks, join and leave, and hear of each other's fate at different
 moments.
@@ -22,10 +22,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable,
 from dataclasses import dataclass, field
 from typing import Any
 
-from gossipcache.dht.records.acceptor import Replica, encoded, value_of
-from gossipcache.dht.records.mutations import Write, due
-from gossipcache.dht.records.proposer import Answers, Proposer
-from gossipcache.dht.records.reconfiguration import Agreement
+from gossipcache.dht.records.acceptor import Acceptor, decode_value, encode_value
+from gossipcache.dht.records.mutations import RecordMutation, find_purgeable
+from gossipcache.dht.records.proposer import Proposer, Responses
+from gossipcache.dht.records.reconfiguration import Reconfigurer
 from gossipcache.errors import TimedOut
 from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId, derive_task_id
 from gossipcache.protocol.codec import Message
@@ -113,7 +113,7 @@ class World:
 
         step(None)
 
-    def pause(self, seconds: float) -> Call:
+    def sleep(self, seconds: float) -> Call:
         return Call(lambda step: self.later(seconds, step, None))
 
     def travel(self, work: Callable[..., None], *args: Any) -> None:
@@ -122,11 +122,14 @@ class World:
                 self.random.choice((0.01, 0.05, 0.1, 0.3)) * self.random.random(), work, *args
             )
 
-    def ask(
-        self, sender: NodeId, messages: Mapping[NodeId, Message], enough: Callable[[Answers], bool]
+    def multicast(
+        self,
+        sender: NodeId,
+        messages: Mapping[NodeId, Message],
+        is_sufficient: Callable[[Responses], bool],
     ) -> Call:
         def begin(step: Step) -> None:
-            answers: Answers = {}
+            answers: Responses = {}
             is_over = False
 
             def finish() -> None:
@@ -138,7 +141,7 @@ class World:
             def arrive(node: NodeId, message: Message) -> None:
                 target = self.nodes[node]
                 if target.is_up and (node in self.cut) == (sender in self.cut):
-                    answer = target.replica.receive(message, sender)
+                    answer = target.replica.handle_request(message, sender)
                     target.sync()
                     if node == sender:
                         back(node, answer)
@@ -147,7 +150,7 @@ class World:
 
             def back(node: NodeId, answer: Message) -> None:
                 answers[node] = answer
-                if not is_over and (len(answers) == len(messages) or enough(answers)):
+                if not is_over and (len(answers) == len(messages) or is_sufficient(answers)):
                     finish()
 
             for node, message in messages.items():
@@ -167,11 +170,13 @@ class Line:
     world: World
     me: NodeId
 
-    def ask(self, messages: Mapping[NodeId, Message], enough: Callable[[Answers], bool]) -> Any:
-        return self.world.ask(self.me, messages, enough)
+    def multicast(
+        self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[Responses], bool]
+    ) -> Any:
+        return self.world.multicast(self.me, messages, is_sufficient)
 
-    def pause(self, seconds: float) -> Any:
-        return self.world.pause(seconds)
+    def sleep(self, seconds: float) -> Any:
+        return self.world.sleep(seconds)
 
 
 class Scheduler:
@@ -190,20 +195,22 @@ class Scheduler:
         """Starts with what the disk has."""
         world = self.world
         self.is_up, self.lives = True, self.lives + 1
-        self.replica = Replica(self.id)
+        self.replica = Acceptor(self.id)
         for key, value in self.disk.items():
             self.replica.load(key, value)
         if world.now and not world.alone:  # A newcomer whose members are cut off is alone too.
-            self.replica.begin = lambda _lineage: None  # type: ignore
+            self.replica.bootstrap_ring = lambda _lineage: None  # type: ignore
         line = Line(world, self.id)
         self.proposer = Proposer(self.replica, line, world.random)
-        self.agreement = Agreement(self.proposer, lambda: self.members, may_go_alone=world.alone)
+        self.agreement = Reconfigurer(
+            self.proposer, lambda: self.members, allow_minority=world.alone
+        )
         life = self.lives
         self.is_alive = lambda: self.is_up and self.lives == life
         world.spawn(self._work(), self.is_alive)
 
     def sync(self) -> None:
-        for key, value, _ in self.replica.take_changes():
+        for key, value, _ in self.replica.pop_pending_writes():
             if value is None:
                 self.disk.pop(key, None)
             else:
@@ -218,12 +225,12 @@ class Scheduler:
                 ring = self.replica.ring
                 self.world.note(self.name, "is on ring", ring.number, _names(ring.members))
             await self._forget()
-            await self.world.pause(0.2 + 0.3 * self.world.random.random())
+            await self.world.sleep(0.2 + 0.3 * self.world.random.random())
 
     async def _forget(self) -> None:
         now_s = START_S + self.world.now
-        if self.agreement.is_settled and (keys := due(self.replica, now_s - TOMBSTONE_S)):
-            await self.proposer.forget(keys, lambda _register: True)
+        if self.agreement.is_stable and (keys := find_purgeable(self.replica, now_s - TOMBSTONE_S)):
+            await self.proposer.purge(keys, lambda _register: True)
             self.world.forgotten += sum(key not in self.replica.registers for key in keys)
 
     @property
@@ -231,10 +238,10 @@ class Scheduler:
         return _names([self.id])
 
 
-class Content(Write):
+class Content(RecordMutation):
     """Writes content, without the signatures that the product needs."""
 
-    def _changed(self, value: RecordValue | None) -> RecordValue | None:
+    def _compute_value(self, value: RecordValue | None) -> RecordValue | None:
         return RecordValue(version=max(self.last_version + 1, int(self.now_s * 1000)))
 
 
@@ -247,7 +254,7 @@ class Deletion:
     seen: int
 
     def apply(self, register: Register) -> Register | None:
-        value = value_of(register)
+        value = decode_value(register)
         history = () if value is None else value.history
         if value is None or any(one.write_id == self.write_id for one in history):
             return None
@@ -259,7 +266,7 @@ class Deletion:
         deleted = RecordValue(
             version=version, tombstone=stone, history=(*history, line)[-MAX_HISTORY_ENTRIES:]
         )
-        return Register(version=version, value=encoded(deleted))
+        return Register(version=version, value=encode_value(deleted))
 
 
 def _names(nodes: Iterable[bytes]) -> str:
@@ -278,12 +285,12 @@ class Client:
     async def work(self) -> None:
         world = self.world
         while True:
-            await world.pause(world.random.random() * 1.5)
+            await world.sleep(world.random.random() * 1.5)
             key = world.random.choice(self.keys)
             begin = world.now
             world.asked += 1
             register = await (self._write(key) if self.writes else self._read(key))
-            value = None if register is None else value_of(register)
+            value = None if register is None else decode_value(register)
             if register is None:
                 continue
             world.answered += 1
@@ -321,7 +328,7 @@ class Client:
             def write(node: Scheduler, now_s: float = now_s) -> Awaitable[Any]:
                 if is_deletion:
                     return node.proposer.write({key: Deletion(self._id, now_s, seen.version)})
-                forgotten = node.replica.state.forgotten
+                forgotten = node.replica.state.max_purged_version
                 work = Content(
                     change, None, NodeId(bytes(16)), b"", lambda: now_s, forgotten, lambda *_: True
                 )
@@ -329,7 +336,7 @@ class Client:
 
             answer = await self._hand_over(write)
             if answer is not None and isinstance(found := answer[key], Register):
-                value = value_of(found)
+                value = decode_value(found)
                 if value is not None and _lines_of(value, self._id):
                     return found
         return None
@@ -339,7 +346,7 @@ class Client:
         world = self.world
         node = world.random.choice(list(world.nodes.values()))
         if not node.is_up:
-            await world.pause(0.1)
+            await world.sleep(0.1)
             return None
 
         def begin(step: Step) -> None:
@@ -396,7 +403,7 @@ class Trouble:
         world = self.world
         r = world.random
         while world.now < (ALONE_FAULTS_S if world.alone else END_S):
-            await world.pause(9 + 3 * r.random() if world.faults == "one" else 6 * r.random())
+            await world.sleep(9 + 3 * r.random() if world.faults == "one" else 6 * r.random())
             up = [node for node in world.nodes.values() if node.is_up]
             node, away = r.choice(up), r.choice((0.3, 4.0))
             what = r.choice(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossipcache.dht.records import acceptor as replica_module
-from gossipcache.dht.records.acceptor import Replica, newest
+from gossipcache.dht.records.acceptor import Acceptor, pick_newest
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import (
@@ -27,16 +27,16 @@ ME, OTHER = NodeId(b"a" * 16), NodeId(b"b" * 16)
 KEY = TaskId(b"k" * 32)
 
 
-def alone() -> Replica:
+def alone() -> Acceptor:
     """The only scheduler of a ring."""
-    replica = Replica(ME)
-    replica.begin(b"lineage")
+    replica = Acceptor(ME)
+    replica.bootstrap_ring(b"lineage")
     return replica
 
 
-def ask(replica: Replica, message: Message) -> RegisterResult:
+def ask(replica: Acceptor, message: Message) -> RegisterResult:
     """The answer for the record."""
-    answer = replica.receive(message, ME)
+    answer = replica.handle_request(message, ME)
     assert isinstance(answer, PaxosResponse)
     return answer.answers[0]
 
@@ -45,11 +45,11 @@ def ballot(counter: int) -> Ballot:
     return Ballot(1, counter, b"", b"lineage")
 
 
-def prepare(replica: Replica, counter: int) -> RegisterResult:
+def prepare(replica: Acceptor, counter: int) -> RegisterResult:
     return ask(replica, PaxosPrepareRequest(ring=replica.ring, keys=(KEY,), ballot=ballot(counter)))
 
 
-def accept(replica: Replica, counter: int, value: bytes) -> RegisterResult:
+def accept(replica: Acceptor, counter: int, value: bytes) -> RegisterResult:
     proposal = Proposal(KEY, counter, value)
     message = PaxosAcceptRequest(ring=replica.ring, ballot=ballot(counter), proposals=(proposal,))
     return ask(replica, message)
@@ -68,8 +68,8 @@ def test_promises_and_values_outlive_a_restart() -> None:
     replica = alone()
     prepare(replica, 5)
     accept(replica, 5, b"value")
-    changes = replica.take_changes()
-    again = Replica(ME)
+    changes = replica.pop_pending_writes()
+    again = Acceptor(ME)
     for key, value, _ in changes:
         assert value is not None
         again.load(key, value)
@@ -84,58 +84,58 @@ def test_a_forgotten_record_does_not_come_back_by_a_late_message() -> None:
     assert accept(replica, 6, b"").is_ok
     assert KEY not in replica.registers
     assert not accept(replica, 5, b"late").is_ok
-    assert replica.state.forgotten == 5
+    assert replica.state.max_purged_version == 5
 
 
 def test_a_newer_ring_makes_the_old_one_void() -> None:
     replica = alone()
     old = replica.ring
     later = VersionedRing(2, b"lineage", (ME, OTHER), (old.as_previous,))
-    replica.receive(RingExchangeRequest(ring=later), OTHER)
+    replica.handle_request(RingExchangeRequest(ring=later), OTHER)
     assert replica.ring == later
-    answer = replica.receive(PaxosReadRequest(ring=old, keys=(KEY,)), OTHER)
+    answer = replica.handle_request(PaxosReadRequest(ring=old, keys=(KEY,)), OTHER)
     assert answer == PaxosResponse(ring=later)
 
 
 def test_a_scheduler_that_lost_its_disk_takes_no_ring_that_names_it() -> None:
-    replica = Replica(ME)
-    assert not replica.adopt(VersionedRing(4, b"lineage", (ME, OTHER)))
-    assert replica.adopt(VersionedRing(5, b"lineage", (OTHER,)))
-    assert replica.state.born == 5
+    replica = Acceptor(ME)
+    assert not replica.adopt_ring(VersionedRing(4, b"lineage", (ME, OTHER)))
+    assert replica.adopt_ring(VersionedRing(5, b"lineage", (OTHER,)))
+    assert replica.state.first_ring_number == 5
 
 
 def test_between_two_lineages_the_later_version_wins() -> None:
     here = Register(accepted=Ballot(9, 1, b"", b"one"), version=3)
     there = Register(accepted=Ballot(2, 1, b"", b"two"), version=4)
     late = Register(accepted=Ballot(1, 9, b"", b"two"), version=9)
-    assert newest([here, there, late]) == there
+    assert pick_newest([here, there, late]) == there
 
 
 @pytest.mark.parametrize(("records", "scanned"), [(300, 5000), (6, 1), (6, 5)])
 def test_a_new_replica_gets_all_records_in_several_answers(
     records: int, scanned: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replica_module, "MAX_SCANNED", scanned)
+    monkeypatch.setattr(replica_module, "MAX_SCANNED_PER_PAGE", scanned)
     old = alone()
     for number in range(records):
         key = TaskId(number.to_bytes(32, "little"))
         proposal = Proposal(key, 1, bytes(1000))
         message = PaxosAcceptRequest(ring=old.ring, ballot=ballot(1), proposals=(proposal,))
-        old.receive(message, ME)
+        old.handle_request(message, ME)
     first = old.ring
     ring = VersionedRing(2, b"lineage", (ME, OTHER), (first.as_previous,))
     pages, after = [], b""
     while True:
-        answer = old.receive(StateTransferRequest(ring=ring, after=after), OTHER)
+        answer = old.handle_request(StateTransferRequest(ring=ring, after=after), OTHER)
         assert isinstance(answer, StateTransferResponse)
         pages.append(answer)
         if not (after := answer.until):
             break
-    new = Replica(OTHER)
-    new.adopt(first)
-    new.adopt(ring)
+    new = Acceptor(OTHER)
+    new.adopt_ring(first)
+    new.adopt_ring(ring)
     assert not new.state.is_ready
-    new.take_copies(pages)
+    new.install_copies(pages)
     assert len(pages) > 1
     assert new.registers.keys() == old.registers.keys()
     assert new.state.is_ready

@@ -12,11 +12,11 @@ import trio
 from msgspec.structs import replace as replace_struct
 from trio.testing import MockClock
 
-from gossipcache.dht.records.acceptor import replicas_of
-from gossipcache.dht.records.client import MAX_AWAITED
-from gossipcache.dht.records.mutations import CLOCK_SKEW_MS
-from gossipcache.dht.records.reconfiguration import ALONE_AFTER_S
-from gossipcache.dht.records.server import clock_ahead_s
+from gossipcache.dht.records.acceptor import get_replicas
+from gossipcache.dht.records.client import MAX_WATCHES
+from gossipcache.dht.records.mutations import MAX_CLOCK_SKEW_MS
+from gossipcache.dht.records.reconfiguration import FORK_TIMEOUT_S
+from gossipcache.dht.records.server import estimate_clock_offset_s
 from gossipcache.errors import Conflict, NotPermitted, TimedOut
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.messages.paxos import (
@@ -45,7 +45,7 @@ async def test_every_node_reads_what_one_has_written(
     async with cluster_of(4) as cluster:
         peer = cluster.add(is_scheduler=False)
         written = await peer.publish("model")
-        assert written.copies == 2
+        assert written.record_replicas == 2
         assert {await node.read("model") for node in cluster.nodes} == {
             written.manifest.manifest.digest
         }
@@ -57,7 +57,7 @@ async def test_a_node_asks_one_scheduler_and_soon_the_next_if_that_one_is_silent
 ) -> None:
     async with cluster_of(3) as cluster:
         peer = cluster.add(is_scheduler=False)
-        first, *_ = replicas_of(cluster.nodes[0].service.ring.members, derive_task_id("model", ""))
+        first, *_ = get_replicas(cluster.nodes[0].service.ring.members, derive_task_id("model", ""))
 
         async def time_of(work: Awaitable[object]) -> tuple[float, int]:
             before, started_at = len(cluster.board.sent), trio.current_time()
@@ -197,11 +197,11 @@ async def test_a_node_that_awaits_many_tasks_leaves_its_scheduler_free_for_other
         for _ in range(2):
             before, started_at = len(cluster.board.sent), trio.current_time()
             async with trio.open_nursery() as nursery:
-                for number in range(MAX_AWAITED + 50):
+                for number in range(MAX_WATCHES + 50):
                     task_id = derive_task_id(f"task {number}", "")
-                    nursery.start_soon(peer.service.await_version, task_id, 0)
+                    nursery.start_soon(peer.service.wait_for_update, task_id, 0)
             sent = [type(message) for _, _, message in cluster.board.sent[before:]]
-            assert sent.count(WatchRecordRequest) == MAX_AWAITED
+            assert sent.count(WatchRecordRequest) == MAX_WATCHES
             assert trio.current_time() - started_at < 31.0
 
 
@@ -228,10 +228,10 @@ async def test_a_scheduler_that_was_silent_for_a_moment_gets_what_it_missed(
         cluster.board.silence(silent.node_id)
         missed = [(await one.publish(f"task {number}")).manifest.task_id for number in range(5)]
         await trio.sleep(1.0)
-        assert not any(silent.service.local(task_id) for task_id in missed)
+        assert not any(silent.service.get_local(task_id) for task_id in missed)
         cluster.board.revive(silent.node_id)
         await trio.sleep(3.0)
-        assert all(silent.service.local(task_id) for task_id in missed)
+        assert all(silent.service.get_local(task_id) for task_id in missed)
 
 
 async def test_a_write_that_one_scheduler_had_to_refuse_reaches_it_soon(
@@ -246,9 +246,9 @@ async def test_a_write_that_one_scheduler_had_to_refuse_reaches_it_soon(
         promise = PaxosPrepareRequest(ring=ring, keys=(task_id,), ballot=ballot)
         await two.links.request(three.node_id, promise, PaxosResponse, 1.0)
         await one.publish("model")
-        assert three.service.local(task_id) is None
+        assert three.service.get_local(task_id) is None
         await trio.sleep(2.0)
-        assert three.service.local(task_id) == one.service.local(task_id)
+        assert three.service.get_local(task_id) == one.service.get_local(task_id)
         sent = len(cluster.board.sent)
         await trio.sleep(10.0)
         assert len(cluster.board.sent) == sent, "and it is repeated once"
@@ -275,9 +275,9 @@ async def test_records_that_one_scheduler_cannot_take_do_not_hold_up_the_repair_
         await trio.sleep(5.0)
         ring = writer.service.ring.members
         tasks = [manifest_named(f"task {number}") for number in range(400)]
-        of_stuck = [one for one in tasks if stuck.node_id in replicas_of(ring, one.task_id)]
+        of_stuck = [one for one in tasks if stuck.node_id in get_replicas(ring, one.task_id)]
         others = [one for one in tasks if one not in of_stuck]
-        missed = [one for one in others if away.node_id in replicas_of(ring, one.task_id)][:2]
+        missed = [one for one in others if away.node_id in get_replicas(ring, one.task_id)][:2]
         cluster.board.silence(stuck.node_id)
         assert (
             len(await writer.service.publish_many(of_stuck[: MAX_TASKS_PER_MESSAGE + 1]))
@@ -288,7 +288,7 @@ async def test_records_that_one_scheduler_cannot_take_do_not_hold_up_the_repair_
         await trio.sleep(2.0)
         cluster.board.revive(away.node_id)
         await trio.sleep(10.0)
-        assert all(away.service.local(one.task_id) for one in missed)
+        assert all(away.service.get_local(one.task_id) for one in missed)
 
 
 async def test_many_tasks_take_as_many_messages_as_one(
@@ -341,7 +341,7 @@ async def test_what_has_expired_is_no_longer_remembered(autojump_clock: MockCloc
         await service.publish_many([short])
         for is_there in (True, False):
             assert (await service.read(short.task_id, timeout_s=1.0) is not None) == is_there
-            assert (service.last_read(short.task_id) is not None) == is_there
+            assert (service.get_cached(short.task_id) is not None) == is_there
             await trio.sleep(60.0)
 
 
@@ -354,7 +354,7 @@ async def test_schedulers_that_refuse_are_not_waited_for(autojump_clock: MockClo
         with trio.fail_after(0.1):
             greet = RingExchangeRequest(ring=one.service.ring)
             questions = {other.node_id: greet for other in others}
-            assert await one.service._server.ask(questions, lambda _answers: False) == {}
+            assert await one.service._server.multicast(questions, lambda _answers: False) == {}
 
 
 async def test_records_outlive_one_scheduler_after_the_other(
@@ -423,7 +423,7 @@ async def test_a_scheduler_with_a_damaged_journal_copies_its_records_from_others
         node.start()
         await trio.sleep(10.0)
         assert node.metrics.value("record_journals_damaged") == 1
-        assert all(node.service.local(one.task_id) is not None for one in tasks)
+        assert all(node.service.get_local(one.task_id) is not None for one in tasks)
 
 
 async def test_what_has_expired_is_judged_by_the_clocks_of_most_schedulers(
@@ -469,7 +469,7 @@ async def test_a_later_deletion_has_a_later_version_than_the_record_of_another_t
 def test_clocks_that_may_agree_do_so(
     wall_s: int, asked_s: float, answered_s: float, ahead_s: float
 ) -> None:
-    assert clock_ahead_s(wall_s, asked_s, answered_s) == ahead_s
+    assert estimate_clock_offset_s(wall_s, asked_s, answered_s) == ahead_s
 
 
 async def restart_on(disk: SimDisk, node: Node) -> None:
@@ -502,7 +502,7 @@ async def test_a_scheduler_waits_some_seconds_before_it_goes_on_without_a_majori
         for other in others:
             cluster.board.silence(other.node_id)
         cluster.set_live([one.node_id])
-        await trio.sleep(ALONE_AFTER_S - 1.0)
+        await trio.sleep(FORK_TIMEOUT_S - 1.0)
         assert one.service.ring.members == everybody
         await trio.sleep(5.0)
         assert one.service.ring.members == (one.node_id,)
@@ -517,7 +517,8 @@ async def test_a_record_that_all_its_schedulers_lost_comes_back_from_a_holder(
         cid = next(
             cid
             for cid in map(str, range(1000))
-            if set(replicas_of(members, derive_task_id(cid, ""))) == {node.node_id for node in lost}
+            if set(get_replicas(members, derive_task_id(cid, "")))
+            == {node.node_id for node in lost}
         )
         written = await one.publish(cid)
         for node in lost:
@@ -578,12 +579,12 @@ async def test_a_scheduler_on_an_old_disk_comes_back_though_nobody_noticed_its_r
             cluster.set_live(live)
             await trio.sleep(30.0)
         assert one.service.ring.lineage != lineage
-        assert one.service.is_settled
+        assert one.service.is_stable
         await restart_on(SimDisk(medium=image), last)
         written = await one.publish("model")
         await trio.sleep(10.0)
         assert last.service.ring.ring_id == one.service.ring.ring_id
-        assert last.service.local(written.manifest.task_id) is not None
+        assert last.service.get_local(written.manifest.task_id) is not None
 
 
 async def test_a_scheduler_on_an_older_disk_gets_the_rest_though_one_is_silent_at_first(
@@ -598,10 +599,10 @@ async def test_a_scheduler_on_an_older_disk_gets_the_rest_though_one_is_silent_a
         cluster.board.silence(two.node_id)
         await restart_on(SimDisk(medium=image), last)
         await trio.sleep(3.0)
-        assert last.service.local(written.manifest.task_id) is None
+        assert last.service.get_local(written.manifest.task_id) is None
         cluster.board.revive(two.node_id)
         await trio.sleep(5.0)
-        assert last.service.local(written.manifest.task_id) is not None
+        assert last.service.get_local(written.manifest.task_id) is not None
 
 
 async def test_what_others_write_to_a_scheduler_on_an_old_disk_does_not_hide_what_it_missed(
@@ -613,14 +614,14 @@ async def test_what_others_write_to_a_scheduler_on_an_old_disk_does_not_hide_wha
         await trio.sleep(5.0)
         image = last.disk.medium.snapshot()
         missed = await one.publish("model")
-        await trio.sleep(3 * CLOCK_SKEW_MS / 1000)
+        await trio.sleep(3 * MAX_CLOCK_SKEW_MS / 1000)
         cluster.board.silence(two.node_id)
         await restart_on(SimDisk(medium=image), last)
         await one.publish("later")
-        assert last.service.local(missed.manifest.task_id) is None
+        assert last.service.get_local(missed.manifest.task_id) is None
         cluster.board.revive(two.node_id)
         await trio.sleep(5.0)
-        assert last.service.local(missed.manifest.task_id) is not None
+        assert last.service.get_local(missed.manifest.task_id) is not None
 
 
 async def test_two_clusters_that_meet_keep_all_records(
@@ -649,7 +650,7 @@ async def test_after_a_partition_the_later_version_wins_and_history_has_the_othe
         await others[0].publish("model")
         cluster.board.silence(alone.node_id)
         everybody, cluster.live = cluster.live, [alone.node_id]
-        alone.service.members_changed()
+        alone.service.on_members_changed()
         while alone.service.ring.members != (alone.node_id,):  # noqa: ASYNC110
             await trio.sleep(0.1)
         one = await alone.publish("model", "one", condition="any")
@@ -708,4 +709,4 @@ async def test_promise_survives_power_loss_when_answered(autojump_clock: MockClo
         await proposer.links.request(acceptor.node_id, prepare, PaxosResponse, 1.0)
         restarted = Scheduler(deepcopy(acceptor.disk).crash())
         await restarted.log.open()
-        assert restarted.replica.find(key).promised == ballot
+        assert restarted.replica.get_register(key).promised == ballot

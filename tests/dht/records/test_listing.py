@@ -30,7 +30,7 @@ async def names(node: Node, prefix: str = "") -> list[str]:
     after = None
     while True:
         page = await node.service.list_tasks(prefix, after)
-        assert page.silent == ()
+        assert page.unresponsive == ()
         found += [task.name.cid for task in page.tasks]
         after = page.until
         if after is None:
@@ -62,7 +62,7 @@ async def test_any_node_lists_the_tasks_of_all_schedulers_in_order(
             isinstance(message, ReadRecordsRequest) for _, _, message in cluster.board.sent
         ), "two schedulers know each task, so no record is read"
         assert cluster.nodes[1].service._server is not None
-        listed = cluster.nodes[1].service._server._names.page(
+        listed = cluster.nodes[1].service._server._name_index.list_page(
             ListTasksRequest(prefix="", after=None),
             START_S,
             lambda *_: [node_id(n) for n in range(20)],
@@ -73,7 +73,7 @@ async def test_any_node_lists_the_tasks_of_all_schedulers_in_order(
 async def test_no_task_is_lost_between_two_pages(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(names_module, "MAX_SCANNED", 3)
+    monkeypatch.setattr(names_module, "MAX_SCANNED_PER_PAGE", 3)
     async with cluster_of(1) as cluster:
         cids: list[str] = []
         for number in range(8):
@@ -91,7 +91,7 @@ async def test_a_task_is_listed_from_its_import_to_its_end(autojump_clock: MockC
         tagged = [manifest_named("kept", generation=version, tag=tag) for tag in ("v10", "v2")]
         await node.service.publish_many([short, *tagged])
         assert await names(node) == ["deleted", "kept", "kept", "kept", "short"]
-        assert node.service.known_tags("kept") == ("", "v10", "v2")
+        assert node.service.list_local_tags("kept") == ("", "v10", "v2")
         await node.delete("deleted")
         await trio.sleep(60.0)
         assert await names(node) == ["kept", "kept", "kept"]
@@ -115,7 +115,7 @@ async def test_the_names_of_deleted_tasks_take_no_room(autojump_clock: MockClock
         await node.delete("deleted")
         assert await names(node) == ["kept"]
         assert node.service._server is not None
-        assert [name[0] for name in node.service._server._names._sorted] == ["kept"]
+        assert [name[0] for name in node.service._server._name_index._entries] == ["kept"]
 
 
 async def test_new_content_is_listed_with_its_version(autojump_clock: MockClock) -> None:
@@ -149,7 +149,7 @@ async def test_two_silent_schedulers_are_named(
         for node in silent:
             cluster.board.silence(node)
         page = await cluster.nodes[0].service.list_tasks("", None)
-        assert sorted(page.silent) == silent
+        assert sorted(page.unresponsive) == silent
         # Each task has a third scheduler.
         assert [task.name.cid for task in page.tasks] == cids
         for node in silent:
@@ -223,8 +223,8 @@ async def test_a_task_that_one_scheduler_has_missed_is_listed(autojump_clock: Mo
         await trio.sleep(1.1)
         cluster.board.revive(three.node_id)
         cluster.board.silence(two.node_id)
-        assert one.service.local(derive_task_id("model", "")) is not None
-        assert three.service.local(derive_task_id("model", "")) is None
+        assert one.service.get_local(derive_task_id("model", "")) is not None
+        assert three.service.get_local(derive_task_id("model", "")) is None
         assert await names(one) == ["model"]
 
 
@@ -274,8 +274,8 @@ async def test_listing_is_incomplete_when_several_schedulers_give_no_page(
                 cluster.board.refuse(node.node_id)
             else:
                 assert node.service._server is not None
-                replica = node.service._server.replica
+                replica = node.service._server.acceptor
                 replica.state = replace(replica.state, is_ready=False)
-                monkeypatch.setattr(replica, "take_copies", lambda _pages: None)
+                monkeypatch.setattr(replica, "install_copies", lambda _pages: None)
         page = await cluster.nodes[0].service.list_tasks("", None)
-        assert set(page.silent) == {node.node_id for node in missing}
+        assert set(page.unresponsive) == {node.node_id for node in missing}

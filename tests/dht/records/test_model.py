@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossipcache.dht.records import proposer
-from gossipcache.dht.records.acceptor import Replica, replicas_of
+from gossipcache.dht.records.acceptor import Acceptor, get_replicas
 from tests.dht.records.model import simulate
 
 KINDS = [
@@ -35,13 +35,13 @@ def test_the_same_with_many_seeds(faults: str, alone: bool, deletes: bool) -> No
 
 
 def test_the_checker_sees_a_replica_that_does_not_copy(monkeypatch: pytest.MonkeyPatch) -> None:
-    def is_ready(self: Replica, key: bytes) -> bool:
-        return self.me in replicas_of(self.ring.members, key)
+    def is_ready(self: Acceptor, key: bytes) -> bool:
+        return self.me in get_replicas(self.ring.members, key)
 
-    monkeypatch.setattr(Replica, "is_ready", is_ready)
+    monkeypatch.setattr(Acceptor, "is_ready", is_ready)
     assert wrong(range(30), "one")
 
 
 def test_the_checker_sees_a_quorum_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(proposer, "quorum", lambda _group: 1)
+    monkeypatch.setattr(proposer, "quorum_size", lambda _group: 1)
     assert wrong(range(5), "one")

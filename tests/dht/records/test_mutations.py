@@ -11,7 +11,7 @@ from msgspec.structs import replace as replace_struct
 from trio.testing import MockClock
 
 from gossipcache.dht.records import server
-from gossipcache.dht.records.mutations import CLOCK_SKEW_MS
+from gossipcache.dht.records.mutations import MAX_CLOCK_SKEW_MS
 from gossipcache.errors import (
     ClockSkew,
     Conflict,
@@ -104,7 +104,7 @@ async def test_the_highest_version_occupies_no_name(autojump_clock: MockClock) -
 
         with pytest.raises(ClockSkew):
             await occupy(2**62)
-        await occupy(int(START_S * 1000) + CLOCK_SKEW_MS)
+        await occupy(int(START_S * 1000) + MAX_CLOCK_SKEW_MS)
         await liar.delete("nightly")
         published = await honest.publish("nightly")
         assert await liar.read("nightly") == published.manifest.manifest.digest
@@ -127,9 +127,9 @@ async def test_the_records_of_one_node_leave_room_for_others(
 async def test_the_records_of_one_invite_leave_room_for_others(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "MIN_OF_PEER", 6)
-    monkeypatch.setattr(server, "MAX_OF_PEER", 15)
-    monkeypatch.setattr(server, "MAX_OF_INVITE", 30)
+    monkeypatch.setattr(server, "GUARANTEED_RECORDS_PER_PEER", 6)
+    monkeypatch.setattr(server, "MAX_RECORDS_PER_PEER", 15)
+    monkeypatch.setattr(server, "MAX_RECORDS_PER_INVITE", 30)
     async with cluster_of(1) as cluster:
         honest, neighbour, *liars = (cluster.add(is_scheduler=False) for _ in range(7))
         cluster.invites |= {liar.node_id: b"liars" for liar in (*liars, neighbour)}
@@ -150,11 +150,11 @@ async def test_the_records_of_one_invite_leave_room_for_others(
 async def test_a_node_that_has_made_too_many_records_may_go_on_after_a_month(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "MIN_OF_PEER", 2)
-    monkeypatch.setattr(server, "MAX_OF_PEER", 5)
-    monkeypatch.setattr(server, "MAX_OF_INVITE", 5)
-    monkeypatch.setattr(server, "TOMBSTONE_S", 600.0)
-    monkeypatch.setattr(server, "FORGET_INTERVAL_S", 60.0)
+    monkeypatch.setattr(server, "GUARANTEED_RECORDS_PER_PEER", 2)
+    monkeypatch.setattr(server, "MAX_RECORDS_PER_PEER", 5)
+    monkeypatch.setattr(server, "MAX_RECORDS_PER_INVITE", 5)
+    monkeypatch.setattr(server, "TOMBSTONE_RETENTION_S", 600.0)
+    monkeypatch.setattr(server, "PURGE_INTERVAL_S", 60.0)
     async with cluster_of(1) as cluster:
         peer = cluster.add(is_scheduler=False)
         cluster.invites[peer.node_id] = b"invite"
@@ -269,8 +269,8 @@ async def test_a_task_that_was_renewed_in_time_is_not_deleted(autojump_clock: Mo
 async def test_the_record_of_an_expired_task_is_forgotten_after_the_same_time(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "TOMBSTONE_S", 600.0)
-    monkeypatch.setattr(server, "FORGET_INTERVAL_S", 60.0)
+    monkeypatch.setattr(server, "TOMBSTONE_RETENTION_S", 600.0)
+    monkeypatch.setattr(server, "PURGE_INTERVAL_S", 60.0)
     async with cluster_of(3) as cluster:
         one = cluster.nodes[0]
         version, ends_at = one.service.next_version(), int(START_S) + 100
@@ -289,8 +289,8 @@ async def test_the_record_of_an_expired_task_is_forgotten_after_the_same_time(
 async def test_a_deletion_is_forgotten_after_its_time_and_does_not_come_back(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "TOMBSTONE_S", 600.0)
-    monkeypatch.setattr(server, "FORGET_INTERVAL_S", 60.0)
+    monkeypatch.setattr(server, "TOMBSTONE_RETENTION_S", 600.0)
+    monkeypatch.setattr(server, "PURGE_INTERVAL_S", 60.0)
     async with cluster_of(3) as cluster:
         one, two, _ = cluster.nodes
         await trio.sleep(700.0)
@@ -307,7 +307,7 @@ async def test_a_deletion_is_forgotten_after_its_time_and_does_not_come_back(
 async def test_a_scheduler_whose_clock_is_ahead_forgets_no_task_that_others_need(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "FORGET_INTERVAL_S", 60.0)
+    monkeypatch.setattr(server, "PURGE_INTERVAL_S", 60.0)
     async with cluster_of(3) as cluster:
         wrong, one, _ = cluster.nodes
         version, ends_at = one.service.next_version(), int(START_S) + 10 * 24 * 3600

@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 import pytest
 from msgspec.structs import replace
 
-from gossipcache.dht.records.acceptor import Replica
-from gossipcache.dht.records.proposer import Answers, Proposer
-from gossipcache.dht.records.reconfiguration import COPY_ALONE_AFTER_S, Agreement
+from gossipcache.dht.records.acceptor import Acceptor
+from gossipcache.dht.records.proposer import Proposer, Responses
+from gossipcache.dht.records.reconfiguration import COPY_QUORUM_TIMEOUT_S, Reconfigurer
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.paxos import StateTransferResponse, VersionedRing
@@ -21,10 +21,10 @@ EARLIER = VersionedRing(2, b"lineage", (ONE, TWO, THREE))
 RING = VersionedRing(3, b"lineage", (*EARLIER.members, NEW), (EARLIER.as_previous,))
 
 
-def replica_on(node: NodeId, *rings: VersionedRing) -> Replica:
-    replica = Replica(node)
+def replica_on(node: NodeId, *rings: VersionedRing) -> Acceptor:
+    replica = Acceptor(node)
     for ring in rings:
-        assert replica.adopt(ring)
+        assert replica.adopt_ring(ring)
     return replica
 
 
@@ -34,34 +34,34 @@ class Others:
     def __init__(self) -> None:
         self.live = {node: replica_on(node, EMPTY, EARLIER) for node in (ONE, TWO, THREE)}
 
-    async def ask(
-        self, messages: Mapping[NodeId, Message], enough: Callable[[Answers], bool]
-    ) -> Answers:
+    async def multicast(
+        self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[Responses], bool]
+    ) -> Responses:
         return {
-            node: self.live[node].receive(message, NEW)
+            node: self.live[node].handle_request(message, NEW)
             for node, message in messages.items()
             if node in self.live
         }
 
-    async def pause(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         """No time passes here."""
 
 
 async def test_a_new_replica_waits_some_seconds_for_most_of_the_earlier_ones() -> None:
     others, new = Others(), replica_on(NEW, EARLIER, RING)
     del others.live[ONE], others.live[TWO]
-    agreement = Agreement(Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW))
+    agreement = Reconfigurer(Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW))
     await agreement.step(0.0)
-    await agreement.step(COPY_ALONE_AFTER_S - 0.1)
+    await agreement.step(COPY_QUORUM_TIMEOUT_S - 0.1)
     assert not new.state.is_ready, "the one that answers can lack a record"
-    await agreement.step(COPY_ALONE_AFTER_S)
+    await agreement.step(COPY_QUORUM_TIMEOUT_S)
     assert new.state.is_ready
 
 
 async def test_a_new_replica_is_ready_at_once_if_most_of_the_earlier_ones_answer() -> None:
     others, new = Others(), replica_on(NEW, EARLIER, RING)
     del others.live[ONE]
-    agreement = Agreement(Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW))
+    agreement = Reconfigurer(Proposer(new, others, random.Random(1)), lambda: (*others.live, NEW))
     await agreement.step(0.0)
     assert new.state.is_ready
 
@@ -74,21 +74,21 @@ async def test_new_replica_is_not_ready_when_live_sources_are_silent(
     ring = VersionedRing(3, b"lineage", (*sources, NEW), (earlier.as_previous,))
     others, new = Others(), replica_on(NEW, earlier, ring)
     others.live = {}
-    agreement = Agreement(Proposer(new, others, random.Random(1)), lambda: (*sources, NEW))
-    for now in (0.0, COPY_ALONE_AFTER_S, 100 * COPY_ALONE_AFTER_S):
+    agreement = Reconfigurer(Proposer(new, others, random.Random(1)), lambda: (*sources, NEW))
+    for now in (0.0, COPY_QUORUM_TIMEOUT_S, 100 * COPY_QUORUM_TIMEOUT_S):
         await agreement.step(now)
         assert not new.state.is_ready
     others.live = {node: replica_on(node, EMPTY, earlier) for node in sources}
-    await agreement.step(101 * COPY_ALONE_AFTER_S)
+    await agreement.step(101 * COPY_QUORUM_TIMEOUT_S)
     assert new.state.is_ready
 
 
 async def test_new_replica_is_not_ready_when_sources_fall_silent_between_pages() -> None:
     class FirstPageOnly(Others):
-        async def ask(
-            self, messages: Mapping[NodeId, Message], enough: Callable[[Answers], bool]
-        ) -> Answers:
-            answers = await super().ask(messages, enough)
+        async def multicast(
+            self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[Responses], bool]
+        ) -> Responses:
+            answers = await super().multicast(messages, is_sufficient)
             for node, answer in answers.items():
                 if isinstance(answer, StateTransferResponse):
                     answers[node] = replace(answer, until=bytes(32))
@@ -97,6 +97,6 @@ async def test_new_replica_is_not_ready_when_sources_fall_silent_between_pages()
 
     new = replica_on(NEW, EARLIER, RING)
     live = (ONE, TWO, THREE, NEW)
-    agreement = Agreement(Proposer(new, FirstPageOnly(), random.Random(1)), lambda: live)
+    agreement = Reconfigurer(Proposer(new, FirstPageOnly(), random.Random(1)), lambda: live)
     await agreement.step(0.0)
     assert not new.state.is_ready

@@ -11,8 +11,8 @@ from typing import TypeVar
 import trio
 from trio.testing import MockClock
 
-from gossipcache.dht.records.acceptor import Replica
-from gossipcache.dht.records.wal import RecordLog
+from gossipcache.dht.records.acceptor import Acceptor
+from gossipcache.dht.records.wal import WriteAheadLog
 from gossipcache.model.ids import TaskId
 from gossipcache.protocol.messages.paxos import Ballot, PaxosPrepareRequest
 from gossipcache.system.metrics import Metrics
@@ -34,22 +34,22 @@ class Scheduler:
     """A replica and its journal."""
 
     def __init__(self, disk: SimDisk) -> None:
-        self.replica = Replica(node_id(1))
+        self.replica = Acceptor(node_id(1))
         env = replace(fake_env(disk), workers=SlowWorkers())
-        self.log = RecordLog(env, PurePath("/records"), Metrics(), self.replica)
+        self.log = WriteAheadLog(env, PurePath("/records"), Metrics(), self.replica)
 
     async def start(self) -> None:
         await self.log.open()
         if not self.replica.ring.number:
-            self.replica.begin(bytes(8))
-            await self.log.write()
+            self.replica.bootstrap_ring(bytes(8))
+            await self.log.commit()
 
     def promise(self, number: int, counter: int = 1) -> None:
         """Changes a record in memory."""
         ring, key = self.replica.ring, TaskId(bytes([number]) * 32)
         ballot = Ballot(ring.number, counter, bytes(8), ring.lineage)
         message = PaxosPrepareRequest(ring=ring, keys=(key,), ballot=ballot)
-        self.replica.receive(message, self.replica.me)
+        self.replica.handle_request(message, self.replica.me)
 
 
 async def test_a_failed_write_fails_for_all_that_rests_on_it(
@@ -62,12 +62,12 @@ async def test_a_failed_write_fails_for_all_that_rests_on_it(
 
     async def write(who: str) -> None:
         try:
-            await scheduler.log.write()
+            await scheduler.log.commit()
         except OSError:
             failed.append(who)
 
     scheduler.promise(1)
-    await scheduler.log.write()
+    await scheduler.log.commit()
     before = dict(scheduler.replica.registers)
     disk.fail_next("sync")
     for counter in (2, 3):
@@ -93,7 +93,7 @@ async def test_a_writer_that_is_cancelled_leaves_its_change_on_the_disk(
     await scheduler.start()
     scheduler.promise(1)
     with trio.move_on_after(0.5):
-        await scheduler.log.write()
+        await scheduler.log.commit()
     await scheduler.log.close()
     restarted = Scheduler(disk)
     await restarted.start()
@@ -107,9 +107,9 @@ async def test_write_waits_for_sync_when_another_writer_took_its_change(
     scheduler = Scheduler(disk)
     await scheduler.start()
     scheduler.promise(1)
-    nursery.start_soon(scheduler.log.write)
+    nursery.start_soon(scheduler.log.commit)
     await trio.sleep(0.5)
-    await scheduler.log.write()
+    await scheduler.log.commit()
     restarted = Scheduler(deepcopy(disk).crash())
     await restarted.log.open()
     assert restarted.replica.registers == scheduler.replica.registers != {}

@@ -18,8 +18,8 @@ from gossipcache.auth.invites import (
 )
 from gossipcache.auth.trust import ClusterIdentity, TrustStore, hash_root_certificate
 from gossipcache.model.ids import Address
-from gossipcache.node.cluster.enrollment import ARRIVAL_S, Newcomers
-from gossipcache.node.cluster.policy_sync import trust_in
+from gossipcache.node.cluster.enrollment import PENDING_SCHEDULER_TTL_S, EnrollmentServer
+from gossipcache.node.cluster.policy_sync import restore_trust
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
     JOIN_DOMAIN,
@@ -44,24 +44,24 @@ NOW = 1_800_000_000.0
 ANSWERS: Any = RootCertificateResponse | EnrollmentResponse | HandshakeRefusal
 
 
-def scheduler(schedulers: int = 1, **settings: Any) -> Newcomers:
+def scheduler(schedulers: int = 1, **settings: Any) -> EnrollmentServer:
     """One that counts so many schedulers, in a cluster with these settings."""
     credentials = CLUSTER.credentials(Identity(b"s" * 32), **settings)
-    trust = trust_in(
+    trust = restore_trust(
         credentials, TrustStore(ClusterIdentity(credentials.cluster_id, credentials.root_key))
     )
     decisions = SimpleNamespace(credentials=credentials, trust=trust, authority=CLUSTER.authority)
     env = dataclasses.replace(create_real_env(), wall_time=lambda: NOW)
     known = [Identity(bytes((number,)) * 32).node_id for number in range(schedulers)]
-    return Newcomers(
+    return EnrollmentServer(
         env, cast(Any, decisions), Metrics(), lambda: known, lambda: [Address("10.0.0.1", 1)]
     )
 
 
-async def ask(newcomers: Newcomers, question: Message) -> Any:
+async def ask(newcomers: EnrollmentServer, question: Message) -> Any:
     ours, theirs = stream_pair()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(newcomers.answer, theirs)
+        nursery.start_soon(newcomers.serve_connection, theirs)
         data = encode(question)
         await ours.send_all(len(data).to_bytes(4) + data)
         size = int.from_bytes(await ours.receive_some(4))
@@ -123,7 +123,7 @@ async def test_schedulers_that_are_gone_are_replaced(autojump_clock: MockClock) 
         keys = [Identity(b"key %d %d" % (turn, number) + bytes(25)) for number in range(5)]
         answers = [await ask(newcomers, request(roles, newcomer=key)) for key in keys]
         assert [len(answer.roles) for answer in answers] == [2, 2, 2, 2, 1]
-        await trio.sleep(ARRIVAL_S)  # None of them is a member still.
+        await trio.sleep(PENDING_SCHEDULER_TTL_S)  # None of them is a member still.
 
 
 @pytest.mark.parametrize(

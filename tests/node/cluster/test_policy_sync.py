@@ -24,7 +24,7 @@ from gossipcache.auth.trust import (
 from gossipcache.errors import Conflict, NoSpace, NotPermitted, NotReady, UsageError
 from gossipcache.model.ids import NodeId
 from gossipcache.net.interface import Peer
-from gossipcache.node.cluster.policy_sync import Decisions, trust_in
+from gossipcache.node.cluster.policy_sync import PolicyService, restore_trust
 from gossipcache.protocol.messages.enrollment import (
     CertificateRenewalRequest,
     EnrollmentResponse,
@@ -47,11 +47,11 @@ EVERYBODY = range(3)
 @asynccontextmanager
 async def schedulers(
     board: Switchboard, *, running: tuple[int, ...] = ()
-) -> AsyncIterator[list[Decisions]]:
+) -> AsyncIterator[list[PolicyService]]:
     """Three schedulers that know the same decisions. Node 2 lacks the signing key."""
     given = [CLUSTER.credentials(identity(number)) for number in EVERYBODY]
     given[2] = given[2]._replace(signing_seed=b"")
-    nodes: list[Decisions] = []
+    nodes: list[PolicyService] = []
 
     def show(node: NodeId, credentials: Credentials) -> None:
         """Node 0 sees the new certificate of `node` in the member list."""
@@ -59,17 +59,17 @@ async def schedulers(
             nodes[0].trust.verify_claims(node, credentials.admission)
 
     for number, credentials in enumerate(given):
-        trust = trust_in(
+        trust = restore_trust(
             credentials, TrustStore(ClusterIdentity(credentials.cluster_id, credentials.root_key))
         )
         for other in EVERYBODY:
             trust.verify_claims(node_id(other), given[other].admission)
         others = [node_id(other) for other in EVERYBODY if other != number]
         links = board.join(identity(number), frozenset({"peer", "scheduler"}))
-        made = Decisions(
+        made = PolicyService(
             fake_env(SimDisk(), seed=number), identity(number), trust, credentials, links,
             Metrics(), PurePath("/cluster.json"),
-            schedulers=others.copy, others=others.copy,
+            get_schedulers=others.copy, get_members=others.copy,
             on_change=lambda: None, on_renewed=partial(show, node_id(number)),
         )  # fmt: skip
         nodes.append(made)
@@ -80,21 +80,21 @@ async def schedulers(
         nursery.cancel_scope.cancel()
 
 
-def stored(node: Decisions) -> TrustStore:
+def stored(node: PolicyService) -> TrustStore:
     """What the node knows after a restart."""
     disk = node._env.disk
     assert isinstance(disk, SimDisk)
     data = disk.get(PurePath("/cluster.json"))
     assert data is not None
     credentials = decode_credentials(data, "the file")
-    return trust_in(
+    return restore_trust(
         credentials, TrustStore(ClusterIdentity(credentials.cluster_id, credentials.root_key))
     )
 
 
 async def test_a_decision_reaches_all_nodes(autojump_clock: trio.testing.MockClock) -> None:
     async with schedulers(Switchboard(), running=(0, 1)) as nodes:
-        policy = await nodes[0].decide(write="anyone")
+        policy = await nodes[0].amend_policy(write="anyone")
         assert stored(nodes[0]).policy == policy
         await trio.sleep(1.0)
         assert [node.trust.policy for node in nodes] == [policy] * 3
@@ -107,7 +107,7 @@ async def test_two_schedulers_that_revoke_at_once_revoke_both(
     async with schedulers(Switchboard(), running=(0, 1)) as nodes:
         async with trio.open_nursery() as nursery:
             for number, revoked in ((0, 7), (1, 8)):
-                decide = partial(nodes[number].decide, revoked_nodes=[node_id(revoked)])
+                decide = partial(nodes[number].amend_policy, revoked_nodes=[node_id(revoked)])
                 nursery.start_soon(decide)
         await trio.sleep(1.0)
         for node in nodes:
@@ -119,15 +119,15 @@ async def test_no_revocation_is_lost_if_the_connection_ends_that_brings_another_
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with schedulers(Switchboard()) as (one, two, _three):
-        await one.decide(revoked_nodes=[node_id(7)])
-        await two.decide(revoked_nodes=[node_id(8)])
+        await one.amend_policy(revoked_nodes=[node_id(7)])
+        await two.amend_policy(revoked_nodes=[node_id(8)])
         mine, other = one.trust.signed_policy, two.trust.signed_policy
         with trio.CancelScope() as scope:
             scope.cancel()
-            await one.enact(None, other)
+            await one.apply_update(None, other)
         with trio.CancelScope() as scope:
             scope.cancel()
-            await two.enact(None, mine)
+            await two.apply_update(None, mine)
         policies = [node.trust.policy for node in (one, two)]
         assert {node_id(7), node_id(8)} in [set(one.revoked_nodes) for one in policies if one]
         assert [stored(one).policy, stored(two).policy] == policies
@@ -141,7 +141,7 @@ async def test_after_a_new_signing_key_only_known_members_take_part(
         keys = nodes[0].trust.keys
         assert keys is not None
         new = new_key(nodes[0])
-        assert await nodes[0].recover(new, without=[node_id(2)]) == (2, 2)
+        assert await nodes[0].rotate_signing_key(new, revoked_nodes=[node_id(2)]) == (2, 2)
         await trio.sleep(5.0)
         assert nodes[1].authority.signing_key.seed == new.seed
         assert nodes[1].trust.signing_keys == nodes[0].trust.signing_keys
@@ -157,7 +157,7 @@ async def test_after_a_new_signing_key_only_known_members_take_part(
             )
         other = rotate_signing_key(b"other root".ljust(32, b"."), bytes(32), keys)
         with pytest.raises(NotPermitted, match="another cluster"):
-            await nodes[0].recover(other, without=())
+            await nodes[0].rotate_signing_key(other, revoked_nodes=())
 
 
 async def test_signing_key_is_refused_when_only_connection_claims_scheduler_role() -> None:
@@ -168,7 +168,7 @@ async def test_signing_key_is_refused_when_only_connection_claims_scheduler_role
             await nodes[1]._links.request(node_id(0), SigningKeyRequest(), SigningKeyResponse, 1.0)
 
 
-def new_key(node: Decisions, name: bytes = b"new key") -> SigningKeyRotation:
+def new_key(node: PolicyService, name: bytes = b"new key") -> SigningKeyRotation:
     """What `cluster recover` makes of the recovery file."""
     assert node.trust.keys is not None
     return rotate_signing_key(ROOT, name.ljust(32, b"."), node.trust.keys)
@@ -180,18 +180,20 @@ async def test_a_recovery_that_is_refused_changes_nothing(
     async with schedulers(Switchboard(), running=(0, 1)) as (one, two, _three):
         known = one.trust.version
         with pytest.raises(NotPermitted, match="has to stay"):
-            await one.recover(new_key(one), without=[node_id(0)])
+            await one.rotate_signing_key(new_key(one), revoked_nodes=[node_id(0)])
         with pytest.raises(UsageError, match="revocations"):
-            await one.recover(new_key(one), [NodeId(b"%016d" % each) for each in range(1025)])
+            await one.rotate_signing_key(
+                new_key(one), [NodeId(b"%016d" % each) for each in range(1025)]
+            )
         disk = one._env.disk
         assert isinstance(disk, SimDisk)
         disk.medium.capacity_bytes = 0
         with pytest.raises(NoSpace):
-            await one.recover(new_key(one), without=())
+            await one.rotate_signing_key(new_key(one), revoked_nodes=())
         assert two.credentials is not None
         two.credentials = two.credentials._replace(roles=("peer",))
         with pytest.raises(NotPermitted, match="no scheduler"):
-            await two.recover(new_key(two), without=())
+            await two.rotate_signing_key(new_key(two), revoked_nodes=())
         assert one.trust.version == two.trust.version == known
         assert one.authority.signing_key.seed == CLUSTER.authority.signing_key.seed
 
@@ -204,15 +206,17 @@ async def test_a_second_recovery_does_not_disturb_the_first(
         done: list[tuple[int, int]] = []
 
         async def first() -> None:
-            done.append(await nodes[0].recover(new_key(nodes[0]), without=()))
+            done.append(await nodes[0].rotate_signing_key(new_key(nodes[0]), revoked_nodes=()))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(first)
             await trio.sleep(0.01)
             with pytest.raises(Conflict):
-                await nodes[0].recover(new_key(nodes[0], b"another"), without=())
+                await nodes[0].rotate_signing_key(new_key(nodes[0], b"another"), revoked_nodes=())
         assert done == [(3, 3)]
-        assert await nodes[0].recover(new_key(nodes[0], b"another"), without=()) == (3, 3)
+        assert await nodes[0].rotate_signing_key(
+            new_key(nodes[0], b"another"), revoked_nodes=()
+        ) == (3, 3)
 
 
 async def test_of_two_schedulers_that_replace_the_key_at_once_one_wins(
@@ -226,13 +230,13 @@ async def test_of_two_schedulers_that_replace_the_key_at_once_one_wins(
 
         async def lose() -> None:
             try:
-                await nodes[1].recover(loser, without=())
+                await nodes[1].rotate_signing_key(loser, revoked_nodes=())
             except Conflict as error:
                 conflicts.append(error)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lose)
-            assert await nodes[0].recover(winner, without=()) == (3, 3)
+            assert await nodes[0].rotate_signing_key(winner, revoked_nodes=()) == (3, 3)
         assert conflicts
         await trio.sleep(10.0)
         assert {node.authority.signing_key.seed for node in nodes} == {winner.seed}
@@ -246,9 +250,9 @@ async def test_a_thief_cannot_use_up_the_numbers_of_policies(
         policy = nodes[0].trust.policy
         assert policy is not None
         last = structs.replace(policy, number=MAX_POLICY_NUMBER)
-        await nodes[0].enact(None, sign_policy(last, CLUSTER.authority.signing_key))
-        await nodes[0].recover(new_key(nodes[0]), without=[node_id(2)])
-        await nodes[0].decide(write="anyone")
+        await nodes[0].apply_update(None, sign_policy(last, CLUSTER.authority.signing_key))
+        await nodes[0].rotate_signing_key(new_key(nodes[0]), revoked_nodes=[node_id(2)])
+        await nodes[0].amend_policy(write="anyone")
         await trio.sleep(5.0)
         assert nodes[1].trust.policy is not None
         assert nodes[1].trust.policy.write == "anyone"
@@ -260,10 +264,12 @@ async def test_a_thief_keeps_no_member_from_its_new_certificate(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, is_silent: bool
 ) -> None:
     """Its nodes are schedulers until the old key ends, and answer before the honest one."""
-    monkeypatch.setattr("gossipcache.node.cluster.policy_sync.RENEWAL_S", 1.0)
+    monkeypatch.setattr("gossipcache.node.cluster.policy_sync.CERTIFICATE_RENEWAL_TIMEOUT_S", 1.0)
     async with schedulers(Switchboard(), running=(0, 2)) as nodes:
         thief = nodes[1]
-        void = await thief._certify(thief.authority, identity(2).public_key, frozenset(("peer",)))
+        void = await thief._issue_certificate(
+            thief.authority, identity(2).public_key, frozenset(("peer",))
+        )
 
         async def answer(_peer: Peer, _message: CertificateRenewalRequest) -> EnrollmentResponse:
             await trio.sleep(60.0 * is_silent)
@@ -271,7 +277,7 @@ async def test_a_thief_keeps_no_member_from_its_new_certificate(
 
         cast(Any, thief._links).handlers[CertificateRenewalRequest] = answer
         await trio.sleep(5.0)
-        await nodes[0].recover(new_key(nodes[0]), without=())
+        await nodes[0].rotate_signing_key(new_key(nodes[0]), revoked_nodes=())
         assert nodes[0].trust.has_current_admission(node_id(2))
 
 
@@ -282,12 +288,15 @@ async def test_a_full_disk_keeps_no_member_from_its_new_certificate(
         disk = nodes[1]._env.disk
         assert isinstance(disk, SimDisk)
         room, disk.medium.capacity_bytes = disk.medium.capacity_bytes, 0
-        assert await nodes[0].recover(new_key(nodes[0]), without=[node_id(2)]) == (2, 2)
+        assert await nodes[0].rotate_signing_key(new_key(nodes[0]), revoked_nodes=[node_id(2)]) == (
+            2,
+            2,
+        )
         disk.medium.capacity_bytes = room
         await trio.sleep(120.0)
         assert stored(nodes[1]).version == nodes[0].trust.version
         disk.medium.capacity_bytes = 0
-        await nodes[0].decide(write="anyone")
+        await nodes[0].amend_policy(write="anyone")
         await trio.sleep(5.0)
         disk.medium.capacity_bytes = room
         await trio.sleep(120.0)
@@ -303,12 +312,12 @@ async def test_of_two_nodes_that_meet_the_one_behind_gets_the_news(
 ) -> None:
     board = Switchboard()
     async with schedulers(board) as (one, two, three):
-        await one.meet(node_id(1), two.trust.version)
+        await one.sync_with(node_id(1), two.trust.version)
         assert board.sent == [], "both know the same"
-        await one.decide(write="anyone")
-        await one.meet(node_id(1), two.trust.version)
+        await one.amend_policy(write="anyone")
+        await one.sync_with(node_id(1), two.trust.version)
         assert two.trust.version == one.trust.version
-        await three.meet(node_id(0), one.trust.version)
+        await three.sync_with(node_id(0), one.trust.version)
         assert three.trust.version == one.trust.version
 
 
@@ -316,11 +325,11 @@ async def test_a_node_that_needs_a_later_policy_asks_for_it(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with schedulers(Switchboard()) as (one, two, _three):
-        policy = await one.decide(write="anyone")
-        await two.reach(policy.number)
+        policy = await one.amend_policy(write="anyone")
+        await two.ensure_policy(policy.number)
         assert two.trust.policy == policy
         with pytest.raises(NotReady):
-            await two.reach(policy.number + 1)
+            await two.ensure_policy(policy.number + 1)
 
 
 async def test_a_scheduler_asks_for_the_signing_key_until_it_has_it(

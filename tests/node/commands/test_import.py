@@ -14,7 +14,7 @@ import pytest
 import trio
 from blake3 import blake3
 
-from gossipcache.dht.records.client import Published
+from gossipcache.dht.records.client import PublishResult
 from gossipcache.errors import Conflict, IntegrityError, NotPermitted, TaskNotFound, UsageError
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import derive_task_id
@@ -321,7 +321,7 @@ def _stop_at_the_write(world: SimCluster, name: str, *, after: bool, reached: tr
     records = world.node(name).services.records
     publish = records.publish
 
-    async def stop(*args: Any, **options: Any) -> Published:
+    async def stop(*args: Any, **options: Any) -> PublishResult:
         if after:
             await publish(*args, **options)
         reached.set()

@@ -120,17 +120,17 @@ def test_a_read_that_takes_too_long_is_a_failed_export() -> None:
 
 
 def test_list_cluster_names_schedulers_when_two_are_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    list_tasks = RecordServer._list_tasks
+    list_tasks = RecordServer._handle_list_tasks
     silent: list[NodeId] = []
 
     async def list_unless_silent(
         server: RecordServer, peer: Peer, message: ListTasksRequest
     ) -> object:
-        if server.replica.me in silent:
+        if server.acceptor.me in silent:
             await trio.sleep_forever()
         return await list_tasks(server, peer, message)
 
-    monkeypatch.setattr(RecordServer, "_list_tasks", list_unless_silent)
+    monkeypatch.setattr(RecordServer, "_handle_list_tasks", list_unless_silent)
 
     async def test(world: SimCluster) -> None:
         silent.extend(world.node(name).services.node_id for name in ("n1", "n2"))

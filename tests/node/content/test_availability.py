@@ -12,7 +12,7 @@ from gossipcache.errors import GossipcacheError, TaskNotFound, TimedOut
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ClockOffset
-from gossipcache.node.cluster.health_checks import read_clock
+from gossipcache.node.cluster.health_checks import measure_clock_skew
 from gossipcache.node.commands import stat as inspecting
 from gossipcache.node.content import availability
 from gossipcache.node.content.fetch import announce
@@ -198,7 +198,7 @@ def test_many_silent_holders_are_asked_side_by_side_and_not_all_named(
         services = world.node("n0").services
         (stored,) = services.store.tasks()
         holders = [HolderInfo(NodeId(bytes([n] * 16)), 4, complete=True) for n in range(1, 100)]
-        monkeypatch.setattr(availability, "read_clock", be_silent)
+        monkeypatch.setattr(availability, "measure_clock_skew", be_silent)
         monkeypatch.setattr(services.membership, "is_alive", lambda _node: True)
         started = trio.current_time()
         lost = await availability.lost_copies(services, stored.signed, holders)
@@ -309,11 +309,11 @@ def test_stat_asks_no_holder_that_has_just_answered(monkeypatch: pytest.MonkeyPa
 
     async def count(services: NodeContext, node: NodeId, *, dials: bool = False) -> ClockOffset:
         asked.append(node)
-        return await read_clock(services, node, dials=dials)
+        return await measure_clock_skew(services, node, force_dial=dials)
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        monkeypatch.setattr(inspecting, "read_clock", count)
+        monkeypatch.setattr(inspecting, "measure_clock_skew", count)
         await world.stat("n1", "report")
         asked.clear()
         for _ in range(5):

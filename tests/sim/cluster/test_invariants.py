@@ -156,12 +156,12 @@ def test_a_view_that_goes_back_is_a_violation() -> None:
         world = stage.cluster
         await world.start_cluster(stage.nodes)
         membership = world.node("n0").services.membership
-        member = membership.member(world.machines["n1"].identity.node_id)
+        member = membership.get_member(world.machines["n1"].identity.node_id)
         assert member is not None
         assert membership._core is not None
         for state in ("dead", "alive"):
-            membership._core.table.put(member.in_state(state))
-            membership._note(member.in_state(state))
+            membership._core.table.put(member.with_state(state))
+            membership._on_member_changed(member.with_state(state))
             await trio.sleep(0.01)
 
     assert any("state of n1 went back" in violation for violation in play(body).violations)
@@ -249,7 +249,7 @@ def test_a_record_that_is_not_back_after_the_healing_is_a_violation(
     async def body(stage: ScenarioContext) -> None:
         await stage.cluster.start_cluster(stage.nodes)
         await stage.cluster.import_content("n0", "a", 1000)
-        monkeypatch.setattr(stage.cluster.node("n1").services.records, "local", lambda _: None)
+        monkeypatch.setattr(stage.cluster.node("n1").services.records, "get_local", lambda _: None)
         await check_liveness(stage.cluster)
 
     assert any("all records are on all" in violation for violation in play(body).violations)
