@@ -20,6 +20,10 @@ GOSSIP_PERIODS = 0.2
 """The time between gossip rounds, in probe intervals."""
 MAX_DATAGRAM_BYTES = 1400
 """Small enough to avoid IP fragmentation on most networks."""
+ENCRYPTION_OVERHEAD_BYTES = 72
+"""What sealing adds to a datagram (`gossipcache.net.datagram_crypto`)."""
+MAX_HEADER_BYTES = 112
+"""More than any datagram takes without its gossip."""
 RECORD_OVERHEAD_BYTES = 1 + 3 + 34 + 66
 """What a signed record adds to its payload: array head, length, key and signature."""
 ACCUSATION_BYTES = 1 + 17 + 9 + 8 + 17 + 66
@@ -176,12 +180,6 @@ class BroadcastQueue:
         entry.replaced = True
         del self._entries[entry.item]
         self.count -= 1
-
-
-ENCRYPTION_OVERHEAD_BYTES = 72
-"""What sealing adds to a datagram (`gossipcache.net.datagram_crypto`)."""
-MAX_HEADER_BYTES = 112
-"""More than any datagram takes without its gossip."""
 
 
 class DatagramWriter:

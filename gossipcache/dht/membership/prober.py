@@ -27,6 +27,28 @@ _NACK_TIMEOUT_FRACTION = 0.8
 """A helper gives up after this fraction of the probe timeout, so that its nack arrives in time."""
 
 
+class LocalHealth:
+    """A score from 0 (healthy) to `limit`. Probe intervals and timeouts grow with it."""
+
+    def __init__(self, max_score: int) -> None:
+        self._max_score = max_score
+        self.score = 0
+
+    @property
+    def multiplier(self) -> int:
+        """The factor for probe intervals and timeouts."""
+        return self.score + 1
+
+    def record_failure(self, count: int = 1) -> None:
+        """A probe failed, helpers stayed silent, or this node was suspected or delayed."""
+        self.score = min(self.score + count, self._max_score)
+
+    def record_success(self) -> None:
+        """A probe was answered in time."""
+        if self.score:
+            self.score -= 1
+
+
 @dataclass(slots=True)
 class _Probe:
     target: NodeId
@@ -224,25 +246,3 @@ class Prober:
             sequence = self._rng.getrandbits(32)
             if sequence not in self._probes and sequence not in self._relayed_pings:
                 return sequence
-
-
-class LocalHealth:
-    """A score from 0 (healthy) to `limit`. Probe intervals and timeouts grow with it."""
-
-    def __init__(self, max_score: int) -> None:
-        self._max_score = max_score
-        self.score = 0
-
-    @property
-    def multiplier(self) -> int:
-        """The factor for probe intervals and timeouts."""
-        return self.score + 1
-
-    def record_failure(self, count: int = 1) -> None:
-        """A probe failed, helpers stayed silent, or this node was suspected or delayed."""
-        self.score = min(self.score + count, self._max_score)
-
-    def record_success(self) -> None:
-        """A probe was answered in time."""
-        if self.score:
-            self.score -= 1

@@ -71,6 +71,9 @@ LEAVE_LINGER_S = 0.25
 """How long a leaving node still answers after its goodbye. To members that have not received the
 goodbye yet, a closed port looks like a crash."""
 LEASE_REQUEST_TIMEOUT_S = 2.0
+KEEPALIVE_INTERVAL_S = 20.0
+"""Often enough for a firewall, which forgets connections that carry nothing."""
+KEEPALIVE_TIMEOUT_S = 5.0
 ISOLATED_PROBLEM = JoinFailure(
     NodeUnreachable.code,
     "no scheduler of the cluster answers this node, so its list of members may be old",
@@ -84,6 +87,78 @@ _MAX_INCOMING_DATAGRAM_BYTES = 2048
 _RECEIVE_RETRY_S = 0.01
 _FLUSH_POLL_INTERVAL_S = 0.02
 _MAX_CACHED_SENDER_KEYS = 1024
+
+
+class DatagramTransport:
+    """Sends and receives messages as sealed datagrams, for membership and for others."""
+
+    def __init__(self, security: TransportSecurity, metrics: Metrics) -> None:
+        self._security, self._metrics = security, metrics
+        self._message_types: Any = Datagram
+        self._handlers: dict[type, Callable[[Any], None]] = {}
+        self._sender_keys: OrderedDict[Address, PublicKey] = OrderedDict()
+        """The keys of the last senders, since an answer can go to a node that is no member yet."""
+        self.datagrams: DatagramSocket | None = None
+        """None while the node has no network. Messages are then lost."""
+
+    def register_handler(self, message_type: type[M], handler: Callable[[M], None]) -> None:
+        """Sets the handler for messages of `kind`, which do not belong to membership."""
+        self._handlers[message_type] = handler
+        self._message_types |= message_type
+
+    def send(self, address: Address, message: Message, key: PublicKey | None = None) -> None:
+        """Sends `message` to the owner of `key`, or to the last sender at this address. It can be
+        lost. (Members cannot be told apart by address: anybody may name any.)"""
+        key = key or self._sender_keys.get(address)
+        if self.datagrams is None or key is None:
+            return
+        data = self._security.encrypt_datagram(encode(message), key)
+        self._metrics.count("datagrams_sent")
+        self._metrics.count("datagram_sent_bytes", len(data))
+        try:
+            self.datagrams.send_to(data, address)
+        except OSError:
+            self._metrics.count("datagram_errors")
+
+    async def receive(self, datagrams: DatagramSocket) -> tuple[Datagram, Address]:
+        """The next message for membership, and its source. Other messages go to their handlers.
+        Raises `DatagramRefused`."""
+        while True:
+            try:
+                data, source = await datagrams.receive()
+            except DatagramRefused:
+                raise
+            except OSError:
+                self._metrics.count("datagram_errors")
+                await trio.sleep(_RECEIVE_RETRY_S)
+                continue
+            message = self._decode_datagram(data, source)
+            if message is None:
+                continue
+            if (handler := self._handlers.get(type(message))) is None:
+                return message, source
+            handler(message)
+
+    def _decode_datagram(self, data: bytes, source: Address) -> Any:
+        self._metrics.count("datagrams_received")
+        try:
+            if len(data) > _MAX_INCOMING_DATAGRAM_BYTES:
+                raise ProtocolError("a datagram that is too large")
+            key, plaintext = self._security.decrypt_datagram(data)
+            message = decode(plaintext, self._message_types)
+            if isinstance(message, Gossip) and message.sender != derive_node_id(key):
+                raise IntegrityError("a datagram in the name of another node")
+        except IntegrityError:
+            self._metrics.count("datagrams_unsealed")
+        except ProtocolError:
+            self._metrics.count("datagrams_malformed")
+        else:
+            self._sender_keys[source] = key
+            self._sender_keys.move_to_end(source)
+            if len(self._sender_keys) > _MAX_CACHED_SENDER_KEYS:
+                self._sender_keys.popitem(last=False)
+            return message
+        return None
 
 
 class MembershipService:
@@ -483,88 +558,6 @@ class MembershipService:
         return TcpPingResponse()
 
 
-def _next_deadline(core: SwimCore) -> float:
-    due = core.next_timeout()
-    return math.inf if due is None else due
-
-
-class DatagramTransport:
-    """Sends and receives messages as sealed datagrams, for membership and for others."""
-
-    def __init__(self, security: TransportSecurity, metrics: Metrics) -> None:
-        self._security, self._metrics = security, metrics
-        self._message_types: Any = Datagram
-        self._handlers: dict[type, Callable[[Any], None]] = {}
-        self._sender_keys: OrderedDict[Address, PublicKey] = OrderedDict()
-        """The keys of the last senders, since an answer can go to a node that is no member yet."""
-        self.datagrams: DatagramSocket | None = None
-        """None while the node has no network. Messages are then lost."""
-
-    def register_handler(self, message_type: type[M], handler: Callable[[M], None]) -> None:
-        """Sets the handler for messages of `kind`, which do not belong to membership."""
-        self._handlers[message_type] = handler
-        self._message_types |= message_type
-
-    def send(self, address: Address, message: Message, key: PublicKey | None = None) -> None:
-        """Sends `message` to the owner of `key`, or to the last sender at this address. It can be
-        lost. (Members cannot be told apart by address: anybody may name any.)"""
-        key = key or self._sender_keys.get(address)
-        if self.datagrams is None or key is None:
-            return
-        data = self._security.encrypt_datagram(encode(message), key)
-        self._metrics.count("datagrams_sent")
-        self._metrics.count("datagram_sent_bytes", len(data))
-        try:
-            self.datagrams.send_to(data, address)
-        except OSError:
-            self._metrics.count("datagram_errors")
-
-    async def receive(self, datagrams: DatagramSocket) -> tuple[Datagram, Address]:
-        """The next message for membership, and its source. Other messages go to their handlers.
-        Raises `DatagramRefused`."""
-        while True:
-            try:
-                data, source = await datagrams.receive()
-            except DatagramRefused:
-                raise
-            except OSError:
-                self._metrics.count("datagram_errors")
-                await trio.sleep(_RECEIVE_RETRY_S)
-                continue
-            message = self._decode_datagram(data, source)
-            if message is None:
-                continue
-            if (handler := self._handlers.get(type(message))) is None:
-                return message, source
-            handler(message)
-
-    def _decode_datagram(self, data: bytes, source: Address) -> Any:
-        self._metrics.count("datagrams_received")
-        try:
-            if len(data) > _MAX_INCOMING_DATAGRAM_BYTES:
-                raise ProtocolError("a datagram that is too large")
-            key, plaintext = self._security.decrypt_datagram(data)
-            message = decode(plaintext, self._message_types)
-            if isinstance(message, Gossip) and message.sender != derive_node_id(key):
-                raise IntegrityError("a datagram in the name of another node")
-        except IntegrityError:
-            self._metrics.count("datagrams_unsealed")
-        except ProtocolError:
-            self._metrics.count("datagrams_malformed")
-        else:
-            self._sender_keys[source] = key
-            self._sender_keys.move_to_end(source)
-            if len(self._sender_keys) > _MAX_CACHED_SENDER_KEYS:
-                self._sender_keys.popitem(last=False)
-            return message
-        return None
-
-
-KEEPALIVE_INTERVAL_S = 20.0
-"""Often enough for a firewall, which forgets connections that carry nothing."""
-KEEPALIVE_TIMEOUT_S = 5.0
-
-
 async def keepalive_loop(links: RpcTransport, membership: MembershipService, me: NodeId) -> None:
     """Pings the contacts of this node over connections, until cancelled. This happens at once if
     the contacts or the address of this node have changed."""
@@ -584,3 +577,8 @@ async def keepalive_loop(links: RpcTransport, membership: MembershipService, me:
             with trio.move_on_after(KEEPALIVE_INTERVAL_S):
                 while get_endpoints() == endpoints:
                     version = await membership.wait_for_change(version)
+
+
+def _next_deadline(core: SwimCore) -> float:
+    due = core.next_timeout()
+    return math.inf if due is None else due
