@@ -1,1 +1,1 @@
-"""Connections between nodes: handshake, frames, requests, pieces, and what strangers may do."""
+"""Tests for connections between nodes: handshakes, framing, RPC, pieces and hostile peers."""

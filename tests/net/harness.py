@@ -1,4 +1,4 @@
-"""Nodes that consist of nothing but a `ConnectionManager` on loopback."""
+"""Minimal nodes that run only a `ConnectionManager`, over loopback or in memory."""
 
 from __future__ import annotations
 
@@ -32,20 +32,19 @@ LOCALHOST = Address("127.0.0.1", 0)
 
 
 class Ask(Message, frozen=True, kw_only=True, tag="test_ask"):
-    """A request for the tests."""
-
     text: str
 
 
 class Answer(Message, frozen=True, kw_only=True, tag="test_answer"):
-    """Its answer."""
-
     text: str
 
 
 @dataclass
 class LinkNode:
-    """A pool, its list of members, and the messages that came in."""
+    """A `ConnectionManager` with a stub `NodeResolver` and an echo handler.
+
+    The handler returns the request's text in uppercase. A few special texts make it fail or hang.
+    """
 
     identity: Identity
     pool: ConnectionManager
@@ -81,11 +80,11 @@ class LinkNode:
 
     async def answer(self, _peer: Peer, ask: Ask) -> Answer:
         if ask.text == "forbidden":
-            raise NotPermitted("this is forbidden", "ask for something else")
+            raise NotPermitted("this is forbidden", "a hint from the remote node")
         if ask.text == "copy":
-            raise DuplicateNodeKey("another node runs with the same key")
+            raise DuplicateNodeKey("duplicate node key")
         if ask.text == "forged":
-            raise IntegrityError("nobody has signed this")
+            raise IntegrityError("invalid signature")
         if ask.text == "crash":
             raise RuntimeError("a bug")
         if ask.text == "sleep":
@@ -101,15 +100,14 @@ class LinkNode:
 def tls_of(
     identity: Identity, credentials: Credentials | None = None, env: Env | None = None
 ) -> TlsSecurity:
-    """What a node with this key brings to its connections."""
+    """Create the TLS layer for a node with the given identity."""
     cluster = LOOPBACK_CLUSTER
     if credentials is not None:
         cluster = ClusterIdentity(credentials.cluster_id, credentials.root_key)
     trust = restore_trust(credentials, TrustStore(cluster))
     tls = TlsSecurity(env or create_real_env(), identity, credentials, trust)
-    tls._contexts = (
-        tls._create_contexts()
-    )  # a worker would take real time, which tests may not have
+    # Create the contexts now, because a worker thread does not mix with a virtual clock.
+    tls._contexts = tls._create_contexts()
     return tls
 
 
@@ -121,8 +119,10 @@ def make_node(
     admit: EnrollmentHandler | None = None,
     **settings: Any,
 ) -> LinkNode:
-    """A node with its own key, which `number` makes. Without a `cluster` it belongs to none.
-    `settings` are those of the cluster, as far as the node knows."""
+    """Create a node whose key is derived from `number`.
+
+    Without `cluster`, the node is standalone. `settings` override its copy of the cluster policy.
+    """
     identity = Identity(bytes([number]) * 32)
     credentials = None if cluster is None else cluster.credentials(identity, **settings)
     env = env or create_real_env()
@@ -136,7 +136,7 @@ def make_node(
 
 @asynccontextmanager
 async def serving(*nodes: LinkNode, network: Network | None = None) -> AsyncIterator[None]:
-    """All `nodes` serve, and know each other."""
+    """Run `nodes` and give each one the addresses of the others."""
     ports = []
     async with trio.open_nursery() as nursery:
         for node in nodes:
@@ -158,13 +158,13 @@ async def serving(*nodes: LinkNode, network: Network | None = None) -> AsyncIter
 
 
 async def dial(node: LinkNode) -> ByteStream:
-    """A raw stream to a node's port, as a stranger has it."""
+    """Open an unauthenticated TCP connection to `node`."""
     assert node.address is not None
     return await TrioNetwork().dial(node.address)
 
 
 def env_over(network: Network) -> Env:
-    """The machine's seams, but for the network."""
+    """Return the real environment with its network replaced."""
     return dataclasses.replace(create_real_env(), network=network)
 
 
@@ -174,7 +174,7 @@ async def member_stream(
     purpose: ConnectionPurpose = "control",
     raw: ByteStream | None = None,
 ) -> ByteStream:
-    """A stream to a node's port as another node has it: encrypted and greeted."""
+    """Connect to `node` as `identity`, stopping just before the WebSocket upgrade."""
     secured = await tls_of(identity).connect(raw or await dial(node), purpose)
     size = int.from_bytes(await secured.stream.receive_some(2))
     greeting = decode(bytes(await secured.stream.receive_some(size)), Hello)
@@ -183,7 +183,7 @@ async def member_stream(
 
 
 async def greeted_stream(port: BoundPort, identity: Identity) -> ByteStream:
-    """The same for the next node that connects to `port`."""
+    """Accept a connection as `identity`, stopping just before the WebSocket upgrade."""
     secured = await tls_of(identity).accept(await port.accept())
     greeting = encode(Hello(run=bytes(RUN_ID_BYTES)))
     await secured.stream.send_all(len(greeting).to_bytes(2) + greeting)

@@ -1,4 +1,4 @@
-"""A network in memory, so that virtual time can pass while nodes talk."""
+"""An in-memory network, for tests that use a virtual clock."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gossipcache.system.filesystem import DiskFile
 
 
 class MemoryStream(ByteStream):
-    """One end of a pair. `frozen` ends lose all that is sent, as a half-open connection does."""
+    """One end of a connection. Set `frozen` to drop outgoing data, as if it were half-open."""
 
     def __init__(self, end: trio.StapledStream[MemorySendStream, MemoryReceiveStream]) -> None:
         self.local = self.remote = Address("127.0.0.1", 1)
@@ -40,7 +40,7 @@ class MemoryStream(ByteStream):
     async def send_file(self, file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
         data = file.read_at(offset, count)
         if len(data) < count:
-            raise OSError("the file ended early")
+            raise OSError("unexpected end of file")
         await self.send_all(head + data)
 
     async def send_eof(self) -> None:
@@ -51,14 +51,11 @@ class MemoryStream(ByteStream):
 
 
 def stream_pair() -> tuple[MemoryStream, MemoryStream]:
-    """Two connected streams."""
     one, other = memory_stream_pair()
     return MemoryStream(one), MemoryStream(other)
 
 
 class MemoryPort:
-    """A listening port of a `MemoryNetwork`."""
-
     datagrams: DatagramSocket
 
     def __init__(self, address: Address) -> None:
@@ -74,7 +71,7 @@ class MemoryPort:
 
 
 class MemoryNetwork:
-    """Implements `Network`; `streams` holds (dialled, accepted) of each dial."""
+    """A fake `Network` that records the (client, server) ends of each connection in `streams`."""
 
     def __init__(self) -> None:
         self.streams: list[tuple[MemoryStream, MemoryStream]] = []
@@ -87,7 +84,7 @@ class MemoryNetwork:
         return port
 
     def end(self, address: Address | None) -> None:
-        """The process at `address` has ended: nobody listens there any more."""
+        """Refuse new connections to `address`, as if its process had exited."""
         assert address is not None
         del self._ports[address]
 
@@ -97,7 +94,7 @@ class MemoryNetwork:
 
     async def dial(self, address: Address) -> ByteStream:
         if address not in self._ports:
-            raise ConnectionRefusedError("nobody listens")
+            raise ConnectionRefusedError("connection refused")
         dialled, accepted = stream_pair()
         self.streams.append((dialled, accepted))
         await self._ports[address].inbound.send(accepted)

@@ -1,4 +1,4 @@
-"""Records between two nodes: what arrives is what was sent, or the connection ends."""
+"""Tests for the AES-GCM record layer."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Change = Callable[[list[bytes]], list[bytes]]
 
 @asynccontextmanager
 async def connected() -> AsyncIterator[tuple[TcpStream, TcpStream]]:
-    """Two ends of one TCP connection on loopback."""
+    """Yield both ends of a loopback TCP connection."""
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
     near = await TrioNetwork().dial(port.address)
     far = await port.accept()
@@ -39,7 +39,7 @@ def ends(near: TcpStream, far: TcpStream) -> tuple[AeadStream, AeadStream]:
 
 
 async def filled(stream: AeadStream, size: int) -> bytes:
-    """`size` bytes, received as a piece is."""
+    """Receive `size` bytes with `receive_into`, or fewer at EOF."""
     buffer = memoryview(bytearray(size))
     done = 0
     while done < size:
@@ -138,7 +138,7 @@ async def test_a_file_that_ends_early_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"short")
     file = OsDisk().open(tmp_path / "file", "read")
     async with connected() as streams:
-        with pytest.raises(OSError, match="ended before"):
+        with pytest.raises(OSError, match="end of file"):
             await ends(*streams)[0].send_file(file, 0, 6)
     file.close()
 

@@ -1,3 +1,5 @@
+"""Tests for piece channels."""
+
 from __future__ import annotations
 
 import os
@@ -53,7 +55,7 @@ def file(tmp_path: Path) -> DiskFile:
 
 
 def serve_pieces(node: LinkNode, file: DiskFile, size: int = PIECE) -> None:
-    """The node answers `PieceRequest` with `size` bytes, and a `Have` after each piece."""
+    """Make `node` respond to each `PieceRequest` with a piece of `size` bytes and a `Have`."""
 
     async def serve(channel: PieceChannel) -> None:
         while True:
@@ -66,7 +68,7 @@ def serve_pieces(node: LinkNode, file: DiskFile, size: int = PIECE) -> None:
 
 
 def never_told() -> None:
-    raise AssertionError("no piece is to arrive")
+    raise AssertionError("unexpected piece")
 
 
 async def fetch(channel: PieceChannel, request_id: int, index: int, size: int = PIECE) -> bytes:
@@ -288,14 +290,14 @@ async def test_closing_is_told_to_the_other_side(file: DiskFile) -> None:
             await channel.send(OpenTaskResponse(complete=True))
 
 
-@pytest.mark.parametrize("ending", ["in order", "without a word", "by a reset"])
+@pytest.mark.parametrize("ending", ["graceful", "eof", "reset"])
 async def test_a_channel_that_nobody_closes_ends_with_its_other_side(ending: str) -> None:
     async def serve(channel: PieceChannel) -> None:
         raw = cast(Any, channel)._stream._stream
-        if ending == "by a reset":
+        if ending == "reset":
             at_once = struct.pack("ii", True, 0)
             raw._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, at_once)
-        if ending != "in order":
+        if ending != "graceful":
             await raw.aclose()
 
     parent, child = make_node(1), make_node(2)
@@ -380,10 +382,10 @@ async def test_a_parent_that_ends_its_handler_closes_in_order(file: DiskFile) ->
             await channel.receive()
 
 
-# --- in a cluster
+# Encryption and rate limits
 
 
-@pytest.mark.parametrize("cluster", [None, FakeCluster()], ids=["none", "a cluster"])
+@pytest.mark.parametrize("cluster", [None, FakeCluster()], ids=["standalone", "cluster"])
 async def test_a_cluster_encrypts_pieces_on_loopback_too(
     file: DiskFile, cluster: FakeCluster | None
 ) -> None:
@@ -398,7 +400,7 @@ async def test_a_cluster_encrypts_pieces_on_loopback_too(
             assert await fetch(channel, index + 1, index) == CONTENT[index * PIECE :][:PIECE]
 
 
-@pytest.mark.parametrize("cluster", [None, FakeCluster()], ids=["none", "a cluster"])
+@pytest.mark.parametrize("cluster", [None, FakeCluster()], ids=["standalone", "cluster"])
 async def test_a_piece_under_a_rate_limit_is_paid_for_before_it_is_sent(
     file: DiskFile, cluster: FakeCluster | None
 ) -> None:
@@ -406,7 +408,7 @@ async def test_a_piece_under_a_rate_limit_is_paid_for_before_it_is_sent(
     paid: list[int] = []
 
     async def pay(size_bytes: int) -> None:
-        if not paid:  # Of half a small piece, the rest would have to follow soon.
+        if not paid:  # Nothing, not even the header, may be sent before the first slice is allowed.
             await trio.sleep(0.05)
             assert channel.received_bytes == bytes_before
         paid.append(size_bytes)
@@ -429,7 +431,7 @@ async def test_a_piece_under_a_rate_limit_is_paid_for_before_it_is_sent(
 async def test_half_a_record_of_a_slow_parent_counts_as_received(
     file: DiskFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a child on a slow line would take its parents for stalled."""
+    """Otherwise a child on a slow link would conclude that its parents have stalled."""
     monkeypatch.setattr(aead_stream, "_PROGRESS_INTERVAL_S", 0.01)
     rest, write = threading.Event(), os.write
 
@@ -452,24 +454,24 @@ async def test_half_a_record_of_a_slow_parent_counts_as_received(
 
 
 @pytest.mark.parametrize(
-    ("giver", "taker", "kind"),
+    ("parent_setting", "child_setting", "stream_type"),
     [("off", "off", TcpStream), ("on", "off", AeadStream), ("off", "on", AeadStream)],
 )
 async def test_pieces_travel_in_clear_only_if_both_nodes_know_that_setting(
-    file: DiskFile, giver: str, taker: str, kind: type[ByteStream]
+    file: DiskFile, parent_setting: str, child_setting: str, stream_type: type[ByteStream]
 ) -> None:
     cluster = FakeCluster()
-    parent = make_node(1, cluster=cluster, encryption=giver)
-    child = make_node(2, cluster=cluster, encryption=taker)
+    parent = make_node(1, cluster=cluster, encryption=parent_setting)
+    child = make_node(2, cluster=cluster, encryption=child_setting)
     serve_pieces(parent, file)
     async with serving(parent, child):
         assert await child.ask(parent) == "HI"
         channel = await child.pool.open_channel(parent.node_id)
-        assert type(cast(Any, channel)._stream._stream) is kind
+        assert type(cast(Any, channel)._stream._stream) is stream_type
         assert await fetch(channel, 1, 0) == CONTENT[:PIECE]
 
 
-# --- with a stock trio-websocket + cbor2 program at the other end
+# Interoperability with plain trio-websocket and cbor2
 
 
 async def test_a_stock_child_reads_our_pieces(file: DiskFile) -> None:

@@ -1,4 +1,4 @@
-"""Sealed datagrams: each is believed once, by the node that it is for."""
+"""Tests for datagram encryption and replay protection."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from gossipcache.dht.membership.broadcast import ENCRYPTION_OVERHEAD_BYTES
 from gossipcache.errors import IntegrityError
-from gossipcache.net import datagram_crypto as boxes_module
+from gossipcache.net import datagram_crypto
 from gossipcache.net.datagram_crypto import REPLAY_WINDOW_SIZE, DatagramCipher
 from gossipcache.protocol.signing import Identity
 
@@ -20,13 +20,13 @@ def boxes(identity: Identity) -> DatagramCipher:
 
 
 def test_the_receiver_learns_sender_and_data() -> None:
-    sealed = boxes(ONE).encrypt_datagram(b"news", TWO.public_key)
-    assert len(sealed) == len(b"news") + ENCRYPTION_OVERHEAD_BYTES
-    assert boxes(TWO).decrypt_datagram(sealed) == (ONE.public_key, b"news")
+    sealed = boxes(ONE).encrypt_datagram(b"data", TWO.public_key)
+    assert len(sealed) == len(b"data") + ENCRYPTION_OVERHEAD_BYTES
+    assert boxes(TWO).decrypt_datagram(sealed) == (ONE.public_key, b"data")
 
 
 def test_nobody_else_opens_it_and_no_bit_can_be_changed() -> None:
-    sealed = boxes(ONE).encrypt_datagram(b"news", TWO.public_key)
+    sealed = boxes(ONE).encrypt_datagram(b"data", TWO.public_key)
     with pytest.raises(IntegrityError):
         boxes(THREE).decrypt_datagram(sealed)
     for place in range(len(sealed)):
@@ -45,17 +45,17 @@ def test_noise_of_any_length_is_refused() -> None:
 
 
 def test_a_node_with_a_copy_of_the_own_key_is_not_heard() -> None:
-    with pytest.raises(IntegrityError, match="another machine"):
-        boxes(ONE).decrypt_datagram(boxes(ONE).encrypt_datagram(b"news", ONE.public_key))
+    with pytest.raises(IntegrityError, match="node's key"):
+        boxes(ONE).decrypt_datagram(boxes(ONE).encrypt_datagram(b"data", ONE.public_key))
 
 
 def test_a_datagram_that_is_sent_back_is_refused() -> None:
-    """Both directions share one key, so only the nonce tells them apart."""
+    """Both directions share a key, so only the nonce distinguishes them."""
     sender = boxes(ONE)
-    sealed = sender.encrypt_datagram(b"news", TWO.public_key)
+    sealed = sender.encrypt_datagram(b"data", TWO.public_key)
     with pytest.raises(IntegrityError):
         sender.decrypt_datagram(sealed)
-    with pytest.raises(IntegrityError, match="sent back"):
+    with pytest.raises(IntegrityError, match="reflected"):
         sender.decrypt_datagram(TWO.public_key + sealed[32:])
 
 
@@ -68,19 +68,19 @@ def test_datagrams_may_come_out_of_order_but_only_once() -> None:
     for datagram in (sealed[5], sealed[3], sealed[-1], sealed[4]):
         receiver.decrypt_datagram(datagram)
     for again in (sealed[5], sealed[3], sealed[-1], sealed[4], sealed[0], sealed[1]):
-        with pytest.raises(IntegrityError, match="came before"):
+        with pytest.raises(IntegrityError, match="replayed"):
             receiver.decrypt_datagram(again)
     receiver.decrypt_datagram(sealed[2])
 
 
 def test_the_senders_that_were_heard_last_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(boxes_module, "_MAX_REPLAY_WINDOWS", 2)
+    monkeypatch.setattr(datagram_crypto, "_MAX_REPLAY_WINDOWS", 2)
     receiver = boxes(THREE)
-    old, *late = (boxes(one).encrypt_datagram(b"news", THREE.public_key) for one in (ONE, ONE, TWO))
+    old, *late = (boxes(one).encrypt_datagram(b"data", THREE.public_key) for one in (ONE, ONE, TWO))
     for datagram in (old, *late):
         receiver.decrypt_datagram(datagram)
     for datagram in late:
-        with pytest.raises(IntegrityError, match="came before"):
+        with pytest.raises(IntegrityError, match="replayed"):
             receiver.decrypt_datagram(datagram)
     receiver.decrypt_datagram(old)
 
@@ -92,7 +92,7 @@ def test_a_restarted_sender_is_heard_and_its_old_datagrams_are_not() -> None:
     assert (
         receiver.decrypt_datagram(boxes(ONE).encrypt_datagram(b"new", TWO.public_key))[1] == b"new"
     )
-    with pytest.raises(IntegrityError, match="came before"):
+    with pytest.raises(IntegrityError, match="replayed"):
         receiver.decrypt_datagram(old)
 
 
@@ -107,7 +107,7 @@ def test_what_is_remembered_of_one_sender_does_not_grow() -> None:
 def test_of_many_senders_those_that_are_silent_are_forgotten_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(boxes_module, "_MAX_REPLAY_WINDOWS", 2)
+    monkeypatch.setattr(datagram_crypto, "_MAX_REPLAY_WINDOWS", 2)
     senders = [boxes(Identity(bytes([number]) * 32)) for number in (1, 3, 4)]
     receiver = boxes(TWO)
     for number in (0, 1, 0, 2):
@@ -115,5 +115,5 @@ def test_of_many_senders_those_that_are_silent_are_forgotten_first(
         receiver.decrypt_datagram(last)
         if number == 0:
             talkative = last
-    with pytest.raises(IntegrityError, match="before"):
+    with pytest.raises(IntegrityError, match="replayed"):
         receiver.decrypt_datagram(talkative)

@@ -1,4 +1,4 @@
-"""Nodes behind a firewall that lets no connection in: they dial when a scheduler asks them."""
+"""Tests for reverse dials, which reach nodes whose firewall blocks inbound connections."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ from tests.net.harness import Answer, Ask, LinkNode, env_over, make_node, servin
 from tests.net.memory import MemoryNetwork
 
 LIMIT_S = 30.0
-"""No test depends on its value."""
+"""A generous timeout that only guards against hangs."""
 
 
 class FirewalledNetwork:
-    """Connections to some addresses fail as at a firewall, or get no answer at all."""
+    """A network that rejects dials to `rejected` addresses and hangs on `blackholed` ones."""
 
     def __init__(self, network: Network) -> None:
         self._network = network
         self.closed: set[Address] = set()
         self.silent: set[Address] = set()
         self.dials = 0
-        """How often a closed address was dialled."""
+        """The number of dials that were rejected."""
 
     async def bind(self, address: Address) -> BoundPort:
         return await self._network.bind(address)
@@ -57,7 +57,7 @@ class FirewalledNetwork:
 
 
 class Trio:
-    """A scheduler, a node that nobody can dial, and a third node that wants to reach it."""
+    """A scheduler, a firewalled node, and a client that wants to reach the firewalled node."""
 
     def __init__(self, cluster: FakeCluster | None, network: Network) -> None:
         self.network = FirewalledNetwork(network)
@@ -98,7 +98,7 @@ async def test_a_hidden_node_answers_requests_and_gives_pieces(three: Trio) -> N
             assert await channel.receive() == TaskRefused(code="not_found")
             await channel.aclose()
     assert len(served) == 2
-    assert three.network.dials == 1, "what is known to fail is not tried for each channel"
+    assert three.network.dials == 1, "the failed dial should not be repeated for each channel"
     assert not three.asker.pool._reverse_channel_waiters
 
 
@@ -208,7 +208,7 @@ async def test_an_address_that_does_not_answer_is_given_up_after_five_seconds(
     three.network.silent.add(gone)
     async with three.running():
         begun_at = trio.current_time()
-        with pytest.raises(NodeUnreachable, match="within 5 s"):
+        with pytest.raises(NodeUnreachable, match="192.0.2.1:1: timed out"):
             await three.asker.pool.request_address(gone, Ask(text="x"), Answer, LIMIT_S)
         assert trio.current_time() - begun_at < 6.0
 
@@ -234,8 +234,8 @@ async def test_the_error_is_that_of_the_dial_if_no_scheduler_knows_the_node(thre
                 await three.asker.ask(three.hidden)
             with pytest.raises(NodeUnreachable, match="No route to host"):
                 await three.asker.pool.open_channel(three.hidden.node_id)
-        assert not three.asker.refused, "it may well run"
-        # Later it comes back to its scheduler.
+        assert not three.asker.refused, "an unroutable node should not be reported as dead"
+        # The node becomes reachable once it connects to its scheduler.
         await three.hidden.ask(three.scheduler)
         assert await three.asker.ask(three.hidden, "hello") == "HELLO"
 
@@ -276,7 +276,7 @@ async def test_a_node_can_have_others_dial_it_only_so_often(
 async def test_a_node_cannot_be_called_without_end_at_an_address_that_it_names(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The address could be that of somebody who has no part in this."""
+    """The advertised address could belong to a third party."""
     monkeypatch.setattr(pool, "TRIGGERED_DIALS_BURST", 5)
     monkeypatch.setattr(pool, "TRIGGERED_DIALS_PER_S", 0.001)
     three = Trio(None, MemoryNetwork())
@@ -284,7 +284,7 @@ async def test_a_node_cannot_be_called_without_end_at_an_address_that_it_names(
         three.scheduler.knows(three.hidden)
         for _ in range(100):
             await three.hidden.pool.notify(three.scheduler.node_id, ReverseUploadNotification())
-        await three.hidden.ask(three.scheduler)  # Requests and notices are taken in order.
+        await three.hidden.ask(three.scheduler)  # Messages are processed in order.
         with trio.fail_after(LIMIT_S):
             while three.network.dials < 5:
                 await trio.testing.wait_all_tasks_blocked(0.001)

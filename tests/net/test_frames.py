@@ -1,3 +1,5 @@
+"""Tests for the WebSocket frame scanner."""
+
 from __future__ import annotations
 
 from dataclasses import dataclass, field
@@ -50,11 +52,11 @@ class Scanned:
     forwarded: bytearray = field(default_factory=bytearray)
     messages: list[bytes] = field(default_factory=list)
     pieces: list[tuple[int, int, bytes]] = field(default_factory=list)
-    """Each as (id, messages before it, its bytes)."""
+    """Tuples of (request ID, number of preceding messages, body)."""
 
 
 def scan(found: FrameScanner, chunks: list[bytes]) -> Scanned:
-    """All that comes of `chunks`."""
+    """Feed `chunks` to the scanner and collect its output."""
     scanned, body, head = Scanned(), bytearray(), None
     for chunk in chunks:
         found.feed(chunk)
@@ -172,7 +174,7 @@ def test_what_breaks_the_rules_is_named(reason: str) -> None:
         frame(b"\x82" + bytes(LIMIT + 9)),
         frame(encode_piece_prefix(1, LIMIT) + bytes(LIMIT), first=0x02),
     ],
-    ids=["other length", "long form", "other array", "in fragments"],
+    ids=["wrong-length", "non-minimal-integer", "wrong-array", "fragmented"],
 )
 def test_a_large_frame_is_a_whole_well_formed_piece_or_refused(bad: bytes) -> None:
     with pytest.raises(FrameError):
@@ -192,7 +194,7 @@ def test_a_frame_is_refused_by_its_header_alone(reason: str) -> None:
 
 
 def test_where_no_pieces_may_come_a_large_frame_is_refused_by_its_header_alone() -> None:
-    with pytest.raises(FrameError, match="bytes"):
+    with pytest.raises(FrameError, match="too large"):
         scan(scanner(pieces=False), [piece(1, BIG)[:10]])
 
 
@@ -204,7 +206,7 @@ def test_a_message_may_have_the_largest_size() -> None:
 
 def test_fragments_count_together_against_the_size_limit() -> None:
     parts = frame(bytes(40_000), 0x02) + frame(bytes(40_000), 0x80)
-    with pytest.raises(FrameError, match="size limit"):
+    with pytest.raises(FrameError, match="too large"):
         scan(scanner(), [parts])
 
 
@@ -241,7 +243,7 @@ def test_a_remote_may_ping_often_but_not_all_the_time() -> None:
 
 
 def test_a_piece_begins_as_soon_as_its_head_is_there() -> None:
-    """All that comes later goes straight to the buffer of the piece."""
+    """This lets the entire body be received directly into the piece's buffer."""
     found, head = scanner(), piece(7, BIG)[: -len(BIG)]
     found.feed(head[:-1])
     assert found.next_event(0.0) is None

@@ -1,4 +1,4 @@
-"""What the scanner makes of a connection is what wsproto makes of it, however it is cut."""
+"""Differential tests of the frame scanner against wsproto."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def piece_message(number: int, seed: bytes) -> bytes:
 
 
 def sent_by_wsproto(steps: Sequence[Step], pings_between: bool) -> bytes:
-    """The server's bytes: messages in fragments, with control frames between the fragments."""
+    """Encode `steps` as a server would, optionally with pings between fragments."""
     server, sent = Connection(ConnectionType.SERVER), bytearray()
     for number, (kind, content) in enumerate(steps):
         if isinstance(content, list):
@@ -52,7 +52,7 @@ def sent_by_wsproto(steps: Sequence[Step], pings_between: bool) -> bytes:
 
 
 def read_by_wsproto(data: bytes) -> list[tuple[str, bytes]]:
-    """What a client takes from `data`, whole messages at once."""
+    """Parse `data` as a client would, reassembling fragmented messages."""
     client, read = Connection(ConnectionType.CLIENT), []
     client.receive_data(data)
     message = b""
@@ -113,9 +113,9 @@ def test_noise_is_refused_or_read_as_wsproto_reads_it(noise: bytes, places: list
         return
     try:
         whole = read_by_wsproto(noise)
-    except RemoteProtocolError:  # in a control frame, which the library judges
+    except RemoteProtocolError:  # an invalid control frame, which we leave to the library
         return
-    if not any(kind == "close" for kind, _ in whole):  # as it also calls what it refuses
+    if not any(kind == "close" for kind, _ in whole):  # wsproto also reports errors as a close
         assert scanned.messages == [content for kind, content in whole if kind == "message"]
         controls = [one for one in whole if one[0] != "message"]
         assert read_by_wsproto(bytes(scanned.forwarded)) == controls

@@ -1,4 +1,4 @@
-"""What strangers and bad members send to the listening port costs only their own connection."""
+"""Check that a hostile peer can only disrupt its own connection."""
 
 from __future__ import annotations
 
@@ -74,31 +74,31 @@ STRANGER, MEMBER = Identity(b"x" * 32), Identity(b"m" * 32)
 TLS_HELLO = b"\x16\x03\x01\x02\x00" + bytes(512)
 HOSTILE = {
     "garbage": b"\x00\xff" * 5000,
-    "a TLS hello": TLS_HELLO,
-    "an endless head": b"GET / HTTP/1.1\r\n" + b"x-a: b\r\n" * 5000,
-    "another resource": UPGRADE.replace(b"/gossipcache", b"/admin"),
-    "no websocket": b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
-    "a text message": UPGRADE + masked(b"hello", 0x81),
-    "an unmasked frame": UPGRADE + frame(b"hello"),
-    "an oversized frame": UPGRADE + masked(bytes(70_000)),
-    "an absurd length": UPGRADE + b"\x82\xff\x7f" + b"\xff" * 7 + MASK,
-    "a fragment flood": UPGRADE + masked(b"", 0x02) + masked(b"", 0x00) * 100_000,
-    "a ping flood": UPGRADE + masked(b"", 0x89) * 100_000,
-    "an empty message": UPGRADE + masked(b""),
+    "TLS hello": TLS_HELLO,
+    "endless HTTP head": b"GET / HTTP/1.1\r\n" + b"x-a: b\r\n" * 5000,
+    "wrong path": UPGRADE.replace(b"/gossipcache", b"/admin"),
+    "no upgrade": b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
+    "text message": UPGRADE + masked(b"hello", 0x81),
+    "unmasked frame": UPGRADE + frame(b"hello"),
+    "oversized frame": UPGRADE + masked(bytes(70_000)),
+    "huge length": UPGRADE + b"\x82\xff\x7f" + b"\xff" * 7 + MASK,
+    "fragment flood": UPGRADE + masked(b"", 0x02) + masked(b"", 0x00) * 100_000,
+    "ping flood": UPGRADE + masked(b"", 0x89) * 100_000,
+    "empty message": UPGRADE + masked(b""),
     "broken CBOR": UPGRADE + masked(b"\xff\x00"),
     "deep CBOR": UPGRADE + masked(b"\x81" * 3000 + b"\x00"),
     "duplicate keys": UPGRADE + masked(b"\xa2\x61t\x01\x61t\x01"),
-    "a piece": UPGRADE + masked(b"\x83\x65piece\x01\x41x"),
-    "a bad close frame": UPGRADE + masked(b"x", 0x88),
+    "piece": UPGRADE + masked(b"\x83\x65piece\x01\x41x"),
+    "invalid close frame": UPGRADE + masked(b"x", 0x88),
     "reserved bits": UPGRADE + masked(b"x", 0xF2),
 }
 
 
-@pytest.mark.parametrize("what", HOSTILE)
-async def test_a_stranger_is_cut_off_and_others_are_served(what: str) -> None:
+@pytest.mark.parametrize("case", HOSTILE)
+async def test_a_stranger_is_cut_off_and_others_are_served(case: str) -> None:
     node, friend = make_node(1), make_node(2)
     async with serving(node, friend):
-        opening, upgrade, rest = HOSTILE[what].rpartition(UPGRADE)
+        opening, upgrade, rest = HOSTILE[case].rpartition(UPGRADE)
         raw = await dial(node)
         async with raw, trio.open_nursery() as nursery:
             stream = raw
@@ -201,14 +201,14 @@ async def test_who_has_proved_its_key_is_in_no_crowd_of_strangers() -> None:
         assert friend.metrics.value("link_opened") == other.metrics.value("link_opened") == 1
 
 
-# --- members that turn bad
+# Malicious members
 
 
 @asynccontextmanager
 async def member(
     node: LinkNode, purpose: ConnectionPurpose = "control"
 ) -> AsyncIterator[WebSocketConnection]:
-    """A websocket to a node that has greeted us."""
+    """Yield an authenticated WebSocket to `node` for sending arbitrary messages."""
     async with trio.open_nursery() as nursery:
         stream = cast(Any, await member_stream(node, MEMBER, purpose))
         yield await wrap_client_stream(nursery, stream, "x", WEBSOCKET_PATH)
@@ -217,21 +217,21 @@ async def member(
 
 
 BAD_ENVELOPES = {
-    "no CBOR": b"\xff",
-    "no envelope": cbor2.dumps([1]),
-    "an unknown envelope": cbor2.dumps({"t": "x"}),
-    "an answer to nothing": cbor2.dumps({"t": "reply", "id": 9, "body": {}}, canonical=True),
-    "a tag": cbor2.dumps({"t": "notice", "body": {"t": cbor2.CBORTag(0, "x")}}, canonical=True),
-    "a piece": b"\x83\x65piece\x01\x41x",
+    "invalid CBOR": b"\xff",
+    "not an envelope": cbor2.dumps([1]),
+    "unknown envelope": cbor2.dumps({"t": "x"}),
+    "unsolicited response": cbor2.dumps({"t": "reply", "id": 9, "body": {}}, canonical=True),
+    "CBOR tag": cbor2.dumps({"t": "notice", "body": {"t": cbor2.CBORTag(0, "x")}}, canonical=True),
+    "piece": b"\x83\x65piece\x01\x41x",
 }
 
 
-@pytest.mark.parametrize("what", BAD_ENVELOPES)
-async def test_a_member_that_breaks_the_protocol_loses_its_connection(what: str) -> None:
+@pytest.mark.parametrize("case", BAD_ENVELOPES)
+async def test_a_member_that_breaks_the_protocol_loses_its_connection(case: str) -> None:
     node, friend = make_node(1), make_node(2)
     async with serving(node, friend):
         async with member(node) as socket:
-            await socket.send_message(BAD_ENVELOPES[what])
+            await socket.send_message(BAD_ENVELOPES[case])
             with pytest.raises(ConnectionClosed), trio.fail_after(5):
                 await socket.get_message()
         await assert_serving(node, friend)
@@ -274,15 +274,15 @@ async def test_of_too_many_notices_some_are_dropped() -> None:
         await assert_serving(node, friend)
 
 
-@pytest.mark.parametrize("answer", [b"HTTP/1.1 101 Hello\r\n\r\n", b"garbage\r\n\r\n"])
-async def test_a_member_that_opens_no_websocket_is_given_up_at_once(answer: bytes) -> None:
+@pytest.mark.parametrize("http_response", [b"HTTP/1.1 101 Hello\r\n\r\n", b"garbage\r\n\r\n"])
+async def test_a_member_that_opens_no_websocket_is_given_up_at_once(http_response: bytes) -> None:
     node, friend = make_node(1), make_node(2)
     port = await TrioNetwork().bind(LOCALHOST)
 
     async def listen() -> None:
         stream = await greeted_stream(port, STRANGER)
         await stream.receive_some()
-        await stream.send_all(answer)
+        await stream.send_all(http_response)
         await read_to_end(stream)
         await stream.aclose()
 
@@ -306,7 +306,7 @@ async def test_members_with_many_connections_keep_no_other_out() -> None:
 
 
 async def test_each_connection_over_the_limit_displaces_another_one() -> None:
-    """Also while the last one that was displaced has not ended yet."""
+    """This must hold even while the previously evicted connection is still shutting down."""
     node = make_node(1, env=replace(create_real_env(), max_connections=3))
     friend, other = make_node(2), make_node(3)
     ended = trio.Event()
@@ -318,7 +318,7 @@ async def test_each_connection_over_the_limit_displaces_another_one() -> None:
     node.pool.register_handler(Toil, toil)
     async with serving(node, friend, other), member(node) as first, member(node), member(node):
         await first.send_message(
-            cbor2.dumps({"t": "notice", "body": {"t": "test_toil"}}, canonical=True)
+            cbor2.dumps({"t": "notice", "body": {"t": "test_uncancellable"}}, canonical=True)
         )
         await trio.testing.wait_all_tasks_blocked(0.01)
         for each in (friend, other):
@@ -331,7 +331,7 @@ async def test_each_connection_over_the_limit_displaces_another_one() -> None:
 async def test_a_member_that_breaks_its_connections_has_nobody_call_an_address_without_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A node looks whether a member lives whose connection broke."""
+    """Each broken connection triggers a redial, and the address could belong to a third party."""
     monkeypatch.setattr(pool, "TRIGGERED_DIALS_BURST", 5)
     monkeypatch.setattr(pool, "TRIGGERED_DIALS_PER_S", 0.001)
     dialled: list[Address] = []
@@ -359,14 +359,13 @@ async def test_a_member_that_never_reads_does_not_fill_the_memory() -> None:
             request = {"t": "request", "id": number + 1, "body": ask}
             await socket.send_message(cbor2.dumps(request, canonical=True))
         await assert_serving(node, friend)
-        # What it was answered waits in the sockets' buffers; beyond it and the limit of calls
-        # nothing was worked on.
+        # The node stops running handlers once the socket buffers and call slots are full.
         assert len(node.told) < 600
         assert node.metrics.value("link_dropped", reason="busy") > 400
 
 
-class Toil(Message, frozen=True, kw_only=True, tag="test_toil"):
-    """Asks for work that cannot be broken off."""
+class Toil(Message, frozen=True, kw_only=True, tag="test_uncancellable"):
+    """A message whose handler cannot be cancelled."""
 
 
 async def test_requests_that_are_taken_back_at_once_do_not_heap_up_work() -> None:
@@ -377,7 +376,7 @@ async def test_requests_that_are_taken_back_at_once_do_not_heap_up_work() -> Non
         nonlocal running, most
         running += 1
         most = max(most, running)
-        with trio.CancelScope(shield=True):  # like work in a thread
+        with trio.CancelScope(shield=True):  # behaves like a worker thread
             await trio.sleep(0.05)
         running -= 1
         return Answer(text="")
@@ -385,7 +384,7 @@ async def test_requests_that_are_taken_back_at_once_do_not_heap_up_work() -> Non
     node.pool.register_handler(Toil, toil)
     async with serving(node, friend), member(node) as socket:
         for number in range(1, 1000):
-            request = {"t": "request", "id": number, "body": {"t": "test_toil"}}
+            request = {"t": "request", "id": number, "body": {"t": "test_uncancellable"}}
             await socket.send_message(cbor2.dumps(request, canonical=True))
             await socket.send_message(cbor2.dumps({"t": "cancel", "id": number}, canonical=True))
     assert 0 < most <= MAX_INBOUND_CALLS

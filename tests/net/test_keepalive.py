@@ -1,4 +1,4 @@
-"""Connections over time: idle ones go, half-open ones are found."""
+"""Tests for idle timeouts and the detection of dead connections."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def test_a_connection_stays_while_it_carries_notices_and_not_much_longer(
     network, one, two = two_nodes()
     async with serving(one, two, network=network):
         for _ in range(10):
-            await one.pool.notify(two.node_id, Ask(text="news"))
+            await one.pool.notify(two.node_id, Ask(text="update"))
             await trio.sleep(40)
         assert two.metrics.value("link_opened") == 1
         await trio.sleep(60)
@@ -73,7 +73,7 @@ async def test_a_half_open_connection_is_noticed(autojump_clock: object) -> None
             await one.ask(two, timeout_s=100)
         assert trio.current_time() - begun_at < 30
         assert await one.ask(two) == "HI"
-        assert one.refused == [], "the node lives"
+        assert one.refused == [], "a live node should not be reported as dead"
 
 
 async def test_a_connection_that_becomes_half_open_during_a_long_request_is_noticed(
@@ -110,7 +110,7 @@ async def test_a_half_open_connection_is_noticed_by_short_requests(
 
 
 async def test_of_two_connections_the_newer_one_is_used() -> None:
-    """The older one can be half-open, as after a change of the address."""
+    """The older connection may be half-open, for example after an address change."""
     network, one, two = two_nodes()
     async with serving(one, two, network=network):
         await one.ask(two)
@@ -122,7 +122,7 @@ async def test_of_two_connections_the_newer_one_is_used() -> None:
 
 
 async def test_a_node_that_has_ended_is_given_up_at_once(autojump_clock: object) -> None:
-    """Also if a scheduler has not noticed that yet."""
+    """A refused dial must not wait for a reverse dial, even if a scheduler still lists the node."""
     network, one, two = two_nodes()
     scheduler = make_node(3, env=env_over(network))
     async with serving(one, two, scheduler, network=network):
@@ -132,7 +132,7 @@ async def test_a_node_that_has_ended_is_given_up_at_once(autojump_clock: object)
             end.frozen = True
         network.end(two.address)
         begun_at = trio.current_time()
-        with pytest.raises(NodeUnreachable, match="nobody listens"):
+        with pytest.raises(NodeUnreachable, match="connection refused"):
             await one.ask(two)
         assert trio.current_time() == begun_at
 
@@ -149,7 +149,7 @@ async def test_a_node_that_dies_is_noticed_at_once(autojump_clock: object) -> No
         for _ in range(3):
             nursery.start_soon(ask)
         await trio.testing.wait_all_tasks_blocked()
-        # As the kernel does for a killed process: no goodbye.
+        # Close without a close frame, as the kernel does for a killed process.
         network.end(two.address)
         await network.streams[0][1].aclose()
         await two.cancelled.wait()
@@ -161,7 +161,7 @@ async def test_a_node_that_dies_is_noticed_at_once(autojump_clock: object) -> No
 async def test_whoever_waits_to_ask_a_node_that_ends_is_told_so(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """More wait than the connection has room for, since the node reads nothing."""
+    """The peer reads nothing, so some callers are blocked on the full outbox."""
 
     async def never(_data: bytes) -> None:
         await trio.sleep_forever()
@@ -259,7 +259,7 @@ async def test_a_connection_with_a_long_request_is_looked_at_rarely(
             await one.ask(two, "sleep", timeout_s=1000)
         looks = sum(end.writes for end in network.streams[0]) - before
         assert looks <= 2 * 2 * 100 / KEEPALIVE_INTERVAL_S + 2, (
-            "a ping and its answer from each side"
+            "expected one ping and one pong per side and interval"
         )
 
 
@@ -281,11 +281,11 @@ async def test_a_node_is_reached_if_it_was_dialled_and_answers(autojump_clock: o
         assert not one.pool.is_reachable(two.node_id)
         await one.ask(two)
         assert one.pool.is_reachable(two.node_id)
-        assert not two.pool.is_reachable(one.node_id), "nobody knows whether it takes connections"
+        assert not two.pool.is_reachable(one.node_id), "an inbound connection proves nothing"
         with pytest.raises(TimedOut):
             await one.ask(two, "sleep", timeout_s=0.1)
-        assert not one.pool.is_reachable(two.node_id), "it owes an answer"
+        assert not one.pool.is_reachable(two.node_id), "the last request timed out"
         await one.ask(two)
         assert one.pool.is_reachable(two.node_id)
         await trio.sleep(2 * RESPONSIVE_WINDOW_S)
-        assert not one.pool.is_reachable(two.node_id), "it may have died since"
+        assert not one.pool.is_reachable(two.node_id), "the last response is too old"

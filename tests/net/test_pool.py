@@ -1,3 +1,5 @@
+"""Tests for `ConnectionManager` and `LoopbackTransport`."""
+
 from __future__ import annotations
 
 import gc
@@ -102,15 +104,15 @@ async def test_a_node_is_served_by_its_own_handlers_like_any_other() -> None:
         with pytest.raises(ProtocolError):
             await links.request(one.node_id, said, Ask, 5.0)
         with pytest.raises(NodeUnreachable):
-            await links.notify(one.node_id, Ask(text="nobody handles this"))
+            await links.notify(one.node_id, Ask(text="no local handler"))
 
 
 async def test_a_notice_arrives() -> None:
     one, two = make_node(1), make_node(2)
     async with serving(one, two):
-        await one.pool.notify(two.node_id, Ask(text="news"))
+        await one.pool.notify(two.node_id, Ask(text="update"))
         await one.ask(two, "after")
-        assert two.told == ["news", "after"]
+        assert two.told == ["update", "after"]
 
 
 async def test_errors_of_the_handler_are_raised_at_the_caller(
@@ -120,11 +122,11 @@ async def test_errors_of_the_handler_are_raised_at_the_caller(
     async with serving(one, two):
         with pytest.raises(NotPermitted, match="forbidden") as caught:
             await one.ask(two, "forbidden")
-        # Another node does not tell a user what to do next.
+        # Hints are never taken from a remote node, which could use them to mislead the user.
         assert caught.value.hint == NotPermitted.default_hint
-        with pytest.raises(GossipcacheError, match="failed inside"):
+        with pytest.raises(GossipcacheError, match="internal error"):
             await one.ask(two, "crash")
-        assert "RuntimeError: a bug" in caplog.text, "the log of the node that failed says why"
+        assert "RuntimeError: a bug" in caplog.text, "the serving node should log the cause"
         assert await one.ask(two, "alive") == "ALIVE"
 
 
@@ -135,15 +137,15 @@ async def test_requests_and_notices_that_ended_make_room_for_the_next(
     one, two = make_node(1), make_node(2)
     async with serving(one, two):
         for _ in range(3):
-            with pytest.raises(GossipcacheError, match="failed inside"):
+            with pytest.raises(GossipcacheError, match="internal error"):
                 await one.ask(two, "crash")
             with pytest.raises(TimedOut):
                 await one.ask(two, "sleep", timeout_s=0.05)
             await one.pool.notify(two.node_id, Ask(text="crash"))
             assert await one.ask(two, "hi") == "HI"
-            await one.pool.notify(two.node_id, Ask(text="news"))
+            await one.pool.notify(two.node_id, Ask(text="update"))
             assert await one.ask(two, "hi") == "HI"
-    assert two.told == ["hi", "news", "hi"] * 3
+    assert two.told == ["hi", "update", "hi"] * 3
     assert two.metrics.value("link_handler_errors") == 6
 
 
@@ -152,25 +154,25 @@ async def test_a_node_whose_signatures_do_not_hold_is_not_heard_for_a_while() ->
     async with serving(one, two):
         await one.ask(two, "before")
         two.pool._signature_limiter.penalize(one.node_id, 1_000_000, trio.current_time())
-        await one.pool.notify(two.node_id, Ask(text="news"))
+        await one.pool.notify(two.node_id, Ask(text="update"))
         with pytest.raises(Busy, match="signatures"):
-            await one.ask(two, "question")
+            await one.ask(two, "request")
     assert two.told == ["before"]
 
 
-@pytest.mark.parametrize("kind", ["a request", "a notice"])
+@pytest.mark.parametrize("kind", ["request", "notification"])
 async def test_statements_that_do_not_hold_are_paid_for(kind: str) -> None:
     one, two = make_node(1), make_node(2)
     two.pool._signature_limiter = PerSourceRateLimiter(burst=INVALID_SIGNATURE_COST, per_s=0.001)
     async with serving(one, two):
         for _ in range(2):
-            if kind == "a notice":
+            if kind == "notification":
                 await one.pool.notify(two.node_id, Ask(text="forged"))
                 continue
             with pytest.raises(IntegrityError):
                 await one.ask(two, "forged")
         with pytest.raises(Busy, match="signatures"):
-            await one.ask(two, "question")
+            await one.ask(two, "request")
 
 
 async def test_pending_that_failed_are_counted_no_more() -> None:
@@ -186,7 +188,7 @@ async def test_pending_that_failed_are_counted_no_more() -> None:
 async def test_an_unanswered_kind_and_an_unfitting_reply_are_protocol_errors() -> None:
     one, two = make_node(1), make_node(2)
     async with serving(one, two):
-        with pytest.raises(ProtocolError, match="does not answer"):
+        with pytest.raises(ProtocolError, match="unsupported.*test_answer"):
             await one.pool.request(two.node_id, Answer(text="?"), Answer, 5)
         with pytest.raises(ProtocolError, match="does not fit"):
             await one.pool.request(two.node_id, Ask(text="x"), Ask, 5)
@@ -235,12 +237,9 @@ async def test_connections_of_a_lost_address_are_replaced() -> None:
         for lose in losses:
             await one.ask(two)
             opened = one.metrics.value("link_opened")
-            one.pool.on_peer_address_changed(
-                one.node_id, "10.0.0.9"
-            )  # no connection is this node's
-            one.pool.on_peer_address_changed(
-                two.node_id, LOCALHOST.host
-            )  # the address has not changed
+            # Neither call matches a connection: the first names us, the second changes nothing.
+            one.pool.on_peer_address_changed(one.node_id, "10.0.0.9")
+            one.pool.on_peer_address_changed(two.node_id, LOCALHOST.host)
             assert await one.ask(two, "same") == "SAME"
             assert one.metrics.value("link_opened") == opened
             lose()
@@ -269,7 +268,7 @@ async def test_a_revocation_ends_the_connections_of_that_node_and_no_others() ->
             nursery.start_soon(ask)
             await one.started.wait()
             one.pool.close_unauthorized()
-            assert await revoked.ask(one, "no decision was made") == "NO DECISION WAS MADE"
+            assert await revoked.ask(one, "not revoked yet") == "NOT REVOKED YET"
 
             decision = cluster.credentials(one.identity, revoked_nodes=[revoked.node_id])
             one.pool._trust.apply_update(None, decode(decision.policy, Signed))
@@ -305,7 +304,7 @@ async def test_a_node_that_is_revoked_while_it_connects_is_not_let_in(
 
 
 async def test_the_memory_of_a_closed_connection_is_free_at_once() -> None:
-    """Without a search for garbage, which a node rarely makes."""
+    """A node rarely runs a full garbage collection, so reference counting has to suffice."""
 
     def count() -> int:
         return sum(isinstance(each, trio.SSLStream) for each in gc.get_objects())
@@ -359,8 +358,8 @@ async def test_whoever_has_no_certificate_may_only_ask_a_scheduler_for_one() -> 
     cluster = FakeCluster()
 
     async def admit(stream: ByteStream) -> None:
-        assert await stream.receive_some() == b"question"
-        await stream.send_all(b"answer")
+        assert await stream.receive_some() == b"request"
+        await stream.send_all(b"response")
 
     async def answer_of(node: LinkNode, purpose: str) -> bytes:
         context = ssl.create_default_context()
@@ -369,14 +368,14 @@ async def test_whoever_has_no_certificate_may_only_ask_a_scheduler_for_one() -> 
         async with await dial(node) as raw:
             stream = trio.SSLStream(raw, context, https_compatible=True)
             try:
-                await stream.send_all(b"question")
+                await stream.send_all(b"request")
                 return bytes(await stream.receive_some())
             except trio.BrokenResourceError:
                 return b""
 
     peer, scheduler = make_node(1, cluster=cluster), make_node(2, cluster=cluster, admit=admit)
     async with serving(peer, scheduler):
-        assert await answer_of(scheduler, enroll.ALPN) == b"answer"
+        assert await answer_of(scheduler, enroll.ALPN) == b"response"
         assert await answer_of(peer, enroll.ALPN) == b""
         assert await answer_of(scheduler, "gossipcache/1") == b""
 
@@ -406,7 +405,7 @@ async def test_an_address_at_which_another_program_listens_is_to_be_checked() ->
 
     async with serving(one), trio.open_nursery() as nursery:
         nursery.start_soon(answer)
-        with pytest.raises(ProtocolError, match="without encryption"):
+        with pytest.raises(ProtocolError, match="does not use TLS"):
             await one.pool.request_address(port.address, Ask(text="x"), Answer, 5)
     await port.aclose()
 
@@ -414,7 +413,7 @@ async def test_an_address_at_which_another_program_listens_is_to_be_checked() ->
 async def test_an_unknown_node_is_unreachable() -> None:
     one = make_node(1)
     async with serving(one):
-        with pytest.raises(NodeUnreachable, match="no address"):
+        with pytest.raises(NodeUnreachable, match="address unknown"):
             await one.pool.request(make_node(2).node_id, Ask(text=""), Answer, 5)
 
 
@@ -422,7 +421,7 @@ async def test_another_key_at_the_address_is_not_the_node() -> None:
     one, two, three = make_node(1), make_node(2), make_node(3)
     async with serving(one, two):
         one.addresses[three.node_id] = one.addresses[two.node_id]
-        with pytest.raises(NodeUnreachable, match="another node"):
+        with pytest.raises(NodeUnreachable, match="different node"):
             await one.ask(three)
         assert await one.ask(two) == "HI"
 
@@ -473,7 +472,7 @@ async def test_a_connection_ends_when_its_node_is_refused_as_a_copy() -> None:
         assert two.metrics.value("link_opened") == 2
 
 
-@pytest.mark.parametrize("cluster", [None, FakeCluster()], ids=["none", "a cluster"])
+@pytest.mark.parametrize("cluster", [None, FakeCluster()], ids=["standalone", "cluster"])
 async def test_a_node_that_dials_itself_is_told_so(cluster: FakeCluster | None) -> None:
     one = make_node(1, cluster=cluster)
     async with serving(one):
@@ -547,7 +546,7 @@ async def test_a_node_with_many_piece_channels_gets_no_further_one(
             await further.receive()
 
 
-@pytest.mark.parametrize("ending", ["the child leaves", "the parent ends", "the parent fails"])
+@pytest.mark.parametrize("ending", ["child-closes", "handler-returns", "handler-raises"])
 async def test_a_piece_channel_that_ended_makes_room_for_the_next(
     monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
@@ -559,9 +558,9 @@ async def test_a_piece_channel_that_ended_makes_room_for_the_next(
         nonlocal served
         await channel.send(OpenTaskResponse(complete=True))
         try:
-            if ending == "the parent fails":
+            if ending == "handler-raises":
                 raise RuntimeError("a bug")
-            if ending == "the child leaves":
+            if ending == "child-closes":
                 await channel.receive()
         finally:
             served.set()
@@ -578,7 +577,9 @@ async def test_a_piece_channel_that_ended_makes_room_for_the_next(
             await trio.testing.wait_all_tasks_blocked(0.01)
 
 
-@pytest.mark.parametrize("others", [None, FakeCluster("other")], ids=["none", "another"])
+@pytest.mark.parametrize(
+    "others", [None, FakeCluster("other")], ids=["standalone", "other-cluster"]
+)
 async def test_a_node_of_another_cluster_is_refused(others: FakeCluster | None) -> None:
     one, two = make_node(1, cluster=FakeCluster()), make_node(2, cluster=others)
     async with serving(one, two):

@@ -1,4 +1,4 @@
-"""The limits of one connection's requests hold however the remote uses them."""
+"""Tests for the sans-I/O RPC state machine and its limits."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_a_request_that_is_taken_back_counts_until_its_work_has_ended() -> None:
         assert rpc.receive(cancelled(number)) == []
     assert rpc.receive(asked(1000))[0] == MessageDropped("busy")
     assert rpc.send_response(1, Answer(text="y")) == []
-    with pytest.raises(ProtocolError, match="in use"):
+    with pytest.raises(ProtocolError, match="duplicate request ID: 1"):
         rpc.receive(asked(1))
     rpc.finish_call(1)
     assert isinstance(rpc.receive(asked(1))[0], RequestReceived)
@@ -71,7 +71,7 @@ def test_a_request_that_is_taken_back_counts_until_its_work_has_ended() -> None:
 
 def test_an_unknown_notice_changes_nothing() -> None:
     rpc = core()
-    notice = RpcNotification(body={"t": "of a newer program"})
+    notice = RpcNotification(body={"t": "future_message_type"})
     assert rpc.receive(encode(notice)) == [MessageDropped("message")]
     assert isinstance(rpc.receive(asked(1))[0], RequestReceived)
 
@@ -82,7 +82,7 @@ def test_a_message_of_the_largest_size_is_sent_and_no_larger_one() -> None:
     fits = tried + MAX_MESSAGE_BYTES - len(data)
     _, data = core().start_request(Ask(text="x" * fits), Answer)
     assert len(data) == MAX_MESSAGE_BYTES
-    with pytest.raises(ProtocolError, match="the limit is"):
+    with pytest.raises(ProtocolError, match="too large"):
         core().start_request(Ask(text="x" * (fits + 1)), Answer)
 
 

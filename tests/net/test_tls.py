@@ -1,4 +1,4 @@
-"""TLS between nodes; tests/net/test_pool.py has what nodes do with it."""
+"""Tests for the TLS layer. See test_pool.py for authentication and revocation."""
 
 from __future__ import annotations
 

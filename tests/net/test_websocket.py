@@ -1,4 +1,4 @@
-"""The stream under the websocket library."""
+"""Tests for `WebSocketStream`."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ async def test_what_is_posted_while_a_frame_goes_out_follows_it(
     assert near.sent == encode_frame(b"first") + encode_frame(b"second")
 
 
-@pytest.mark.parametrize("next_frame", ["a pong", "a goodbye"])
+@pytest.mark.parametrize("next_frame", ["pong", "close"])
 async def test_what_was_posted_is_sent_to_its_end_before_the_next_frame(
     monkeypatch: pytest.MonkeyPatch, next_frame: str
 ) -> None:
@@ -106,7 +106,7 @@ async def test_what_was_posted_is_sent_to_its_end_before_the_next_frame(
     monkeypatch.setattr(near, "send_nowait", take_three)
     bulk = WebSocketStream(near, Metrics(), is_client=False)
     assert not bulk.send_nowait([b"message"], ())
-    if next_frame == "a pong":
+    if next_frame == "pong":
         await bulk.send_all(PONG)
         assert near.sent == encode_frame(b"message") + PONG
     else:
