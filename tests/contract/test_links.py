@@ -14,7 +14,7 @@ from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.transfer import OpenTaskResponse, TaskRefused
 from tests.fakes.identities import node_id
 from tests.fakes.links import Switchboard
-from tests.net.harness import Answer, Ask, LinkNode, make_node, serving
+from tests.net.harness import EchoRequest, EchoResponse, RpcNode, make_node, run_nodes
 
 
 class Unheard(Message, frozen=True, kw_only=True, tag="test_unheard"):
@@ -25,13 +25,15 @@ class Two:
     """The links of one node, and another node that it can reach."""
 
     def __init__(
-        self, links: RpcTransport, other: LinkNode, other_links: RpcTransport, address: Address
+        self, links: RpcTransport, other: RpcNode, other_links: RpcTransport, address: Address
     ) -> None:
         self.links, self.other, self.other_links = links, other, other_links
         self.address = address
 
     async def ask(self, text: str, timeout_s: float = 5.0) -> str:
-        answer = await self.links.request(self.other.node_id, Ask(text=text), Answer, timeout_s)
+        answer = await self.links.request(
+            self.other.node_id, EchoRequest(text=text), EchoResponse, timeout_s
+        )
         return answer.text
 
 
@@ -41,10 +43,10 @@ async def two(request: pytest.FixtureRequest, nursery: trio.Nursery) -> AsyncIte
     if request.param == "fake":
         board = Switchboard(nursery)
         links, other_links = board.join(one.identity), board.join(other.identity)
-        other_links.register_handler(Ask, other.answer)
+        other_links.register_handler(EchoRequest, other.handle_echo)
         yield Two(links, other, other_links, other_links.me.remote)
         return
-    async with serving(one, other):
+    async with run_nodes(one, other):
         assert other.address is not None
         yield Two(one.pool, other, other.pool, other.address)
 
@@ -66,33 +68,35 @@ async def test_a_request_ends_with_its_time(two: Two) -> None:
 
 async def test_what_nobody_handles_is_refused(two: Two) -> None:
     with pytest.raises(ProtocolError):
-        await two.links.request(two.other.node_id, Unheard(), Answer, 5.0)
+        await two.links.request(two.other.node_id, Unheard(), EchoResponse, 5.0)
 
 
 async def test_an_answer_of_another_kind_is_refused(two: Two) -> None:
     with pytest.raises(ProtocolError):
-        await two.links.request(two.other.node_id, Ask(text="hello"), Unheard, 5.0)
+        await two.links.request(two.other.node_id, EchoRequest(text="hello"), Unheard, 5.0)
 
 
 async def test_an_unknown_node_is_unreachable(two: Two) -> None:
     with pytest.raises(NodeUnreachable):
-        await two.links.request(node_id(3), Ask(text="hello"), Answer, 5.0)
+        await two.links.request(node_id(3), EchoRequest(text="hello"), EchoResponse, 5.0)
     with pytest.raises(NodeUnreachable):
-        await two.links.notify(node_id(3), Ask(text="hello"))
+        await two.links.notify(node_id(3), EchoRequest(text="hello"))
     with pytest.raises(NodeUnreachable):
         await two.links.open_channel(node_id(3))
 
 
 async def test_who_listens_at_an_address_says_its_name(two: Two) -> None:
-    peer, answer = await two.links.request_address(two.address, Ask(text="who"), Answer, 5.0)
+    peer, answer = await two.links.request_address(
+        two.address, EchoRequest(text="who"), EchoResponse, 5.0
+    )
     assert (peer.node_id, answer.text) == (two.other.node_id, "WHO")
 
 
 async def test_the_sender_of_a_notice_hears_of_no_error(two: Two) -> None:
-    await two.links.notify(two.other.node_id, Ask(text="forbidden"))
-    await two.links.notify(two.other.node_id, Ask(text="noted"))
+    await two.links.notify(two.other.node_id, EchoRequest(text="forbidden"))
+    await two.links.notify(two.other.node_id, EchoRequest(text="noted"))
     assert await two.ask("asked") == "ASKED"
-    assert two.other.told == ["noted", "asked"]
+    assert two.other.received == ["noted", "asked"]
 
 
 async def test_a_piece_channel_carries_messages_both_ways_and_ends_in_order(two: Two) -> None:

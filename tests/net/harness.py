@@ -31,16 +31,16 @@ from tests.fakes.authority import FakeCluster
 LOCALHOST = Address("127.0.0.1", 0)
 
 
-class Ask(Message, frozen=True, kw_only=True, tag="test_ask"):
+class EchoRequest(Message, frozen=True, kw_only=True, tag="test_ask"):
     text: str
 
 
-class Answer(Message, frozen=True, kw_only=True, tag="test_answer"):
+class EchoResponse(Message, frozen=True, kw_only=True, tag="test_answer"):
     text: str
 
 
 @dataclass
-class LinkNode:
+class RpcNode:
     """A `ConnectionManager` with a stub `NodeResolver` and an echo handler.
 
     The handler returns the request's text in uppercase. A few special texts make it fail or hang.
@@ -53,9 +53,9 @@ class LinkNode:
     address: Address | None = None
     schedulers: tuple[NodeId, ...] = ()
     refused: list[NodeId] = field(default_factory=list)
-    told: list[str] = field(default_factory=list)
-    started: trio.Event = field(default_factory=trio.Event)
-    cancelled: trio.Event = field(default_factory=trio.Event)
+    received: list[str] = field(default_factory=list)
+    handler_started: trio.Event = field(default_factory=trio.Event)
+    handler_cancelled: trio.Event = field(default_factory=trio.Event)
 
     @property
     def node_id(self) -> NodeId:
@@ -70,34 +70,34 @@ class LinkNode:
     def on_connection_refused(self, node_id: NodeId) -> None:
         self.refused.append(node_id)
 
-    def knows(self, other: LinkNode) -> None:
+    def add_peer(self, other: RpcNode) -> None:
         assert other.address is not None
         self.addresses[other.node_id] = other.address
 
-    async def ask(self, other: LinkNode, text: str = "hi", timeout_s: float = 5.0) -> str:
-        ask = Ask(text=text)
-        return (await self.pool.request(other.node_id, ask, Answer, timeout_s)).text
+    async def echo(self, other: RpcNode, text: str = "hi", timeout_s: float = 5.0) -> str:
+        request = EchoRequest(text=text)
+        return (await self.pool.request(other.node_id, request, EchoResponse, timeout_s)).text
 
-    async def answer(self, _peer: Peer, ask: Ask) -> Answer:
-        if ask.text == "forbidden":
+    async def handle_echo(self, _peer: Peer, request: EchoRequest) -> EchoResponse:
+        if request.text == "forbidden":
             raise NotPermitted("this is forbidden", "a hint from the remote node")
-        if ask.text == "copy":
+        if request.text == "copy":
             raise DuplicateNodeKey("duplicate node key")
-        if ask.text == "forged":
+        if request.text == "forged":
             raise IntegrityError("invalid signature")
-        if ask.text == "crash":
+        if request.text == "crash":
             raise RuntimeError("a bug")
-        if ask.text == "sleep":
-            self.started.set()
+        if request.text == "sleep":
+            self.handler_started.set()
             try:
                 await trio.sleep_forever()
             finally:
-                self.cancelled.set()
-        self.told.append(ask.text)
-        return Answer(text=ask.text.upper())
+                self.handler_cancelled.set()
+        self.received.append(request.text)
+        return EchoResponse(text=request.text.upper())
 
 
-def tls_of(
+def make_tls(
     identity: Identity, credentials: Credentials | None = None, env: Env | None = None
 ) -> TlsSecurity:
     """Create the TLS layer for a node with the given identity."""
@@ -116,9 +116,9 @@ def make_node(
     *,
     cluster: FakeCluster | None = None,
     env: Env | None = None,
-    admit: EnrollmentHandler | None = None,
+    enrollment_handler: EnrollmentHandler | None = None,
     **settings: Any,
-) -> LinkNode:
+) -> RpcNode:
     """Create a node whose key is derived from `number`.
 
     Without `cluster`, the node is standalone. `settings` override its copy of the cluster policy.
@@ -126,16 +126,18 @@ def make_node(
     identity = Identity(bytes([number]) * 32)
     credentials = None if cluster is None else cluster.credentials(identity, **settings)
     env = env or create_real_env()
-    tls = tls_of(identity, credentials, env)
+    tls = make_tls(identity, credentials, env)
     metrics = Metrics()
-    pool = ConnectionManager(env, identity, tls.trust, tls, metrics, enrollment_handler=admit)
-    pool.members = node = LinkNode(identity, pool, metrics, {})
-    pool.register_handler(Ask, node.answer)
+    pool = ConnectionManager(
+        env, identity, tls.trust, tls, metrics, enrollment_handler=enrollment_handler
+    )
+    pool.members = node = RpcNode(identity, pool, metrics, {})
+    pool.register_handler(EchoRequest, node.handle_echo)
     return node
 
 
 @asynccontextmanager
-async def serving(*nodes: LinkNode, network: Network | None = None) -> AsyncIterator[None]:
+async def run_nodes(*nodes: RpcNode, network: Network | None = None) -> AsyncIterator[None]:
     """Run `nodes` and give each one the addresses of the others."""
     ports = []
     async with trio.open_nursery() as nursery:
@@ -147,7 +149,7 @@ async def serving(*nodes: LinkNode, network: Network | None = None) -> AsyncIter
         for node in nodes:
             for other in nodes:
                 if other is not node:
-                    node.knows(other)
+                    node.add_peer(other)
         try:
             yield
         finally:
@@ -157,34 +159,34 @@ async def serving(*nodes: LinkNode, network: Network | None = None) -> AsyncIter
             await port.aclose()
 
 
-async def dial(node: LinkNode) -> ByteStream:
+async def dial(node: RpcNode) -> ByteStream:
     """Open an unauthenticated TCP connection to `node`."""
     assert node.address is not None
     return await TrioNetwork().dial(node.address)
 
 
-def env_over(network: Network) -> Env:
+def make_env(network: Network) -> Env:
     """Return the real environment with its network replaced."""
     return dataclasses.replace(create_real_env(), network=network)
 
 
-async def member_stream(
-    node: LinkNode,
+async def connect_as_member(
+    node: RpcNode,
     identity: Identity,
     purpose: ConnectionPurpose = "control",
     raw: ByteStream | None = None,
 ) -> ByteStream:
     """Connect to `node` as `identity`, stopping just before the WebSocket upgrade."""
-    secured = await tls_of(identity).connect(raw or await dial(node), purpose)
+    secured = await make_tls(identity).connect(raw or await dial(node), purpose)
     size = int.from_bytes(await secured.stream.receive_some(2))
     greeting = decode(bytes(await secured.stream.receive_some(size)), Hello)
     assert isinstance(greeting, Hello)
     return secured.stream
 
 
-async def greeted_stream(port: BoundPort, identity: Identity) -> ByteStream:
+async def accept_as_member(port: BoundPort, identity: Identity) -> ByteStream:
     """Accept a connection as `identity`, stopping just before the WebSocket upgrade."""
-    secured = await tls_of(identity).accept(await port.accept())
+    secured = await make_tls(identity).accept(await port.accept())
     greeting = encode(Hello(run=bytes(RUN_ID_BYTES)))
     await secured.stream.send_all(len(greeting).to_bytes(2) + greeting)
     return secured.stream

@@ -13,27 +13,27 @@ from gossipcache.system.filesystem import DiskFile
 class MemoryStream(ByteStream):
     """One end of a connection. Set `frozen` to drop outgoing data, as if it were half-open."""
 
-    def __init__(self, end: trio.StapledStream[MemorySendStream, MemoryReceiveStream]) -> None:
+    def __init__(self, stream: trio.StapledStream[MemorySendStream, MemoryReceiveStream]) -> None:
         self.local = self.remote = Address("127.0.0.1", 1)
         self.frozen = False
         self.sent = bytearray()
         self.writes = 0
-        self._end = end
+        self._stream = stream
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         self.sent += data
         self.writes += 1
         if not self.frozen:
-            await self._end.send_all(data)
+            await self._stream.send_all(data)
 
     async def wait_send_all_might_not_block(self) -> None:
-        await self._end.wait_send_all_might_not_block()
+        await self._stream.wait_send_all_might_not_block()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
-        return await self._end.receive_some(max_bytes)
+        return await self._stream.receive_some(max_bytes)
 
     async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
-        data = await self._end.receive_some(len(buffer))
+        data = await self._stream.receive_some(len(buffer))
         buffer[: len(data)] = data
         return len(data)
 
@@ -44,15 +44,15 @@ class MemoryStream(ByteStream):
         await self.send_all(head + data)
 
     async def send_eof(self) -> None:
-        await self._end.send_eof()
+        await self._stream.send_eof()
 
     async def aclose(self) -> None:
-        await self._end.aclose()
+        await self._stream.aclose()
 
 
 def stream_pair() -> tuple[MemoryStream, MemoryStream]:
-    one, other = memory_stream_pair()
-    return MemoryStream(one), MemoryStream(other)
+    left, right = memory_stream_pair()
+    return MemoryStream(left), MemoryStream(right)
 
 
 class MemoryPort:
@@ -83,7 +83,7 @@ class MemoryNetwork:
         self._ports[port.address] = port
         return port
 
-    def end(self, address: Address | None) -> None:
+    def stop_listening(self, address: Address | None) -> None:
         """Refuse new connections to `address`, as if its process had exited."""
         assert address is not None
         del self._ports[address]

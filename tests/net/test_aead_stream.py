@@ -17,12 +17,12 @@ from gossipcache.net.aead_stream import MAX_RECORD_BYTES, AeadStream
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.sockets import TcpStream, TrioNetwork
 
-ONE, OTHER = b"1" * 32, b"2" * 32
-Change = Callable[[list[bytes]], list[bytes]]
+SECRET_A, SECRET_B = b"1" * 32, b"2" * 32
+Tamper = Callable[[list[bytes]], list[bytes]]
 
 
 @asynccontextmanager
-async def connected() -> AsyncIterator[tuple[TcpStream, TcpStream]]:
+async def tcp_pair() -> AsyncIterator[tuple[TcpStream, TcpStream]]:
     """Yield both ends of a loopback TCP connection."""
     port = await TrioNetwork().bind(Address("127.0.0.1", 0))
     near = await TrioNetwork().dial(port.address)
@@ -30,15 +30,15 @@ async def connected() -> AsyncIterator[tuple[TcpStream, TcpStream]]:
     try:
         yield near, far
     finally:
-        for each in (near, far, port):
-            await each.aclose()
+        for resource in (near, far, port):
+            await resource.aclose()
 
 
-def ends(near: TcpStream, far: TcpStream) -> tuple[AeadStream, AeadStream]:
-    return AeadStream(near, ONE, OTHER), AeadStream(far, OTHER, ONE)
+def make_aead_pair(near: TcpStream, far: TcpStream) -> tuple[AeadStream, AeadStream]:
+    return AeadStream(near, SECRET_A, SECRET_B), AeadStream(far, SECRET_B, SECRET_A)
 
 
-async def filled(stream: AeadStream, size: int) -> bytes:
+async def receive_up_to(stream: AeadStream, size: int) -> bytes:
     """Receive `size` bytes with `receive_into`, or fewer at EOF."""
     buffer = memoryview(bytearray(size))
     done = 0
@@ -61,154 +61,159 @@ async def filled(stream: AeadStream, size: int) -> bytes:
         3 * MAX_RECORD_BYTES + 5,
     ],
 )
-async def test_a_piece_of_a_file_arrives_whole(tmp_path: Path, size: int) -> None:
+async def test_send_file_round_trips(tmp_path: Path, size: int) -> None:
     content = os.urandom(size + 7)
     (tmp_path / "file").write_bytes(content)
     file = OsDisk().open(tmp_path / "file", "read")
-    async with connected() as streams, trio.open_nursery() as nursery:
-        giver, taker = ends(*streams)
-        nursery.start_soon(giver.send_file, file, 7, size, b"head")
-        assert await taker.receive_some(4) == b"head"
-        assert await filled(taker, size) == content[7:]
-        await taker.send_all(b"thanks")
-        assert await giver.receive_some() == b"thanks"
+    async with tcp_pair() as streams, trio.open_nursery() as nursery:
+        sender, receiver = make_aead_pair(*streams)
+        nursery.start_soon(sender.send_file, file, 7, size, b"head")
+        assert await receiver.receive_some(4) == b"head"
+        assert await receive_up_to(receiver, size) == content[7:]
+        await receiver.send_all(b"thanks")
+        assert await sender.receive_some() == b"thanks"
     file.close()
 
 
-async def test_what_has_come_is_given_without_a_wait_for_more(
+async def test_receive_into_returns_available_data_without_filling_buffer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(aead_stream, "_THREAD_TIME_SLICE_S", 0.0)
     received: list[int] = []
-    async with connected() as streams:
-        giver, taker = ends(*streams)
+    async with tcp_pair() as streams:
+        sender, receiver = make_aead_pair(*streams)
 
         async def receive() -> None:
-            received.append(await taker.receive_into(memoryview(bytearray(300_000))))
+            received.append(await receiver.receive_into(memoryview(bytearray(300_000))))
 
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(receive)
                 await trio.testing.wait_all_tasks_blocked()
-                await giver.send_all(bytes(100_000))
+                await sender.send_all(bytes(100_000))
     assert received == [100_000]
 
 
-async def test_a_piece_arrives_whole_however_little_the_socket_takes_at_once(
+async def test_send_file_handles_short_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     content, write = os.urandom(MAX_RECORD_BYTES + 100_000), os.write
     (tmp_path / "file").write_bytes(content)
     file = OsDisk().open(tmp_path / "file", "read")
-    async with connected() as streams, trio.open_nursery() as nursery:
-        giver, taker = ends(*streams)
+    async with tcp_pair() as streams, trio.open_nursery() as nursery:
+        sender, receiver = make_aead_pair(*streams)
         monkeypatch.setattr(os, "write", lambda number, data: write(number, data[:50_000]))
 
         async def send() -> None:
-            await giver.send_file(file, 0, len(content))
-            await giver.send_all(b"word")
-            await giver.aclose()
+            await sender.send_file(file, 0, len(content))
+            await sender.send_all(b"word")
+            await sender.aclose()
 
         nursery.start_soon(send)
         with trio.fail_after(10):
-            assert await filled(taker, len(content)) == content
-            assert await taker.receive_some() == b"word"
-            assert await taker.receive_some() == b""
+            assert await receive_up_to(receiver, len(content)) == content
+            assert await receiver.receive_some() == b"word"
+            assert await receiver.receive_some() == b""
     file.close()
 
 
 @pytest.mark.parametrize("buffer_bytes", [1000, 65_536, 100_000, 1_000_000])
-async def test_a_buffer_may_end_in_the_middle_of_a_record(buffer_bytes: int) -> None:
+async def test_receive_into_splits_record_across_buffers(buffer_bytes: int) -> None:
     parts = [os.urandom(size) for size in (10, 70_000, 100_000, 200_000)]
     content, received = b"".join(parts), b""
-    async with connected() as streams, trio.open_nursery() as nursery:
-        giver, taker = ends(*streams)
+    async with tcp_pair() as streams, trio.open_nursery() as nursery:
+        sender, receiver = make_aead_pair(*streams)
 
         async def send() -> None:
             for part in parts:
-                await giver.send_all(part)
+                await sender.send_all(part)
 
         nursery.start_soon(send)
         while len(received) < len(content):
-            received += await filled(taker, min(buffer_bytes, len(content) - len(received)))
+            received += await receive_up_to(
+                receiver, min(buffer_bytes, len(content) - len(received))
+            )
     assert received == content
 
 
-async def test_a_file_that_ends_early_is_an_error(tmp_path: Path) -> None:
+async def test_send_file_raises_when_file_is_truncated(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"short")
     file = OsDisk().open(tmp_path / "file", "read")
-    async with connected() as streams:
+    async with tcp_pair() as streams:
         with pytest.raises(OSError, match="end of file"):
-            await ends(*streams)[0].send_file(file, 0, 6)
+            await make_aead_pair(*streams)[0].send_file(file, 0, 6)
     file.close()
 
 
-async def test_the_end_of_a_record_is_not_waited_for_longer_than_it_takes(
+async def test_receive_into_wakes_as_soon_as_record_completes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(aead_stream, "_PROGRESS_INTERVAL_S", 60)
-    async with connected() as (near, tap), connected() as (line, far):
-        taker, record = AeadStream(far, OTHER, ONE), b""
-        await AeadStream(near, ONE, OTHER).send_all(bytes(100_000))
+    async with tcp_pair() as (near, tap), tcp_pair() as (wire, far):
+        receiver, record = AeadStream(far, SECRET_B, SECRET_A), b""
+        await AeadStream(near, SECRET_A, SECRET_B).send_all(bytes(100_000))
         while len(record) < 100_020:
             record += await tap.receive_some(100_020 - len(record))
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(taker.receive_into, memoryview(bytearray(100_000)))
+                nursery.start_soon(receiver.receive_into, memoryview(bytearray(100_000)))
                 for part in (record[:60_000], record[60_000:]):
-                    await line.send_all(part)
+                    await wire.send_all(part)
                     await trio.testing.wait_all_tasks_blocked(0.05)
 
 
-async def test_the_buffers_of_a_crowd_of_receivers_are_not_kept(tmp_path: Path) -> None:
+async def test_send_buffer_pool_is_bounded(tmp_path: Path) -> None:
     size = 8 * 2**20
     (tmp_path / "file").write_bytes(bytes(size))
     file = OsDisk().open(tmp_path / "file", "read")
     async with AsyncExitStack() as stack:
-        pairs = [ends(*await stack.enter_async_context(connected())) for _ in range(6)]
+        pairs = [make_aead_pair(*await stack.enter_async_context(tcp_pair())) for _ in range(6)]
         async with trio.open_nursery() as nursery:
-            for giver, _ in pairs:
-                nursery.start_soon(giver.send_file, file, 0, size)
+            for sender, _ in pairs:
+                nursery.start_soon(sender.send_file, file, 0, size)
             await trio.testing.wait_all_tasks_blocked(0.05)
-            for _, taker in pairs:
-                assert len(await filled(taker, size)) == size
+            for _, receiver in pairs:
+                assert len(await receive_up_to(receiver, size)) == size
     assert len(aead_stream._buffer_pool) <= 4
     file.close()
 
 
-def flip(records: list[bytes]) -> list[bytes]:
+def flip_tag_bit(records: list[bytes]) -> list[bytes]:
     return [records[0], records[1][:-1] + bytes([records[1][-1] ^ 1]), records[2]]
 
 
-def lengthen(records: list[bytes]) -> list[bytes]:
+def inflate_length(records: list[bytes]) -> list[bytes]:
     return [records[0], b"\xff" + records[1][1:], records[2]]
 
 
-def repeat(records: list[bytes]) -> list[bytes]:
+def replay_record(records: list[bytes]) -> list[bytes]:
     return [records[0], records[0], *records[1:]]
 
 
-def leave_out(records: list[bytes]) -> list[bytes]:
+def drop_record(records: list[bytes]) -> list[bytes]:
     return [records[0], records[2]]
 
 
-def reorder(records: list[bytes]) -> list[bytes]:
+def swap_records(records: list[bytes]) -> list[bytes]:
     return [records[0], records[2], records[1]]
 
 
-def cut(records: list[bytes]) -> list[bytes]:
+def truncate_record(records: list[bytes]) -> list[bytes]:
     return [records[0], records[1][:-1]]
 
 
-@pytest.mark.parametrize("change", [flip, lengthen, repeat, leave_out, reorder, cut])
+@pytest.mark.parametrize(
+    "change",
+    [flip_tag_bit, inflate_length, replay_record, drop_record, swap_records, truncate_record],
+)
 @pytest.mark.parametrize("size", [100, 100_000])
-async def test_a_changed_record_ends_the_connection(change: Change, size: int) -> None:
+async def test_tampered_record_breaks_stream(change: Tamper, size: int) -> None:
     parts = [bytes([number]) * size for number in range(3)]
-    async with connected() as (near, tap), connected() as (line, far):
-        giver, taker = AeadStream(near, ONE, OTHER), AeadStream(far, OTHER, ONE)
+    async with tcp_pair() as (near, tap), tcp_pair() as (wire, far):
+        sender, receiver = AeadStream(near, SECRET_A, SECRET_B), AeadStream(far, SECRET_B, SECRET_A)
         records = []
         for part in parts:
-            await giver.send_all(part)
+            await sender.send_all(part)
             record = b""
             while len(record) < size + 20:
                 record += await tap.receive_some(size + 20 - len(record))
@@ -218,43 +223,43 @@ async def test_a_changed_record_ends_the_connection(change: Change, size: int) -
 
             async def relay() -> None:
                 for record in change(records):
-                    await line.send_all(record)
-                await line.send_eof()
+                    await wire.send_all(record)
+                await wire.send_eof()
 
             nursery.start_soon(relay)
-            assert await filled(taker, size) == parts[0]
+            assert await receive_up_to(receiver, size) == parts[0]
             with pytest.raises(trio.BrokenResourceError):
-                await filled(taker, size)
+                await receive_up_to(receiver, size)
             nursery.cancel_scope.cancel()
 
 
-async def test_empty_records_without_end_keep_no_thread_busy() -> None:
-    async with connected() as streams:
-        giver, taker = ends(*streams)
-        await streams[0].send_all(giver._encrypt_record(memoryview(b"")))
+async def test_empty_record_is_rejected() -> None:
+    async with tcp_pair() as streams:
+        sender, receiver = make_aead_pair(*streams)
+        await streams[0].send_all(sender._encrypt_record(memoryview(b"")))
         for size in (100, 100_000):
             with pytest.raises(trio.BrokenResourceError, match="length"):
-                await filled(taker, size)
+                await receive_up_to(receiver, size)
 
 
-async def test_the_key_is_replaced_after_many_records(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cipher_rekeys_after_record_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(aead_stream, "RECORDS_PER_KEY", 2)
-    async with connected() as streams:
-        giver, taker = ends(*streams)
+    async with tcp_pair() as streams:
+        sender, receiver = make_aead_pair(*streams)
         keys = []
         for number in range(7):
-            keys.append(giver._send_cipher._cipher)
-            await giver.send_all(b"%d" % number)
-            assert await taker.receive_some() == b"%d" % number
+            keys.append(sender._send_cipher._cipher)
+            await sender.send_all(b"%d" % number)
+            assert await receiver.receive_some() == b"%d" % number
         assert [keys.index(key) for key in keys] == [0, 0, 0, 3, 3, 5, 5]
 
 
-async def test_a_receiver_that_stops_reading_does_not_hold_up_the_end(tmp_path: Path) -> None:
+async def test_send_file_is_cancellable_when_receiver_stalls(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(bytes(64 * 2**20))
     file = OsDisk().open(tmp_path / "file", "read")
-    async with connected() as streams:
-        giver, _ = ends(*streams)
+    async with tcp_pair() as streams:
+        sender, _ = make_aead_pair(*streams)
         with trio.move_on_after(0.2) as scope:
-            await giver.send_file(file, 0, 64 * 2**20)
+            await sender.send_file(file, 0, 64 * 2**20)
         assert scope.cancelled_caught
     file.close()

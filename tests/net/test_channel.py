@@ -33,16 +33,16 @@ from gossipcache.system.sockets import TcpStream, TrioNetwork
 from tests.fakes.authority import FakeCluster
 from tests.net.harness import (
     LOCALHOST,
-    LinkNode,
-    env_over,
-    greeted_stream,
+    RpcNode,
+    accept_as_member,
+    connect_as_member,
+    make_env,
     make_node,
-    member_stream,
-    serving,
+    run_nodes,
 )
 from tests.net.memory import MemoryNetwork
 
-PIECE = 300_000
+PIECE_BYTES = 300_000
 CONTENT = bytes(range(251)) * 4000
 NONCE = b"n" * 32
 
@@ -54,7 +54,7 @@ def file(tmp_path: Path) -> DiskFile:
     return OsDisk().open(path, "read")
 
 
-def serve_pieces(node: LinkNode, file: DiskFile, size: int = PIECE) -> None:
+def serve_pieces(node: RpcNode, file: DiskFile, size: int = PIECE_BYTES) -> None:
     """Make `node` respond to each `PieceRequest` with a piece of `size` bytes and a `Have`."""
 
     async def serve(channel: PieceChannel) -> None:
@@ -67,11 +67,13 @@ def serve_pieces(node: LinkNode, file: DiskFile, size: int = PIECE) -> None:
     node.pool.register_channel_handler(serve)
 
 
-def never_told() -> None:
+def fail_on_piece() -> None:
     raise AssertionError("unexpected piece")
 
 
-async def fetch(channel: PieceChannel, request_id: int, index: int, size: int = PIECE) -> bytes:
+async def fetch_piece(
+    channel: PieceChannel, request_id: int, index: int, size: int = PIECE_BYTES
+) -> bytes:
     buffer = bytearray(size)
     arrived = trio.Event()
     channel.expect_piece(request_id, memoryview(buffer), arrived.set)
@@ -81,25 +83,25 @@ async def fetch(channel: PieceChannel, request_id: int, index: int, size: int = 
     return bytes(buffer)
 
 
-@pytest.mark.parametrize("size", [1, 100, 65_518, 65_519, 65_520, 65_536, PIECE])
-async def test_pieces_of_any_size_arrive_in_order_with_messages(file: DiskFile, size: int) -> None:
+@pytest.mark.parametrize("size", [1, 100, 65_518, 65_519, 65_520, 65_536, PIECE_BYTES])
+async def test_pieces_and_messages_arrive_in_order(file: DiskFile, size: int) -> None:
     parent, child = make_node(1), make_node(2)
     serve_pieces(parent, file, size)
-    async with serving(parent, child):
+    async with run_nodes(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         for index in range(3):
-            got = await fetch(channel, index + 1, index, size)
-            assert got == CONTENT[index * size :][:size]
+            data = await fetch_piece(channel, index + 1, index, size)
+            assert data == CONTENT[index * size :][:size]
         assert channel.received_bytes > 3 * size
         await channel.aclose()
 
 
-async def test_requests_are_pipelined(file: DiskFile) -> None:
+async def test_piece_requests_can_be_pipelined(file: DiskFile) -> None:
     parent, child = make_node(1), make_node(2)
     serve_pieces(parent, file)
-    async with serving(parent, child):
+    async with run_nodes(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
-        buffers = [bytearray(PIECE) for _ in range(3)]
+        buffers = [bytearray(PIECE_BYTES) for _ in range(3)]
         arrived: list[int] = []
         for index, buffer in enumerate(buffers):
             channel.expect_piece(index + 1, memoryview(buffer), partial(arrived.append, index))
@@ -107,47 +109,47 @@ async def test_requests_are_pipelined(file: DiskFile) -> None:
         for _ in buffers:
             assert isinstance(await channel.receive(), Have)
         assert arrived == [0, 1, 2]
-        assert b"".join(buffers) == CONTENT[: 3 * PIECE]
+        assert b"".join(buffers) == CONTENT[: 3 * PIECE_BYTES]
 
 
-async def test_what_is_posted_goes_at_once_or_by_the_next_flush_and_in_order() -> None:
+async def test_send_nowait_preserves_order_with_send_and_flush() -> None:
     network = MemoryNetwork()
-    for env, at_once in ((None, True), (env_over(network), False)):
+    for env, is_immediate in ((None, True), (make_env(network), False)):
         parent, child = make_node(1, env=env), make_node(2, env=env)
-        asked: list[int] = []
+        request_ids: list[int] = []
         done = trio.Event()
 
         async def serve(
-            channel: PieceChannel, asked: list[int] = asked, done: trio.Event = done
+            channel: PieceChannel, request_ids: list[int] = request_ids, done: trio.Event = done
         ) -> None:
-            while len(asked) < 4:
+            while len(request_ids) < 4:
                 request = await channel.receive()
                 assert isinstance(request, PieceRequest)
-                asked.append(request.request_id)
+                request_ids.append(request.request_id)
             done.set()
 
         parent.pool.register_channel_handler(serve)
-        async with serving(parent, child, network=None if env is None else network):
+        async with run_nodes(parent, child, network=None if env is None else network):
             channel = await child.pool.open_channel(parent.node_id)
             for request_id in (1, 2):
                 message = PieceRequest(request_id=request_id, index=0)
-                assert channel.send_nowait(message) is at_once
+                assert channel.send_nowait(message) is is_immediate
             await channel.send(PieceRequest(request_id=3, index=0))
             channel.send_nowait(PieceRequest(request_id=4, index=0))
             await channel.flush()
             with trio.fail_after(5):
                 await done.wait()
-        assert asked == [1, 2, 3, 4]
+        assert request_ids == [1, 2, 3, 4]
 
 
-async def test_what_is_posted_on_a_channel_that_ended_is_told_by_the_flush() -> None:
+async def test_flush_raises_when_channel_is_closed() -> None:
     parent, child = make_node(1), make_node(2)
 
     async def serve(channel: PieceChannel) -> None:
         return
 
     parent.pool.register_channel_handler(serve)
-    async with serving(parent, child):
+    async with run_nodes(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         with pytest.raises(trio.EndOfChannel):
             await channel.receive()
@@ -156,26 +158,26 @@ async def test_what_is_posted_on_a_channel_that_ended_is_told_by_the_flush() -> 
             await channel.flush()
 
 
-async def test_a_forgotten_piece_is_discarded_and_the_channel_lives(file: DiskFile) -> None:
+async def test_cancelled_piece_is_discarded_and_channel_stays_usable(file: DiskFile) -> None:
     parent, child = make_node(1), make_node(2)
     serve_pieces(parent, file)
-    async with serving(parent, child):
+    async with run_nodes(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
-        for size in (PIECE, PIECE, PIECE):
+        for size in (PIECE_BYTES, PIECE_BYTES, PIECE_BYTES):
             buffer = bytearray(size)
-            channel.expect_piece(1, memoryview(buffer), never_told)
+            channel.expect_piece(1, memoryview(buffer), fail_on_piece)
             await channel.send(PieceRequest(request_id=1, index=0))
             channel.cancel_piece(1)
             assert isinstance(await channel.receive(), Have)
             assert buffer == bytes(size)
-        assert await fetch(channel, 2, 1) == CONTENT[PIECE : 2 * PIECE]
+        assert await fetch_piece(channel, 2, 1) == CONTENT[PIECE_BYTES : 2 * PIECE_BYTES]
 
 
-async def test_a_piece_forgotten_half_way_writes_no_more_to_its_buffer() -> None:
+async def test_cancel_piece_stops_writes_to_buffer_mid_transfer() -> None:
     network = MemoryNetwork()
-    env = env_over(network)
+    env = make_env(network)
     parent, child = make_node(1, env=env), make_node(2, env=env)
-    rest, half = trio.Event(), trio.Event()
+    resume, half_sent = trio.Event(), trio.Event()
 
     class SlowFile:
         def read_at(self, offset: int, count: int) -> bytes:
@@ -185,91 +187,93 @@ async def test_a_piece_forgotten_half_way_writes_no_more_to_its_buffer() -> None
         request = await channel.receive()
         assert isinstance(request, PieceRequest)
         stream = network.streams[-1][1]
-        whole = stream.send_file
+        real_send_file = stream.send_file
 
-        async def in_halves(file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
-            await whole(file, offset, count // 2, head)
-            half.set()
-            await rest.wait()
-            await whole(file, offset, count - count // 2)
+        async def send_in_halves(
+            file: DiskFile, offset: int, count: int, head: bytes = b""
+        ) -> None:
+            await real_send_file(file, offset, count // 2, head)
+            half_sent.set()
+            await resume.wait()
+            await real_send_file(file, offset, count - count // 2)
 
-        stream.send_file = in_halves  # type: ignore[method-assign]
-        await channel.send_piece(request.request_id, cast(DiskFile, SlowFile()), 0, PIECE)
+        stream.send_file = send_in_halves  # type: ignore[method-assign]
+        await channel.send_piece(request.request_id, cast(DiskFile, SlowFile()), 0, PIECE_BYTES)
         await channel.send(OpenTaskResponse(complete=True))
         await trio.sleep_forever()
 
     parent.pool.register_channel_handler(serve)
-    async with serving(parent, child, network=network):
+    async with run_nodes(parent, child, network=network):
         channel = await child.pool.open_channel(parent.node_id)
-        buffer = bytearray(PIECE)
-        channel.expect_piece(1, memoryview(buffer), never_told)
+        buffer = bytearray(PIECE_BYTES)
+        channel.expect_piece(1, memoryview(buffer), fail_on_piece)
         await channel.send(PieceRequest(request_id=1, index=0))
-        await half.wait()
+        await half_sent.wait()
         await trio.testing.wait_all_tasks_blocked()
-        assert 0 < buffer.count(b"x") < PIECE
+        assert 0 < buffer.count(b"x") < PIECE_BYTES
         channel.cancel_piece(1)
-        buffer[:] = bytes(PIECE)
-        rest.set()
+        buffer[:] = bytes(PIECE_BYTES)
+        resume.set()
         assert await channel.receive() == OpenTaskResponse(complete=True)
-        assert buffer == bytes(PIECE)
+        assert buffer == bytes(PIECE_BYTES)
 
 
-@pytest.mark.parametrize("registered", [None, PIECE - 1, PIECE + 1])
-async def test_a_piece_not_asked_for_like_this_is_the_parents_fault(
+@pytest.mark.parametrize("registered", [None, PIECE_BYTES - 1, PIECE_BYTES + 1])
+async def test_unsolicited_or_wrong_size_piece_is_protocol_error(
     file: DiskFile, registered: int | None
 ) -> None:
     parent, child = make_node(1), make_node(2)
     serve_pieces(parent, file)
-    async with serving(parent, child):
+    async with run_nodes(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         if registered is not None:
-            channel.expect_piece(1, memoryview(bytearray(registered)), never_told)
+            channel.expect_piece(1, memoryview(bytearray(registered)), fail_on_piece)
         await channel.send(PieceRequest(request_id=1, index=0))
         with pytest.raises(ProtocolError):
             await channel.receive()
         assert child.metrics.value("link_rejected", reason="piece") == 1
 
 
-async def test_a_cancellation_in_the_middle_of_a_piece_ends_the_channel() -> None:
+async def test_cancelling_send_piece_aborts_channel() -> None:
     network = MemoryNetwork()
-    env = env_over(network)
+    env = make_env(network)
     parent, child = make_node(1, env=env), make_node(2, env=env)
 
     async def serve(channel: PieceChannel) -> None:
         await channel.receive()
         stream = network.streams[-1][1]
 
-        async def never(file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
+        async def block_forever(file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
             await trio.sleep_forever()
 
-        stream.send_file = never  # type: ignore[method-assign]
+        stream.send_file = block_forever  # type: ignore[method-assign]
         with trio.move_on_after(0.01):
-            await channel.send_piece(1, cast(DiskFile, None), 0, PIECE)
+            await channel.send_piece(1, cast(DiskFile, None), 0, PIECE_BYTES)
         with pytest.raises(NodeUnreachable):
             await channel.send(OpenTaskResponse(complete=True))
 
     parent.pool.register_channel_handler(serve)
-    async with serving(parent, child, network=network):
+    async with run_nodes(parent, child, network=network):
         channel = await child.pool.open_channel(parent.node_id)
-        channel.expect_piece(1, memoryview(bytearray(PIECE)), never_told)
+        channel.expect_piece(1, memoryview(bytearray(PIECE_BYTES)), fail_on_piece)
         await channel.send(PieceRequest(request_id=1, index=0))
         with pytest.raises(NodeUnreachable):
             await channel.receive()
 
 
-async def test_a_file_that_ends_early_ends_the_channel_not_the_node(file: DiskFile) -> None:
+async def test_truncated_file_aborts_only_its_channel(file: DiskFile) -> None:
     parent, child = make_node(1), make_node(2)
     serve_pieces(parent, file)
-    async with serving(parent, child):
+    async with run_nodes(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
-        channel.expect_piece(1, memoryview(bytearray(PIECE)), never_told)
+        channel.expect_piece(1, memoryview(bytearray(PIECE_BYTES)), fail_on_piece)
         await channel.send(PieceRequest(request_id=1, index=3))
         with pytest.raises(NodeUnreachable):
             await channel.receive()
-        assert await child.ask(parent) == "HI"
+        assert await child.echo(parent) == "HI"
 
 
-async def test_closing_is_told_to_the_other_side(file: DiskFile) -> None:
+async def test_aclose_raises_end_of_channel_on_peer(file: DiskFile) -> None:
     parent, child = make_node(1), make_node(2)
     ended = trio.Event()
 
@@ -279,7 +283,7 @@ async def test_closing_is_told_to_the_other_side(file: DiskFile) -> None:
         ended.set()
 
     parent.pool.register_channel_handler(serve)
-    async with serving(parent, child):
+    async with run_nodes(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         await channel.aclose()
         with trio.fail_after(5):
@@ -291,7 +295,7 @@ async def test_closing_is_told_to_the_other_side(file: DiskFile) -> None:
 
 
 @pytest.mark.parametrize("ending", ["graceful", "eof", "reset"])
-async def test_a_channel_that_nobody_closes_ends_with_its_other_side(ending: str) -> None:
+async def test_wait_closed_returns_when_peer_disconnects(ending: str) -> None:
     async def serve(channel: PieceChannel) -> None:
         raw = cast(Any, channel)._stream._stream
         if ending == "reset":
@@ -302,80 +306,80 @@ async def test_a_channel_that_nobody_closes_ends_with_its_other_side(ending: str
 
     parent, child = make_node(1), make_node(2)
     parent.pool.register_channel_handler(serve)
-    async with serving(parent, child):
+    async with run_nodes(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         with trio.fail_after(5):
             await cast(Any, channel).wait_closed()
 
 
-@pytest.mark.parametrize("before", [0, PIECE // 2])
-async def test_nobody_is_told_of_a_piece_that_comes_while_its_channel_closes(
+@pytest.mark.parametrize("before", [0, PIECE_BYTES // 2])
+async def test_piece_callback_is_not_called_while_channel_closes(
     file: DiskFile, monkeypatch: pytest.MonkeyPatch, before: int
 ) -> None:
     network = MemoryNetwork()
-    env = env_over(network)
+    env = make_env(network)
     parent, child = make_node(1, env=env), make_node(2, env=env)
     closing, arrived = trio.Event(), trio.Event()
 
     async def serve(channel: PieceChannel) -> None:
         stream = network.streams[-1][1]
-        whole = stream.send_file
+        real_send_file = stream.send_file
 
-        async def in_parts(file: DiskFile, offset: int, count: int, head: bytes) -> None:
+        async def send_in_parts(file: DiskFile, offset: int, count: int, head: bytes) -> None:
             if before:
-                await whole(file, offset, before, head)
+                await real_send_file(file, offset, before, head)
             await closing.wait()
-            await whole(file, offset + before, count - before, b"" if before else head)
+            await real_send_file(file, offset + before, count - before, b"" if before else head)
 
-        monkeypatch.setattr(stream, "send_file", in_parts)
+        monkeypatch.setattr(stream, "send_file", send_in_parts)
         await channel.receive()
-        await channel.send_piece(1, file, 0, PIECE)
+        await channel.send_piece(1, file, 0, PIECE_BYTES)
 
-    async def slow_goodbye(_data: bytes) -> None:
+    async def slow_close(_data: bytes) -> None:
         closing.set()
         await trio.testing.wait_all_tasks_blocked()
 
     parent.pool.register_channel_handler(serve)
-    async with serving(parent, child, network=network):
+    async with run_nodes(parent, child, network=network):
         channel = await child.pool.open_channel(parent.node_id)
-        channel.expect_piece(1, memoryview(bytearray(PIECE)), arrived.set)
+        channel.expect_piece(1, memoryview(bytearray(PIECE_BYTES)), arrived.set)
         await channel.send(PieceRequest(request_id=1, index=0))
         await trio.testing.wait_all_tasks_blocked()
-        monkeypatch.setattr(network.streams[-1][0], "send_all", slow_goodbye)
+        monkeypatch.setattr(network.streams[-1][0], "send_all", slow_close)
         await channel.aclose()
     assert not arrived.is_set()
 
 
-async def test_a_channel_to_a_node_that_hangs_ends_when_it_is_closed(
+async def test_aclose_times_out_when_peer_hangs(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def never(_data: bytes) -> None:
+    async def block_forever(_data: bytes) -> None:
         await trio.sleep_forever()
 
     network = MemoryNetwork()
-    env = env_over(network)
+    env = make_env(network)
     parent, child = make_node(1, env=env), make_node(2, env=env)
 
     async def hang(_channel: PieceChannel) -> None:
         await trio.sleep_forever()
 
     parent.pool.register_channel_handler(hang)
-    async with serving(parent, child, network=network):
+    async with run_nodes(parent, child, network=network):
         channel = await child.pool.open_channel(parent.node_id)
-        monkeypatch.setattr(network.streams[-1][0], "send_all", never)
+        monkeypatch.setattr(network.streams[-1][0], "send_all", block_forever)
         with trio.fail_after(5):
             await channel.aclose()
             await cast(Any, channel).wait_closed()
 
 
-async def test_a_parent_that_ends_its_handler_closes_in_order(file: DiskFile) -> None:
+async def test_channel_closes_gracefully_when_handler_returns(file: DiskFile) -> None:
     parent, child = make_node(1), make_node(2)
 
     async def serve(channel: PieceChannel) -> None:
         await channel.send(OpenTaskResponse(complete=True))
 
     parent.pool.register_channel_handler(serve)
-    async with serving(parent, child):
+    async with run_nodes(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         assert await channel.receive() == OpenTaskResponse(complete=True)
         with pytest.raises(trio.EndOfChannel):
@@ -386,115 +390,120 @@ async def test_a_parent_that_ends_its_handler_closes_in_order(file: DiskFile) ->
 
 
 @pytest.mark.parametrize("cluster", [None, FakeCluster()], ids=["standalone", "cluster"])
-async def test_a_cluster_encrypts_pieces_on_loopback_too(
+async def test_cluster_encrypts_pieces_even_on_loopback(
     file: DiskFile, cluster: FakeCluster | None
 ) -> None:
     parent, child = make_node(1, cluster=cluster), make_node(2, cluster=cluster)
     serve_pieces(parent, file)
-    async with serving(parent, child):
-        assert await child.ask(parent) == "HI"
+    async with run_nodes(parent, child):
+        assert await child.echo(parent) == "HI"
         channel = await child.pool.open_channel(parent.node_id)
         stream = cast(Any, channel)._stream._stream
         assert isinstance(stream, TcpStream if cluster is None else AeadStream)
         for index in range(3):
-            assert await fetch(channel, index + 1, index) == CONTENT[index * PIECE :][:PIECE]
+            assert (
+                await fetch_piece(channel, index + 1, index)
+                == CONTENT[index * PIECE_BYTES :][:PIECE_BYTES]
+            )
 
 
 @pytest.mark.parametrize("cluster", [None, FakeCluster()], ids=["standalone", "cluster"])
-async def test_a_piece_under_a_rate_limit_is_paid_for_before_it_is_sent(
+async def test_send_piece_awaits_throttle_before_each_slice(
     file: DiskFile, cluster: FakeCluster | None
 ) -> None:
     parent, child = make_node(1, cluster=cluster), make_node(2, cluster=cluster)
-    paid: list[int] = []
+    slice_sizes: list[int] = []
 
-    async def pay(size_bytes: int) -> None:
-        if not paid:  # Nothing, not even the header, may be sent before the first slice is allowed.
+    async def throttle(size_bytes: int) -> None:
+        if (
+            not slice_sizes
+        ):  # Nothing, not even the header, may be sent before the first slice is allowed.
             await trio.sleep(0.05)
             assert channel.received_bytes == bytes_before
-        paid.append(size_bytes)
+        slice_sizes.append(size_bytes)
 
     async def serve(channel: PieceChannel) -> None:
         request = await channel.receive()
         assert isinstance(request, PieceRequest)
-        await channel.send_piece(request.request_id, file, 7, PIECE, pay)
+        await channel.send_piece(request.request_id, file, 7, PIECE_BYTES, throttle)
         await channel.send(Have(first=0, bits=b"\x80"))
 
     parent.pool.register_channel_handler(serve)
-    async with serving(parent, child):
+    async with run_nodes(parent, child):
         channel = await child.pool.open_channel(parent.node_id)
         bytes_before = channel.received_bytes
-        assert await fetch(channel, 1, 0) == CONTENT[7:][:PIECE]
-    assert sum(paid) == PIECE
-    assert max(paid) == THROTTLED_SLICE_BYTES
+        assert await fetch_piece(channel, 1, 0) == CONTENT[7:][:PIECE_BYTES]
+    assert sum(slice_sizes) == PIECE_BYTES
+    assert max(slice_sizes) == THROTTLED_SLICE_BYTES
 
 
-async def test_half_a_record_of_a_slow_parent_counts_as_received(
+async def test_received_bytes_includes_partial_record(
     file: DiskFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a child on a slow link would conclude that its parents have stalled."""
     monkeypatch.setattr(aead_stream, "_PROGRESS_INTERVAL_S", 0.01)
-    rest, write = threading.Event(), os.write
+    resume, write = threading.Event(), os.write
 
     def write_in_parts(socket: int, data: memoryview) -> int:
-        if PIECE // 2 < len(data) < PIECE:
-            rest.wait(10)
-        return write(socket, data[: PIECE // 2])
+        if PIECE_BYTES // 2 < len(data) < PIECE_BYTES:
+            resume.wait(10)
+        return write(socket, data[: PIECE_BYTES // 2])
 
     cluster = FakeCluster()
     parent, child = make_node(1, cluster=cluster), make_node(2, cluster=cluster)
     serve_pieces(parent, file)
-    async with serving(parent, child), trio.open_nursery() as nursery:
+    async with run_nodes(parent, child), trio.open_nursery() as nursery:
         channel = await child.pool.open_channel(parent.node_id)
         monkeypatch.setattr(os, "write", write_in_parts)
-        nursery.start_soon(fetch, channel, 1, 0)
+        nursery.start_soon(fetch_piece, channel, 1, 0)
         with trio.fail_after(10):
-            while channel.received_bytes < PIECE // 2:
+            while channel.received_bytes < PIECE_BYTES // 2:
                 await trio.testing.wait_all_tasks_blocked(0.001)
-        rest.set()
+        resume.set()
 
 
 @pytest.mark.parametrize(
     ("parent_setting", "child_setting", "stream_type"),
     [("off", "off", TcpStream), ("on", "off", AeadStream), ("off", "on", AeadStream)],
 )
-async def test_pieces_travel_in_clear_only_if_both_nodes_know_that_setting(
+async def test_pieces_are_cleartext_only_when_both_nodes_disable_encryption(
     file: DiskFile, parent_setting: str, child_setting: str, stream_type: type[ByteStream]
 ) -> None:
     cluster = FakeCluster()
     parent = make_node(1, cluster=cluster, encryption=parent_setting)
     child = make_node(2, cluster=cluster, encryption=child_setting)
     serve_pieces(parent, file)
-    async with serving(parent, child):
-        assert await child.ask(parent) == "HI"
+    async with run_nodes(parent, child):
+        assert await child.echo(parent) == "HI"
         channel = await child.pool.open_channel(parent.node_id)
         assert type(cast(Any, channel)._stream._stream) is stream_type
-        assert await fetch(channel, 1, 0) == CONTENT[:PIECE]
+        assert await fetch_piece(channel, 1, 0) == CONTENT[:PIECE_BYTES]
 
 
 # Interoperability with plain trio-websocket and cbor2
 
 
-async def test_a_stock_child_reads_our_pieces(file: DiskFile) -> None:
+async def test_plain_websocket_client_can_receive_pieces(file: DiskFile) -> None:
     parent = make_node(1)
     serve_pieces(parent, file)
-    async with serving(parent), trio.open_nursery() as nursery:
-        stream = cast(Any, await member_stream(parent, Identity(b"2" * 32), "pieces"))
+    async with run_nodes(parent), trio.open_nursery() as nursery:
+        stream = cast(Any, await connect_as_member(parent, Identity(b"2" * 32), "pieces"))
         socket = await wrap_client_stream(
-            nursery, stream, "x", WEBSOCKET_PATH, max_message_size=2 * PIECE
+            nursery, stream, "x", WEBSOCKET_PATH, max_message_size=2 * PIECE_BYTES
         )
         for number in (1, 2):
             await socket.send_message(encode(PieceRequest(request_id=number, index=number)))
             piece = cbor2.loads(cast(bytes, await socket.get_message()))
-            assert piece == ["piece", number, CONTENT[number * PIECE :][:PIECE]]
+            assert piece == ["piece", number, CONTENT[number * PIECE_BYTES :][:PIECE_BYTES]]
             have = cbor2.loads(cast(bytes, await socket.get_message()))
             assert have == {"t": "have", "first": 0, "bits": b"\x80"}
         await socket.aclose()
 
 
 @asynccontextmanager
-async def stock_parent(port: BoundPort, sizes: list[int]) -> AsyncIterator[None]:
+async def run_plain_websocket_parent(port: BoundPort, sizes: list[int]) -> AsyncIterator[None]:
     async def serve(nursery: trio.Nursery) -> None:
-        stream = cast(Any, await greeted_stream(port, Identity(bytes([1]) * 32)))
+        stream = cast(Any, await accept_as_member(port, Identity(bytes([1]) * 32)))
         socket = await (await wrap_server_stream(nursery, stream)).accept()
         for size in sizes:
             request = cbor2.loads(cast(bytes, await socket.get_message()))
@@ -510,16 +519,16 @@ async def stock_parent(port: BoundPort, sizes: list[int]) -> AsyncIterator[None]
         yield
 
 
-async def test_we_read_the_pieces_of_a_stock_parent() -> None:
+async def test_channel_receives_pieces_from_plain_websocket_server() -> None:
     child, parent = make_node(2), make_node(1)
     port = await TrioNetwork().bind(LOCALHOST)
     parent.address = port.address
-    sizes = [PIECE, 70_000, 1000, PIECE]
-    async with serving(child), stock_parent(port, sizes):
-        child.knows(parent)
+    sizes = [PIECE_BYTES, 70_000, 1000, PIECE_BYTES]
+    async with run_nodes(child), run_plain_websocket_parent(port, sizes):
+        child.add_peer(parent)
         channel = await child.pool.open_channel(parent.node_id)
         for number, size in enumerate(sizes, start=1):
-            assert await fetch(channel, number, 0, size) == CONTENT[:size]
+            assert await fetch_piece(channel, number, 0, size) == CONTENT[:size]
         with pytest.raises(trio.EndOfChannel):
             await channel.receive()
     await port.aclose()

@@ -15,68 +15,80 @@ from gossipcache.protocol.signing import Identity
 ONE, TWO, THREE = (Identity(bytes([number]) * 32) for number in (1, 2, 3))
 
 
-def boxes(identity: Identity) -> DatagramCipher:
+def make_cipher(identity: Identity) -> DatagramCipher:
     return DatagramCipher(identity, os.urandom)
 
 
-def test_the_receiver_learns_sender_and_data() -> None:
-    sealed = boxes(ONE).encrypt_datagram(b"data", TWO.public_key)
-    assert len(sealed) == len(b"data") + ENCRYPTION_OVERHEAD_BYTES
-    assert boxes(TWO).decrypt_datagram(sealed) == (ONE.public_key, b"data")
+def test_decrypt_returns_sender_and_plaintext() -> None:
+    encrypted = make_cipher(ONE).encrypt_datagram(b"data", TWO.public_key)
+    assert len(encrypted) == len(b"data") + ENCRYPTION_OVERHEAD_BYTES
+    assert make_cipher(TWO).decrypt_datagram(encrypted) == (ONE.public_key, b"data")
 
 
-def test_nobody_else_opens_it_and_no_bit_can_be_changed() -> None:
-    sealed = boxes(ONE).encrypt_datagram(b"data", TWO.public_key)
+def test_decrypt_rejects_wrong_receiver_and_modified_bytes() -> None:
+    encrypted = make_cipher(ONE).encrypt_datagram(b"data", TWO.public_key)
     with pytest.raises(IntegrityError):
-        boxes(THREE).decrypt_datagram(sealed)
-    for place in range(len(sealed)):
-        changed = bytearray(sealed)
-        changed[place] ^= 1
+        make_cipher(THREE).decrypt_datagram(encrypted)
+    for offset in range(len(encrypted)):
+        changed = bytearray(encrypted)
+        changed[offset] ^= 1
         with pytest.raises(IntegrityError):
-            boxes(TWO).decrypt_datagram(bytes(changed))
+            make_cipher(TWO).decrypt_datagram(bytes(changed))
 
 
-def test_noise_of_any_length_is_refused() -> None:
-    receiver = boxes(TWO)
+def test_decrypt_rejects_garbage_of_any_length() -> None:
+    receiver = make_cipher(TWO)
     for size in range(100):
         for noise in (bytes(size), (ONE.public_key + os.urandom(68))[:size]):
             with pytest.raises(IntegrityError):
                 receiver.decrypt_datagram(noise)
 
 
-def test_a_node_with_a_copy_of_the_own_key_is_not_heard() -> None:
+def test_decrypt_rejects_sender_with_own_key() -> None:
     with pytest.raises(IntegrityError, match="node's key"):
-        boxes(ONE).decrypt_datagram(boxes(ONE).encrypt_datagram(b"data", ONE.public_key))
+        make_cipher(ONE).decrypt_datagram(
+            make_cipher(ONE).encrypt_datagram(b"data", ONE.public_key)
+        )
 
 
-def test_a_datagram_that_is_sent_back_is_refused() -> None:
+def test_decrypt_rejects_reflected_datagram() -> None:
     """Both directions share a key, so only the nonce distinguishes them."""
-    sender = boxes(ONE)
-    sealed = sender.encrypt_datagram(b"data", TWO.public_key)
+    sender = make_cipher(ONE)
+    encrypted = sender.encrypt_datagram(b"data", TWO.public_key)
     with pytest.raises(IntegrityError):
-        sender.decrypt_datagram(sealed)
+        sender.decrypt_datagram(encrypted)
     with pytest.raises(IntegrityError, match="reflected"):
-        sender.decrypt_datagram(TWO.public_key + sealed[32:])
+        sender.decrypt_datagram(TWO.public_key + encrypted[32:])
 
 
-def test_datagrams_may_come_out_of_order_but_only_once() -> None:
-    sender, receiver = boxes(ONE), boxes(TWO)
-    sealed = [
+def test_replay_window_allows_reordering_and_rejects_duplicates() -> None:
+    sender, receiver = make_cipher(ONE), make_cipher(TWO)
+    encrypted = [
         sender.encrypt_datagram(bytes([number % 256]), TWO.public_key)
         for number in range(REPLAY_WINDOW_SIZE + 2)
     ]
-    for datagram in (sealed[5], sealed[3], sealed[-1], sealed[4]):
+    for datagram in (encrypted[5], encrypted[3], encrypted[-1], encrypted[4]):
         receiver.decrypt_datagram(datagram)
-    for again in (sealed[5], sealed[3], sealed[-1], sealed[4], sealed[0], sealed[1]):
+    for replay in (
+        encrypted[5],
+        encrypted[3],
+        encrypted[-1],
+        encrypted[4],
+        encrypted[0],
+        encrypted[1],
+    ):
         with pytest.raises(IntegrityError, match="replayed"):
-            receiver.decrypt_datagram(again)
-    receiver.decrypt_datagram(sealed[2])
+            receiver.decrypt_datagram(replay)
+    receiver.decrypt_datagram(encrypted[2])
 
 
-def test_the_senders_that_were_heard_last_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replay_windows_are_kept_for_most_recent_senders(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(datagram_crypto, "_MAX_REPLAY_WINDOWS", 2)
-    receiver = boxes(THREE)
-    old, *late = (boxes(one).encrypt_datagram(b"data", THREE.public_key) for one in (ONE, ONE, TWO))
+    receiver = make_cipher(THREE)
+    old, *late = (
+        make_cipher(identity).encrypt_datagram(b"data", THREE.public_key)
+        for identity in (ONE, ONE, TWO)
+    )
     for datagram in (old, *late):
         receiver.decrypt_datagram(datagram)
     for datagram in late:
@@ -85,35 +97,36 @@ def test_the_senders_that_were_heard_last_are_remembered(monkeypatch: pytest.Mon
     receiver.decrypt_datagram(old)
 
 
-def test_a_restarted_sender_is_heard_and_its_old_datagrams_are_not() -> None:
-    sender, receiver = boxes(ONE), boxes(TWO)
+def test_sender_restart_does_not_allow_replays() -> None:
+    sender, receiver = make_cipher(ONE), make_cipher(TWO)
     old = sender.encrypt_datagram(b"old", TWO.public_key)
     receiver.decrypt_datagram(old)
     assert (
-        receiver.decrypt_datagram(boxes(ONE).encrypt_datagram(b"new", TWO.public_key))[1] == b"new"
+        receiver.decrypt_datagram(make_cipher(ONE).encrypt_datagram(b"new", TWO.public_key))[1]
+        == b"new"
     )
     with pytest.raises(IntegrityError, match="replayed"):
         receiver.decrypt_datagram(old)
 
 
-def test_what_is_remembered_of_one_sender_does_not_grow() -> None:
-    sender, receiver = boxes(ONE), boxes(TWO)
+def test_replay_window_size_is_bounded() -> None:
+    sender, receiver = make_cipher(ONE), make_cipher(TWO)
     for _ in range(3 * REPLAY_WINDOW_SIZE):
         receiver.decrypt_datagram(sender.encrypt_datagram(b"", TWO.public_key))
     ((_, seen),) = receiver._replay_windows.values()
     assert seen.bit_length() <= REPLAY_WINDOW_SIZE
 
 
-def test_of_many_senders_those_that_are_silent_are_forgotten_first(
+def test_replay_windows_are_evicted_in_lru_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(datagram_crypto, "_MAX_REPLAY_WINDOWS", 2)
-    senders = [boxes(Identity(bytes([number]) * 32)) for number in (1, 3, 4)]
-    receiver = boxes(TWO)
+    senders = [make_cipher(Identity(bytes([number]) * 32)) for number in (1, 3, 4)]
+    receiver = make_cipher(TWO)
     for number in (0, 1, 0, 2):
         last = senders[number].encrypt_datagram(b"", TWO.public_key)
         receiver.decrypt_datagram(last)
         if number == 0:
-            talkative = last
+            active_sender_datagram = last
     with pytest.raises(IntegrityError, match="replayed"):
-        receiver.decrypt_datagram(talkative)
+        receiver.decrypt_datagram(active_sender_datagram)

@@ -15,43 +15,43 @@ from wsproto.utilities import RemoteProtocolError
 
 from gossipcache.net.frames import FrameError, FrameLimits, FrameScanner, PassthroughData
 from gossipcache.net.websocket import encode_frame
-from tests.net.test_frames import OPENING, scan
+from tests.net.test_frames import HTTP_HEAD, scan
 
 PIECE_BYTES = 70_000
 Step = tuple[str, bytes | list[bytes]]
 parts = st.lists(st.binary(max_size=200), min_size=1, max_size=5)
-small = st.binary(max_size=100)
-step = st.one_of(
+small_payloads = st.binary(max_size=100)
+step_strategy = st.one_of(
     st.tuples(st.just("message"), parts),
-    st.tuples(st.just("ping"), small),
-    st.tuples(st.just("pong"), small),
-    st.tuples(st.just("piece"), small),
+    st.tuples(st.just("ping"), small_payloads),
+    st.tuples(st.just("pong"), small_payloads),
+    st.tuples(st.just("piece"), small_payloads),
 )
 
 
-def piece_message(number: int, seed: bytes) -> bytes:
+def make_piece_message(number: int, seed: bytes) -> bytes:
     message: bytes = cbor2.dumps(["piece", number, random.Random(seed).randbytes(PIECE_BYTES)])
     return message
 
 
-def sent_by_wsproto(steps: Sequence[Step], pings_between: bool) -> bytes:
+def encode_with_wsproto(steps: Sequence[Step], pings_between: bool) -> bytes:
     """Encode `steps` as a server would, optionally with pings between fragments."""
     server, sent = Connection(ConnectionType.SERVER), bytearray()
     for number, (kind, content) in enumerate(steps):
         if isinstance(content, list):
-            for place, part in enumerate(content):
-                last = place == len(content) - 1
+            for offset, part in enumerate(content):
+                last = offset == len(content) - 1
                 sent += server.send(BytesMessage(part, message_finished=last))
                 if pings_between:
                     sent += server.send(Ping(b"between"))
         elif kind == "piece":
-            sent += server.send(BytesMessage(piece_message(number, content)))
+            sent += server.send(BytesMessage(make_piece_message(number, content)))
         else:
             sent += server.send(Ping(content) if kind == "ping" else Pong(content))
     return bytes(sent + server.send(CloseConnection(1000, "done")))
 
 
-def read_by_wsproto(data: bytes) -> list[tuple[str, bytes]]:
+def parse_with_wsproto(data: bytes) -> list[tuple[str, bytes]]:
     """Parse `data` as a client would, reassembling fragmented messages."""
     client, read = Connection(ConnectionType.CLIENT), []
     client.receive_data(data)
@@ -63,74 +63,74 @@ def read_by_wsproto(data: bytes) -> list[tuple[str, bytes]]:
                 read.append(("message", message))
                 message = b""
         else:
-            read.append(described(event))
+            read.append(describe_control_event(event))
     return read
 
 
-def described(event: Event) -> tuple[str, bytes]:
+def describe_control_event(event: Event) -> tuple[str, bytes]:
     if isinstance(event, CloseConnection):
         return "close", (event.reason or "").encode()
     assert isinstance(event, Ping | Pong)
     return type(event).__name__.lower(), bytes(event.payload)
 
 
-def opened(limits: FrameLimits) -> FrameScanner:
+def make_scanner(limits: FrameLimits) -> FrameScanner:
     scanner = FrameScanner(allow_pieces=True, expect_masked=False, limits=limits)
-    scanner.feed(OPENING)
-    assert scanner.next_event(0.0) == PassthroughData(OPENING)
+    scanner.feed(HTTP_HEAD)
+    assert scanner.next_event(0.0) == PassthroughData(HTTP_HEAD)
     return scanner
 
 
-def cut(data: bytes, places: Sequence[int]) -> list[bytes]:
-    edges = [0, *sorted({place % (len(data) + 1) for place in places}), len(data)]
+def split_at(data: bytes, offsets: Sequence[int]) -> list[bytes]:
+    edges = [0, *sorted({offset % (len(data) + 1) for offset in offsets}), len(data)]
     return [data[start:end] for start, end in pairwise(edges)]
 
 
 @given(
-    st.lists(step, max_size=6),
+    st.lists(step_strategy, max_size=6),
     st.lists(st.integers(0, 2**20), max_size=40),
     st.booleans(),
 )
-def test_messages_pieces_and_control_frames_are_those_that_wsproto_reads(
-    steps: list[Step], places: list[int], pings_between: bool
+def test_scanner_agrees_with_wsproto_on_valid_streams(
+    steps: list[Step], offsets: list[int], pings_between: bool
 ) -> None:
-    data = sent_by_wsproto(steps, pings_between)
-    scanned = scan(opened(FrameLimits()), cut(data, places))
-    whole = read_by_wsproto(data)
-    messages = [content for kind, content in whole if kind == "message"]
-    assert scanned.messages == [one for one in messages if len(one) < PIECE_BYTES]
+    data = encode_with_wsproto(steps, pings_between)
+    scanned = scan(make_scanner(FrameLimits()), split_at(data, offsets))
+    expected = parse_with_wsproto(data)
+    messages = [content for kind, content in expected if kind == "message"]
+    assert scanned.messages == [item for item in messages if len(item) < PIECE_BYTES]
     pieces = [cbor2.dumps(["piece", number, body]) for number, _, body in scanned.pieces]
-    assert pieces == [one for one in messages if len(one) >= PIECE_BYTES]
-    controls = [one for one in whole if one[0] != "message"]
-    assert read_by_wsproto(bytes(scanned.forwarded)) == controls
+    assert pieces == [item for item in messages if len(item) >= PIECE_BYTES]
+    controls = [item for item in expected if item[0] != "message"]
+    assert parse_with_wsproto(bytes(scanned.forwarded)) == controls
 
 
 @given(st.binary(max_size=400), st.lists(st.integers(0, 400), max_size=8))
-def test_noise_is_refused_or_read_as_wsproto_reads_it(noise: bytes, places: list[int]) -> None:
+def test_scanner_rejects_noise_or_agrees_with_wsproto(noise: bytes, offsets: list[int]) -> None:
     try:
-        scanned = scan(opened(FrameLimits()), cut(noise, places))
+        scanned = scan(make_scanner(FrameLimits()), split_at(noise, offsets))
     except FrameError:
         return
     try:
-        whole = read_by_wsproto(noise)
+        expected = parse_with_wsproto(noise)
     except RemoteProtocolError:  # an invalid control frame, which we leave to the library
         return
-    if not any(kind == "close" for kind, _ in whole):  # wsproto also reports errors as a close
-        assert scanned.messages == [content for kind, content in whole if kind == "message"]
-        controls = [one for one in whole if one[0] != "message"]
-        assert read_by_wsproto(bytes(scanned.forwarded)) == controls
+    if not any(kind == "close" for kind, _ in expected):  # wsproto also reports errors as a close
+        assert scanned.messages == [content for kind, content in expected if kind == "message"]
+        controls = [item for item in expected if item[0] != "message"]
+        assert parse_with_wsproto(bytes(scanned.forwarded)) == controls
     assert not scanned.pieces
 
 
-@given(st.lists(step, min_size=1, max_size=4), st.data())
-def test_a_changed_byte_never_makes_more_of_a_stream(
+@given(st.lists(step_strategy, min_size=1, max_size=4), st.data())
+def test_corrupt_byte_never_yields_more_output_than_input(
     steps: list[Step], data: st.DataObject
 ) -> None:
-    sent = bytearray(sent_by_wsproto(steps, pings_between=False))
-    place = data.draw(st.integers(0, len(sent) - 1))
-    sent[place] ^= data.draw(st.integers(1, 255))
+    sent = bytearray(encode_with_wsproto(steps, pings_between=False))
+    offset = data.draw(st.integers(0, len(sent) - 1))
+    sent[offset] ^= data.draw(st.integers(1, 255))
     try:
-        scanned = scan(opened(FrameLimits()), [bytes(sent)])
+        scanned = scan(make_scanner(FrameLimits()), [bytes(sent)])
     except FrameError:
         return
     bodies = [body for _, _, body in scanned.pieces]
@@ -138,10 +138,10 @@ def test_a_changed_byte_never_makes_more_of_a_stream(
 
 
 @given(
-    st.one_of(small, st.just(bytes(126)), st.just(b"long" * 20_000)),
+    st.one_of(small_payloads, st.just(bytes(126)), st.just(b"long" * 20_000)),
     st.binary(min_size=4, max_size=4),
 )
-def test_wsproto_reads_our_frames(message: bytes, mask: bytes) -> None:
+def test_wsproto_parses_encoded_frames(message: bytes, mask: bytes) -> None:
     for side, frame in (
         (ConnectionType.CLIENT, encode_frame(message)),
         (ConnectionType.SERVER, encode_frame(message, mask)),

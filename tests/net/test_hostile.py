@@ -30,18 +30,18 @@ from gossipcache.system.real_env import create_real_env
 from gossipcache.system.sockets import TcpStream, TrioNetwork
 from tests.net.harness import (
     LOCALHOST,
-    Answer,
-    Ask,
-    LinkNode,
+    EchoRequest,
+    EchoResponse,
+    RpcNode,
+    accept_as_member,
+    connect_as_member,
     dial,
-    env_over,
-    greeted_stream,
+    make_env,
     make_node,
-    member_stream,
-    serving,
+    run_nodes,
 )
 from tests.net.memory import MemoryNetwork
-from tests.net.test_frames import frame
+from tests.net.test_frames import make_frame
 
 UPGRADE = (
     b"GET /gossipcache HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -50,8 +50,8 @@ UPGRADE = (
 MASK = b"\0\0\0\0"
 
 
-def masked(payload: bytes, first: int = 0x82) -> bytes:
-    return frame(payload, first, MASK)
+def make_masked_frame(payload: bytes, first: int = 0x82) -> bytes:
+    return make_frame(payload, first, MASK)
 
 
 async def read_to_end(stream: ByteStream) -> bytes:
@@ -65,52 +65,54 @@ async def read_to_end(stream: ByteStream) -> bytes:
     return bytes(received)
 
 
-async def assert_serving(node: LinkNode, other: LinkNode) -> None:
+async def assert_serving(node: RpcNode, other: RpcNode) -> None:
     with trio.fail_after(8):
-        assert await other.ask(node) == "HI"
+        assert await other.echo(node) == "HI"
 
 
-STRANGER, MEMBER = Identity(b"x" * 32), Identity(b"m" * 32)
+ATTACKER, MEMBER = Identity(b"x" * 32), Identity(b"m" * 32)
 TLS_HELLO = b"\x16\x03\x01\x02\x00" + bytes(512)
-HOSTILE = {
+HOSTILE_INPUTS = {
     "garbage": b"\x00\xff" * 5000,
     "TLS hello": TLS_HELLO,
     "endless HTTP head": b"GET / HTTP/1.1\r\n" + b"x-a: b\r\n" * 5000,
     "wrong path": UPGRADE.replace(b"/gossipcache", b"/admin"),
     "no upgrade": b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
-    "text message": UPGRADE + masked(b"hello", 0x81),
-    "unmasked frame": UPGRADE + frame(b"hello"),
-    "oversized frame": UPGRADE + masked(bytes(70_000)),
+    "text message": UPGRADE + make_masked_frame(b"hello", 0x81),
+    "unmasked frame": UPGRADE + make_frame(b"hello"),
+    "oversized frame": UPGRADE + make_masked_frame(bytes(70_000)),
     "huge length": UPGRADE + b"\x82\xff\x7f" + b"\xff" * 7 + MASK,
-    "fragment flood": UPGRADE + masked(b"", 0x02) + masked(b"", 0x00) * 100_000,
-    "ping flood": UPGRADE + masked(b"", 0x89) * 100_000,
-    "empty message": UPGRADE + masked(b""),
-    "broken CBOR": UPGRADE + masked(b"\xff\x00"),
-    "deep CBOR": UPGRADE + masked(b"\x81" * 3000 + b"\x00"),
-    "duplicate keys": UPGRADE + masked(b"\xa2\x61t\x01\x61t\x01"),
-    "piece": UPGRADE + masked(b"\x83\x65piece\x01\x41x"),
-    "invalid close frame": UPGRADE + masked(b"x", 0x88),
-    "reserved bits": UPGRADE + masked(b"x", 0xF2),
+    "fragment flood": UPGRADE
+    + make_masked_frame(b"", 0x02)
+    + make_masked_frame(b"", 0x00) * 100_000,
+    "ping flood": UPGRADE + make_masked_frame(b"", 0x89) * 100_000,
+    "empty message": UPGRADE + make_masked_frame(b""),
+    "broken CBOR": UPGRADE + make_masked_frame(b"\xff\x00"),
+    "deep CBOR": UPGRADE + make_masked_frame(b"\x81" * 3000 + b"\x00"),
+    "duplicate keys": UPGRADE + make_masked_frame(b"\xa2\x61t\x01\x61t\x01"),
+    "piece": UPGRADE + make_masked_frame(b"\x83\x65piece\x01\x41x"),
+    "invalid close frame": UPGRADE + make_masked_frame(b"x", 0x88),
+    "reserved bits": UPGRADE + make_masked_frame(b"x", 0xF2),
 }
 
 
-@pytest.mark.parametrize("case", HOSTILE)
-async def test_a_stranger_is_cut_off_and_others_are_served(case: str) -> None:
-    node, friend = make_node(1), make_node(2)
-    async with serving(node, friend):
-        opening, upgrade, rest = HOSTILE[case].rpartition(UPGRADE)
+@pytest.mark.parametrize("case", HOSTILE_INPUTS)
+async def test_hostile_input_closes_only_that_connection(case: str) -> None:
+    node, honest = make_node(1), make_node(2)
+    async with run_nodes(node, honest):
+        opening, upgrade, rest = HOSTILE_INPUTS[case].rpartition(UPGRADE)
         raw = await dial(node)
         async with raw, trio.open_nursery() as nursery:
             stream = raw
             if upgrade:
-                stream = await member_stream(node, STRANGER, raw=raw)
+                stream = await connect_as_member(node, ATTACKER, raw=raw)
                 await stream.send_all(upgrade)
                 assert (await stream.receive_some()).startswith(b"HTTP/1.1 101")
             nursery.start_soon(send_ignoring_errors, stream, opening + rest)
             await read_to_end(stream)
             nursery.cancel_scope.cancel()
-        await assert_serving(node, friend)
-    assert node.told == ["hi"]
+        await assert_serving(node, honest)
+    assert node.received == ["hi"]
 
 
 async def send_ignoring_errors(stream: ByteStream, data: bytes) -> None:
@@ -122,31 +124,31 @@ async def send_ignoring_errors(stream: ByteStream, data: bytes) -> None:
 
 @settings(max_examples=15, suppress_health_check=list(HealthCheck))
 @given(st.lists(st.binary(max_size=400), max_size=5), st.booleans(), st.booleans())
-def test_no_bytes_bring_a_node_down(chunks: list[bytes], upgraded: bool, framed: bool) -> None:
+def test_node_survives_random_bytes(chunks: list[bytes], upgraded: bool, framed: bool) -> None:
     async def main() -> None:
         network = MemoryNetwork()
-        env = env_over(network)
-        node, friend = make_node(1, env=env), make_node(2, env=env)
-        async with serving(node, friend, network=network):
+        env = make_env(network)
+        node, honest = make_node(1, env=env), make_node(2, env=env)
+        async with run_nodes(node, honest, network=network):
             assert node.address is not None
             async with await network.dial(node.address) as stream:
                 if upgraded:
-                    stream = await member_stream(node, STRANGER, raw=stream)
+                    stream = await connect_as_member(node, ATTACKER, raw=stream)
                     await send_ignoring_errors(stream, UPGRADE)
                 for chunk in chunks:
-                    data = masked(chunk) if framed else chunk
+                    data = make_masked_frame(chunk) if framed else chunk
                     await send_ignoring_errors(stream, data)
                 await trio.testing.wait_all_tasks_blocked()
-            await assert_serving(node, friend)
+            await assert_serving(node, honest)
 
     trio.run(main)
 
 
-async def test_truncated_openings_are_forgotten(autojump_clock: object) -> None:
+async def test_truncated_handshake_times_out(autojump_clock: object) -> None:
     network = MemoryNetwork()
-    env = env_over(network)
-    node, friend = make_node(1, env=env), make_node(2, env=env)
-    async with serving(node, friend, network=network):
+    env = make_env(network)
+    node, honest = make_node(1, env=env), make_node(2, env=env)
+    async with run_nodes(node, honest, network=network):
         assert node.address is not None
         for length in (0, 1, 20, len(TLS_HELLO) - 1):
             stream = await network.dial(node.address)
@@ -154,63 +156,63 @@ async def test_truncated_openings_are_forgotten(autojump_clock: object) -> None:
             await read_to_end(stream)
         for length in (0, 1, len(UPGRADE) - 1):
             raw = await network.dial(node.address)
-            secured = await member_stream(node, STRANGER, raw=raw)
+            secured = await connect_as_member(node, ATTACKER, raw=raw)
             await secured.send_all(UPGRADE[:length])
             await read_to_end(secured)
         assert node.metrics.value("link_rejected", reason="timeout") == 7
-        await assert_serving(node, friend)
+        await assert_serving(node, honest)
 
 
-async def test_a_slow_loris_has_five_seconds(autojump_clock: object) -> None:
+async def test_slowloris_is_dropped_after_handshake_timeout(autojump_clock: object) -> None:
     network = MemoryNetwork()
-    env = env_over(network)
-    node, friend = make_node(1, env=env), make_node(2, env=env)
-    async with serving(node, friend, network=network):
+    env = make_env(network)
+    node, honest = make_node(1, env=env), make_node(2, env=env)
+    async with run_nodes(node, honest, network=network):
         assert node.address is not None
         stream = await network.dial(node.address)
-        begun_at = trio.current_time()
+        started_at = trio.current_time()
         for byte in TLS_HELLO:
             try:
                 await stream.send_all(bytes((byte,)))
             except trio.BrokenResourceError:
                 break
             await trio.sleep(0.5)
-        assert 5 <= trio.current_time() - begun_at <= 6.5
-        await assert_serving(node, friend)
+        assert 5 <= trio.current_time() - started_at <= 6.5
+        await assert_serving(node, honest)
 
 
-async def test_a_crowd_of_silent_pending_keeps_nobody_out() -> None:
+async def test_idle_handshake_flood_does_not_lock_out_members() -> None:
     network = MemoryNetwork()
-    env = env_over(network)
-    node, friend = make_node(1, env=env), make_node(2, env=env)
-    async with serving(node, friend, network=network):
+    env = make_env(network)
+    node, honest = make_node(1, env=env), make_node(2, env=env)
+    async with run_nodes(node, honest, network=network):
         assert node.address is not None
-        strangers = [await network.dial(node.address) for _ in range(90)]
-        await assert_serving(node, friend)
-        assert await read_to_end(strangers[0]) == b""
+        idle_streams = [await network.dial(node.address) for _ in range(90)]
+        await assert_serving(node, honest)
+        assert await read_to_end(idle_streams[0]) == b""
     assert node.metrics.value("link_rejected", reason="crowd") == 27
 
 
-async def test_who_has_proved_its_key_is_in_no_crowd_of_strangers() -> None:
-    node, friend, other = make_node(1), make_node(2), make_node(3)
+async def test_authenticated_connection_frees_its_handshake_slot() -> None:
+    node, honest, other = make_node(1), make_node(2), make_node(3)
     node.pool._pending_handshakes = HandshakeLimiter(limit_per_host=1)
-    async with serving(node, friend, other):
+    async with run_nodes(node, honest, other):
         for _ in range(2):
-            await assert_serving(node, friend)
+            await assert_serving(node, honest)
             await assert_serving(node, other)
-        assert friend.metrics.value("link_opened") == other.metrics.value("link_opened") == 1
+        assert honest.metrics.value("link_opened") == other.metrics.value("link_opened") == 1
 
 
 # Malicious members
 
 
 @asynccontextmanager
-async def member(
-    node: LinkNode, purpose: ConnectionPurpose = "control"
+async def open_member_websocket(
+    node: RpcNode, purpose: ConnectionPurpose = "control"
 ) -> AsyncIterator[WebSocketConnection]:
     """Yield an authenticated WebSocket to `node` for sending arbitrary messages."""
     async with trio.open_nursery() as nursery:
-        stream = cast(Any, await member_stream(node, MEMBER, purpose))
+        stream = cast(Any, await connect_as_member(node, MEMBER, purpose))
         yield await wrap_client_stream(nursery, stream, "x", WEBSOCKET_PATH)
         nursery.cancel_scope.cancel()
         await trio.aclose_forcefully(stream)
@@ -227,108 +229,113 @@ BAD_ENVELOPES = {
 
 
 @pytest.mark.parametrize("case", BAD_ENVELOPES)
-async def test_a_member_that_breaks_the_protocol_loses_its_connection(case: str) -> None:
-    node, friend = make_node(1), make_node(2)
-    async with serving(node, friend):
-        async with member(node) as socket:
+async def test_invalid_envelope_closes_connection(case: str) -> None:
+    node, honest = make_node(1), make_node(2)
+    async with run_nodes(node, honest):
+        async with open_member_websocket(node) as socket:
             await socket.send_message(BAD_ENVELOPES[case])
             with pytest.raises(ConnectionClosed), trio.fail_after(5):
                 await socket.get_message()
-        await assert_serving(node, friend)
+        await assert_serving(node, honest)
         assert node.metrics.value("link_ended", error="protocol") == 1
 
 
-async def test_a_thief_of_a_nodes_key_does_not_speak_to_that_node_as_itself() -> None:
+async def test_peer_with_own_key_is_disconnected() -> None:
     node = make_node(1)
-    async with serving(node), await member_stream(node, node.identity) as stream:
+    async with run_nodes(node), await connect_as_member(node, node.identity) as stream:
         await send_ignoring_errors(stream, UPGRADE)
         assert await read_to_end(stream) == b""
 
 
-async def test_more_calls_than_allowed_are_told_busy() -> None:
-    node, friend = make_node(1), make_node(2)
-    ask = {"t": "test_ask", "text": "sleep"}
-    async with serving(node, friend):
-        async with member(node) as socket:
+async def test_requests_over_concurrency_limit_fail_with_busy() -> None:
+    node, honest = make_node(1), make_node(2)
+    body = {"t": "test_ask", "text": "sleep"}
+    async with run_nodes(node, honest):
+        async with open_member_websocket(node) as socket:
             for number in range(257):
-                request = {"t": "request", "id": number + 1, "body": ask}
+                request = {"t": "request", "id": number + 1, "body": body}
                 await socket.send_message(cbor2.dumps(request, canonical=True))
             with trio.fail_after(5):
-                answer = cbor2.loads(cast(bytes, await socket.get_message()))
-            assert (answer["t"], answer["id"], answer["code"]) == ("failure", 257, "busy")
-        await assert_serving(node, friend)
+                response = cbor2.loads(cast(bytes, await socket.get_message()))
+            assert (response["t"], response["id"], response["code"]) == ("failure", 257, "busy")
+        await assert_serving(node, honest)
 
 
-async def test_of_too_many_notices_some_are_dropped() -> None:
-    node, friend = make_node(1), make_node(2)
-    notice = {"t": "notice", "body": {"t": "test_ask", "text": "sleep"}}
-    async with serving(node, friend):
-        async with member(node) as socket:
+async def test_notifications_over_concurrency_limit_are_dropped() -> None:
+    node, honest = make_node(1), make_node(2)
+    notification = {"t": "notice", "body": {"t": "test_ask", "text": "sleep"}}
+    async with run_nodes(node, honest):
+        async with open_member_websocket(node) as socket:
             for _ in range(MAX_INBOUND_CALLS + 10):
-                await socket.send_message(cbor2.dumps(notice, canonical=True))
+                await socket.send_message(cbor2.dumps(notification, canonical=True))
             request = {"t": "request", "id": 1, "body": {"t": "test_ask", "text": "after them"}}
             await socket.send_message(cbor2.dumps(request, canonical=True))
             with trio.fail_after(20):
                 await socket.get_message()
         assert node.metrics.value("link_dropped", reason="notices") == 10
-        await assert_serving(node, friend)
+        await assert_serving(node, honest)
 
 
 @pytest.mark.parametrize("http_response", [b"HTTP/1.1 101 Hello\r\n\r\n", b"garbage\r\n\r\n"])
-async def test_a_member_that_opens_no_websocket_is_given_up_at_once(http_response: bytes) -> None:
-    node, friend = make_node(1), make_node(2)
+async def test_invalid_upgrade_response_fails_immediately(http_response: bytes) -> None:
+    node, honest = make_node(1), make_node(2)
     port = await TrioNetwork().bind(LOCALHOST)
 
     async def listen() -> None:
-        stream = await greeted_stream(port, STRANGER)
+        stream = await accept_as_member(port, ATTACKER)
         await stream.receive_some()
         await stream.send_all(http_response)
         await read_to_end(stream)
         await stream.aclose()
 
-    async with serving(node, friend), trio.open_nursery() as nursery:
+    async with run_nodes(node, honest), trio.open_nursery() as nursery:
         nursery.start_soon(listen)
         with pytest.raises(ProtocolError):
-            await node.pool.request_address(port.address, Ask(text="hi"), Answer, 60)
-        await assert_serving(node, friend)
+            await node.pool.request_address(port.address, EchoRequest(text="hi"), EchoResponse, 60)
+        await assert_serving(node, honest)
     await port.aclose()
 
 
-async def test_members_with_many_connections_keep_no_other_out() -> None:
-    node, friend = make_node(1, env=replace(create_real_env(), max_connections=4)), make_node(2)
-    async with serving(node, friend), AsyncExitStack() as stack:
-        await assert_serving(node, friend)
+async def test_connection_limit_evicts_from_node_with_most_connections() -> None:
+    node, honest = make_node(1, env=replace(create_real_env(), max_connections=4)), make_node(2)
+    async with run_nodes(node, honest), AsyncExitStack() as stack:
+        await assert_serving(node, honest)
         for _ in range(4):
-            await stack.enter_async_context(member(node))
-        await assert_serving(node, friend)
+            await stack.enter_async_context(open_member_websocket(node))
+        await assert_serving(node, honest)
         assert node.metrics.value("link_displaced") == 1
-        assert friend.metrics.value("link_opened") == 1
+        assert honest.metrics.value("link_opened") == 1
 
 
-async def test_each_connection_over_the_limit_displaces_another_one() -> None:
+async def test_each_connection_over_limit_evicts_different_connection() -> None:
     """This must hold even while the previously evicted connection is still shutting down."""
     node = make_node(1, env=replace(create_real_env(), max_connections=3))
-    friend, other = make_node(2), make_node(3)
+    honest, other = make_node(2), make_node(3)
     ended = trio.Event()
 
-    async def toil(_peer: Peer, _toil: Toil) -> None:
+    async def handle_uncancellable(_peer: Peer, _request: UncancellableRequest) -> None:
         with trio.CancelScope(shield=True):
             await ended.wait()
 
-    node.pool.register_handler(Toil, toil)
-    async with serving(node, friend, other), member(node) as first, member(node), member(node):
+    node.pool.register_handler(UncancellableRequest, handle_uncancellable)
+    async with (
+        run_nodes(node, honest, other),
+        open_member_websocket(node) as first,
+        open_member_websocket(node),
+        open_member_websocket(node),
+    ):
         await first.send_message(
             cbor2.dumps({"t": "notice", "body": {"t": "test_uncancellable"}}, canonical=True)
         )
         await trio.testing.wait_all_tasks_blocked(0.01)
-        for each in (friend, other):
-            await assert_serving(node, each)
+        for client in (honest, other):
+            await assert_serving(node, client)
         assert node.metrics.value("link_displaced") == 2
         assert len(node.pool._connections) == 4
         ended.set()
 
 
-async def test_a_member_that_breaks_its_connections_has_nobody_call_an_address_without_end(
+async def test_failed_redials_are_rate_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Each broken connection triggers a redial, and the address could belong to a third party."""
@@ -336,71 +343,71 @@ async def test_a_member_that_breaks_its_connections_has_nobody_call_an_address_w
     monkeypatch.setattr(pool, "TRIGGERED_DIALS_PER_S", 0.001)
     dialled: list[Address] = []
 
-    class NobodyThere(TrioNetwork):
+    class RefusingNetwork(TrioNetwork):
         async def dial(self, address: Address) -> TcpStream:
             dialled.append(address)
             raise ConnectionRefusedError
 
-    node = make_node(1, env=env_over(NobodyThere()))
-    async with serving(node):
+    node = make_node(1, env=make_env(RefusingNetwork()))
+    async with run_nodes(node):
         node.addresses[MEMBER.node_id] = Address("192.0.2.1", 1)
         for _ in range(20):
-            async with member(node):
+            async with open_member_websocket(node):
                 pass
             await trio.testing.wait_all_tasks_blocked(0.001)
         assert 5 <= len(dialled) <= 6
 
 
-async def test_a_member_that_never_reads_does_not_fill_the_memory() -> None:
-    node, friend = make_node(1), make_node(2)
-    ask = {"t": "test_ask", "text": "x" * 60_000}
-    async with serving(node, friend), member(node) as socket:
+async def test_peer_that_never_reads_cannot_exhaust_memory() -> None:
+    node, honest = make_node(1), make_node(2)
+    body = {"t": "test_ask", "text": "x" * 60_000}
+    async with run_nodes(node, honest), open_member_websocket(node) as socket:
         for number in range(1000):
-            request = {"t": "request", "id": number + 1, "body": ask}
+            request = {"t": "request", "id": number + 1, "body": body}
             await socket.send_message(cbor2.dumps(request, canonical=True))
-        await assert_serving(node, friend)
+        await assert_serving(node, honest)
         # The node stops running handlers once the socket buffers and call slots are full.
-        assert len(node.told) < 600
+        assert len(node.received) < 600
         assert node.metrics.value("link_dropped", reason="busy") > 400
 
 
-class Toil(Message, frozen=True, kw_only=True, tag="test_uncancellable"):
+class UncancellableRequest(Message, frozen=True, kw_only=True, tag="test_uncancellable"):
     """A message whose handler cannot be cancelled."""
 
 
-async def test_requests_that_are_taken_back_at_once_do_not_heap_up_work() -> None:
-    node, friend = make_node(1), make_node(2)
-    running = most = 0
+async def test_rapid_cancellation_does_not_bypass_concurrency_limit() -> None:
+    node, honest = make_node(1), make_node(2)
+    running = peak = 0
 
-    async def toil(_peer: Peer, _toil: Toil) -> Answer:
-        nonlocal running, most
+    async def handle_uncancellable(_peer: Peer, _request: UncancellableRequest) -> EchoResponse:
+        nonlocal running, peak
         running += 1
-        most = max(most, running)
+        peak = max(peak, running)
         with trio.CancelScope(shield=True):  # behaves like a worker thread
             await trio.sleep(0.05)
         running -= 1
-        return Answer(text="")
+        return EchoResponse(text="")
 
-    node.pool.register_handler(Toil, toil)
-    async with serving(node, friend), member(node) as socket:
+    node.pool.register_handler(UncancellableRequest, handle_uncancellable)
+    async with run_nodes(node, honest), open_member_websocket(node) as socket:
         for number in range(1, 1000):
             request = {"t": "request", "id": number, "body": {"t": "test_uncancellable"}}
             await socket.send_message(cbor2.dumps(request, canonical=True))
             await socket.send_message(cbor2.dumps({"t": "cancel", "id": number}, canonical=True))
-    assert 0 < most <= MAX_INBOUND_CALLS
+    assert 0 < peak <= MAX_INBOUND_CALLS
 
 
-async def test_a_bad_message_on_a_piece_channel_closes_it() -> None:
-    node, friend = make_node(1), make_node(2)
+async def test_invalid_message_closes_piece_channel() -> None:
+    node, honest = make_node(1), make_node(2)
 
     async def serve(channel: Any) -> None:
         await channel.receive()
 
     node.pool.register_channel_handler(serve)
-    async with serving(node, friend):
+    async with run_nodes(node, honest):
         for data in (b"\xff", cbor2.dumps({"t": "test_ask", "text": "x"}, canonical=True)):
-            async with member(node, "pieces") as socket:
+            async with open_member_websocket(node, "pieces") as socket:
                 await socket.send_message(data)
                 with pytest.raises(ConnectionClosed), trio.fail_after(5):
                     await socket.get_message()
-        await assert_serving(node, friend)
+        await assert_serving(node, honest)

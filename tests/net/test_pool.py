@@ -38,217 +38,217 @@ from gossipcache.system.sockets import TrioNetwork
 from tests.fakes.authority import FakeCluster
 from tests.net.harness import (
     LOCALHOST,
-    Answer,
-    Ask,
-    LinkNode,
+    EchoRequest,
+    EchoResponse,
+    RpcNode,
+    accept_as_member,
     dial,
-    greeted_stream,
     make_node,
-    serving,
+    run_nodes,
 )
 
 
-async def test_requests_go_both_ways_over_one_connection() -> None:
+async def test_connection_carries_requests_in_both_directions() -> None:
     one, two = make_node(1), make_node(2)
-    async with serving(one, two):
-        assert await one.ask(two, "hello") == "HELLO"
-        assert await two.ask(one, "back") == "BACK"
+    async with run_nodes(one, two):
+        assert await one.echo(two, "hello") == "HELLO"
+        assert await two.echo(one, "back") == "BACK"
         assert one.metrics.value("link_opened") == two.metrics.value("link_opened") == 1
 
 
-async def test_many_requests_at_once_dial_once_and_find_their_answers() -> None:
+async def test_concurrent_requests_share_one_dial() -> None:
     one, two = make_node(1), make_node(2)
-    answers: dict[int, str] = {}
+    responses: dict[int, str] = {}
 
-    async def ask(number: int) -> None:
-        answers[number] = await one.ask(two, f"n{number}")
+    async def send_request(number: int) -> None:
+        responses[number] = await one.echo(two, f"n{number}")
 
-    async with serving(one, two):
+    async with run_nodes(one, two):
         async with trio.open_nursery() as nursery:
             for number in range(100):
-                nursery.start_soon(ask, number)
-        assert answers == {number: f"N{number}" for number in range(100)}
+                nursery.start_soon(send_request, number)
+        assert responses == {number: f"N{number}" for number in range(100)}
         assert two.metrics.value("link_opened") == 1
 
 
-async def test_simultaneous_dials_are_fine() -> None:
+async def test_simultaneous_dials_from_both_sides_succeed() -> None:
     one, two = make_node(1), make_node(2)
-    async with serving(one, two), trio.open_nursery() as nursery:
-        nursery.start_soon(one.ask, two)
-        nursery.start_soon(two.ask, one)
+    async with run_nodes(one, two), trio.open_nursery() as nursery:
+        nursery.start_soon(one.echo, two)
+        nursery.start_soon(two.echo, one)
 
 
-async def test_a_node_is_served_by_its_own_handlers_like_any_other() -> None:
+async def test_loopback_transport_dispatches_locally_and_remotely() -> None:
     one, two = make_node(1), make_node(2)
-    me = Peer(one.node_id, one.identity.public_key, frozenset(), 1, LOCALHOST)
-    links = pool.LoopbackTransport(one.pool, me)
-    heard: list[NodeId] = []
+    local_peer = Peer(one.node_id, one.identity.public_key, frozenset(), 1, LOCALHOST)
+    transport = pool.LoopbackTransport(one.pool, local_peer)
+    senders: list[NodeId] = []
 
-    async def echo(peer: Peer, said: Answer) -> Answer:
-        heard.append(peer.node_id)
-        if said.text == "slow":
+    async def echo(peer: Peer, message: EchoResponse) -> EchoResponse:
+        senders.append(peer.node_id)
+        if message.text == "slow":
             await trio.sleep_forever()
-        return said
+        return message
 
-    links.register_handler(Answer, echo)
-    two.pool.register_handler(Answer, echo)
-    said = Answer(text="hi")
-    async with serving(one, two):
+    transport.register_handler(EchoResponse, echo)
+    two.pool.register_handler(EchoResponse, echo)
+    message = EchoResponse(text="hi")
+    async with run_nodes(one, two):
         for node in (one, two):
-            await links.notify(node.node_id, said)
-            assert await links.request(node.node_id, said, Answer, 5.0) == said
-            assert links.is_reachable(node.node_id)
-        assert heard == [one.node_id] * 4
+            await transport.notify(node.node_id, message)
+            assert await transport.request(node.node_id, message, EchoResponse, 5.0) == message
+            assert transport.is_reachable(node.node_id)
+        assert senders == [one.node_id] * 4
         with pytest.raises(TimedOut):
-            await links.request(one.node_id, Answer(text="slow"), Answer, 0.01)
+            await transport.request(one.node_id, EchoResponse(text="slow"), EchoResponse, 0.01)
         with pytest.raises(ProtocolError):
-            await links.request(one.node_id, said, Ask, 5.0)
+            await transport.request(one.node_id, message, EchoRequest, 5.0)
         with pytest.raises(NodeUnreachable):
-            await links.notify(one.node_id, Ask(text="no local handler"))
+            await transport.notify(one.node_id, EchoRequest(text="no local handler"))
 
 
-async def test_a_notice_arrives() -> None:
+async def test_notification_is_delivered() -> None:
     one, two = make_node(1), make_node(2)
-    async with serving(one, two):
-        await one.pool.notify(two.node_id, Ask(text="update"))
-        await one.ask(two, "after")
-        assert two.told == ["update", "after"]
+    async with run_nodes(one, two):
+        await one.pool.notify(two.node_id, EchoRequest(text="update"))
+        await one.echo(two, "after")
+        assert two.received == ["update", "after"]
 
 
-async def test_errors_of_the_handler_are_raised_at_the_caller(
+async def test_handler_error_is_raised_on_caller(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     one, two = make_node(1), make_node(2)
-    async with serving(one, two):
+    async with run_nodes(one, two):
         with pytest.raises(NotPermitted, match="forbidden") as caught:
-            await one.ask(two, "forbidden")
+            await one.echo(two, "forbidden")
         # Hints are never taken from a remote node, which could use them to mislead the user.
         assert caught.value.hint == NotPermitted.default_hint
         with pytest.raises(GossipcacheError, match="internal error"):
-            await one.ask(two, "crash")
+            await one.echo(two, "crash")
         assert "RuntimeError: a bug" in caplog.text, "the serving node should log the cause"
-        assert await one.ask(two, "alive") == "ALIVE"
+        assert await one.echo(two, "alive") == "ALIVE"
 
 
-async def test_requests_and_notices_that_ended_make_room_for_the_next(
+async def test_finished_handlers_release_their_slots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(rpc, "MAX_INBOUND_CALLS", 2)
     one, two = make_node(1), make_node(2)
-    async with serving(one, two):
+    async with run_nodes(one, two):
         for _ in range(3):
             with pytest.raises(GossipcacheError, match="internal error"):
-                await one.ask(two, "crash")
+                await one.echo(two, "crash")
             with pytest.raises(TimedOut):
-                await one.ask(two, "sleep", timeout_s=0.05)
-            await one.pool.notify(two.node_id, Ask(text="crash"))
-            assert await one.ask(two, "hi") == "HI"
-            await one.pool.notify(two.node_id, Ask(text="update"))
-            assert await one.ask(two, "hi") == "HI"
-    assert two.told == ["hi", "update", "hi"] * 3
+                await one.echo(two, "sleep", timeout_s=0.05)
+            await one.pool.notify(two.node_id, EchoRequest(text="crash"))
+            assert await one.echo(two, "hi") == "HI"
+            await one.pool.notify(two.node_id, EchoRequest(text="update"))
+            assert await one.echo(two, "hi") == "HI"
+    assert two.received == ["hi", "update", "hi"] * 3
     assert two.metrics.value("link_handler_errors") == 6
 
 
-async def test_a_node_whose_signatures_do_not_hold_is_not_heard_for_a_while() -> None:
+async def test_peer_over_signature_limit_is_rejected() -> None:
     one, two = make_node(1), make_node(2)
-    async with serving(one, two):
-        await one.ask(two, "before")
+    async with run_nodes(one, two):
+        await one.echo(two, "before")
         two.pool._signature_limiter.penalize(one.node_id, 1_000_000, trio.current_time())
-        await one.pool.notify(two.node_id, Ask(text="update"))
+        await one.pool.notify(two.node_id, EchoRequest(text="update"))
         with pytest.raises(Busy, match="signatures"):
-            await one.ask(two, "request")
-    assert two.told == ["before"]
+            await one.echo(two, "request")
+    assert two.received == ["before"]
 
 
 @pytest.mark.parametrize("kind", ["request", "notification"])
-async def test_statements_that_do_not_hold_are_paid_for(kind: str) -> None:
+async def test_invalid_signatures_are_charged_to_sender(kind: str) -> None:
     one, two = make_node(1), make_node(2)
     two.pool._signature_limiter = PerSourceRateLimiter(burst=INVALID_SIGNATURE_COST, per_s=0.001)
-    async with serving(one, two):
+    async with run_nodes(one, two):
         for _ in range(2):
             if kind == "notification":
-                await one.pool.notify(two.node_id, Ask(text="forged"))
+                await one.pool.notify(two.node_id, EchoRequest(text="forged"))
                 continue
             with pytest.raises(IntegrityError):
-                await one.ask(two, "forged")
+                await one.echo(two, "forged")
         with pytest.raises(Busy, match="signatures"):
-            await one.ask(two, "request")
+            await one.echo(two, "request")
 
 
-async def test_pending_that_failed_are_counted_no_more() -> None:
-    one, stranger = make_node(1), make_node(2, cluster=FakeCluster())
-    async with serving(one, stranger):
+async def test_failed_handshake_releases_its_slot() -> None:
+    one, outsider = make_node(1), make_node(2, cluster=FakeCluster())
+    async with run_nodes(one, outsider):
         for _ in range(3):
             with pytest.raises(NotPermitted):
-                await stranger.ask(one)
+                await outsider.echo(one)
         await trio.testing.wait_all_tasks_blocked(0.01)
         assert len(one.pool._pending_handshakes) == 0
 
 
-async def test_an_unanswered_kind_and_an_unfitting_reply_are_protocol_errors() -> None:
+async def test_unknown_mistyped_or_oversized_message_is_protocol_error() -> None:
     one, two = make_node(1), make_node(2)
-    async with serving(one, two):
-        with pytest.raises(ProtocolError, match="unsupported.*test_answer"):
-            await one.pool.request(two.node_id, Answer(text="?"), Answer, 5)
+    async with run_nodes(one, two):
+        with pytest.raises(ProtocolError, match=r"unsupported.*test_answer"):
+            await one.pool.request(two.node_id, EchoResponse(text="?"), EchoResponse, 5)
         with pytest.raises(ProtocolError, match="does not fit"):
-            await one.pool.request(two.node_id, Ask(text="x"), Ask, 5)
+            await one.pool.request(two.node_id, EchoRequest(text="x"), EchoRequest, 5)
         with pytest.raises(ProtocolError, match="limit"):
-            await one.ask(two, "x" * 70_000)
-        assert await one.ask(two, "alive") == "ALIVE"
+            await one.echo(two, "x" * 70_000)
+        assert await one.echo(two, "alive") == "ALIVE"
 
 
-async def test_a_caller_that_gives_up_cancels_the_handler() -> None:
+async def test_cancelling_request_cancels_remote_handler() -> None:
     one, two = make_node(1), make_node(2)
-    async with serving(one, two):
+    async with run_nodes(one, two):
         with trio.fail_after(5):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(one.ask, two, "sleep")
-                await two.started.wait()
+                nursery.start_soon(one.echo, two, "sleep")
+                await two.handler_started.wait()
                 nursery.cancel_scope.cancel()
-            await two.cancelled.wait()
-        assert await one.ask(two, "alive") == "ALIVE"
+            await two.handler_cancelled.wait()
+        assert await one.echo(two, "alive") == "ALIVE"
 
 
-async def test_a_request_times_out() -> None:
+async def test_request_raises_timed_out() -> None:
     one, two = make_node(1), make_node(2)
-    async with serving(one, two):
+    async with run_nodes(one, two):
         with pytest.raises(TimedOut):
-            await one.ask(two, "sleep", timeout_s=0.05)
+            await one.echo(two, "sleep", timeout_s=0.05)
 
 
-async def test_a_refused_dial_is_told() -> None:
+async def test_refused_dial_is_reported_to_membership() -> None:
     one, two = make_node(1), make_node(2)
-    async with serving(two):
+    async with run_nodes(two):
         pass
-    async with serving(one):
-        one.knows(two)
+    async with run_nodes(one):
+        one.add_peer(two)
         with pytest.raises(NodeUnreachable):
-            await one.ask(two)
+            await one.echo(two)
     assert one.refused == [two.node_id]
 
 
-async def test_connections_of_a_lost_address_are_replaced() -> None:
+async def test_address_change_replaces_stale_connections() -> None:
     one, two = make_node(1), make_node(2)
     losses = (
         partial(one.pool.on_local_address_lost, "127.0.0.1"),
         partial(one.pool.on_peer_address_changed, two.node_id, "::1"),
     )
-    async with serving(one, two):
+    async with run_nodes(one, two):
         for lose in losses:
-            await one.ask(two)
+            await one.echo(two)
             opened = one.metrics.value("link_opened")
             # Neither call matches a connection: the first names us, the second changes nothing.
             one.pool.on_peer_address_changed(one.node_id, "10.0.0.9")
             one.pool.on_peer_address_changed(two.node_id, LOCALHOST.host)
-            assert await one.ask(two, "same") == "SAME"
+            assert await one.echo(two, "same") == "SAME"
             assert one.metrics.value("link_opened") == opened
             lose()
             await trio.testing.wait_all_tasks_blocked(0.01)
-            assert await one.ask(two, "new") == "NEW"
+            assert await one.echo(two, "new") == "NEW"
             assert one.metrics.value("link_opened") == opened + 1
 
 
-async def test_a_revocation_ends_the_connections_of_that_node_and_no_others() -> None:
+async def test_revocation_closes_only_revoked_nodes_connections() -> None:
     cluster = FakeCluster()
     one, revoked, other = (make_node(number, cluster=cluster) for number in (1, 2, 3))
 
@@ -256,34 +256,34 @@ async def test_a_revocation_ends_the_connections_of_that_node_and_no_others() ->
         await channel.receive()
 
     one.pool.register_channel_handler(serve)
-    async with serving(one, revoked, other):
-        await other.ask(one)
+    async with run_nodes(one, revoked, other):
+        await other.echo(one)
         channel = await revoked.pool.open_channel(one.node_id)
         async with trio.open_nursery() as nursery:
 
-            async def ask() -> None:
+            async def send_request() -> None:
                 with pytest.raises(NotPermitted, match="revoked"):
-                    await revoked.ask(one, "sleep", timeout_s=60)
+                    await revoked.echo(one, "sleep", timeout_s=60)
 
-            nursery.start_soon(ask)
-            await one.started.wait()
+            nursery.start_soon(send_request)
+            await one.handler_started.wait()
             one.pool.close_unauthorized()
-            assert await revoked.ask(one, "not revoked yet") == "NOT REVOKED YET"
+            assert await revoked.echo(one, "not revoked yet") == "NOT REVOKED YET"
 
-            decision = cluster.credentials(one.identity, revoked_nodes=[revoked.node_id])
-            one.pool._trust.apply_update(None, decode(decision.policy, Signed))
+            credentials = cluster.credentials(one.identity, revoked_nodes=[revoked.node_id])
+            one.pool._trust.apply_update(None, decode(credentials.policy, Signed))
             one.pool.close_unauthorized()
             with trio.fail_after(5), pytest.raises(trio.EndOfChannel):
                 await channel.receive()
         assert one.metrics.value("link_revoked") == 2
         with pytest.raises(NotPermitted) as refused:
-            await revoked.ask(one)
+            await revoked.echo(one)
         assert "gossipcache join CODE" in refused.value.hint
-        assert await other.ask(one, "still here") == "STILL HERE"
+        assert await other.echo(one, "still here") == "STILL HERE"
         assert other.metrics.value("link_opened") == 1
 
 
-async def test_a_node_that_is_revoked_while_it_connects_is_not_let_in(
+async def test_node_revoked_during_handshake_is_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = FakeCluster()
@@ -291,23 +291,23 @@ async def test_a_node_that_is_revoked_while_it_connects_is_not_let_in(
     open_stream = WebSocketStream.open
 
     async def revoke_first(stream: WebSocketStream, *arguments: Any) -> Any:
-        decision = cluster.credentials(one.identity, revoked_nodes=[revoked.node_id])
-        one.pool._trust.apply_update(None, decode(decision.policy, Signed))
+        credentials = cluster.credentials(one.identity, revoked_nodes=[revoked.node_id])
+        one.pool._trust.apply_update(None, decode(credentials.policy, Signed))
         one.pool.close_unauthorized()
         return await open_stream(stream, *arguments)
 
     monkeypatch.setattr(WebSocketStream, "open", revoke_first)
-    async with serving(one, revoked):
+    async with run_nodes(one, revoked):
         with pytest.raises(GossipcacheError):
-            await revoked.ask(one)
-        assert one.told == []
+            await revoked.echo(one)
+        assert one.received == []
 
 
-async def test_the_memory_of_a_closed_connection_is_free_at_once() -> None:
+async def test_closed_connection_is_freed_without_gc() -> None:
     """A node rarely runs a full garbage collection, so reference counting has to suffice."""
 
     def count() -> int:
-        return sum(isinstance(each, trio.SSLStream) for each in gc.get_objects())
+        return sum(isinstance(obj, trio.SSLStream) for obj in gc.get_objects())
 
     async def serve(channel: PieceChannel) -> None:
         with suppress(trio.EndOfChannel):
@@ -319,11 +319,13 @@ async def test_the_memory_of_a_closed_connection_is_free_at_once() -> None:
     before = count()
     gc.disable()
     try:
-        async with serving(one, two):
+        async with run_nodes(one, two):
             for _ in range(5):
-                await one.ask(two)
+                await one.echo(two)
                 assert two.address is not None
-                await one.pool.request_address(two.address, Ask(text="x"), Answer, 5.0)
+                await one.pool.request_address(
+                    two.address, EchoRequest(text="x"), EchoResponse, 5.0
+                )
                 channel = await one.pool.open_channel(two.node_id)
                 await channel.aclose()
                 del channel
@@ -336,32 +338,34 @@ async def test_the_memory_of_a_closed_connection_is_free_at_once() -> None:
 
 
 @pytest.mark.parametrize("by_address", [False, True])
-async def test_a_request_is_repeated_if_its_connection_was_just_closed_in_order(
+async def test_request_is_retried_after_graceful_close(
     by_address: bool,
 ) -> None:
     one, two = make_node(1), make_node(2)
-    async with serving(one, two):
+    async with run_nodes(one, two):
         assert two.address is not None
         for text in ("first", "second"):
             if by_address:
-                await one.pool.request_address(two.address, Ask(text=text), Answer, 5.0)
+                await one.pool.request_address(
+                    two.address, EchoRequest(text=text), EchoResponse, 5.0
+                )
             else:
-                await one.ask(two, text)
+                await one.echo(two, text)
             for scope in two.pool._connections:
                 scope.cancel()
-        assert two.told == ["first", "second"]
+        assert two.received == ["first", "second"]
         assert one.metrics.value("link_opened") == 2
     assert one.refused == []
 
 
-async def test_whoever_has_no_certificate_may_only_ask_a_scheduler_for_one() -> None:
+async def test_client_without_certificate_can_only_enroll() -> None:
     cluster = FakeCluster()
 
-    async def admit(stream: ByteStream) -> None:
+    async def enroll_node(stream: ByteStream) -> None:
         assert await stream.receive_some() == b"request"
         await stream.send_all(b"response")
 
-    async def answer_of(node: LinkNode, purpose: str) -> bytes:
+    async def probe(node: RpcNode, purpose: str) -> bytes:
         context = ssl.create_default_context()
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.set_alpn_protocols([purpose])
@@ -373,160 +377,169 @@ async def test_whoever_has_no_certificate_may_only_ask_a_scheduler_for_one() -> 
             except trio.BrokenResourceError:
                 return b""
 
-    peer, scheduler = make_node(1, cluster=cluster), make_node(2, cluster=cluster, admit=admit)
-    async with serving(peer, scheduler):
-        assert await answer_of(scheduler, enroll.ALPN) == b"response"
-        assert await answer_of(peer, enroll.ALPN) == b""
-        assert await answer_of(scheduler, "gossipcache/1") == b""
+    peer, scheduler = (
+        make_node(1, cluster=cluster),
+        make_node(2, cluster=cluster, enrollment_handler=enroll_node),
+    )
+    async with run_nodes(peer, scheduler):
+        assert await probe(scheduler, enroll.ALPN) == b"response"
+        assert await probe(peer, enroll.ALPN) == b""
+        assert await probe(scheduler, "gossipcache/1") == b""
 
 
-async def test_an_address_that_hangs_up_at_once_cannot_be_reached() -> None:
+async def test_request_raises_unreachable_when_server_hangs_up() -> None:
     one = make_node(1)
     port = await TrioNetwork().bind(LOCALHOST)
 
     async def hang_up() -> None:
         await (await port.accept()).aclose()
 
-    async with serving(one), trio.open_nursery() as nursery:
+    async with run_nodes(one), trio.open_nursery() as nursery:
         nursery.start_soon(hang_up)
         with pytest.raises(NodeUnreachable, match="closed the connection"):
-            await one.pool.request_address(port.address, Ask(text="anybody?"), Answer, 5.0)
+            await one.pool.request_address(
+                port.address, EchoRequest(text="anybody?"), EchoResponse, 5.0
+            )
         await port.aclose()
 
 
-async def test_an_address_at_which_another_program_listens_is_to_be_checked() -> None:
+async def test_non_tls_server_is_protocol_error() -> None:
     one = make_node(1)
     port = await TrioNetwork().bind(LOCALHOST)
 
-    async def answer() -> None:
+    async def respond() -> None:
         async with await port.accept() as stream:
             await stream.receive_some()
             await stream.send_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
-    async with serving(one), trio.open_nursery() as nursery:
-        nursery.start_soon(answer)
+    async with run_nodes(one), trio.open_nursery() as nursery:
+        nursery.start_soon(respond)
         with pytest.raises(ProtocolError, match="does not use TLS"):
-            await one.pool.request_address(port.address, Ask(text="x"), Answer, 5)
+            await one.pool.request_address(port.address, EchoRequest(text="x"), EchoResponse, 5)
     await port.aclose()
 
 
-async def test_an_unknown_node_is_unreachable() -> None:
+async def test_node_without_address_is_unreachable() -> None:
     one = make_node(1)
-    async with serving(one):
+    async with run_nodes(one):
         with pytest.raises(NodeUnreachable, match="address unknown"):
-            await one.pool.request(make_node(2).node_id, Ask(text=""), Answer, 5)
+            await one.pool.request(make_node(2).node_id, EchoRequest(text=""), EchoResponse, 5)
 
 
-async def test_another_key_at_the_address_is_not_the_node() -> None:
+async def test_dial_fails_when_different_node_has_address() -> None:
     one, two, three = make_node(1), make_node(2), make_node(3)
-    async with serving(one, two):
+    async with run_nodes(one, two):
         one.addresses[three.node_id] = one.addresses[two.node_id]
         with pytest.raises(NodeUnreachable, match="different node"):
-            await one.ask(three)
-        assert await one.ask(two) == "HI"
+            await one.echo(three)
+        assert await one.echo(two) == "HI"
 
 
-async def test_a_seed_is_asked_by_its_address_and_its_connection_is_kept() -> None:
+async def test_seed_connection_is_reused() -> None:
     one, two = make_node(1), make_node(2)
-    async with serving(one, two):
+    async with run_nodes(one, two):
         assert two.address is not None
         for _ in range(2):
-            peer, answer = await one.pool.request_address(two.address, Ask(text="x"), Answer, 5)
-            assert (peer.node_id, answer.text) == (two.node_id, "X")
-        assert await one.ask(two) == "HI"
+            peer, response = await one.pool.request_address(
+                two.address, EchoRequest(text="x"), EchoResponse, 5
+            )
+            assert (peer.node_id, response.text) == (two.node_id, "X")
+        assert await one.echo(two) == "HI"
         assert two.metrics.value("link_opened") == 1
 
 
-async def test_a_node_with_all_its_connections_can_still_be_called_by_its_address(
+async def test_outbound_dial_is_exempt_from_inbound_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(pool, "MAX_INBOUND_CONNECTIONS_PER_NODE", 1)
     one, two = make_node(1), make_node(2)
-    async with serving(one, two):
-        await two.ask(one)
+    async with run_nodes(one, two):
+        await two.echo(one)
         assert two.address is not None
-        _, answer = await one.pool.request_address(two.address, Ask(text="x"), Answer, 5)
-        assert answer.text == "X"
+        _, response = await one.pool.request_address(
+            two.address, EchoRequest(text="x"), EchoResponse, 5
+        )
+        assert response.text == "X"
 
 
-async def test_of_two_connections_with_a_node_the_one_that_is_left_is_used() -> None:
+async def test_remaining_connection_is_used_when_other_closes() -> None:
     one, two = make_node(1), make_node(2)
-    async with serving(one, two):
+    async with run_nodes(one, two):
         assert two.address is not None
-        await one.ask(two)
-        await one.pool.request_address(two.address, Ask(text="x"), Answer, 5)
+        await one.echo(two)
+        await one.pool.request_address(two.address, EchoRequest(text="x"), EchoResponse, 5)
         assert one.metrics.value("link_opened") == 2
         next(iter(one.pool._connections)).cancel()
         await trio.testing.wait_all_tasks_blocked(0.01)
-        for asker, asked in ((one, two), (two, one)):
-            assert await asker.ask(asked) == "HI"
+        for client, server in ((one, two), (two, one)):
+            assert await client.echo(server) == "HI"
         assert one.metrics.value("link_opened") == 2
 
 
-async def test_a_connection_ends_when_its_node_is_refused_as_a_copy() -> None:
+async def test_duplicate_key_error_closes_connection() -> None:
     one, two = make_node(1), make_node(2)
-    async with serving(one, two):
+    async with run_nodes(one, two):
         with pytest.raises(DuplicateNodeKey):
-            await one.ask(two, "copy")
-        assert await two.ask(one) == "HI"
+            await one.echo(two, "copy")
+        assert await two.echo(one) == "HI"
         assert two.metrics.value("link_opened") == 2
 
 
 @pytest.mark.parametrize("cluster", [None, FakeCluster()], ids=["standalone", "cluster"])
-async def test_a_node_that_dials_itself_is_told_so(cluster: FakeCluster | None) -> None:
+async def test_dialling_own_address_raises_self_connection(cluster: FakeCluster | None) -> None:
     one = make_node(1, cluster=cluster)
-    async with serving(one):
+    async with run_nodes(one):
         assert one.address is not None
         with pytest.raises(SelfConnection):
-            await one.pool.request_address(one.address, Ask(text="x"), Answer, 5)
+            await one.pool.request_address(one.address, EchoRequest(text="x"), EchoResponse, 5)
 
 
-async def test_pending_requests_fail_at_once_when_the_node_goes() -> None:
+async def test_pending_requests_fail_when_peer_shuts_down() -> None:
     one, two = make_node(1), make_node(2)
-    async with serving(one), trio.open_nursery() as nursery:
+    async with run_nodes(one), trio.open_nursery() as nursery:
 
-        async def ask() -> None:
+        async def send_request() -> None:
             with pytest.raises(NodeUnreachable), trio.fail_after(5):
-                await one.ask(two, "sleep", timeout_s=60)
+                await one.echo(two, "sleep", timeout_s=60)
 
-        async with serving(two):
-            one.knows(two)
-            nursery.start_soon(ask)
-            await two.started.wait()
+        async with run_nodes(two):
+            one.add_peer(two)
+            nursery.start_soon(send_request)
+            await two.handler_started.wait()
 
 
-async def test_a_connection_that_ended_makes_room_for_the_next(
+async def test_closed_connection_releases_its_slot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(pool, "MAX_INBOUND_CONNECTIONS_PER_NODE", 1)
     one, two = make_node(1), make_node(2)
-    async with serving(one, two):
+    async with run_nodes(one, two):
         for _ in range(3):
-            assert await one.ask(two) == "HI"
+            assert await one.echo(two) == "HI"
             for scope in one.pool._connections:
                 scope.cancel()
             await trio.testing.wait_all_tasks_blocked(0.01)
         assert two.metrics.value("link_opened") == 3
 
 
-async def test_a_node_that_answers_with_no_websocket_breaks_the_protocol() -> None:
+async def test_non_websocket_response_is_protocol_error() -> None:
     node, port = make_node(1), await TrioNetwork().bind(LOCALHOST)
 
-    async def answer() -> None:
-        stream = await greeted_stream(port, Identity(b"t" * 32))
+    async def respond() -> None:
+        stream = await accept_as_member(port, Identity(b"t" * 32))
         await stream.receive_some()
         await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello")
         assert await stream.receive_some() == b""
         await stream.aclose()
 
-    async with serving(node), trio.open_nursery() as nursery:
-        nursery.start_soon(answer)
+    async with run_nodes(node), trio.open_nursery() as nursery:
+        nursery.start_soon(respond)
         with pytest.raises(ProtocolError, match="reserved bits"):
-            await node.pool.request_address(port.address, Ask(text="x"), Answer, 5.0)
+            await node.pool.request_address(port.address, EchoRequest(text="x"), EchoResponse, 5.0)
     await port.aclose()
 
 
-async def test_a_node_with_many_piece_channels_gets_no_further_one(
+async def test_piece_channels_over_limit_are_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(pool, "MAX_CHANNELS_PER_NODE", 2)
@@ -537,17 +550,17 @@ async def test_a_node_with_many_piece_channels_gets_no_further_one(
         await channel.receive()
 
     parent.pool.register_channel_handler(serve)
-    async with serving(parent, child):
+    async with run_nodes(parent, child):
         for _ in range(2):
             channel = await child.pool.open_channel(parent.node_id)
             assert await channel.receive() == OpenTaskResponse(complete=True)
-        further = await child.pool.open_channel(parent.node_id)
+        extra = await child.pool.open_channel(parent.node_id)
         with pytest.raises(trio.EndOfChannel):
-            await further.receive()
+            await extra.receive()
 
 
 @pytest.mark.parametrize("ending", ["child-closes", "handler-returns", "handler-raises"])
-async def test_a_piece_channel_that_ended_makes_room_for_the_next(
+async def test_closed_piece_channel_releases_its_slot(
     monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     monkeypatch.setattr(pool, "MAX_CHANNELS_PER_NODE", 1)
@@ -566,7 +579,7 @@ async def test_a_piece_channel_that_ended_makes_room_for_the_next(
             served.set()
 
     parent.pool.register_channel_handler(serve)
-    async with serving(parent, child):
+    async with run_nodes(parent, child):
         for _ in range(3):
             channel = await child.pool.open_channel(parent.node_id)
             assert await channel.receive() == OpenTaskResponse(complete=True)
@@ -580,27 +593,27 @@ async def test_a_piece_channel_that_ended_makes_room_for_the_next(
 @pytest.mark.parametrize(
     "others", [None, FakeCluster("other")], ids=["standalone", "other-cluster"]
 )
-async def test_a_node_of_another_cluster_is_refused(others: FakeCluster | None) -> None:
+async def test_node_from_other_cluster_is_rejected(others: FakeCluster | None) -> None:
     one, two = make_node(1, cluster=FakeCluster()), make_node(2, cluster=others)
-    async with serving(one, two):
-        for asker, asked in ((one, two), (two, one)):
+    async with run_nodes(one, two):
+        for client, server in ((one, two), (two, one)):
             with pytest.raises(ClusterMismatch, match="another cluster"):
-                await asker.ask(asked)
+                await client.echo(server)
             with pytest.raises(ClusterMismatch, match="another cluster"):
-                await asker.pool.open_channel(asked.node_id)
-    assert one.told == two.told == []
+                await client.pool.open_channel(server.node_id)
+    assert one.received == two.received == []
 
 
-async def test_a_stream_that_sends_nothing_is_dropped(autojump_clock: object) -> None:
+async def test_silent_connection_is_dropped(autojump_clock: object) -> None:
     one = make_node(1)
-    async with serving(one):
+    async with run_nodes(one):
         async with await dial(one) as stream:
             assert await stream.receive_some() == b""
         assert one.metrics.value("link_rejected", reason="timeout") == 1
 
 
 @pytest.mark.parametrize("kind", ["control", "pieces"])
-async def test_a_bug_in_one_connection_ends_no_other(
+async def test_unexpected_exception_closes_only_affected_connection(
     monkeypatch: pytest.MonkeyPatch, bugs: list[str], kind: str
 ) -> None:
     async def serve(channel: PieceChannel) -> None:
@@ -608,24 +621,24 @@ async def test_a_bug_in_one_connection_ends_no_other(
 
     one, two, other = make_node(1), make_node(2), make_node(3)
     two.pool.register_channel_handler(serve)
-    async with serving(one, two, other):
-        await one.ask(other)
+    async with run_nodes(one, two, other):
+        await one.echo(other)
         if kind == "control":
-            await one.ask(two)
+            await one.echo(two)
         else:
             await one.pool.open_channel(two.node_id)
         with monkeypatch.context() as patch:
-            say_goodbye = WebSocketStream.send_close
+            real_send_close = WebSocketStream.send_close
 
             async def fail_once(stream: WebSocketStream, code: int) -> None:
                 patch.undo()
-                await say_goodbye(stream, code)
+                await real_send_close(stream, code)
                 raise AssertionError("a bug")
 
             patch.setattr(WebSocketStream, "send_close", fail_once)
             next(reversed(one.pool._connections)).cancel()
             await trio.testing.wait_all_tasks_blocked(0.01)
-        assert await one.ask(other) == "HI"
+        assert await one.echo(other) == "HI"
         assert one.metrics.value("link_opened") == (2 if kind == "control" else 1)
     assert one.metrics.value("background_bugs") == 1
     bugs.clear()

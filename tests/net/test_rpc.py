@@ -24,99 +24,99 @@ from gossipcache.protocol.messages.rpc import (
     RpcRequest,
     RpcResponse,
 )
-from tests.net.harness import Answer, Ask
+from tests.net.harness import EchoRequest, EchoResponse
 
 
-def core() -> RpcProtocol:
-    return RpcProtocol({"test_ask": Ask})
+def make_protocol() -> RpcProtocol:
+    return RpcProtocol({"test_ask": EchoRequest})
 
 
-def asked(call_id: int) -> bytes:
+def encode_request(call_id: int) -> bytes:
     return encode(RpcRequest(id=call_id, body={"t": "test_ask", "text": "x"}))
 
 
-def cancelled(call_id: int) -> bytes:
+def encode_cancel(call_id: int) -> bytes:
     return encode(RpcCancel(id=call_id))
 
 
-def sent(effects: list[RpcEvent]) -> RpcResponse | RpcFailure:
-    (send,) = (effect for effect in effects if isinstance(effect, SendData))
-    answer: RpcResponse | RpcFailure = decode_unsigned(send.data, RpcResponse | RpcFailure)  # type: ignore[arg-type]
-    return answer
+def decode_sent_response(events: list[RpcEvent]) -> RpcResponse | RpcFailure:
+    (send,) = (event for event in events if isinstance(event, SendData))
+    response: RpcResponse | RpcFailure = decode_unsigned(send.data, RpcResponse | RpcFailure)  # type: ignore[arg-type]
+    return response
 
 
-def test_a_request_counts_until_its_answer_is_on_its_way() -> None:
-    rpc = core()
+def test_inbound_call_holds_slot_until_finished() -> None:
+    rpc = make_protocol()
     for number in range(1, MAX_INBOUND_CALLS + 1):
-        assert isinstance(rpc.receive(asked(number))[0], RequestReceived)
-        assert sent(rpc.send_response(number, Answer(text="y"))).id == number
-    assert rpc.receive(asked(1000))[0] == MessageDropped("busy")
+        assert isinstance(rpc.receive(encode_request(number))[0], RequestReceived)
+        assert decode_sent_response(rpc.send_response(number, EchoResponse(text="y"))).id == number
+    assert rpc.receive(encode_request(1000))[0] == MessageDropped("busy")
     rpc.finish_call(1)
-    assert isinstance(rpc.receive(asked(1000))[0], RequestReceived)
+    assert isinstance(rpc.receive(encode_request(1000))[0], RequestReceived)
 
 
-def test_a_request_that_is_taken_back_counts_until_its_work_has_ended() -> None:
-    rpc = core()
+def test_cancelled_call_holds_slot_until_finished() -> None:
+    rpc = make_protocol()
     for number in range(1, MAX_INBOUND_CALLS + 1):
-        rpc.receive(asked(number))
-        assert rpc.receive(cancelled(number)) == [RequestCancelled(number)]
-        assert rpc.receive(cancelled(number)) == []
-    assert rpc.receive(asked(1000))[0] == MessageDropped("busy")
-    assert rpc.send_response(1, Answer(text="y")) == []
+        rpc.receive(encode_request(number))
+        assert rpc.receive(encode_cancel(number)) == [RequestCancelled(number)]
+        assert rpc.receive(encode_cancel(number)) == []
+    assert rpc.receive(encode_request(1000))[0] == MessageDropped("busy")
+    assert rpc.send_response(1, EchoResponse(text="y")) == []
     with pytest.raises(ProtocolError, match="duplicate request ID: 1"):
-        rpc.receive(asked(1))
+        rpc.receive(encode_request(1))
     rpc.finish_call(1)
-    assert isinstance(rpc.receive(asked(1))[0], RequestReceived)
+    assert isinstance(rpc.receive(encode_request(1))[0], RequestReceived)
 
 
-def test_an_unknown_notice_changes_nothing() -> None:
-    rpc = core()
-    notice = RpcNotification(body={"t": "future_message_type"})
-    assert rpc.receive(encode(notice)) == [MessageDropped("message")]
-    assert isinstance(rpc.receive(asked(1))[0], RequestReceived)
+def test_unknown_notification_is_dropped() -> None:
+    rpc = make_protocol()
+    notification = RpcNotification(body={"t": "future_message_type"})
+    assert rpc.receive(encode(notification)) == [MessageDropped("message")]
+    assert isinstance(rpc.receive(encode_request(1))[0], RequestReceived)
 
 
-def test_a_message_of_the_largest_size_is_sent_and_no_larger_one() -> None:
-    tried = MAX_MESSAGE_BYTES - 500
-    _, data = core().start_request(Ask(text="x" * tried), Answer)
-    fits = tried + MAX_MESSAGE_BYTES - len(data)
-    _, data = core().start_request(Ask(text="x" * fits), Answer)
+def test_message_size_limit_is_exact() -> None:
+    probe_length = MAX_MESSAGE_BYTES - 500
+    _, data = make_protocol().start_request(EchoRequest(text="x" * probe_length), EchoResponse)
+    max_length = probe_length + MAX_MESSAGE_BYTES - len(data)
+    _, data = make_protocol().start_request(EchoRequest(text="x" * max_length), EchoResponse)
     assert len(data) == MAX_MESSAGE_BYTES
     with pytest.raises(ProtocolError, match="too large"):
-        core().start_request(Ask(text="x" * (fits + 1)), Answer)
+        make_protocol().start_request(EchoRequest(text="x" * (max_length + 1)), EchoResponse)
 
 
-def test_an_error_is_told_by_its_code() -> None:
-    asker, answerer = core(), core()
-    call_id, data = asker.start_request(Ask(text="x"), Answer)
-    answerer.receive(data)
-    (send,) = answerer.send_error(call_id, Busy("later"))
+def test_error_type_survives_round_trip() -> None:
+    client, server = make_protocol(), make_protocol()
+    call_id, data = client.start_request(EchoRequest(text="x"), EchoResponse)
+    server.receive(data)
+    (send,) = server.send_error(call_id, Busy("later"))
     assert isinstance(send, SendData)
-    (failed,) = asker.receive(send.data)
+    (failed,) = client.receive(send.data)
     assert isinstance(failed, RequestFailed)
     assert isinstance(failed.error, Busy)
 
 
-def test_so_many_requests_may_wait_and_one_that_ends_makes_room(
+def test_outbound_call_limit_is_enforced_and_released(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("gossipcache.net.rpc.MAX_OUTBOUND_CALLS", 2)
-    asker, answerer = core(), core()
+    client, server = make_protocol(), make_protocol()
     for _ in range(3):
-        first, data = asker.start_request(Ask(text="x"), Answer)
-        second, _ = asker.start_request(Ask(text="x"), Answer)
+        first, data = client.start_request(EchoRequest(text="x"), EchoResponse)
+        second, _ = client.start_request(EchoRequest(text="x"), EchoResponse)
         with pytest.raises(Busy):
-            asker.start_request(Ask(text="x"), Answer)
-        answerer.receive(data)
-        (answer,) = answerer.send_response(first, Answer(text="y"))
-        assert isinstance(answer, SendData)
-        assert asker.receive(answer.data) == [ResponseReceived(first, Answer(text="y"))]
-        assert asker.receive(answer.data) == [MessageDropped("late_answer")]
-        assert asker.has_active_calls
-        assert isinstance(asker.cancel_request(second)[0], SendData)
-        assert asker.cancel_request(first) == []
-        assert not asker.has_active_calls
-        answerer.finish_call(first)
+            client.start_request(EchoRequest(text="x"), EchoResponse)
+        server.receive(data)
+        (response,) = server.send_response(first, EchoResponse(text="y"))
+        assert isinstance(response, SendData)
+        assert client.receive(response.data) == [ResponseReceived(first, EchoResponse(text="y"))]
+        assert client.receive(response.data) == [MessageDropped("late_answer")]
+        assert client.has_active_calls
+        assert isinstance(client.cancel_request(second)[0], SendData)
+        assert client.cancel_request(first) == []
+        assert not client.has_active_calls
+        server.finish_call(first)
     with pytest.raises(ProtocolError, match="limit"):
-        asker.start_request(Ask(text="x" * 70_000), Answer)
-    assert not asker.has_active_calls
+        client.start_request(EchoRequest(text="x" * 70_000), EchoResponse)
+    assert not client.has_active_calls

@@ -17,22 +17,22 @@ from gossipcache.protocol.signing import Identity
 from gossipcache.system.real_env import create_real_env
 from tests.fakes.authority import FakeCluster
 from tests.fakes.env import InlineWorkers
-from tests.net.harness import tls_of
+from tests.net.harness import make_tls
 from tests.net.memory import stream_pair
 
 R = TypeVar("R")
 
 
-def test_the_file_with_the_private_key_does_not_stay_open() -> None:
+def test_private_key_file_descriptor_is_closed() -> None:
     before = os.listdir("/proc/self/fd")
-    tls_of(Identity(b"1" * 32))
+    make_tls(Identity(b"1" * 32))
     assert os.listdir("/proc/self/fd") == before
 
 
-async def test_an_older_version_of_tls_is_refused() -> None:
+async def test_tls_1_2_is_rejected() -> None:
     async def refuse() -> None:
         with pytest.raises(trio.BrokenResourceError):
-            await tls_of(Identity(b"1" * 32)).accept(far)
+            await make_tls(Identity(b"1" * 32)).accept(far)
         await far.aclose()
 
     context = ssl.create_default_context()
@@ -45,7 +45,7 @@ async def test_an_older_version_of_tls_is_refused() -> None:
             await trio.SSLStream(near, context).do_handshake()
 
 
-async def test_a_certificate_that_comes_while_the_last_one_is_prepared_is_used() -> None:
+async def test_credentials_renewed_during_context_creation_are_used() -> None:
     class SlowWorkers(InlineWorkers):
         async def run(self, work: Callable[[], R]) -> R:
             done = work()
@@ -59,5 +59,5 @@ async def test_a_certificate_that_comes_while_the_last_one_is_prepared_is_used()
     near, far = stream_pair()
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(tls_of(other, FakeCluster("new").credentials(other)).accept, far)
+            nursery.start_soon(make_tls(other, FakeCluster("new").credentials(other)).accept, far)
             assert (await tls.connect(near, "control")).public_key == other.public_key

@@ -15,39 +15,39 @@ HEAD = b"HTTP/1.1 101 Switching Protocols\r\n\r\n"
 PONG = b"\x8a\x00"
 
 
-async def test_messages_above_the_allowed_rate_are_taken_in_more_slowly(
+async def test_messages_over_byte_rate_are_throttled(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     near, far = stream_pair()
     metrics = Metrics()
-    bulk = WebSocketStream(near, metrics, is_client=True, limits=FrameLimits(byte_rate=1000.0))
+    stream = WebSocketStream(near, metrics, is_client=True, limits=FrameLimits(byte_rate=1000.0))
     await far.send_all(HEAD)
-    assert await bulk.receive_some() == HEAD
-    begun = trio.current_time()
+    assert await stream.receive_some() == HEAD
+    started_at = trio.current_time()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(bulk.receive_some)
+        nursery.start_soon(stream.receive_some)
         for throttled in range(4):
             await far.send_all(encode_frame(bytes(950)))
-            assert await bulk.receive_message() == bytes(950)
+            assert await stream.receive_message() == bytes(950)
             assert metrics.value("link_throttled") == throttled
         nursery.cancel_scope.cancel()
-    assert trio.current_time() - begun > 2.8
+    assert trio.current_time() - started_at > 2.8
 
 
-async def test_to_forget_a_piece_that_has_come_does_no_harm_to_the_next_one() -> None:
+async def test_cancelling_other_piece_does_not_affect_current_piece() -> None:
     near, far = stream_pair()
-    bulk = WebSocketStream(near, Metrics(), is_client=True, allow_pieces=True)
+    stream = WebSocketStream(near, Metrics(), is_client=True, allow_pieces=True)
     await far.send_all(HEAD)
-    assert await bulk.receive_some() == HEAD
+    assert await stream.receive_some() == HEAD
     buffer, arrived = bytearray(2**17), trio.Event()
-    bulk.expect_piece(2, memoryview(buffer), arrived.set)
+    stream.expect_piece(2, memoryview(buffer), arrived.set)
     prefix = encode_piece_prefix(2, len(buffer))
     piece = encode_frame_header(len(prefix) + len(buffer)) + prefix + b"x" * len(buffer)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(bulk.receive_some)
+        nursery.start_soon(stream.receive_some)
         await far.send_all(piece[:-10])
         await trio.testing.wait_all_tasks_blocked()
-        bulk.cancel_piece(1)
+        stream.cancel_piece(1)
         await far.send_all(piece[-10:])
         with trio.fail_after(5):
             await arrived.wait()
@@ -55,71 +55,71 @@ async def test_to_forget_a_piece_that_has_come_does_no_harm_to_the_next_one() ->
     assert buffer == piece[-len(buffer) :]
 
 
-async def test_nothing_follows_a_frame_that_was_cut_off() -> None:
+async def test_interrupted_send_closes_stream() -> None:
     near, _far = stream_pair()
-    bulk = WebSocketStream(near, Metrics(), is_client=False)
+    stream = WebSocketStream(near, Metrics(), is_client=False)
     with trio.CancelScope() as scope:
         scope.cancel()
-        await bulk.send_all(encode_frame(b"first"))
-    assert bulk.is_closing
+        await stream.send_all(encode_frame(b"first"))
+    assert stream.is_closing
     for message in (b"second", b"third"):
         with pytest.raises(trio.ClosedResourceError), trio.fail_after(5):
-            await bulk.send_messages([message], ())
+            await stream.send_messages([message], ())
 
 
-async def test_what_is_posted_while_a_frame_goes_out_follows_it(
+async def test_send_nowait_does_not_interleave_with_frame_in_progress(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def take_all(data: bytes | bytearray) -> int:
+    def write_all(data: bytes | bytearray) -> int:
         near.sent += data
         return len(data)
 
     async def send_in_halves(data: bytes) -> None:
         near.sent += data[:3]
-        half.set()
-        await rest.wait()
+        half_sent.set()
+        await resume.wait()
         near.sent += data[3:]
 
-    half, rest = trio.Event(), trio.Event()
+    half_sent, resume = trio.Event(), trio.Event()
     near, _far = stream_pair()
-    bulk = WebSocketStream(near, Metrics(), is_client=False)
+    stream = WebSocketStream(near, Metrics(), is_client=False)
     monkeypatch.setattr(near, "send_all", send_in_halves)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(bulk.send_messages, [b"first"], ())
-        await half.wait()
-        monkeypatch.setattr(near, "send_nowait", take_all)
-        assert not bulk.send_nowait([b"second"], ())
-        rest.set()
-    await bulk.send_messages([], ())
+        nursery.start_soon(stream.send_messages, [b"first"], ())
+        await half_sent.wait()
+        monkeypatch.setattr(near, "send_nowait", write_all)
+        assert not stream.send_nowait([b"second"], ())
+        resume.set()
+    await stream.send_messages([], ())
     assert near.sent == encode_frame(b"first") + encode_frame(b"second")
 
 
 @pytest.mark.parametrize("next_frame", ["pong", "close"])
-async def test_what_was_posted_is_sent_to_its_end_before_the_next_frame(
+async def test_buffered_frame_is_completed_before_control_frame(
     monkeypatch: pytest.MonkeyPatch, next_frame: str
 ) -> None:
-    def take_three(data: bytes | bytearray) -> int:
+    def write_three_bytes(data: bytes | bytearray) -> int:
         near.sent += data[:3]
         return 3
 
     near, _far = stream_pair()
-    monkeypatch.setattr(near, "send_nowait", take_three)
-    bulk = WebSocketStream(near, Metrics(), is_client=False)
-    assert not bulk.send_nowait([b"message"], ())
+    monkeypatch.setattr(near, "send_nowait", write_three_bytes)
+    stream = WebSocketStream(near, Metrics(), is_client=False)
+    assert not stream.send_nowait([b"message"], ())
     if next_frame == "pong":
-        await bulk.send_all(PONG)
+        await stream.send_all(PONG)
         assert near.sent == encode_frame(b"message") + PONG
     else:
-        await bulk.send_close(1000)
+        await stream.send_close(1000)
         assert near.sent == encode_frame(b"message") + b"\x88\x02\x03\xe8"
 
 
-async def test_nothing_follows_a_goodbye() -> None:
+async def test_nothing_is_sent_after_close_frame() -> None:
     near, _far = stream_pair()
-    bulk = WebSocketStream(near, Metrics(), is_client=False)
-    await bulk.send_close(1000)
-    said = bytes(near.sent)
-    await bulk.send_close(1000)
+    stream = WebSocketStream(near, Metrics(), is_client=False)
+    await stream.send_close(1000)
+    sent = bytes(near.sent)
+    await stream.send_close(1000)
     with pytest.raises(trio.ClosedResourceError):
-        await bulk.send_messages([b"late"], ())
-    assert near.sent == said
+        await stream.send_messages([b"late"], ())
+    assert near.sent == sent

@@ -464,22 +464,23 @@ class TestZones:
     def test_nothing_is_left_of_children_that_have_ended(self, far: Replica) -> None:
         for child in CHILDREN[:2]:
             far.register(child, TASK)
-        assert far.core._assigner._gateways
+        assert far.core._assigner._zone_stripes
         for child in CHILDREN[:2]:
             far.core.on_member_down(child.node_id, far.now)
-        assert not far.core._assigner._gateways
+        assert not far.core._assigner._zone_stripes
 
     def test_when_one_ends_another_one_keeps_its_shares(self, far: Replica) -> None:
         far.register(CHILDREN[0], TASK)
         far.register(CHILDREN[1], TASK)
         run(far, 1.0)
-        (gateways,) = far.core._assigner._gateways.values()
+        (gateways,) = far.core._assigner._zone_stripes.values()
         left = far.core._sessions.get_child(CHILDREN[1].node_id, TASK.task_id)
         assert left is not None
         before = gateways.get_stripe_mask(left)
         far.core.on_member_down(CHILDREN[0].node_id, far.now)
         assert (
-            far.core._assigner._gateways[TASK.task_id, "b"].get_stripe_mask(left) & before == before
+            far.core._assigner._zone_stripes[TASK.task_id, "b"].get_stripe_mask(left) & before
+            == before
         )
 
     def test_when_one_dies_another_one_fetches_its_shares(self, far: Replica) -> None:

@@ -38,7 +38,7 @@ class TestMemory:
         swarms.remove(only)
         assert swarms.get_peer_sessions(only.node_id) == ()
         assert not swarms.get_swarm(TASK).children
-        assert not swarms._pieces
+        assert not swarms._pieces_by_peer
 
     def test_a_task_without_sessions_is_forgotten(self) -> None:
         swarms = SessionTable()

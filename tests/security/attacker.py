@@ -24,7 +24,7 @@ from gossipcache.protocol.signing import Identity, PublicKey, Signed
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.real_env import create_real_env
 from tests.e2e.cluster import LIMIT_S, Node, wait_until
-from tests.net.harness import LinkNode, tls_of
+from tests.net.harness import RpcNode, make_tls
 
 MIB = 2**20
 VOLLEY_BYTES, DATAGRAM_COST_BYTES = 64 * 1024, 1024
@@ -132,9 +132,9 @@ async def linked(
 ) -> AsyncIterator[tuple[ConnectionManager, NodeId]]:
     """Links of a node that consists of a key only, and the id of `node` to talk to."""
     target, victim = parse_address(node.address), NodeId(bytes.fromhex(node.id))
-    tls, metrics = tls_of(identity, credentials), Metrics()
+    tls, metrics = make_tls(identity, credentials), Metrics()
     pool = ConnectionManager(create_real_env(), identity, tls.trust, tls, metrics)
-    pool.members = LinkNode(identity, pool, metrics, {victim: target})
+    pool.members = RpcNode(identity, pool, metrics, {victim: target})
     async with trio.open_nursery() as nursery:
         await nursery.start(pool.serve, None)
         with trio.fail_after(LIMIT_S):

@@ -15,7 +15,15 @@ from gossipcache.protocol.signing import Identity
 from gossipcache.system.env import ByteStream
 from gossipcache.system.sockets import TrioNetwork
 from tests.fakes.authority import FakeCluster
-from tests.net.harness import LOCALHOST, Answer, Ask, LinkNode, make_node, serving, tls_of
+from tests.net.harness import (
+    LOCALHOST,
+    EchoRequest,
+    EchoResponse,
+    RpcNode,
+    make_node,
+    make_tls,
+    run_nodes,
+)
 
 CLUSTER = FakeCluster()
 ATTACKER = Identity(b"attacker".ljust(32, b"."))
@@ -30,7 +38,7 @@ async def unchanged(stream: ByteStream, _side: Side) -> ByteStream:
 
 def own_certificate(credentials: Credentials) -> Wrap:
     """Ends the encryption of both nodes in the middle, with a certificate of the attacker."""
-    tls = tls_of(ATTACKER, credentials)
+    tls = make_tls(ATTACKER, credentials)
 
     async def wrap(stream: ByteStream, side: Side) -> ByteStream:
         if side == "dialler":
@@ -41,7 +49,7 @@ def own_certificate(credentials: Credentials) -> Wrap:
 
 
 @asynccontextmanager
-async def between(victim: LinkNode, target: LinkNode, wrap: Wrap) -> AsyncIterator[bytearray]:
+async def between(victim: RpcNode, target: RpcNode, wrap: Wrap) -> AsyncIterator[bytearray]:
     """`victim` reaches `target` through the attacker only; yields the bytes that pass."""
     seen = bytearray()
     port = await TrioNetwork().bind(LOCALHOST)
@@ -76,8 +84,8 @@ async def between(victim: LinkNode, target: LinkNode, wrap: Wrap) -> AsyncIterat
 
 async def test_a_wire_tap_on_loopback_reads_nothing() -> None:
     victim, target = make_node(1, cluster=CLUSTER), make_node(2, cluster=CLUSTER)
-    async with serving(victim, target), between(victim, target, unchanged) as seen:
-        assert await victim.ask(target, MARK) == MARK.upper()
+    async with run_nodes(victim, target), between(victim, target, unchanged) as seen:
+        assert await victim.echo(target, MARK) == MARK.upper()
     assert len(seen) > len(MARK)
     for plain in (MARK.encode(), MARK.upper().encode(), CLUSTER.cluster_id):
         assert plain not in seen
@@ -86,20 +94,20 @@ async def test_a_wire_tap_on_loopback_reads_nothing() -> None:
 async def test_a_relay_of_another_cluster_is_refused() -> None:
     victim, target = make_node(1, cluster=CLUSTER), make_node(2, cluster=CLUSTER)
     wrap = own_certificate(FakeCluster("another").credentials(ATTACKER))
-    async with serving(victim, target), between(victim, target, wrap):
+    async with run_nodes(victim, target), between(victim, target, wrap):
         with pytest.raises(ClusterMismatch):
-            await victim.ask(target, MARK)
-    assert target.told == []
+            await victim.echo(target, MARK)
+    assert target.received == []
 
 
 async def test_a_member_cannot_pose_as_another_one() -> None:
     """It has a valid certificate, and the address of the node that the victim wants."""
     victim, target = make_node(1, cluster=CLUSTER), make_node(2, cluster=CLUSTER)
     wrap = own_certificate(CLUSTER.credentials(ATTACKER))
-    async with serving(victim, target), between(victim, target, wrap):
+    async with run_nodes(victim, target), between(victim, target, wrap):
         with pytest.raises(NodeUnreachable, match="different node"):
-            await victim.ask(target, MARK)
-    assert target.told == []
+            await victim.echo(target, MARK)
+    assert target.received == []
 
 
 @pytest.mark.parametrize("dialler_has_it", [True, False])
@@ -108,9 +116,11 @@ async def test_of_two_nodes_in_different_clusters_the_address_is_named(
 ) -> None:
     inside, outside = make_node(1, cluster=CLUSTER), make_node(2)
     dialler, acceptor = (inside, outside) if dialler_has_it else (outside, inside)
-    async with serving(dialler, acceptor):
+    async with run_nodes(dialler, acceptor):
         assert acceptor.address is not None
         with pytest.raises(ClusterMismatch) as raised:
-            await dialler.pool.request_address(acceptor.address, Ask(text="hi"), Answer, 5)
+            await dialler.pool.request_address(
+                acceptor.address, EchoRequest(text="hi"), EchoResponse, 5
+            )
     assert str(acceptor.address) in raised.value.message
     assert "gossipcache join" in str(raised.value.hint)

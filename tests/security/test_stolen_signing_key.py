@@ -13,7 +13,7 @@ from gossipcache.auth.trust import FOUNDER_INVITE, CertificateAuthority, rotate_
 from gossipcache.errors import NotPermitted
 from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
-from tests.net.harness import make_node, serving, tls_of
+from tests.net.harness import make_node, make_tls, run_nodes
 from tests.net.memory import stream_pair
 
 CLUSTER = FakeCluster()
@@ -38,8 +38,8 @@ def forge_credentials(subject: Identity, key: Identity) -> Credentials:
 
 @pytest.mark.parametrize("thief_is_client", [True, False])
 async def test_tls_refuses_certificate_when_it_names_another_key(thief_is_client: bool) -> None:
-    honest = tls_of(HONEST, CLUSTER.credentials(HONEST))
-    thief = tls_of(THIEF, forge_credentials(subject=VICTIM, key=THIEF))
+    honest = make_tls(HONEST, CLUSTER.credentials(HONEST))
+    thief = make_tls(THIEF, forge_credentials(subject=VICTIM, key=THIEF))
     near, far = stream_pair()
     async with trio.open_nursery() as nursery:
         if thief_is_client:
@@ -63,8 +63,8 @@ async def test_pool_closes_connection_when_its_role_came_from_retired_key() -> N
     )
     _, admission = authority.admit(THIEF.public_key, ["peer"], FOUNDER_INVITE)
 
-    async with serving(honest, thief):
-        await thief.ask(honest)
+    async with run_nodes(honest, thief):
+        await thief.echo(honest)
         trust.apply_update(new.final_keys, None)
         trust.verify_claims(THIEF.node_id, admission)
         honest.pool.close_unauthorized()

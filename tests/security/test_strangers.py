@@ -12,7 +12,7 @@ from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.home.directory import short_socket_path
 from gossipcache.protocol.signing import Identity
 from tests.e2e.cluster import LIMIT_S, wait_until
-from tests.net.test_hostile import HOSTILE, TLS_HELLO, UPGRADE
+from tests.net.test_hostile import HOSTILE_INPUTS, TLS_HELLO, UPGRADE
 from tests.security.attacker import (
     await_end,
     boxes,
@@ -39,11 +39,13 @@ HTTP = {
 }
 
 
-@pytest.mark.parametrize("what", [what for what in HOSTILE if UPGRADE not in HOSTILE[what]])
+@pytest.mark.parametrize(
+    "what", [what for what in HOSTILE_INPUTS if UPGRADE not in HOSTILE_INPUTS[what]]
+)
 def test_the_node_port(target: Target, what: str) -> None:
     for _ in range(5):
         with tcp(target.victim.address) as connection:
-            pour(connection, HOSTILE[what])
+            pour(connection, HOSTILE_INPUTS[what])
             await_end(connection)
 
 

@@ -48,7 +48,7 @@ class ProposeRing:
     ring: VersionedRing
 
     def apply(self, register: Register) -> Register | None:
-        """See `Change`."""
+        """See `Tamper`."""
         return None if register.value else Register(version=1, value=encode(self.ring))
 
 
