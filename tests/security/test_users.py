@@ -71,7 +71,7 @@ def test_a_user_who_keeps_all_places_busy_keeps_no_other_user_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     users = count(1000)
-    monkeypatch.setattr("gossipcache.httpd.server.user_of", lambda _option: next(users))
+    monkeypatch.setattr("gossipcache.httpd.server.get_peer_uid", lambda _option: next(users))
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
     monkeypatch.setattr("gossipcache.httpd.connection.SLOT_TIMEOUT_S", 0.01)
     with served(Home(tmp_path / "home")) as fake:
@@ -102,7 +102,7 @@ def test_nobody_hands_files_to_a_node_of_another_user_by_mistake(
     fake: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As root would with `sudo -E`, which keeps HOME."""
-    monkeypatch.setattr("gossipcache.system.fd_passing.get_peer_uid", lambda _option: 1000)
+    monkeypatch.setattr("gossipcache.client.http.get_peer_uid", lambda _option: 1000)
     unnamed = ControlClient(Home(fake.home.path, is_default=True))
     with pytest.raises(NotPermitted, match="is that of user 1000"):
         unnamed.call("GET", "/health")

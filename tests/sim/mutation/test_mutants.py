@@ -28,6 +28,7 @@ def test_there_are_many() -> None:
     assert len({(mutant.module, mutant.old) for mutant in MUTANTS.values()}) == len(MUTANTS)
 
 
+@pytest.mark.soak
 def test_planted_bugs_are_found_and_only_they() -> None:
     hunts = list(hunt_all([MUTANTS[name] for name in SOME], range(1, 2), jobs=1))
     assert [hunt.mutant.name for hunt in hunts if hunt.found is not None] == list(SOME)
@@ -35,6 +36,7 @@ def test_planted_bugs_are_found_and_only_they() -> None:
     assert [outcome.violation for outcome in innocent(hunts, jobs=1)] == [None] * len(SOME)
 
 
+@pytest.mark.soak
 def test_what_finds_a_planted_bug_is_made_smaller() -> None:
     (hunt,) = hunt_all([MUTANTS["conflict-not-seen"]], [1], jobs=1, shrink_s=2.0)
     assert hunt.found is not None

@@ -22,12 +22,38 @@ NODES = {
     "ringpop-143-perpetual-full-sync": 16,
 }  # fmt: skip
 
-APART = {"chaos", "broadcast"}
-"""These are below, and in `test_broadcasts.py`."""
+SEPARATELY_TESTED = {"chaos", "broadcast"}
+"""Name prefixes of the scenarios that have their own tests."""
+
+# `make test` runs these, at least one for each promise and subsystem; `make soak` runs the rest.
+QUICK_SCENARIOS = {
+    # Integrity
+    "bit-rot", "forged-announcements", "lying-parent", "malicious-member",
+    # Durability and the last copy
+    "child-power-loss", "clock-month-off", "cluster-power-loss", "delete-last-copies", "disk-full",
+    "import-death",
+    # Node failures
+    "all-replicas-killed", "mass-restart", "owner-and-replica-death", "owner-death",
+    "owner-death-during-export", "owner-hangs-under-load", "parent-death", "tree",
+    # Consistency
+    "delete-dead-holder", "import-cut-off", "old-view", "rival-imports",
+    # Membership
+    "crash-noticed", "false-accuser", "join-storm", "leave", "lossy-network", "partition-heal",
+    "peers-with-leases",
+}  # fmt: skip
+
+
+def test_quick_scenarios_exist() -> None:
+    assert scenarios().keys() >= QUICK_SCENARIOS
 
 
 @pytest.mark.parametrize(
-    "name", [name for name in scenarios() if name.partition("-")[0] not in APART]
+    "name",
+    [
+        pytest.param(name, marks=() if name in QUICK_SCENARIOS else pytest.mark.soak)
+        for name in scenarios()
+        if name.partition("-")[0] not in SEPARATELY_TESTED
+    ],
 )
 def test_scenario(name: str) -> None:
     scenario = find(name)
@@ -37,6 +63,7 @@ def test_scenario(name: str) -> None:
     assert not report.vacuous
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", ["chaos", "chaos-one-machine"])
 def test_storm(name: str) -> None:
     """`make soak` plays storms of one theme too. Above, each of their faults strikes alone."""
