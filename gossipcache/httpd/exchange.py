@@ -91,7 +91,7 @@ class Exchange:
         self._connection = connection
         self.request = request
         # Descriptors that arrive later belong to the next, pipelined request.
-        self._fds, connection.files = connection.files, []
+        self._fds, connection.fds = connection.fds, []
         self.body_done = trio.Event()
         self.response_started = False
         self.is_ndjson = False

@@ -86,40 +86,44 @@ class HttpServer:
                 stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, UNIX_SEND_BUFFER_BYTES)
                 user = get_peer_uid(stream.getsockopt)
             slots = self._limiters.setdefault(user, ConnectionLimiter(self._max_connections))
-            wire = ServerConnection(stream, is_unix_socket, slots, self._unauthenticated, self._tls)
+            connection = ServerConnection(
+                stream, is_unix_socket, slots, self._unauthenticated, self._tls
+            )
             try:
-                with wire.cancel_scope:
-                    await self._serve_connection(wire, user)
+                with connection.cancel_scope:
+                    await self._serve_connection(connection, user)
             finally:
-                wire.release_slot()
+                connection.release_slot()
                 await trio.aclose_forcefully(stream)
-                await close_fds(wire.files)
+                await close_fds(connection.fds)
 
         close_in_children(listener.socket)  # An embedding application may fork workers.
         async with trio.open_nursery() as nursery:
             await nursery.start(trio.serve_listeners, handle_stream, [listener])
             task_status.started()
 
-    async def _serve_connection(self, wire: ServerConnection, user: int | None) -> None:
+    async def _serve_connection(self, connection: ServerConnection, user: int | None) -> None:
         is_unix_socket = user is not None
         try:
             if is_unix_socket:
-                await wire.acquire_slot()
+                await connection.acquire_slot()
             else:
-                self._unauthenticated.add(wire)
+                self._unauthenticated.add(connection)
             timeout_s = IDLE_TIMEOUT_S if is_unix_socket else FIRST_REQUEST_TIMEOUT_S
-            while await self._serve_request(wire, user, timeout_s):
+            while await self._serve_request(connection, user, timeout_s):
                 timeout_s = IDLE_TIMEOUT_S
         except Busy as error:
-            await wire.reject(503, encode_error_line(error))
+            await connection.reject(503, encode_error_line(error))
         except h11.RemoteProtocolError as error:
-            await wire.reject(error.error_status_hint)
+            await connection.reject(error.error_status_hint)
         except DISCONNECT_ERRORS:
             pass
         except Exception:
             _log.exception("connection handler failed")  # Keep serving the other connections.
 
-    async def _receive_head(self, wire: ServerConnection, timeout_s: float) -> h11.Request | None:
+    async def _receive_head(
+        self, connection: ServerConnection, timeout_s: float
+    ) -> h11.Request | None:
         """Return the next request head, or None on disconnect, timeout or eviction.
 
         The client may be sending a request just as we close the connection. A 408 response tells it
@@ -127,43 +131,43 @@ class HttpServer:
         """
         event: object = None
         try:
-            with wire.idle_scope(timeout_s) as waiting:
-                event = await wire.next_event()
+            with connection.idle_scope(timeout_s) as waiting:
+                event = await connection.next_event()
         except trio.Cancelled:  # The server is shutting down.
-            await wire.reject(408)
+            await connection.reject(408)
             raise
         if waiting.cancelled_caught:
-            await wire.reject(408)
+            await connection.reject(408)
         return event if isinstance(event, h11.Request) else None
 
     async def _serve_request(
-        self, wire: ServerConnection, user: int | None, timeout_s: float
+        self, connection: ServerConnection, user: int | None, timeout_s: float
     ) -> bool:
         """Serve one request, and return whether the connection can be reused.
 
         `timeout_s` limits only the wait for the request head.
         """
-        head = await self._receive_head(wire, timeout_s)
+        head = await self._receive_head(connection, timeout_s)
         if head is None:
             return False
         if user is None:
             # Authenticate every request, because a proxy shares a connection between clients.
-            wire.release_slot()
-            self._unauthenticated.add(wire)
-        exchange = Exchange(wire, parse_request(head, user, wire.scheme))
+            connection.release_slot()
+            self._unauthenticated.add(connection)
+        exchange = Exchange(connection, parse_request(head, user, connection.scheme))
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(exchange.watch_disconnect, nursery.cancel_scope.cancel)
-                if not wire.has_body(head):
+                if not connection.has_body(head):
                     await exchange.drain()
                 await self._run_handler(exchange)
                 nursery.cancel_scope.cancel()
         finally:
             await exchange.close_fds()
-        if nursery.cancel_scope.cancelled_caught and not wire.is_response_complete:
+        if nursery.cancel_scope.cancelled_caught and not connection.is_response_complete:
             return False
         await exchange.drain()
-        return wire.start_next_cycle()
+        return connection.start_next_cycle()
 
     async def _run_handler(self, exchange: Exchange) -> None:
         try:

@@ -160,7 +160,7 @@ class Node:
                 self.metrics,
                 store,
             )
-            self._services, self._follower = node_services.services, node_services.following
+            self._services, self._follower = node_services.services, node_services.follower
             self._started_at = trio.current_time()
             await node_services.run(port, self.address, task_status)
         finally:
