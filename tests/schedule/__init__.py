@@ -1,0 +1,1 @@
+"""Tests for announcements, download sessions and parent selection."""

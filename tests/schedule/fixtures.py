@@ -1,4 +1,4 @@
-"""What the tests of the schedulers are made of: nodes, tasks, a ring, a small network."""
+"""Harnesses and fakes for the scheduler tests."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.fakes.links import Switchboard
 
 @dataclass(frozen=True)
 class Record:
-    """A task's record at a replica."""
+    """A minimal `RecordView`."""
 
     manifest: SignedManifest | None = None
     tombstone: SignedTombstone | None = None
@@ -41,7 +41,7 @@ class Record:
 
 
 def held_of(manifest: SignedManifest, pieces: int | None = None) -> AnnouncedTask:
-    """That a node has `pieces` of it, or all."""
+    """Return an announcement entry for `pieces` pieces of `manifest`, by default all of them."""
     total = manifest.manifest.piece_count
     return AnnouncedTask(
         manifest.task_id, manifest.hash, total if pieces is None else pieces, total
@@ -50,12 +50,12 @@ def held_of(manifest: SignedManifest, pieces: int | None = None) -> AnnouncedTas
 
 @dataclass
 class Replica:
-    """A scheduler core with a world around it that a test sets as it likes. It is node 100."""
+    """A `Scheduler` on node 100, with a clock and cluster state that the test controls."""
 
     records: dict[TaskId, Record] = field(default_factory=dict)
     dead: set[NodeId] = field(default_factory=set)
     foreign: set[TaskId] = field(default_factory=set)
-    """Tasks that it does not keep."""
+    """Tasks for which this scheduler is not a replica."""
     zones: dict[NodeId, str] = field(default_factory=dict)
     now: float = 0.0
     core: Scheduler = field(init=False)
@@ -72,18 +72,17 @@ class Replica:
         self.core = Scheduler(self.me, view, random.Random(1))
 
     def knows(self, *manifests: SignedManifest) -> None:
-        """Puts records there."""
         for manifest in manifests:
             self.records[manifest.task_id] = Record(manifest)
 
     def announce(self, node: Identity, *held: AnnouncedTask, **changed: Any) -> AnnounceResponse:
-        """A batch of `node` comes in."""
+        """Deliver an announcement batch from `node`."""
         return self.core.on_announce(AnnounceBatch(held=held, **changed), node.node_id, self.now)
 
     def register(
         self, node: Identity, manifest: SignedManifest, *have: int, **changed: Any
     ) -> SessionResponse:
-        """`node` opens a session, having some pieces."""
+        """Open a session for `node`, which already has the pieces in `have`."""
         total = manifest.manifest.piece_count
         fields: dict[str, Any] = {
             "task_id": manifest.task_id,
@@ -100,7 +99,7 @@ class Replica:
 
 @dataclass
 class FixedRing:
-    """Replicas as a test sets them, the same for every task."""
+    """A ring that maps every task to its first three nodes."""
 
     nodes: tuple[NodeId, ...] = ()
 
@@ -113,7 +112,7 @@ class FixedRing:
 
 
 class Cast:
-    """Several nodes over one switchboard and one ring, all of one view of who is alive."""
+    """Scheduler clients and servers that share a fake network, ring and membership view."""
 
     def __init__(self) -> None:
         self.board = Switchboard()
@@ -132,7 +131,7 @@ class Cast:
     async def add(
         self, nursery: trio.Nursery, number: int, *, replica: bool = False
     ) -> SchedulerClient:
-        """Starts a node; a replica also joins the ring."""
+        """Start a node. If `replica` is true, also run a scheduler and add it to the ring."""
         node = identity(number)
         me = node.node_id
         records = self.records.setdefault(me, {})
@@ -166,22 +165,22 @@ class Cast:
         return service
 
     def set_ring(self, *nodes: NodeId) -> None:
-        """The ring changes, and every node sees it."""
+        """Replace the ring and notify every node."""
         self.ring.nodes = nodes
         for peer in self.peers.values():
             peer.on_ring_change()
 
     def publish(self, manifest: SignedManifest) -> None:
-        """Puts the record on every replica."""
+        """Store the task's record on every replica."""
         for replica in self.schedulers:
             self.records[replica][manifest.task_id] = Record(manifest)
 
     def kill(self, number: int) -> None:
-        """Cuts a node off; nobody has noticed yet."""
+        """Make a node refuse connections, without marking it dead."""
         self.board.refuse(identity(number).node_id)
 
     def notice_death(self, number: int) -> None:
-        """Membership finds it out."""
+        """Declare a node dead and remove it from the ring, as membership would."""
         me = identity(number).node_id
         self.dead.add(me)
         for scheduler in self.schedulers.values():

@@ -1,4 +1,4 @@
-"""One hash stands for all that a node has announced."""
+"""Tests for `AnnouncedSet` and the size of announcement batches."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The peer's core: what is told to whom, and when."""
+"""Tests for the sans-I/O `Announcer`."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ OTHER = manifest_named("b")
 
 
 class Holder:
-    """An announcer, and what its replicas would answer."""
+    """An `Announcer` with a manual clock and scripted replicas."""
 
     def __init__(self) -> None:
         self.replicas: dict[TaskId, tuple[NodeId, ...]] = {}
@@ -56,15 +56,15 @@ class Holder:
         )
 
     def due(self) -> list[AnnouncerEffect]:
-        """What is sent now."""
+        """Return the effects that are due at the current time."""
         return self.core.handle_timeout(self.now)
 
     def batches(self) -> dict[NodeId, AnnounceBatch]:
-        """The batches sent now."""
+        """Return the batches that are due at the current time, by replica."""
         return dict(batches_in(self.due()))
 
     def run(self, seconds: float, answer: bool = True) -> list[SendToReplica]:
-        """Lets time pass, with every message taken as it is; what was sent."""
+        """Advance the clock, acknowledging every request, and return the requests."""
         sent: list[SendToReplica] = []
         end = self.now + seconds
         while (due := self.core.next_timeout()) is not None and due <= end:
@@ -78,7 +78,7 @@ class Holder:
         return sent
 
     def take(self, sent: SendToReplica) -> None:
-        """The replica takes all of it."""
+        """Respond to `sent` with success."""
         is_batch = isinstance(sent.message, AnnounceBatch)
         assert self.answer(sent, AnnounceResponse() if is_batch else HeartbeatResponse()) == []
 
@@ -89,7 +89,6 @@ class Holder:
 
 
 def batches_in(effects: Iterable[AnnouncerEffect]) -> list[tuple[NodeId, AnnounceBatch]]:
-    """The batches among `effects`, each with its replica."""
     return [
         (one.replica, one.message)
         for one in effects
@@ -105,7 +104,7 @@ def the_batch(effects: list[AnnouncerEffect], replica: NodeId = ONE) -> SendToRe
 
 @pytest.fixture
 def holder() -> Holder:
-    """Holds TASK and has told its two replicas."""
+    """Return a holder that has already announced `TASK` to both of its replicas."""
     holder = Holder()
     holder.core.announce(held_of(TASK), 0.0)
     holder.run(0.0)
@@ -240,7 +239,7 @@ def test_a_ring_that_changes_again_and_again_delays_no_task_for_ever() -> None:
     told: set[bytes] = set()
     for _ in range(2):
         holder.core.on_ring_changed(holder.now)
-        holder.now += MAX_REANNOUNCE_DELAY_S  # time for one slice of tasks
+        holder.now += MAX_REANNOUNCE_DELAY_S  # enough for one sweep batch
         sent = [batch for replica, batch in batches_in(holder.run(0.0)) if replica == THREE]
         told |= {held.task_id for batch in sent for held in batch.held}
     assert len(told) == 2 * SWEEP_BATCH_SIZE
@@ -380,9 +379,7 @@ def test_with_no_replica_nothing_is_settled() -> None:
 def test_a_task_counts_as_taken_only_while_its_replicas_answer(holder: Holder) -> None:
     assert holder.core.is_confirmed(TASK.task_id, holder.now)
     later = holder.now + 2 * LEASE_RENEWAL_INTERVAL_S
-    assert not holder.core.is_confirmed(TASK.task_id, later), (
-        "the node was suspended, or is cut off"
-    )
+    assert not holder.core.is_confirmed(TASK.task_id, later), "a stale response should not count"
 
 
 def test_a_task_counts_as_taken_while_the_next_heartbeat_is_on_its_way() -> None:

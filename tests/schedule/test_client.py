@@ -1,4 +1,4 @@
-"""Whole nodes over a small network: announcing, finding holders, sessions that move."""
+"""Tests for `SchedulerClient` against real schedulers on a fake network."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ONE, TWO, THREE, SEED, CHILD = (identity(number).node_id for number in (101, 102
 
 
 class Stage:
-    """Three replicas; a seed that has announced TASK; a child."""
+    """Three replicas, a seed that has announced `TASK`, and a child."""
 
     def __init__(self, cast: Cast, seed: SchedulerClient, child: SchedulerClient) -> None:
         self.cast, self.seed, self.child = cast, seed, child
@@ -349,7 +349,7 @@ async def test_when_the_owner_dies_the_session_moves_with_its_pieces(
             in (await stage.child.find_holders(TASK.task_id, 5.0)).online
         )
         with trio.move_on_after(5.0):
-            assert await swarm.next_parents() == (SEED,), "the parents never were in doubt"
+            assert await swarm.next_parents() == (SEED,), "failover should keep the parents"
 
 
 async def test_a_silent_owner_is_left_too(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
@@ -433,14 +433,14 @@ async def test_a_deleted_task_ends_the_session(
             scheduler.on_generation_ended(TASK.task_id)
         with trio.fail_after(1.0), pytest.raises(TaskNotFound, match="was deleted"):
             await swarm.next_parents()
-    assert (CHILD, TASK.task_id) in stage.cast.dropped, "what it had of it is gone"
+    assert (CHILD, TASK.task_id) in stage.cast.dropped, "local pieces should be dropped"
 
 
 async def test_a_download_hears_of_a_deletion_though_the_disk_refuses_to_remove_its_pieces(
     nursery: trio.Nursery, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(*_proof: object) -> None:
-        raise OSError(errno.EIO, "the disk is broken")
+        raise OSError(errno.EIO, "Input/output error")
 
     stage = await set_stage(nursery)
     monkeypatch.setattr(stage.child, "_on_deleted", fail)
@@ -483,7 +483,7 @@ async def test_only_the_present_replica_assigns(
             ),
         )
         with trio.move_on_after(5.0):
-            assert await swarm.next_parents() == (), "a stranger's assignment was taken"
+            assert await swarm.next_parents() == (), "accepted an assignment from a non-replica"
 
 
 async def test_a_failed_parent_is_replaced_at_once(
@@ -495,7 +495,7 @@ async def test_a_failed_parent_is_replaced_at_once(
     await second.flush(TASK.task_id, 5.0)
     async with stage.child.open_session(TASK, ()) as swarm:
         assert set(await swarm.next_parents()) == {SEED, identity(4).node_id}
-        swarm.report_failure(SEED, "a piece did not match its digest")
+        swarm.report_failure(SEED, "digest mismatch")
         with trio.fail_after(0.1):
             assert await swarm.next_parents() == (identity(4).node_id,)
 

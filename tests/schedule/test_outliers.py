@@ -1,4 +1,4 @@
-"""Which parents are slow, by what the others give."""
+"""Tests for the detection of slow parents and lagging children."""
 
 from __future__ import annotations
 

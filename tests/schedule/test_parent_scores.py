@@ -1,4 +1,4 @@
-"""What children's measurements come to."""
+"""Tests for the rate and failure statistics in `ParentScores`."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_a_parent_that_was_measured_by_a_slow_child_first_rises() -> None:
 
 
 def test_the_longest_unused_record_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(parent_selection, "MAX_NODES", 3)
+    monkeypatch.setattr(parent_selection, "MAX_TRACKED_NODES", 3)
     standings = ParentScores()
     for parent in (ANNE, BERT):
         standings.record_transfer(parent, QUICK, 1000, 1.0)
@@ -80,7 +80,7 @@ def test_the_longest_unused_record_is_forgotten(monkeypatch: pytest.MonkeyPatch)
 def test_a_record_that_is_used_again_is_not_the_next_to_be_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(parent_selection, "MAX_NODES", 2)
+    monkeypatch.setattr(parent_selection, "MAX_TRACKED_NODES", 2)
     standings = ParentScores()
     for parent in (ANNE, BERT, ANNE, QUICK):
         standings.record_failure(parent, SLOW, 0.0)

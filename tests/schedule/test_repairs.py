@@ -1,4 +1,4 @@
-"""A few at a time, each task once, and no failure stops the others."""
+"""Tests for `WorkQueue`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def test_only_so_many_are_under_way_and_all_have_their_turn(nursery: trio.
             begun.append(task_id)
             await gate.wait()
             if task_id == TASKS[1]:
-                raise TimedOut("its replicas do not answer")
+                raise TimedOut("no replica responded")
 
         repairs.add(nursery, task_id, run)
 

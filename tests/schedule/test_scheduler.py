@@ -1,4 +1,4 @@
-"""The replica's core: announcements taken, leases, sessions and who feeds whom."""
+"""Tests for the sans-I/O `Scheduler`: announcements, leases, sessions and assignments."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ CHILDREN = [identity(10 + number) for number in range(8)]
 
 @pytest.fixture
 def replica() -> Replica:
-    """Keeps the record of TASK, which SEED has announced."""
+    """Return a scheduler that has the record of `TASK` and an announcement from `SEED`."""
     replica = Replica()
     replica.knows(TASK)
     replica.announce(SEED, held_of(TASK))
@@ -111,13 +111,13 @@ def report(
 
 
 def release(replica: Replica, holder: Identity, other: Identity) -> bool:
-    """Whether `holder` may drop its copy, relying on the one of `other`."""
+    """Return whether `holder` may evict its copy, given that `other` keeps one."""
     asked = EvictRequest(task_id=TASK.task_id, others=(other.node_id,))
     return replica.core.grant_eviction(asked, holder.node_id, replica.now)
 
 
 def run(replica: Replica, seconds: float) -> list[PushAssignment]:
-    """Lets time pass; what was pushed meanwhile."""
+    """Advance the clock and return the assignments that were pushed."""
     pushes: list[PushAssignment] = []
     end = replica.now + seconds
     while (due := replica.core.next_timeout()) is not None and due <= end:
@@ -258,7 +258,9 @@ class TestAnnouncements:
             assert reply.refused == (third.task_id,)
         assert holders(replica, second) == [(other.node_id, 8)]
         replica.announce(SEED, withdrawn=(TASK.task_id,))
-        assert replica.announce(other, held_of(third)).refused == (), "there is room again"
+        assert replica.announce(other, held_of(third)).refused == (), (
+            "the withdrawal freed an entry"
+        )
 
     def test_only_complete_copies_of_present_tasks_are_lost_with_their_node(
         self, replica: Replica, monkeypatch: pytest.MonkeyPatch
@@ -275,7 +277,7 @@ class TestAnnouncements:
             for task in (TASK, partial, deleted, *whole)
             if replica.core.list_lost_holders(task.task_id)
         ]
-        assert lost == whole[1:], "of too many tasks the last ones are remembered"
+        assert lost == whole[1:], "only the most recent tasks are remembered"
 
     def test_children_that_have_all_pieces_together_are_enough(self, replica: Replica) -> None:
         replica.core.on_member_down(SEED.node_id, replica.now)
@@ -342,7 +344,7 @@ class TestLeases:
         replica.now = EVICTION_GRANT_TTL_S / 2
         assert release(replica, one, last)
         replica.now = EVICTION_GRANT_TTL_S
-        assert not release(replica, last, one), "that copy may go too"
+        assert not release(replica, last, one), "the other holder still has a grant"
 
     def test_a_holder_that_missed_the_deletion_learns_it_later(self, replica: Replica) -> None:
         replica.records[TASK.task_id] = Record(tombstone=tombstone_of(TASK))
@@ -393,7 +395,7 @@ class TestHopelessParents:
 
 
 class TestPublishers:
-    """The publisher of the task has announced it, after more others than a review looks at."""
+    """The publisher is one of more holders than a single review samples."""
 
     @pytest.fixture
     def crowd(self, replica: Replica) -> Replica:
@@ -409,7 +411,7 @@ class TestPublishers:
         assert report(crowd, child).parents == others
         run(crowd, 1.0)
         assert report(crowd, child).parents == (*others, PUBLISHER.node_id)
-        failure = ParentFailure(PUBLISHER.node_id, "a piece did not match")
+        failure = ParentFailure(PUBLISHER.node_id, "digest mismatch")
         assert PUBLISHER.node_id not in report(crowd, child, failed=(failure,)).parents
 
     def test_it_is_not_its_own_parent(self, crowd: Replica) -> None:
@@ -422,7 +424,7 @@ class TestPublishers:
 
 
 class TestZones:
-    """The seed is in one zone, children 0 to 2 are in another."""
+    """The seed is in zone "a", and the first three children are in zone "b"."""
 
     @pytest.fixture
     def far(self, replica: Replica) -> Replica:
@@ -534,7 +536,7 @@ class TestZones:
         assert len(parents) == MAX_CROSS_ZONE_PARENTS
 
         def far_after(*given: ParentReport) -> tuple[bytes, ...]:
-            """Its parents elsewhere after some time in which they gave this."""
+            """Repeat these reports past the starvation timeout; return the cross-zone parents."""
             for _ in range(4):
                 far.announce(SEED, held_of(TASK))
                 for other in others:
@@ -545,7 +547,7 @@ class TestZones:
 
         assert SEED.node_id in far_after(slower)
         only_failures = ParentReport(SEED.node_id, 0, 1000, 1)
-        assert SEED.node_id not in far_after(only_failures), "it gives nothing"
+        assert SEED.node_id not in far_after(only_failures), "it delivered no data"
 
     def test_who_has_all_is_preferred_to_those_elsewhere_that_have_some(self, far: Replica) -> None:
         for number in range(MAX_CROSS_ZONE_PARENTS):
@@ -576,20 +578,20 @@ class TestZones:
         far.announce(partial, held_of(TASK, 1))
         assert SEED.node_id in far.register(CHILDREN[0], TASK).parents
 
-    @pytest.mark.parametrize("said", [range(1), range(63), range(64)])
+    @pytest.mark.parametrize("claimed", [range(1), range(63), range(64)])
     def test_one_that_says_it_has_pieces_and_gives_none_does_not_hold_up_its_zone(
-        self, far: Replica, said: range
+        self, far: Replica, claimed: range
     ) -> None:
         liar, honest = CHILDREN[:2]
         far.knows(LARGE)
         far.announce(SEED, held_of(LARGE))
-        far.register(liar, LARGE, *said)
+        far.register(liar, LARGE, *claimed)
         reply = far.register(honest, LARGE)
         told: set[int] = set()
         mine, has_far = reply.shares, bool(reply.far)
         for _ in range(300):
             far.announce(SEED, held_of(LARGE))
-            report(far, liar, *said, task=LARGE)
+            report(far, liar, *claimed, task=LARGE)
             fresh = [index for index in range(64) if mine >> index % STRIPE_COUNT & 1 and has_far]
             fresh = [index for index in fresh if index not in told][:2]
             told.update(fresh)
@@ -601,18 +603,11 @@ class TestZones:
 
 
 def shares(pushes: list[PushAssignment], child: Identity) -> int:
-    """What a child was told last to fetch from other zones."""
     return [push.message.shares for push in pushes if push.child_id == child.node_id][-1]
 
 
 def far_of(pushes: list[PushAssignment], child: Identity) -> tuple[bytes, ...]:
-    """The parents in other zones that the child was told of last."""
     return [push.message.far for push in pushes if push.child_id == child.node_id][-1]
-
-
-def assigned(pushes: list[PushAssignment], child: Identity) -> tuple[bytes, ...]:
-    """What a child was told last."""
-    return [push.message.parents for push in pushes if push.child_id == child.node_id][-1]
 
 
 class TestSessions:
@@ -719,7 +714,7 @@ class TestSessions:
         self, replica: Replica
     ) -> None:
         replica.register(CHILDREN[0], TASK)
-        failure = ParentFailure(SEED.node_id, "a piece did not match")
+        failure = ParentFailure(SEED.node_id, "digest mismatch")
         assert report(replica, CHILDREN[0], failed=(failure,)).parents == ()
         assert replica.register(CHILDREN[1], TASK).parents == (SEED.node_id,)
         back = [push for push in run(replica, 10.0) if push.child_id == CHILDREN[0].node_id]
@@ -729,7 +724,7 @@ class TestSessions:
 
     def test_each_ban_of_a_parent_lasts_twice_as_long_as_the_last(self, replica: Replica) -> None:
         replica.register(CHILDREN[0], TASK)
-        failure = ParentFailure(SEED.node_id, "a piece did not match")
+        failure = ParentFailure(SEED.node_id, "digest mismatch")
         pauses: list[int] = []
         for _ in range(8):
             assert report(replica, CHILDREN[0], failed=(failure,)).parents == ()
@@ -740,14 +735,14 @@ class TestSessions:
                 pauses[-1] += 1
         assert pauses == [5, 10, 20, 40, 80, 160, MAX_BAN_S, MAX_BAN_S]
 
-    @pytest.mark.parametrize("blamed", [SEED, identity(3)])
+    @pytest.mark.parametrize("failing", [SEED, identity(3)])
     def test_a_holder_of_whom_a_child_complained_is_named_last(
-        self, replica: Replica, blamed: Identity
+        self, replica: Replica, failing: Identity
     ) -> None:
         replica.announce(identity(3), held_of(TASK))
         replica.register(CHILDREN[0], TASK)
-        report(replica, CHILDREN[0], reports=(ParentReport(blamed.node_id, 0, 0, 1),))
-        assert replica.register(CHILDREN[1], TASK).parents[-1] == blamed.node_id
+        report(replica, CHILDREN[0], reports=(ParentReport(failing.node_id, 0, 0, 1),))
+        assert replica.register(CHILDREN[1], TASK).parents[-1] == failing.node_id
 
     def test_the_faster_holder_is_named_first(self, replica: Replica) -> None:
         fast = identity(3)
@@ -826,7 +821,7 @@ class TestSessions:
         replica.now = FREE_PARENT_WAIT_S
         again = replica.register(CHILDREN[0], TASK)
         assert (first.parents, again.parents) == ((), (SEED.node_id,))
-        assert again.version > first.version, "a push that is still on its way is older"
+        assert again.version > first.version, "it must supersede any push in flight"
 
     def test_a_child_that_moves_here_keeps_its_parents(self) -> None:
         replica = Replica()
@@ -989,7 +984,9 @@ class TestSessions:
             assert replica.register(CHILDREN[0], task).status == "assigned"
         with pytest.raises(Busy):
             replica.register(CHILDREN[0], manifest_named("b"))
-        assert replica.register(CHILDREN[0], TASK, session=2).status == "assigned", "as before"
+        assert replica.register(CHILDREN[0], TASK, session=2).status == "assigned", (
+            "replaces a session"
+        )
 
     def test_of_many_together_the_greediest_gives_way(self, replica: Replica) -> None:
         task, per_peer = manifest_named("huge"), 2**22

@@ -1,4 +1,4 @@
-"""The child's end of a session, as a transcript: each message and its time."""
+"""Tests for the sans-I/O `SessionState`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ OWNER, SECOND, THIRD, SEED, OTHER = (identity(n).node_id for n in (101, 102, 103
 
 
 class Talk:
-    """A conversation about TASK, whose child has piece 0, with three replicas on the ring."""
+    """A session for `TASK` with three replicas. By default, the child has piece 0."""
 
     def __init__(self, have: tuple[int, ...] = (0,)) -> None:
         self.replicas: tuple[NodeId, ...] = (OWNER, SECOND, THIRD)
@@ -75,7 +75,7 @@ def test_it_registers_with_the_owner_and_learns_its_parents() -> None:
 
 def test_what_came_in_is_reported_together() -> None:
     core = Talk().registered()
-    assert core.next_timeout() == LEASE_RENEWAL_INTERVAL_S, "nothing to tell but that it lives"
+    assert core.next_timeout() == LEASE_RENEWAL_INTERVAL_S, "only the lease renewal is due"
     for piece in (1, 2, 4):
         core.report_pieces((piece,), (PieceReport(SEED, (piece,), 1024, 0.25, 0),))
     assert core.next_timeout() == MIN_REPORT_INTERVAL_S
@@ -89,12 +89,12 @@ def test_what_came_in_is_reported_together() -> None:
     asked = core.next_request(2.0)
     assert asked is not None
     assert isinstance(asked.message, ReportPiecesRequest)
-    assert asked.message.reports == (), "these bytes have been counted"
+    assert asked.message.reports == (), "statistics should be reported only once"
 
 
 def test_a_failed_parent_is_told_at_once() -> None:
     core = Talk().registered()
-    core.report_failure(SEED, "it lied")
+    core.report_failure(SEED, "digest mismatch")
     asked = core.next_request(0.01)
     assert asked is not None
     assert isinstance(asked.message, ReportPiecesRequest)
@@ -160,12 +160,12 @@ def test_what_happens_during_a_report_goes_with_the_next_one() -> None:
     talk = Talk()
     core = talk.registered()
     core.report_pieces((1,), ())
-    core.report_failure(SEED, "it lied")
+    core.report_failure(SEED, "digest mismatch")
     talk.ask(1.0)
     core.report_pieces((2,), ())
-    core.report_failure(SEED, "it lied again")
+    core.report_failure(SEED, "second failure")
     core.on_response(SessionResponse(status="assigned", version=1), 1.0)
-    for have, failed in (((PieceRun(2, 1),), ["it lied again"]), ((), [])):
+    for have, failed in (((PieceRun(2, 1),), ["second failure"]), ((), [])):
         asked = talk.ask(100.0).message
         assert isinstance(asked, ReportPiecesRequest)
         assert (asked.have, [each.reason for each in asked.failed]) == (have, failed)
@@ -249,12 +249,12 @@ def test_a_scheduler_without_the_session_learns_which_parent_failed(
 ) -> None:
     talk = Talk()
     core = talk.registered()
-    core.report_failure(SEED, "it lied")
+    core.report_failure(SEED, "digest mismatch")
     assert isinstance(talk.ask(1.0).message, ReportPiecesRequest)
     core.on_response(SessionResponse(status=status), 1.0)
     asked = talk.ask(1.0).message
     assert isinstance(asked, RegisterPeerRequest)
-    assert asked.parents == (), "a parent that failed is not claimed again"
+    assert asked.parents == (), "a failed parent should not be carried over"
     core.on_response(SessionResponse(status="assigned", version=1, parents=(SEED,)), 1.0)
     asked = talk.ask(2.0).message
     assert isinstance(asked, ReportPiecesRequest)

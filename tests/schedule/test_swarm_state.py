@@ -1,4 +1,4 @@
-"""The parents that a child does not accept."""
+"""Tests for parent bans."""
 
 from __future__ import annotations
 

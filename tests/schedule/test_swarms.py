@@ -1,4 +1,4 @@
-"""The sessions of a replica."""
+"""Tests for `SessionTable`."""
 
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.schedule.scheduler import SessionTable

@@ -1,3 +1,5 @@
+"""Tests for the assignment of stripes to zone relays."""
+
 from __future__ import annotations
 
 from gossipcache.model.ids import NodeId, TaskId
@@ -22,7 +24,7 @@ def child(number: int) -> ChildSession:
 
 
 def settled(count: int) -> tuple[ZoneStripes, list[ChildSession]]:
-    """Children that came one after the other."""
+    """Return the stripe assignment after `count` children have joined in turn."""
     gateways, children = ZoneStripes(), [child(number) for number in range(count)]
     for one in children:
         gateways.rebalance(one, 0.0)
@@ -37,7 +39,7 @@ def test_a_child_that_goes_short_takes_one_share_and_may_show_that_it_does_bette
     assert gateways.get_stripe_mask(starving).bit_count() == STRIPE_COUNT / 2 + 1
     gateways.rebalance(other, STARVATION_TIMEOUT_S + 1)
     assert gateways.get_stripe_mask(starving).bit_count() == 1, (
-        "it lost the others, for it gains nothing"
+        "a stalled relay keeps only its trial stripe"
     )
 
 
@@ -45,7 +47,7 @@ def test_every_share_is_fetched_by_one_child() -> None:
     for count in range(1, 12):
         gateways, children = settled(count)
         masks = [gateways.get_stripe_mask(one) for one in children]
-        assert sum(masks) == (1 << STRIPE_COUNT) - 1, "none twice, none by nobody"
+        assert sum(masks) == (1 << STRIPE_COUNT) - 1, "each stripe needs exactly one relay"
         parts = [mask.bit_count() for mask in masks]
         assert max(parts[:STRIPE_COUNT]) - min(parts[:STRIPE_COUNT]) <= 1
 
@@ -70,7 +72,7 @@ def test_a_share_that_falls_behind_the_others_is_taken_over_once() -> None:
     assert gateways.rebalance(helper, MIN_STRIPE_TENURE_S / 2) == ()
     assert gateways.rebalance(helper, MIN_STRIPE_TENURE_S) == (slow,)
     assert gateways.get_stripe_mask(helper) == share
-    assert gateways.rebalance(slow, MIN_STRIPE_TENURE_S) == (), "it is not taken back at once"
+    assert gateways.rebalance(slow, MIN_STRIPE_TENURE_S) == (), "stripes must not flap"
 
 
 def test_a_child_that_needs_other_zones_again_first_waits_for_what_it_is_given() -> None:
