@@ -50,7 +50,7 @@ class MapRecord(msgspec.Struct, frozen=True):
 
 
 class CompactRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A `Record` written as an array, for datagrams, where every byte counts."""
+    """A `FakeRecord` written as an array, for datagrams, where every byte counts."""
 
 
 def _reject_tag(*_args: object) -> NoReturn:

@@ -32,7 +32,7 @@ from tests.fakes.links import Switchboard
 
 
 @dataclass(frozen=True)
-class Record:
+class FakeRecord:
     """A minimal `RecordView`."""
 
     manifest: SignedManifest | None = None
@@ -40,7 +40,7 @@ class Record:
     history: tuple[RecordRevision, ...] = ()
 
 
-def held_of(manifest: SignedManifest, pieces: int | None = None) -> AnnouncedTask:
+def make_entry(manifest: SignedManifest, pieces: int | None = None) -> AnnouncedTask:
     """Return an announcement entry for `pieces` pieces of `manifest`, by default all of them."""
     total = manifest.manifest.piece_count
     return AnnouncedTask(
@@ -49,38 +49,42 @@ def held_of(manifest: SignedManifest, pieces: int | None = None) -> AnnouncedTas
 
 
 @dataclass
-class Replica:
+class SchedulerHarness:
     """A `Scheduler` on node 100, with a clock and cluster state that the test controls."""
 
-    records: dict[TaskId, Record] = field(default_factory=dict)
+    records: dict[TaskId, FakeRecord] = field(default_factory=dict)
     dead: set[NodeId] = field(default_factory=set)
-    foreign: set[TaskId] = field(default_factory=set)
+    foreign_tasks: set[TaskId] = field(default_factory=set)
     """Tasks for which this scheduler is not a replica."""
     zones: dict[NodeId, str] = field(default_factory=dict)
     now: float = 0.0
-    core: Scheduler = field(init=False)
+    scheduler: Scheduler = field(init=False)
 
     def __post_init__(self) -> None:
-        self.me = identity(100).node_id
+        self.node_id = identity(100).node_id
         other = identity(101).node_id
-        view = ClusterState(
+        cluster = ClusterState(
             record_of=lambda task_id: cast(RecordView | None, self.records.get(task_id)),
-            replicas_of=lambda task_id: (other,) if task_id in self.foreign else (self.me, other),
+            replicas_of=lambda task_id: (
+                (other,) if task_id in self.foreign_tasks else (self.node_id, other)
+            ),
             is_alive=lambda node_id: node_id not in self.dead,
             zone_of=lambda node_id: self.zones.get(node_id, ""),
         )
-        self.core = Scheduler(self.me, view, random.Random(1))
+        self.scheduler = Scheduler(self.node_id, cluster, random.Random(1))
 
-    def knows(self, *manifests: SignedManifest) -> None:
+    def add_records(self, *manifests: SignedManifest) -> None:
         for manifest in manifests:
-            self.records[manifest.task_id] = Record(manifest)
+            self.records[manifest.task_id] = FakeRecord(manifest)
 
-    def announce(self, node: Identity, *held: AnnouncedTask, **changed: Any) -> AnnounceResponse:
+    def announce(self, node: Identity, *held: AnnouncedTask, **overrides: Any) -> AnnounceResponse:
         """Deliver an announcement batch from `node`."""
-        return self.core.on_announce(AnnounceBatch(held=held, **changed), node.node_id, self.now)
+        return self.scheduler.on_announce(
+            AnnounceBatch(held=held, **overrides), node.node_id, self.now
+        )
 
     def register(
-        self, node: Identity, manifest: SignedManifest, *have: int, **changed: Any
+        self, node: Identity, manifest: SignedManifest, *have: int, **overrides: Any
     ) -> SessionResponse:
         """Open a session for `node`, which already has the pieces in `have`."""
         total = manifest.manifest.piece_count
@@ -92,8 +96,8 @@ class Replica:
             "have": tuple(bitmap_to_runs(indexes_to_bitmap(have, total))),
             "parents": (),
         }
-        return self.core.on_register(
-            RegisterPeerRequest(**(fields | changed)), node.node_id, self.now
+        return self.scheduler.on_register(
+            RegisterPeerRequest(**(fields | overrides)), node.node_id, self.now
         )
 
 
@@ -111,78 +115,78 @@ class FixedRing:
         return self.nodes[:3]
 
 
-class Cast:
+class SchedulerCluster:
     """Scheduler clients and servers that share a fake network, ring and membership view."""
 
     def __init__(self) -> None:
         self.board = Switchboard()
         self.ring = FixedRing()
         self.dead: set[NodeId] = set()
-        self.records: dict[NodeId, dict[TaskId, Record]] = {}
+        self.records: dict[NodeId, dict[TaskId, FakeRecord]] = {}
         self.metrics: dict[NodeId, Metrics] = {}
         self.schedulers: dict[NodeId, SchedulerServer] = {}
-        self.peers: dict[NodeId, SchedulerClient] = {}
+        self.clients: dict[NodeId, SchedulerClient] = {}
         self.dropped: list[tuple[NodeId, TaskId]] = []
         self.restored: list[tuple[NodeId, TaskId]] = []
 
     def is_alive(self, node_id: NodeId) -> bool:
         return node_id not in self.dead
 
-    async def add(
+    async def start_node(
         self, nursery: trio.Nursery, number: int, *, replica: bool = False
     ) -> SchedulerClient:
         """Start a node. If `replica` is true, also run a scheduler and add it to the ring."""
         node = identity(number)
-        me = node.node_id
-        records = self.records.setdefault(me, {})
-        metrics = self.metrics[me] = Metrics()
-        links = self.board.join(node)
+        node_id = node.node_id
+        records = self.records.setdefault(node_id, {})
+        metrics = self.metrics[node_id] = Metrics()
+        transport = self.board.join(node)
 
         async def on_deleted(tombstone: Signed, dead: Signed) -> None:
-            found = verify_tombstone(tombstone, dead, LOOPBACK_CLUSTER.cluster_id)
-            self.dropped.append((me, found.task_id))
-            service.withdraw(found.task_id)
+            verified = verify_tombstone(tombstone, dead, LOOPBACK_CLUSTER.cluster_id)
+            self.dropped.append((node_id, verified.task_id))
+            client.withdraw(verified.task_id)
 
         async def restore(task_id: TaskId) -> None:
-            self.restored.append((me, task_id))
+            self.restored.append((node_id, task_id))
 
-        service = SchedulerClient(
-            fake_env(seed=number), node, LOOPBACK_CLUSTER.cluster_id, links, metrics,
+        client = SchedulerClient(
+            fake_env(seed=number), node, LOOPBACK_CLUSTER.cluster_id, transport, metrics,
             ring=lambda: self.ring, is_alive=self.is_alive,
             on_deleted=on_deleted, restore=restore,
         )  # fmt: skip
-        self.peers[me] = service
-        await nursery.start(service.run)
+        self.clients[node_id] = client
+        await nursery.start(client.run)
         if replica:
             scheduler = SchedulerServer(
-                fake_env(seed=number), me, LOOPBACK_CLUSTER.cluster_id, links, metrics,
+                fake_env(seed=number), node_id, LOOPBACK_CLUSTER.cluster_id, transport, metrics,
                 record_of=lambda task_id: cast(RecordView | None, records.get(task_id)),
                 ring=lambda: self.ring, is_alive=self.is_alive,
             )  # fmt: skip
-            self.schedulers[me] = scheduler
+            self.schedulers[node_id] = scheduler
             await nursery.start(scheduler.run)
-            self.set_ring(*self.ring.nodes, me)
-        return service
+            self.set_ring(*self.ring.nodes, node_id)
+        return client
 
     def set_ring(self, *nodes: NodeId) -> None:
         """Replace the ring and notify every node."""
         self.ring.nodes = nodes
-        for peer in self.peers.values():
+        for peer in self.clients.values():
             peer.on_ring_change()
 
     def publish(self, manifest: SignedManifest) -> None:
         """Store the task's record on every replica."""
         for replica in self.schedulers:
-            self.records[replica][manifest.task_id] = Record(manifest)
+            self.records[replica][manifest.task_id] = FakeRecord(manifest)
 
     def kill(self, number: int) -> None:
         """Make a node refuse connections, without marking it dead."""
         self.board.refuse(identity(number).node_id)
 
-    def notice_death(self, number: int) -> None:
+    def mark_dead(self, number: int) -> None:
         """Declare a node dead and remove it from the ring, as membership would."""
-        me = identity(number).node_id
-        self.dead.add(me)
+        node_id = identity(number).node_id
+        self.dead.add(node_id)
         for scheduler in self.schedulers.values():
-            scheduler.on_member_down(me)
-        self.set_ring(*(node for node in self.ring.nodes if node != me))
+            scheduler.on_member_down(node_id)
+        self.set_ring(*(node for node in self.ring.nodes if node != node_id))

@@ -15,7 +15,7 @@ from gossipcache.schedule.signing import sign_announcement
 from tests.fakes.identities import identity, node_id
 
 
-def test_the_largest_batch_fits_in_one_message() -> None:
+def test_largest_batch_fits_in_one_message() -> None:
     held = tuple(
         AnnouncedTask(TaskId(number.to_bytes(32, "big")), bytes(32), 2**22, 2**22)
         for number in range(MAX_BATCH_ENTRIES)
@@ -37,30 +37,30 @@ entries = st.builds(
 
 @given(st.lists(entries), st.randoms(use_true_random=False))
 @settings(max_examples=50)
-def test_the_set_hash_depends_on_the_set_alone(history: list[AnnouncedTask], rng: Any) -> None:
-    grown = AnnouncedSet()
+def test_digest_is_independent_of_update_history(history: list[AnnouncedTask], rng: Any) -> None:
+    incremental = AnnouncedSet()
     for held in history:
-        grown.put(held)
-    final = [entry for task_id in grown if (entry := grown.get(task_id)) is not None]
+        incremental.put(held)
+    final = [entry for task_id in incremental if (entry := incremental.get(task_id)) is not None]
     rng.shuffle(final)
     direct = AnnouncedSet()
     for held in final:
         direct.put(held)
-    assert grown.digest == direct.digest
+    assert incremental.digest == direct.digest
     for held in final:
-        grown.remove(TaskId(held.task_id))
-    assert grown.digest == bytes(16)
+        incremental.remove(TaskId(held.task_id))
+    assert incremental.digest == bytes(16)
 
 
 @given(st.sets(entries, max_size=4), st.sets(entries, max_size=4))
 @settings(max_examples=50)
-def test_different_sets_have_different_hashes(
-    one: set[AnnouncedTask], other: set[AnnouncedTask]
+def test_digests_are_equal_only_for_equal_sets(
+    first_entries: set[AnnouncedTask], second_entries: set[AnnouncedTask]
 ) -> None:
     first, second = AnnouncedSet(), AnnouncedSet()
-    for held in one:
+    for held in first_entries:
         first.put(held)
-    for held in other:
+    for held in second_entries:
         second.put(held)
     same = {first.get(task_id) for task_id in first} == {second.get(task_id) for task_id in second}
     assert (first.digest == second.digest) == same

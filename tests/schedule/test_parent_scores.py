@@ -13,89 +13,93 @@ from gossipcache.schedule.parent_selection import (
     ParentScores,
 )
 
-ANNE, BERT, QUICK, SLOW = (NodeId(name * 16) for name in (b"a", b"b", b"q", b"s"))
+PARENT_A, PARENT_B, FAST_CHILD, SLOW_CHILD = (
+    NodeId(name * 16) for name in (b"a", b"b", b"q", b"s")
+)
 
 
-def test_the_rate_is_a_moving_average() -> None:
-    standings = ParentScores()
-    assert standings.get_rate_bytes_s(ANNE) is None
-    standings.record_transfer(ANNE, QUICK, 1000, 1.0)
-    standings.record_transfer(ANNE, QUICK, 2000, 1.0)
-    assert standings.get_rate_bytes_s(ANNE) == 1000 + RATE_EWMA_WEIGHT * 1000
+def test_rate_is_exponential_moving_average() -> None:
+    scores = ParentScores()
+    assert scores.get_rate_bytes_s(PARENT_A) is None
+    scores.record_transfer(PARENT_A, FAST_CHILD, 1000, 1.0)
+    scores.record_transfer(PARENT_A, FAST_CHILD, 2000, 1.0)
+    assert scores.get_rate_bytes_s(PARENT_A) == 1000 + RATE_EWMA_WEIGHT * 1000
 
 
-def test_a_report_without_time_or_bytes_says_nothing() -> None:
-    standings = ParentScores()
-    standings.record_transfer(ANNE, QUICK, 1000, 0.0)
-    standings.record_transfer(ANNE, QUICK, 0, 1.0)
-    assert standings.get_rate_bytes_s(ANNE) is None
+def test_sample_without_time_or_bytes_is_ignored() -> None:
+    scores = ParentScores()
+    scores.record_transfer(PARENT_A, FAST_CHILD, 1000, 0.0)
+    scores.record_transfer(PARENT_A, FAST_CHILD, 0, 1.0)
+    assert scores.get_rate_bytes_s(PARENT_A) is None
 
 
-def test_a_child_that_gets_little_of_everybody_says_nothing_against_its_parents() -> None:
-    standings = ParentScores()
-    for parent in (ANNE, BERT):
-        standings.record_transfer(parent, QUICK, 1000, 1.0)
-    standings.record_transfer(ANNE, SLOW, 10, 1.0)
+def test_slow_child_does_not_lower_parent_rate() -> None:
+    scores = ParentScores()
+    for parent in (PARENT_A, PARENT_B):
+        scores.record_transfer(parent, FAST_CHILD, 1000, 1.0)
+    scores.record_transfer(PARENT_A, SLOW_CHILD, 10, 1.0)
     for _ in range(9):
-        standings.record_transfer(BERT, SLOW, 10, 1.0)
-    assert standings.get_rate_bytes_s(BERT) == 1000
+        scores.record_transfer(PARENT_B, SLOW_CHILD, 10, 1.0)
+    assert scores.get_rate_bytes_s(PARENT_B) == 1000
 
 
-def test_a_parent_that_gives_less_than_a_child_gets_of_others_falls() -> None:
-    standings = ParentScores()
-    for parent in (ANNE, BERT):
-        standings.record_transfer(parent, QUICK, 1000, 1.0)
-    standings.record_transfer(BERT, QUICK, 100, 1.0)
-    assert standings.get_rate_bytes_s(ANNE) == 1000
-    assert standings.get_rate_bytes_s(BERT) == 1000 - RATE_EWMA_WEIGHT * 900
+def test_rate_drops_when_parent_is_bottleneck() -> None:
+    scores = ParentScores()
+    for parent in (PARENT_A, PARENT_B):
+        scores.record_transfer(parent, FAST_CHILD, 1000, 1.0)
+    scores.record_transfer(PARENT_B, FAST_CHILD, 100, 1.0)
+    assert scores.get_rate_bytes_s(PARENT_A) == 1000
+    assert scores.get_rate_bytes_s(PARENT_B) == 1000 - RATE_EWMA_WEIGHT * 900
 
 
-def test_a_parent_that_gives_somewhat_less_than_it_did_falls() -> None:
-    standings = ParentScores()
-    standings.record_transfer(ANNE, QUICK, 1000, 1.0)
-    standings.record_transfer(ANNE, QUICK, 600, 1.0)
-    assert standings.get_rate_bytes_s(ANNE) == 1000 - RATE_EWMA_WEIGHT * 400
+def test_rate_drops_after_moderately_slower_sample() -> None:
+    scores = ParentScores()
+    scores.record_transfer(PARENT_A, FAST_CHILD, 1000, 1.0)
+    scores.record_transfer(PARENT_A, FAST_CHILD, 600, 1.0)
+    assert scores.get_rate_bytes_s(PARENT_A) == 1000 - RATE_EWMA_WEIGHT * 400
 
 
-def test_a_parent_that_was_measured_by_a_slow_child_first_rises() -> None:
-    standings = ParentScores()
-    standings.record_transfer(ANNE, SLOW, 10, 1.0)
+def test_rate_recovers_from_slow_first_sample() -> None:
+    scores = ParentScores()
+    scores.record_transfer(PARENT_A, SLOW_CHILD, 10, 1.0)
     for _ in range(20):
-        standings.record_transfer(ANNE, QUICK, 1000, 1.0)
-    rate = standings.get_rate_bytes_s(ANNE)
+        scores.record_transfer(PARENT_A, FAST_CHILD, 1000, 1.0)
+    rate = scores.get_rate_bytes_s(PARENT_A)
     assert rate is not None
     assert rate > 900
 
 
-def test_the_longest_unused_record_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_least_recently_used_node_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parent_selection, "MAX_TRACKED_NODES", 3)
-    standings = ParentScores()
-    for parent in (ANNE, BERT):
-        standings.record_transfer(parent, QUICK, 1000, 1.0)
-    assert standings.get_rate_bytes_s(ANNE) == 1000
-    standings.record_failure(SLOW, QUICK, 0.0)
-    assert (standings.get_rate_bytes_s(ANNE), standings.get_rate_bytes_s(BERT)) == (None, 1000)
+    scores = ParentScores()
+    for parent in (PARENT_A, PARENT_B):
+        scores.record_transfer(parent, FAST_CHILD, 1000, 1.0)
+    assert scores.get_rate_bytes_s(PARENT_A) == 1000
+    scores.record_failure(SLOW_CHILD, FAST_CHILD, 0.0)
+    assert (scores.get_rate_bytes_s(PARENT_A), scores.get_rate_bytes_s(PARENT_B)) == (None, 1000)
 
 
-def test_a_record_that_is_used_again_is_not_the_next_to_be_forgotten(
+def test_update_refreshes_lru_position(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(parent_selection, "MAX_TRACKED_NODES", 2)
-    standings = ParentScores()
-    for parent in (ANNE, BERT, ANNE, QUICK):
-        standings.record_failure(parent, SLOW, 0.0)
-    assert [standings.count_failure_reports(parent, 1.0) for parent in (ANNE, BERT, QUICK)] == [
+    scores = ParentScores()
+    for parent in (PARENT_A, PARENT_B, PARENT_A, FAST_CHILD):
+        scores.record_failure(parent, SLOW_CHILD, 0.0)
+    assert [
+        scores.count_failure_reports(parent, 1.0) for parent in (PARENT_A, PARENT_B, FAST_CHILD)
+    ] == [
         1,
         0,
         1,
     ]
 
 
-def test_of_many_complainers_the_one_that_was_silent_longest_is_forgotten() -> None:
-    standings = ParentScores()
+def test_oldest_failure_report_is_evicted_at_limit() -> None:
+    scores = ParentScores()
     children = [NodeId(bytes([number]) * 16) for number in range(MAX_FAILURE_REPORTS + 1)]
     for child in children[:-1]:
-        standings.record_failure(ANNE, child, 0.0)
+        scores.record_failure(PARENT_A, child, 0.0)
     for child in (children[0], children[-1]):
-        standings.record_failure(ANNE, child, FAILURE_REPORT_TTL_S - 1)
-    assert standings.count_failure_reports(ANNE, FAILURE_REPORT_TTL_S) == 2
+        scores.record_failure(PARENT_A, child, FAILURE_REPORT_TTL_S - 1)
+    assert scores.count_failure_reports(PARENT_A, FAILURE_REPORT_TTL_S) == 2

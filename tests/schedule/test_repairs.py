@@ -12,29 +12,31 @@ from gossipcache.system.metrics import Metrics
 TASKS = [TaskId(bytes([number]) * 32) for number in range(5)]
 
 
-async def test_only_so_many_are_under_way_and_all_have_their_turn(nursery: trio.Nursery) -> None:
+async def test_work_queue_limits_concurrency_deduplicates_and_survives_errors(
+    nursery: trio.Nursery,
+) -> None:
     metrics = Metrics()
-    repairs = WorkQueue(2, metrics)
-    begun: list[TaskId] = []
+    queue = WorkQueue(2, metrics)
+    started: list[TaskId] = []
     gate = trio.Event()
 
-    def work(task_id: TaskId) -> None:
+    def add_job(task_id: TaskId) -> None:
         async def run() -> None:
-            begun.append(task_id)
+            started.append(task_id)
             await gate.wait()
             if task_id == TASKS[1]:
                 raise TimedOut("no replica responded")
 
-        repairs.add(nursery, task_id, run)
+        queue.add(nursery, task_id, run)
 
     for task_id in (*TASKS, *TASKS):
-        work(task_id)
+        add_job(task_id)
     await trio.testing.wait_all_tasks_blocked()
-    assert begun == TASKS[:2]
+    assert started == TASKS[:2]
     gate.set()
     await trio.testing.wait_all_tasks_blocked()
-    assert begun == TASKS
+    assert started == TASKS
     assert metrics.value("announcement_repairs_failed") == 1
-    work(TASKS[0])
+    add_job(TASKS[0])
     await trio.testing.wait_all_tasks_blocked()
-    assert begun == [*TASKS, TASKS[0]]
+    assert started == [*TASKS, TASKS[0]]

@@ -58,45 +58,49 @@ from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S
 from gossipcache.schedule.zone_stripes import RELAY_STALL_TIMEOUT_S
 from tests.fakes.identities import identity
 from tests.fakes.manifests import PUBLISHER, manifest_named, tombstone_of
-from tests.schedule.fixtures import Record, Replica, held_of
+from tests.schedule.fixtures import FakeRecord, SchedulerHarness, make_entry
 
 TASK = manifest_named("a")
-LARGE = manifest_named("large", pieces=64)
+LARGE_TASK = manifest_named("large", pieces=64)
 SEED, OTHER_SEED = identity(2), identity(3)
 CHILDREN = [identity(10 + number) for number in range(8)]
 
 
 @pytest.fixture
-def replica() -> Replica:
+def replica() -> SchedulerHarness:
     """Return a scheduler that has the record of `TASK` and an announcement from `SEED`."""
-    replica = Replica()
-    replica.knows(TASK)
-    replica.announce(SEED, held_of(TASK))
+    replica = SchedulerHarness()
+    replica.add_records(TASK)
+    replica.announce(SEED, make_entry(TASK))
     return replica
 
 
-def holders(replica: Replica, manifest: SignedManifest = TASK) -> list[tuple[NodeId, int]]:
+def list_holders(
+    replica: SchedulerHarness, manifest: SignedManifest = TASK
+) -> list[tuple[NodeId, int]]:
     return [
         (NodeId(entry.node_id), entry.pieces)
-        for entry in replica.core.find_holders(manifest.task_id).holders
+        for entry in replica.scheduler.find_holders(manifest.task_id).holders
     ]
 
 
-def heartbeat(replica: Replica, node: Identity, *held: AnnouncedTask) -> HeartbeatResponse:
+def send_heartbeat(
+    replica: SchedulerHarness, node: Identity, *held: AnnouncedTask
+) -> HeartbeatResponse:
     announced = AnnouncedSet()
     for entry in held:
         announced.put(entry)
-    beat = HeartbeatRequest(entries=len(announced), set_digest=announced.digest)
-    return replica.core.on_heartbeat(beat, node.node_id, replica.now)
+    heartbeat = HeartbeatRequest(entries=len(announced), set_digest=announced.digest)
+    return replica.scheduler.on_heartbeat(heartbeat, node.node_id, replica.now)
 
 
-def report(
-    replica: Replica,
+def send_report(
+    replica: SchedulerHarness,
     child: Identity,
     *have: int,
     session: int = 1,
     task: SignedManifest = TASK,
-    **changed: Any,
+    **overrides: Any,
 ) -> SessionResponse:
     fields: dict[str, Any] = {
         "task_id": task.task_id,
@@ -105,412 +109,425 @@ def report(
         "reports": (),
         "failed": (),
     }
-    return replica.core.on_report(
-        ReportPiecesRequest(**(fields | changed)), child.node_id, replica.now
+    return replica.scheduler.on_report(
+        ReportPiecesRequest(**(fields | overrides)), child.node_id, replica.now
     )
 
 
-def release(replica: Replica, holder: Identity, other: Identity) -> bool:
+def request_eviction(replica: SchedulerHarness, holder: Identity, other: Identity) -> bool:
     """Return whether `holder` may evict its copy, given that `other` keeps one."""
-    asked = EvictRequest(task_id=TASK.task_id, others=(other.node_id,))
-    return replica.core.grant_eviction(asked, holder.node_id, replica.now)
+    request = EvictRequest(task_id=TASK.task_id, others=(other.node_id,))
+    return replica.scheduler.grant_eviction(request, holder.node_id, replica.now)
 
 
-def run(replica: Replica, seconds: float) -> list[PushAssignment]:
+def advance(replica: SchedulerHarness, seconds: float) -> list[PushAssignment]:
     """Advance the clock and return the assignments that were pushed."""
     pushes: list[PushAssignment] = []
     end = replica.now + seconds
-    while (due := replica.core.next_timeout()) is not None and due <= end:
+    while (due := replica.scheduler.next_timeout()) is not None and due <= end:
         replica.now = max(replica.now, due)
-        pushes += replica.core.handle_timeout(replica.now)
+        pushes += replica.scheduler.handle_timeout(replica.now)
     replica.now = end
     return pushes
 
 
 class TestAnnouncements:
-    def test_an_announced_holder_is_found(self, replica: Replica) -> None:
-        assert replica.core.find_holders(TASK.task_id).holders == (
+    def test_announced_holder_is_listed(self, replica: SchedulerHarness) -> None:
+        assert replica.scheduler.find_holders(TASK.task_id).holders == (
             HolderEntry(SEED.node_id, 8, complete=True),
         )
 
-    def test_complete_holders_come_first(self, replica: Replica) -> None:
-        replica.announce(identity(3), held_of(TASK, 3))
-        replica.announce(identity(4), held_of(TASK, 5))
-        assert [pieces for _, pieces in holders(replica)] == [8, 5, 3]
+    def test_holders_are_sorted_by_piece_count(self, replica: SchedulerHarness) -> None:
+        replica.announce(identity(3), make_entry(TASK, 3))
+        replica.announce(identity(4), make_entry(TASK, 5))
+        assert [pieces for _, pieces in list_holders(replica)] == [8, 5, 3]
 
-    def test_a_dead_holder_is_not_named(self, replica: Replica) -> None:
+    def test_dead_holder_is_not_listed(self, replica: SchedulerHarness) -> None:
         replica.dead.add(SEED.node_id)
-        assert holders(replica) == []
+        assert list_holders(replica) == []
 
-    def test_another_manifest_is_not_taken(self, replica: Replica) -> None:
+    def test_entry_for_other_manifest_is_rejected(self, replica: SchedulerHarness) -> None:
         other = manifest_named("a", pieces=5)
-        reply = replica.announce(identity(3), held_of(other))
-        assert reply.mismatched == (TASK.task_id,)
-        assert holders(replica) == [(SEED.node_id, 8)]
+        response = replica.announce(identity(3), make_entry(other))
+        assert response.mismatched == (TASK.task_id,)
+        assert list_holders(replica) == [(SEED.node_id, 8)]
 
-    def test_pieces_that_the_manifest_has_not_are_neither_announced_nor_fetched(
-        self, replica: Replica
-    ) -> None:
-        reply = replica.announce(identity(3), AnnouncedTask(TASK.task_id, TASK.hash, 5, 5))
-        assert reply.mismatched == (TASK.task_id,)
+    def test_wrong_piece_count_is_rejected(self, replica: SchedulerHarness) -> None:
+        response = replica.announce(identity(3), AnnouncedTask(TASK.task_id, TASK.hash, 5, 5))
+        assert response.mismatched == (TASK.task_id,)
         more_than_all = AnnouncedTask(TASK.task_id, TASK.hash, 9, 8)
         assert replica.announce(identity(3), more_than_all).refused == (TASK.task_id,)
         with pytest.raises(ProtocolError):
             replica.register(identity(3), TASK, piece_count=5)
-        assert holders(replica) == [(SEED.node_id, 8)]
+        assert list_holders(replica) == [(SEED.node_id, 8)]
 
-    def test_pieces_told_before_the_record_came_count_only_if_the_manifest_has_so_many(
+    def test_entries_that_predate_record_are_checked_against_it(
         self,
     ) -> None:
-        replica = Replica()
+        replica = SchedulerHarness()
         replica.announce(identity(3), AnnouncedTask(TASK.task_id, TASK.hash, 5, 5))
-        replica.announce(SEED, held_of(TASK))
+        replica.announce(SEED, make_entry(TASK))
         replica.register(identity(4), TASK, *range(5), piece_count=5)
-        replica.knows(TASK)
-        assert holders(replica) == [(SEED.node_id, 8)]
-        assert not release(replica, SEED, identity(3))
+        replica.add_records(TASK)
+        assert list_holders(replica) == [(SEED.node_id, 8)]
+        assert not request_eviction(replica, SEED, identity(3))
         assert identity(3).node_id not in replica.register(identity(5), TASK).parents
 
-    def test_a_manifest_that_the_replica_has_not_yet_may_have_other_pieces(
-        self, replica: Replica
+    def test_register_accepts_unknown_manifest_with_other_piece_count(
+        self, replica: SchedulerHarness
     ) -> None:
         later = manifest_named("a", pieces=5)
         assert replica.register(identity(3), later).status == "assigned"
 
-    def test_a_holder_of_an_unknown_task_is_taken_and_told(self, replica: Replica) -> None:
+    def test_entry_without_record_is_accepted_and_flagged_unknown(
+        self, replica: SchedulerHarness
+    ) -> None:
         lost = manifest_named("lost")
-        assert replica.announce(SEED, held_of(lost)).unknown == (lost.task_id,)
-        assert holders(replica, lost) == [(SEED.node_id, 8)]
+        assert replica.announce(SEED, make_entry(lost)).unknown == (lost.task_id,)
+        assert list_holders(replica, lost) == [(SEED.node_id, 8)]
 
-    def test_an_entry_that_is_not_taken_ends_the_earlier_one(self, replica: Replica) -> None:
-        other = held_of(manifest_named("b"))
+    def test_rejected_entry_removes_previous_entry(self, replica: SchedulerHarness) -> None:
+        other = make_entry(manifest_named("b"))
         replica.announce(SEED, other)
-        replica.records[TASK.task_id] = Record(manifest_named("a", pieces=5))
-        assert replica.announce(SEED, held_of(TASK)).mismatched == (TASK.task_id,)
-        assert not heartbeat(replica, SEED, other).resync
+        replica.records[TASK.task_id] = FakeRecord(manifest_named("a", pieces=5))
+        assert replica.announce(SEED, make_entry(TASK)).mismatched == (TASK.task_id,)
+        assert not send_heartbeat(replica, SEED, other).resync
 
-    def test_what_is_kept_elsewhere_is_refused(self, replica: Replica) -> None:
+    def test_entry_is_refused_when_not_replica(self, replica: SchedulerHarness) -> None:
         elsewhere = manifest_named("elsewhere")
-        replica.foreign.add(elsewhere.task_id)
-        assert replica.announce(SEED, held_of(elsewhere)).refused == (elsewhere.task_id,)
-        assert replica.core.find_holders(elsewhere.task_id).replicas == (identity(101).node_id,)
+        replica.foreign_tasks.add(elsewhere.task_id)
+        assert replica.announce(SEED, make_entry(elsewhere)).refused == (elsewhere.task_id,)
+        assert replica.scheduler.find_holders(elsewhere.task_id).replicas == (
+            identity(101).node_id,
+        )
 
-    def test_a_returning_holder_of_a_deleted_task_gets_the_proof(self, replica: Replica) -> None:
+    def test_announcing_deleted_task_returns_proof(self, replica: SchedulerHarness) -> None:
         tombstone = tombstone_of(TASK)
-        replica.records[TASK.task_id] = Record(tombstone=tombstone)
-        (proof,) = replica.announce(identity(3), held_of(TASK)).deleted
+        replica.records[TASK.task_id] = FakeRecord(tombstone=tombstone)
+        (proof,) = replica.announce(identity(3), make_entry(TASK)).deleted
         assert (proof.tombstone, proof.manifest) == (tombstone.signed, TASK.signed)
-        assert holders(replica) == []
+        assert list_holders(replica) == []
 
-    def test_proofs_that_do_not_fit_in_a_reply_follow_later(self, replica: Replica) -> None:
+    def test_deletion_proofs_over_count_limit_are_deferred(self, replica: SchedulerHarness) -> None:
         tasks = [manifest_named(f"task {number}") for number in range(100)]
         for task in tasks:
-            replica.records[task.task_id] = Record(tombstone=tombstone_of(task))
-        reply = replica.announce(SEED, *map(held_of, tasks))
-        assert 0 < len(reply.deleted) <= 32
-        assert len(reply.deleted) + len(reply.refused) == 100
+            replica.records[task.task_id] = FakeRecord(tombstone=tombstone_of(task))
+        response = replica.announce(SEED, *map(make_entry, tasks))
+        assert 0 < len(response.deleted) <= 32
+        assert len(response.deleted) + len(response.refused) == 100
 
-    def test_proofs_of_long_names_fit_in_a_reply(self, replica: Replica) -> None:
+    def test_deletion_proofs_respect_size_limit(self, replica: SchedulerHarness) -> None:
         tasks = [manifest_named("long" * 200, tag=f"{number}") for number in range(32)]
         for task in tasks:
-            replica.records[task.task_id] = Record(tombstone=tombstone_of(task))
-        reply = replica.announce(SEED, *map(held_of, tasks))
-        sizes = [len(encode(proof)) for proof in reply.deleted]
+            replica.records[task.task_id] = FakeRecord(tombstone=tombstone_of(task))
+        response = replica.announce(SEED, *map(make_entry, tasks))
+        sizes = [len(encode(proof)) for proof in response.deleted]
         assert MAX_TOMBSTONE_BYTES - max(sizes) < sum(sizes) <= MAX_TOMBSTONE_BYTES
 
-    def test_a_fresh_batch_replaces_all_before_it(self, replica: Replica) -> None:
+    def test_fresh_batch_replaces_previous_entries(self, replica: SchedulerHarness) -> None:
         other = manifest_named("b")
-        replica.announce(SEED, held_of(other), fresh=True)
-        assert (holders(replica), holders(replica, other)) == ([], [(SEED.node_id, 8)])
-        assert replica.core.list_lost_holders(TASK.task_id) == (), "the node is online"
+        replica.announce(SEED, make_entry(other), fresh=True)
+        assert (list_holders(replica), list_holders(replica, other)) == ([], [(SEED.node_id, 8)])
+        assert replica.scheduler.list_lost_holders(TASK.task_id) == (), "the node is online"
 
     @pytest.mark.parametrize("has_copy", [True, False])
-    def test_a_holder_that_comes_back_is_no_lost_one(
-        self, replica: Replica, has_copy: bool
+    def test_returning_holder_is_no_longer_lost(
+        self, replica: SchedulerHarness, has_copy: bool
     ) -> None:
-        replica.core.on_member_down(SEED.node_id, replica.now)
-        assert replica.core.list_lost_holders(TASK.task_id) == (SEED.node_id,)
+        replica.scheduler.on_member_down(SEED.node_id, replica.now)
+        assert replica.scheduler.list_lost_holders(TASK.task_id) == (SEED.node_id,)
         if has_copy:
-            replica.announce(SEED, held_of(TASK))
+            replica.announce(SEED, make_entry(TASK))
         else:
             replica.announce(SEED, withdrawn=(TASK.task_id,))
-        assert replica.core.list_lost_holders(TASK.task_id) == ()
+        assert replica.scheduler.list_lost_holders(TASK.task_id) == ()
 
     @pytest.mark.parametrize(
-        "later", [Record(manifest_named("a", generation=2)), Record(tombstone=tombstone_of(TASK))]
+        "later",
+        [FakeRecord(manifest_named("a", generation=2)), FakeRecord(tombstone=tombstone_of(TASK))],
     )
-    def test_an_offline_copy_of_earlier_content_is_no_copy(
-        self, replica: Replica, later: Record
+    def test_lost_holders_are_cleared_when_task_is_replaced_or_deleted(
+        self, replica: SchedulerHarness, later: FakeRecord
     ) -> None:
-        replica.core.on_member_down(SEED.node_id, replica.now)
+        replica.scheduler.on_member_down(SEED.node_id, replica.now)
         replica.records[TASK.task_id] = later
-        replica.core.on_generation_ended(TASK.task_id)
-        assert replica.core.list_lost_holders(TASK.task_id) == ()
+        replica.scheduler.on_generation_ended(TASK.task_id)
+        assert replica.scheduler.list_lost_holders(TASK.task_id) == ()
 
-    def test_a_full_replica_takes_of_each_node_its_share_and_news_of_it(
-        self, replica: Replica, monkeypatch: pytest.MonkeyPatch
+    def test_full_index_enforces_equal_quota_but_accepts_updates(
+        self, replica: SchedulerHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(holder_index, "MAX_TOTAL_ENTRIES", 2)
         other, second, third = identity(3), manifest_named("b"), manifest_named("c")
-        assert replica.announce(other, held_of(second, 1)).refused == ()
+        assert replica.announce(other, make_entry(second, 1)).refused == ()
         for _ in range(2):
-            reply = replica.announce(other, held_of(second), held_of(third))
-            assert reply.refused == (third.task_id,)
-        assert holders(replica, second) == [(other.node_id, 8)]
+            response = replica.announce(other, make_entry(second), make_entry(third))
+            assert response.refused == (third.task_id,)
+        assert list_holders(replica, second) == [(other.node_id, 8)]
         replica.announce(SEED, withdrawn=(TASK.task_id,))
-        assert replica.announce(other, held_of(third)).refused == (), (
+        assert replica.announce(other, make_entry(third)).refused == (), (
             "the withdrawal freed an entry"
         )
 
-    def test_only_complete_copies_of_present_tasks_are_lost_with_their_node(
-        self, replica: Replica, monkeypatch: pytest.MonkeyPatch
+    def test_only_complete_copies_of_live_tasks_are_recorded_as_lost(
+        self, replica: SchedulerHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(holder_index, "MAX_LOST_TASKS", 2)
-        partial, deleted, *whole = (manifest_named(name) for name in "bcdef")
-        replica.knows(deleted)
-        replica.announce(SEED, *map(held_of, (*whole, deleted)), held_of(partial, 3))
-        replica.records[deleted.task_id] = Record(tombstone=tombstone_of(deleted))
-        replica.core.on_generation_ended(deleted.task_id)
-        replica.core.on_member_down(SEED.node_id, replica.now)
+        partial, deleted, *complete = (manifest_named(name) for name in "bcdef")
+        replica.add_records(deleted)
+        replica.announce(SEED, *map(make_entry, (*complete, deleted)), make_entry(partial, 3))
+        replica.records[deleted.task_id] = FakeRecord(tombstone=tombstone_of(deleted))
+        replica.scheduler.on_generation_ended(deleted.task_id)
+        replica.scheduler.on_member_down(SEED.node_id, replica.now)
         lost = [
             task
-            for task in (TASK, partial, deleted, *whole)
-            if replica.core.list_lost_holders(task.task_id)
+            for task in (TASK, partial, deleted, *complete)
+            if replica.scheduler.list_lost_holders(task.task_id)
         ]
-        assert lost == whole[1:], "only the most recent tasks are remembered"
+        assert lost == complete[1:], "only the most recent tasks are remembered"
 
-    def test_children_that_have_all_pieces_together_are_enough(self, replica: Replica) -> None:
-        replica.core.on_member_down(SEED.node_id, replica.now)
+    def test_partial_children_can_jointly_cover_task(self, replica: SchedulerHarness) -> None:
+        replica.scheduler.on_member_down(SEED.node_id, replica.now)
         replica.register(CHILDREN[0], TASK, *range(5))
-        assert not replica.core.find_holders(TASK.task_id).covered
+        assert not replica.scheduler.find_holders(TASK.task_id).covered
         replica.register(CHILDREN[1], TASK, *range(5, 8))
-        assert replica.core.find_holders(TASK.task_id).covered
+        assert replica.scheduler.find_holders(TASK.task_id).covered
 
 
 class TestLeases:
-    def test_a_silent_holder_is_forgotten(self, replica: Replica) -> None:
-        run(replica, LEASE_TTL_S - 1)
-        assert holders(replica)
-        run(replica, 1)
-        assert holders(replica) == []
+    def test_holder_is_removed_when_lease_expires(self, replica: SchedulerHarness) -> None:
+        advance(replica, LEASE_TTL_S - 1)
+        assert list_holders(replica)
+        advance(replica, 1)
+        assert list_holders(replica) == []
 
-    def test_a_heartbeat_renews_all(self, replica: Replica) -> None:
-        other = held_of(manifest_named("b"))
+    def test_heartbeat_renews_all_entries(self, replica: SchedulerHarness) -> None:
+        other = make_entry(manifest_named("b"))
         replica.announce(SEED, other)
         for _ in range(4):
-            run(replica, LEASE_TTL_S - 1)
-            assert not heartbeat(replica, SEED, other, held_of(TASK)).resync
-        assert holders(replica)
+            advance(replica, LEASE_TTL_S - 1)
+            assert not send_heartbeat(replica, SEED, other, make_entry(TASK)).resync
+        assert list_holders(replica)
 
-    def test_a_heartbeat_over_another_set_asks_for_all_anew(self, replica: Replica) -> None:
-        assert heartbeat(replica, SEED, held_of(TASK, 7)).resync
-        assert heartbeat(replica, SEED).resync
-        assert heartbeat(replica, identity(3)).resync
+    def test_heartbeat_with_wrong_digest_requests_resync(self, replica: SchedulerHarness) -> None:
+        assert send_heartbeat(replica, SEED, make_entry(TASK, 7)).resync
+        assert send_heartbeat(replica, SEED).resync
+        assert send_heartbeat(replica, identity(3)).resync
 
-    def test_a_silent_holder_is_forgotten_while_an_older_one_renews(self, replica: Replica) -> None:
+    def test_renewing_one_lease_does_not_delay_expiry_of_another(
+        self, replica: SchedulerHarness
+    ) -> None:
         silent = identity(3)
-        run(replica, 1)
-        replica.announce(silent, held_of(TASK))
-        run(replica, 1)
-        heartbeat(replica, SEED, held_of(TASK))
-        run(replica, LEASE_TTL_S - 1)
-        assert holders(replica) == [(SEED.node_id, 8)]
+        advance(replica, 1)
+        replica.announce(silent, make_entry(TASK))
+        advance(replica, 1)
+        send_heartbeat(replica, SEED, make_entry(TASK))
+        advance(replica, LEASE_TTL_S - 1)
+        assert list_holders(replica) == [(SEED.node_id, 8)]
 
-    def test_a_holder_that_kept_its_copy_after_all_counts_again(self, replica: Replica) -> None:
+    def test_holder_counts_again_after_eviction_grant_expires(
+        self, replica: SchedulerHarness
+    ) -> None:
         other = identity(3)
-        replica.announce(other, held_of(TASK))
-        assert release(replica, SEED, other)
-        assert not release(replica, other, SEED)
+        replica.announce(other, make_entry(TASK))
+        assert request_eviction(replica, SEED, other)
+        assert not request_eviction(replica, other, SEED)
         replica.now += EVICTION_GRANT_TTL_S
-        assert release(replica, other, SEED)
+        assert request_eviction(replica, other, SEED)
 
-    def test_it_does_so_though_another_one_asked_again_meanwhile(self, replica: Replica) -> None:
+    def test_renewing_one_grant_does_not_delay_expiry_of_another(
+        self, replica: SchedulerHarness
+    ) -> None:
         one, last = identity(3), identity(4)
         for holder in (one, last):
-            replica.announce(holder, held_of(TASK))
+            replica.announce(holder, make_entry(TASK))
         for at, holder, other in (
             (0, SEED, last), (1, one, last), (20, SEED, last), (EVICTION_GRANT_TTL_S + 1, last, one),
         ):  # fmt: skip
             replica.now = at
-            assert release(replica, holder, other)
+            assert request_eviction(replica, holder, other)
 
-    def test_a_permission_to_drop_lasts_though_an_earlier_one_has_ended(
-        self, replica: Replica
-    ) -> None:
+    def test_eviction_grant_outlives_earlier_grant(self, replica: SchedulerHarness) -> None:
         one, last = identity(3), identity(4)
         for holder in (one, last):
-            replica.announce(holder, held_of(TASK))
-        assert release(replica, SEED, last)
+            replica.announce(holder, make_entry(TASK))
+        assert request_eviction(replica, SEED, last)
         replica.now = EVICTION_GRANT_TTL_S / 2
-        assert release(replica, one, last)
+        assert request_eviction(replica, one, last)
         replica.now = EVICTION_GRANT_TTL_S
-        assert not release(replica, last, one), "the other holder still has a grant"
+        assert not request_eviction(replica, last, one), "the other holder still has a grant"
 
-    def test_a_holder_that_missed_the_deletion_learns_it_later(self, replica: Replica) -> None:
-        replica.records[TASK.task_id] = Record(tombstone=tombstone_of(TASK))
-        replica.core.on_generation_ended(TASK.task_id)
-        (proof,) = heartbeat(replica, SEED, held_of(TASK)).deleted
+    def test_heartbeat_delivers_missed_deletion(self, replica: SchedulerHarness) -> None:
+        replica.records[TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
+        replica.scheduler.on_generation_ended(TASK.task_id)
+        (proof,) = send_heartbeat(replica, SEED, make_entry(TASK)).deleted
         assert proof.task_id == TASK.task_id
         replica.announce(SEED, withdrawn=(TASK.task_id,))
-        assert heartbeat(replica, SEED) == HeartbeatResponse()
+        assert send_heartbeat(replica, SEED) == HeartbeatResponse()
 
 
-class TestHopelessParents:
-    def test_who_gives_a_child_nothing_for_ever_is_replaced(self, replica: Replica) -> None:
-        liars = [identity(200 + number) for number in range(20)]
+class TestStalledParents:
+    def test_parents_that_deliver_nothing_are_eventually_replaced(
+        self, replica: SchedulerHarness
+    ) -> None:
+        malicious_peers = [identity(200 + number) for number in range(20)]
         child = CHILDREN[0]
-        had: set[bytes] = set()
+        assigned_so_far: set[bytes] = set()
         for _ in range(12 * int(STALL_TIMEOUT_S / 10)):
-            for holder in (*liars, SEED):
-                replica.announce(holder, held_of(TASK))
-            if not had:
-                had.update(replica.register(child, TASK).parents)
-            had.update(report(replica, child).parents)
-            run(replica, 10.0)
-        assert SEED.node_id in had
+            for holder in (*malicious_peers, SEED):
+                replica.announce(holder, make_entry(TASK))
+            if not assigned_so_far:
+                assigned_so_far.update(replica.register(child, TASK).parents)
+            assigned_so_far.update(send_report(replica, child).parents)
+            advance(replica, 10.0)
+        assert SEED.node_id in assigned_so_far
 
-    def test_some_stay_and_who_gives_something_does(self, replica: Replica) -> None:
+    def test_stalled_child_keeps_some_parents(self, replica: SchedulerHarness) -> None:
         for holder in (identity(200 + number) for number in range(3)):
-            replica.announce(holder, held_of(TASK))
+            replica.announce(holder, make_entry(TASK))
         parents = replica.register(CHILDREN[0], TASK).parents
         for _ in range(2 * int(STALL_TIMEOUT_S / 10)):
-            replica.announce(SEED, held_of(TASK))
+            replica.announce(SEED, make_entry(TASK))
             for number in range(3):
-                replica.announce(identity(200 + number), held_of(TASK))
-            found = report(replica, CHILDREN[0]).parents
-            run(replica, 10.0)
+                replica.announce(identity(200 + number), make_entry(TASK))
+            found = send_report(replica, CHILDREN[0]).parents
+            advance(replica, 10.0)
         assert found == parents[:PARENTS_KEPT_ON_STALL]
 
-    def test_all_stay_while_the_child_gets_new_pieces(self, replica: Replica) -> None:
-        replica.knows(LARGE)
+    def test_all_parents_are_kept_while_child_makes_progress(
+        self, replica: SchedulerHarness
+    ) -> None:
+        replica.add_records(LARGE_TASK)
         announced = [SEED, *(identity(200 + number) for number in range(3))]
         for holder in announced:
-            replica.announce(holder, held_of(LARGE))
-        parents = replica.register(CHILDREN[0], LARGE).parents
+            replica.announce(holder, make_entry(LARGE_TASK))
+        parents = replica.register(CHILDREN[0], LARGE_TASK).parents
         for piece in range(2 * int(STALL_TIMEOUT_S / 10)):
             for holder in announced:
-                replica.announce(holder, held_of(LARGE))
-            assert report(replica, CHILDREN[0], piece, task=LARGE).parents == parents
-            run(replica, 10.0)
+                replica.announce(holder, make_entry(LARGE_TASK))
+            assert send_report(replica, CHILDREN[0], piece, task=LARGE_TASK).parents == parents
+            advance(replica, 10.0)
 
 
-class TestPublishers:
+class TestPublisherFallback:
     """The publisher is one of more holders than a single review samples."""
 
     @pytest.fixture
-    def crowd(self, replica: Replica) -> Replica:
+    def crowded(self, replica: SchedulerHarness) -> SchedulerHarness:
         for number in range(3 * MAX_CANDIDATES):
-            replica.announce(identity(400 + number), held_of(TASK))
-        replica.announce(PUBLISHER, held_of(TASK))
+            replica.announce(identity(400 + number), make_entry(TASK))
+        replica.announce(PUBLISHER, make_entry(TASK))
         return replica
 
-    def test_a_child_that_gets_nothing_gets_the_publisher_too(self, crowd: Replica) -> None:
+    def test_stalled_child_gets_publisher_as_extra_parent(self, crowd: SchedulerHarness) -> None:
         child = CHILDREN[0]
         others = crowd.register(child, TASK).parents
-        run(crowd, PUBLISHER_FALLBACK_DELAY_S - 1)
-        assert report(crowd, child).parents == others
-        run(crowd, 1.0)
-        assert report(crowd, child).parents == (*others, PUBLISHER.node_id)
+        advance(crowd, PUBLISHER_FALLBACK_DELAY_S - 1)
+        assert send_report(crowd, child).parents == others
+        advance(crowd, 1.0)
+        assert send_report(crowd, child).parents == (*others, PUBLISHER.node_id)
         failure = ParentFailure(PUBLISHER.node_id, "digest mismatch")
-        assert PUBLISHER.node_id not in report(crowd, child, failed=(failure,)).parents
+        assert PUBLISHER.node_id not in send_report(crowd, child, failed=(failure,)).parents
 
-    def test_it_is_not_its_own_parent(self, crowd: Replica) -> None:
+    def test_publisher_is_not_assigned_to_itself(self, crowd: SchedulerHarness) -> None:
         crowd.register(PUBLISHER, TASK)
-        run(crowd, PUBLISHER_FALLBACK_DELAY_S + 1)
-        assert PUBLISHER.node_id not in report(crowd, PUBLISHER).parents
+        advance(crowd, PUBLISHER_FALLBACK_DELAY_S + 1)
+        assert PUBLISHER.node_id not in send_report(crowd, PUBLISHER).parents
 
-    def test_it_is_the_first_that_a_lookup_names(self, crowd: Replica) -> None:
-        assert holders(crowd)[0] == (PUBLISHER.node_id, 8)
+    def test_lookup_lists_publisher_first(self, crowd: SchedulerHarness) -> None:
+        assert list_holders(crowd)[0] == (PUBLISHER.node_id, 8)
 
 
 class TestZones:
     """The seed is in zone "a", and the first three children are in zone "b"."""
 
     @pytest.fixture
-    def far(self, replica: Replica) -> Replica:
+    def zoned(self, replica: SchedulerHarness) -> SchedulerHarness:
         replica.zones = {SEED.node_id: "a"} | {child.node_id: "b" for child in CHILDREN[:3]}
         return replica
 
-    def test_the_children_of_a_zone_share_what_they_fetch_from_another(self, far: Replica) -> None:
+    def test_children_in_zone_split_stripes(self, far: SchedulerHarness) -> None:
         first = far.register(CHILDREN[0], TASK)
         assert (first.far, first.shares) == ((SEED.node_id,), 0b1111_1111)
         second = far.register(CHILDREN[1], TASK)
-        (left,) = run(far, 0.0)
+        (left,) = advance(far, 0.0)
         assert left.child_id == CHILDREN[0].node_id
         assert left.message.shares ^ second.shares == 0b1111_1111
         assert left.message.shares.bit_count() == second.shares.bit_count() == 4
 
-    def test_who_fetches_from_another_zone_takes_the_rest_from_its_own(self, far: Replica) -> None:
+    def test_relay_fetches_other_stripes_from_own_zone(self, far: SchedulerHarness) -> None:
         far.register(CHILDREN[0], TASK)
         far.register(CHILDREN[1], TASK)
-        report(far, CHILDREN[0], 0)
-        (push,) = [push for push in run(far, 1.0) if push.child_id == CHILDREN[1].node_id]
+        send_report(far, CHILDREN[0], 0)
+        (push,) = [push for push in advance(far, 1.0) if push.child_id == CHILDREN[1].node_id]
         assert push.message.parents == (CHILDREN[0].node_id, SEED.node_id)
         assert push.message.far == (SEED.node_id,)
 
-    def test_children_in_the_zone_of_a_holder_do_not_wait(self, far: Replica) -> None:
+    def test_children_in_holders_zone_are_assigned_immediately(self, far: SchedulerHarness) -> None:
         near = CHILDREN[3:5]
         far.zones |= {child.node_id: "a" for child in near}
         for child in near:
             assert far.register(child, TASK).parents == (SEED.node_id,)
 
-    def test_a_holder_in_the_zone_is_preferred_to_faster_ones_elsewhere(self, far: Replica) -> None:
+    def test_same_zone_holder_is_preferred_over_faster_remote_one(
+        self, far: SchedulerHarness
+    ) -> None:
         near = identity(3)
         far.zones[near.node_id] = "b"
-        far.announce(near, held_of(TASK))
+        far.announce(near, make_entry(TASK))
         measured = (ParentReport(SEED.node_id, 10_000_000, 1000, 0),)
         far.register(CHILDREN[0], TASK)
-        report(far, CHILDREN[0], 0, reports=measured)
+        send_report(far, CHILDREN[0], 0, reports=measured)
         assert SEED.node_id not in far.register(CHILDREN[1], TASK).parents
 
-    def test_nothing_is_left_of_children_that_have_ended(self, far: Replica) -> None:
+    def test_stripe_state_is_freed_when_children_leave(self, far: SchedulerHarness) -> None:
         for child in CHILDREN[:2]:
             far.register(child, TASK)
-        assert far.core._assigner._zone_stripes
+        assert far.scheduler._assigner._zone_stripes
         for child in CHILDREN[:2]:
-            far.core.on_member_down(child.node_id, far.now)
-        assert not far.core._assigner._zone_stripes
+            far.scheduler.on_member_down(child.node_id, far.now)
+        assert not far.scheduler._assigner._zone_stripes
 
-    def test_when_one_ends_another_one_keeps_its_shares(self, far: Replica) -> None:
+    def test_relay_keeps_its_stripes_when_another_leaves(self, far: SchedulerHarness) -> None:
         far.register(CHILDREN[0], TASK)
         far.register(CHILDREN[1], TASK)
-        run(far, 1.0)
-        (gateways,) = far.core._assigner._zone_stripes.values()
-        left = far.core._sessions.get_child(CHILDREN[1].node_id, TASK.task_id)
+        advance(far, 1.0)
+        (zone_stripes,) = far.scheduler._assigner._zone_stripes.values()
+        left = far.scheduler._sessions.get_child(CHILDREN[1].node_id, TASK.task_id)
         assert left is not None
-        before = gateways.get_stripe_mask(left)
-        far.core.on_member_down(CHILDREN[0].node_id, far.now)
+        before = zone_stripes.get_stripe_mask(left)
+        far.scheduler.on_member_down(CHILDREN[0].node_id, far.now)
         assert (
-            far.core._assigner._zone_stripes[TASK.task_id, "b"].get_stripe_mask(left) & before
+            far.scheduler._assigner._zone_stripes[TASK.task_id, "b"].get_stripe_mask(left) & before
             == before
         )
 
-    def test_when_one_dies_another_one_fetches_its_shares(self, far: Replica) -> None:
+    def test_stripes_of_dead_relay_are_reassigned(self, far: SchedulerHarness) -> None:
         far.register(CHILDREN[0], TASK)
         far.register(CHILDREN[1], TASK)
         far.dead.add(CHILDREN[0].node_id)
-        far.core.on_member_down(CHILDREN[0].node_id, far.now)
-        assert shares(run(far, 1.0), CHILDREN[1]) == 0b1111_1111
+        far.scheduler.on_member_down(CHILDREN[0].node_id, far.now)
+        assert get_last_stripes(advance(far, 1.0), CHILDREN[1]) == 0b1111_1111
 
-    def test_when_one_gains_nothing_another_one_fetches_its_shares(self, far: Replica) -> None:
+    def test_stripes_of_stalled_relay_are_reassigned(self, far: SchedulerHarness) -> None:
         far.register(CHILDREN[0], TASK)
         far.register(CHILDREN[1], TASK)
-        run(far, RELAY_STALL_TIMEOUT_S - 1)
-        report(far, CHILDREN[1], 0)
-        assert shares(run(far, 2.0), CHILDREN[1]) == 0b1111_1111
+        advance(far, RELAY_STALL_TIMEOUT_S - 1)
+        send_report(far, CHILDREN[1], 0)
+        assert get_last_stripes(advance(far, 2.0), CHILDREN[1]) == 0b1111_1111
 
-    def test_where_a_holder_of_the_zone_is_crowded_others_help(self, far: Replica) -> None:
+    def test_other_zones_are_used_when_local_holder_is_full(self, far: SchedulerHarness) -> None:
         crowd = [identity(number) for number in range(40, 41 + MAX_CHILDREN)]
         far.zones |= {child.node_id: "a" for child in crowd}
         for child in crowd[:-1]:
             far.register(child, TASK)
         far.register(CHILDREN[0], TASK, 0)
-        reply = far.register(crowd[-1], TASK)
-        assert reply.far == (CHILDREN[0].node_id,)
-        assert reply.shares
+        response = far.register(crowd[-1], TASK)
+        assert response.far == (CHILDREN[0].node_id,)
+        assert response.shares
 
-    def test_who_fetches_a_share_gets_parents_elsewhere_that_have_some_of_it(
-        self, far: Replica
+    def test_relay_gets_cross_zone_parents_that_have_its_stripes(
+        self, far: SchedulerHarness
     ) -> None:
         far.register(CHILDREN[0], TASK)
         mine = far.register(CHILDREN[1], TASK).shares
@@ -519,10 +536,13 @@ class TestZones:
             far.register(identity(40 + number), TASK, *others)
         useful = identity(50)
         far.register(useful, TASK, (mine & -mine).bit_length() - 1)
-        assert set(far_of(run(far, 1.0), CHILDREN[1])) == {SEED.node_id, useful.node_id}
+        assert set(get_last_cross_zone_parents(advance(far, 1.0), CHILDREN[1])) == {
+            SEED.node_id,
+            useful.node_id,
+        }
 
-    def test_who_has_all_stays_a_parent_elsewhere_when_others_would_be_better(
-        self, far: Replica
+    def test_complete_cross_zone_parent_is_kept_while_it_delivers(
+        self, far: SchedulerHarness
     ) -> None:
         far.register(CHILDREN[0], TASK)
         others = [identity(40 + number) for number in range(MAX_CROSS_ZONE_PARENTS)]
@@ -530,151 +550,157 @@ class TestZones:
             far.register(other, TASK, *range(7))
         fast = tuple(ParentReport(other.node_id, 90_000, 1000, 0) for other in others)
         slower = ParentReport(SEED.node_id, 40_000, 1000, 0)
-        report(far, CHILDREN[0], 7, reports=(slower, *fast))
-        parents = far_of(run(far, 1.0), CHILDREN[0])
+        send_report(far, CHILDREN[0], 7, reports=(slower, *fast))
+        parents = get_last_cross_zone_parents(advance(far, 1.0), CHILDREN[0])
         assert SEED.node_id in parents
         assert len(parents) == MAX_CROSS_ZONE_PARENTS
 
-        def far_after(*given: ParentReport) -> tuple[bytes, ...]:
+        def get_cross_zone_parents_after(*reports: ParentReport) -> tuple[bytes, ...]:
             """Repeat these reports past the starvation timeout; return the cross-zone parents."""
             for _ in range(4):
-                far.announce(SEED, held_of(TASK))
+                far.announce(SEED, make_entry(TASK))
                 for other in others:
-                    report(far, other)
-                report(far, CHILDREN[0], reports=given)
-                run(far, STARVATION_TIMEOUT_S / 3)
-            return report(far, CHILDREN[0]).far
+                    send_report(far, other)
+                send_report(far, CHILDREN[0], reports=reports)
+                advance(far, STARVATION_TIMEOUT_S / 3)
+            return send_report(far, CHILDREN[0]).far
 
-        assert SEED.node_id in far_after(slower)
+        assert SEED.node_id in get_cross_zone_parents_after(slower)
         only_failures = ParentReport(SEED.node_id, 0, 1000, 1)
-        assert SEED.node_id not in far_after(only_failures), "it delivered no data"
+        assert SEED.node_id not in get_cross_zone_parents_after(only_failures), (
+            "it delivered no data"
+        )
 
-    def test_who_has_all_is_preferred_to_those_elsewhere_that_have_some(self, far: Replica) -> None:
+    def test_complete_cross_zone_parent_is_preferred_over_partial_ones(
+        self, far: SchedulerHarness
+    ) -> None:
         for number in range(MAX_CROSS_ZONE_PARENTS):
             far.register(identity(40 + number), TASK, *range(7))
         assert SEED.node_id in far.register(CHILDREN[0], TASK).far
 
-    def test_a_partial_holder_elsewhere_without_a_session_is_a_parent_too(
-        self, far: Replica
+    def test_partial_holder_without_session_can_be_cross_zone_parent(
+        self, far: SchedulerHarness
     ) -> None:
         partial = identity(3)
-        far.announce(partial, held_of(TASK, 1))
+        far.announce(partial, make_entry(TASK, 1))
         assert set(far.register(CHILDREN[0], TASK).far) == {SEED.node_id, partial.node_id}
 
-    def test_a_holder_in_the_zone_is_found_among_many_elsewhere(self, far: Replica) -> None:
+    def test_same_zone_holder_is_found_among_many_remote_ones(self, far: SchedulerHarness) -> None:
         for number in range(3 * MAX_CANDIDATES):
-            far.announce(identity(400 + number), held_of(TASK))
+            far.announce(identity(400 + number), make_entry(TASK))
         near = identity(3)
         far.zones[near.node_id] = "b"
-        far.announce(near, held_of(TASK))
+        far.announce(near, make_entry(TASK))
         for child in CHILDREN[:3]:
             assert far.register(child, TASK).parents == (near.node_id,)
 
-    def test_a_partial_holder_in_the_zone_without_a_session_holds_nobody_up(
-        self, far: Replica
+    def test_local_partial_holder_does_not_prevent_cross_zone_fetch(
+        self, far: SchedulerHarness
     ) -> None:
         partial = identity(3)
         far.zones[partial.node_id] = "b"
-        far.announce(partial, held_of(TASK, 1))
+        far.announce(partial, make_entry(TASK, 1))
         assert SEED.node_id in far.register(CHILDREN[0], TASK).parents
 
     @pytest.mark.parametrize("claimed", [range(1), range(63), range(64)])
-    def test_one_that_says_it_has_pieces_and_gives_none_does_not_hold_up_its_zone(
-        self, far: Replica, claimed: range
+    def test_relay_that_fakes_progress_does_not_stall_zone(
+        self, far: SchedulerHarness, claimed: range
     ) -> None:
-        liar, honest = CHILDREN[:2]
-        far.knows(LARGE)
-        far.announce(SEED, held_of(LARGE))
-        far.register(liar, LARGE, *claimed)
-        reply = far.register(honest, LARGE)
-        told: set[int] = set()
-        mine, has_far = reply.shares, bool(reply.far)
+        malicious, honest = CHILDREN[:2]
+        far.add_records(LARGE_TASK)
+        far.announce(SEED, make_entry(LARGE_TASK))
+        far.register(malicious, LARGE_TASK, *claimed)
+        response = far.register(honest, LARGE_TASK)
+        reported: set[int] = set()
+        mine, has_far = response.shares, bool(response.far)
         for _ in range(300):
-            far.announce(SEED, held_of(LARGE))
-            report(far, liar, *claimed, task=LARGE)
+            far.announce(SEED, make_entry(LARGE_TASK))
+            send_report(far, malicious, *claimed, task=LARGE_TASK)
             fresh = [index for index in range(64) if mine >> index % STRIPE_COUNT & 1 and has_far]
-            fresh = [index for index in fresh if index not in told][:2]
-            told.update(fresh)
-            report(far, honest, *fresh, task=LARGE)
-            for push in run(far, 1.0):
+            fresh = [index for index in fresh if index not in reported][:2]
+            reported.update(fresh)
+            send_report(far, honest, *fresh, task=LARGE_TASK)
+            for push in advance(far, 1.0):
                 if push.child_id == honest.node_id:
                     mine, has_far = push.message.shares, bool(push.message.far)
-        assert told == set(range(64))
+        assert reported == set(range(64))
 
 
-def shares(pushes: list[PushAssignment], child: Identity) -> int:
+def get_last_stripes(pushes: list[PushAssignment], child: Identity) -> int:
     return [push.message.shares for push in pushes if push.child_id == child.node_id][-1]
 
 
-def far_of(pushes: list[PushAssignment], child: Identity) -> tuple[bytes, ...]:
+def get_last_cross_zone_parents(pushes: list[PushAssignment], child: Identity) -> tuple[bytes, ...]:
     return [push.message.far for push in pushes if push.child_id == child.node_id][-1]
 
 
 class TestSessions:
-    def test_the_first_answer_names_the_seed(self, replica: Replica) -> None:
-        reply = replica.register(CHILDREN[0], TASK)
-        assert (reply.status, reply.parents) == ("assigned", (SEED.node_id,))
+    def test_registration_response_assigns_seed(self, replica: SchedulerHarness) -> None:
+        response = replica.register(CHILDREN[0], TASK)
+        assert (response.status, response.parents) == ("assigned", (SEED.node_id,))
 
-    def test_without_holders_the_assignment_is_empty_until_one_comes(self) -> None:
-        replica = Replica()
-        replica.knows(TASK)
+    def test_assignment_is_empty_until_holder_appears(self) -> None:
+        replica = SchedulerHarness()
+        replica.add_records(TASK)
         assert replica.register(CHILDREN[0], TASK).parents == ()
-        replica.announce(SEED, held_of(TASK))
-        (push,) = run(replica, MIN_REPORT_INTERVAL_S)
+        replica.announce(SEED, make_entry(TASK))
+        (push,) = advance(replica, MIN_REPORT_INTERVAL_S)
         assert (push.child_id, push.message.parents) == (CHILDREN[0].node_id, (SEED.node_id,))
 
-    def test_a_new_holder_is_given_at_once_to_as_many_as_it_has_room_for(self) -> None:
-        replica = Replica()
-        replica.knows(TASK)
+    def test_new_holder_is_assigned_immediately_up_to_its_free_slots(self) -> None:
+        replica = SchedulerHarness()
+        replica.add_records(TASK)
         for number in range(2 * MAX_CHILDREN):
             replica.register(identity(200 + number), TASK)
-        replica.announce(SEED, held_of(TASK))
-        assert len(run(replica, 0.0)) == MAX_CHILDREN
+        replica.announce(SEED, make_entry(TASK))
+        assert len(advance(replica, 0.0)) == MAX_CHILDREN
 
-    def test_a_child_that_comes_with_pieces_is_given_at_once(self) -> None:
-        replica = Replica()
-        replica.knows(TASK)
+    def test_child_registering_with_pieces_becomes_parent_immediately(self) -> None:
+        replica = SchedulerHarness()
+        replica.add_records(TASK)
         replica.register(CHILDREN[0], TASK)
         replica.register(CHILDREN[1], TASK, 0)
-        (push,) = run(replica, 0.0)
+        (push,) = advance(replica, 0.0)
         assert (push.child_id, push.message.parents) == (
             CHILDREN[0].node_id,
             (CHILDREN[1].node_id,),
         )
 
-    def test_a_child_that_reports_its_first_piece_is_given_at_once(self) -> None:
-        replica = Replica()
-        replica.knows(TASK)
+    def test_child_becomes_parent_immediately_after_first_piece(self) -> None:
+        replica = SchedulerHarness()
+        replica.add_records(TASK)
         for child in CHILDREN[:2]:
             replica.register(child, TASK)
-        assert run(replica, 0.0) == []
-        report(replica, CHILDREN[1], 0)
-        (push,) = run(replica, 0.0)
+        assert advance(replica, 0.0) == []
+        send_report(replica, CHILDREN[1], 0)
+        (push,) = advance(replica, 0.0)
         assert (push.child_id, push.message.parents) == (
             CHILDREN[0].node_id,
             (CHILDREN[1].node_id,),
         )
 
-    def test_a_child_is_a_holder_of_what_it_has(self, replica: Replica) -> None:
+    def test_child_is_listed_as_partial_holder(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK, 1, 2)
-        report(replica, CHILDREN[0], 5)
-        assert (CHILDREN[0].node_id, 3) in holders(replica)
+        send_report(replica, CHILDREN[0], 5)
+        assert (CHILDREN[0].node_id, 3) in list_holders(replica)
 
     @pytest.mark.parametrize("announced", [1, 7])
-    def test_of_two_numbers_of_pieces_the_higher_one_is_named(
-        self, replica: Replica, announced: int
+    def test_lookup_uses_higher_of_announced_and_reported_counts(
+        self, replica: SchedulerHarness, announced: int
     ) -> None:
-        replica.announce(CHILDREN[0], held_of(TASK, announced))
+        replica.announce(CHILDREN[0], make_entry(TASK, announced))
         replica.register(CHILDREN[0], TASK, 0, 1, 2)
-        assert (CHILDREN[0].node_id, max(3, announced)) in holders(replica)
+        assert (CHILDREN[0].node_id, max(3, announced)) in list_holders(replica)
 
-    def test_eight_children_of_one_seed_feed_each_other(self, replica: Replica) -> None:
+    def test_children_of_one_seed_become_each_others_parents(
+        self, replica: SchedulerHarness
+    ) -> None:
         for child in CHILDREN:
             assert replica.register(child, TASK).parents == (SEED.node_id,)
         parents: dict[NodeId, set[bytes]] = {child.node_id: {SEED.node_id} for child in CHILDREN}
         for piece, child in enumerate(CHILDREN):
-            report(replica, child, piece)
-        for push in run(replica, 1.0):
+            send_report(replica, child, piece)
+        for push in advance(replica, 1.0):
             parents[push.child_id] = set(push.message.parents)
         siblings = {child.node_id for child in CHILDREN}
         for child in CHILDREN:
@@ -685,99 +711,101 @@ class TestSessions:
         loads = [sum(child in mine for mine in parents.values()) for child in sorted(siblings)]
         assert max(loads) <= 6
 
-    def test_two_partial_peers_feed_each_other_but_not_with_what_both_have(self) -> None:
-        replica = Replica()
-        replica.knows(TASK)
+    def test_partial_peers_are_paired_only_when_pieces_differ(self) -> None:
+        replica = SchedulerHarness()
+        replica.add_records(TASK)
         one, two, same = CHILDREN[:3]
         replica.register(one, TASK, 0, 1)
         assert replica.register(two, TASK, 2).parents == (one.node_id,)
         assert replica.register(same, TASK, 0, 1).parents == (two.node_id,)
-        pushes = {push.child_id: push.message.parents for push in run(replica, 1.0)}
+        pushes = {push.child_id: push.message.parents for push in advance(replica, 1.0)}
         assert pushes[one.node_id] == (two.node_id,)
 
-    def test_a_holder_of_another_manifest_is_no_parent(self, replica: Replica) -> None:
+    def test_holder_of_other_manifest_is_not_assigned(self, replica: SchedulerHarness) -> None:
         other = manifest_named("a", pieces=5)
         del replica.records[TASK.task_id]
-        replica.announce(identity(3), held_of(other))
+        replica.announce(identity(3), make_entry(other))
         assert replica.register(CHILDREN[0], TASK).parents == (SEED.node_id,)
 
-    def test_when_a_parent_dies_its_children_get_another_at_once(self, replica: Replica) -> None:
+    def test_children_of_dead_parent_are_reassigned_immediately(
+        self, replica: SchedulerHarness
+    ) -> None:
         backup = identity(3)
         replica.register(CHILDREN[0], TASK)
-        replica.announce(backup, held_of(TASK))
-        run(replica, 1.0)
+        replica.announce(backup, make_entry(TASK))
+        advance(replica, 1.0)
         replica.dead.add(SEED.node_id)
-        (push,) = replica.core.on_member_down(SEED.node_id, replica.now)
+        (push,) = replica.scheduler.on_member_down(SEED.node_id, replica.now)
         assert (push.child_id, push.message.parents) == (CHILDREN[0].node_id, (backup.node_id,))
 
-    def test_a_parent_that_failed_a_child_is_taken_from_it_for_a_while(
-        self, replica: Replica
+    def test_failed_parent_is_banned_temporarily_for_reporting_child(
+        self, replica: SchedulerHarness
     ) -> None:
         replica.register(CHILDREN[0], TASK)
         failure = ParentFailure(SEED.node_id, "digest mismatch")
-        assert report(replica, CHILDREN[0], failed=(failure,)).parents == ()
+        assert send_report(replica, CHILDREN[0], failed=(failure,)).parents == ()
         assert replica.register(CHILDREN[1], TASK).parents == (SEED.node_id,)
-        back = [push for push in run(replica, 10.0) if push.child_id == CHILDREN[0].node_id]
+        back = [push for push in advance(replica, 10.0) if push.child_id == CHILDREN[0].node_id]
         assert back[-1].message.parents == (SEED.node_id,)
-        assert report(replica, CHILDREN[0], failed=(failure,)).parents == ()
-        assert not [push for push in run(replica, 9.0) if push.child_id == CHILDREN[0].node_id]
+        assert send_report(replica, CHILDREN[0], failed=(failure,)).parents == ()
+        assert not [push for push in advance(replica, 9.0) if push.child_id == CHILDREN[0].node_id]
 
-    def test_each_ban_of_a_parent_lasts_twice_as_long_as_the_last(self, replica: Replica) -> None:
+    def test_ban_duration_doubles_up_to_maximum(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
         failure = ParentFailure(SEED.node_id, "digest mismatch")
-        pauses: list[int] = []
+        durations: list[int] = []
         for _ in range(8):
-            assert report(replica, CHILDREN[0], failed=(failure,)).parents == ()
-            pauses.append(0)
-            while not report(replica, CHILDREN[0]).parents:
-                replica.announce(SEED, held_of(TASK))
-                run(replica, REVIEW_INTERVAL_S)
-                pauses[-1] += 1
-        assert pauses == [5, 10, 20, 40, 80, 160, MAX_BAN_S, MAX_BAN_S]
+            assert send_report(replica, CHILDREN[0], failed=(failure,)).parents == ()
+            durations.append(0)
+            while not send_report(replica, CHILDREN[0]).parents:
+                replica.announce(SEED, make_entry(TASK))
+                advance(replica, REVIEW_INTERVAL_S)
+                durations[-1] += 1
+        assert durations == [5, 10, 20, 40, 80, 160, MAX_BAN_S, MAX_BAN_S]
 
     @pytest.mark.parametrize("failing", [SEED, identity(3)])
-    def test_a_holder_of_whom_a_child_complained_is_named_last(
-        self, replica: Replica, failing: Identity
+    def test_parent_with_failure_report_is_ranked_last(
+        self, replica: SchedulerHarness, failing: Identity
     ) -> None:
-        replica.announce(identity(3), held_of(TASK))
+        replica.announce(identity(3), make_entry(TASK))
         replica.register(CHILDREN[0], TASK)
-        report(replica, CHILDREN[0], reports=(ParentReport(failing.node_id, 0, 0, 1),))
+        send_report(replica, CHILDREN[0], reports=(ParentReport(failing.node_id, 0, 0, 1),))
         assert replica.register(CHILDREN[1], TASK).parents[-1] == failing.node_id
 
-    def test_the_faster_holder_is_named_first(self, replica: Replica) -> None:
+    def test_faster_parent_is_ranked_first(self, replica: SchedulerHarness) -> None:
         fast = identity(3)
-        replica.announce(fast, held_of(TASK))
+        replica.announce(fast, make_entry(TASK))
         replica.register(CHILDREN[0], TASK)
         measured = (
             ParentReport(SEED.node_id, 1000, 1000, 0),
             ParentReport(fast.node_id, 90_000, 1000, 0),
         )
-        report(replica, CHILDREN[0], 0, reports=measured)
+        send_report(replica, CHILDREN[0], 0, reports=measured)
         assert replica.register(CHILDREN[1], TASK).parents[0] == fast.node_id
 
-    def test_a_child_keeps_its_parents_though_there_are_more_than_a_review_looks_at(
-        self, replica: Replica
+    def test_parents_are_stable_when_candidates_are_sampled(
+        self, replica: SchedulerHarness
     ) -> None:
         for number in range(3 * MAX_CANDIDATES):
-            replica.announce(identity(400 + number), held_of(TASK))
+            replica.announce(identity(400 + number), make_entry(TASK))
         parents = replica.register(CHILDREN[0], TASK).parents
         assert len(parents) == MAX_PARENTS
-        assert run(replica, 10 * REVIEW_INTERVAL_S) == []
-        assert report(replica, CHILDREN[0]).parents == parents
+        assert advance(replica, 10 * REVIEW_INTERVAL_S) == []
+        assert send_report(replica, CHILDREN[0]).parents == parents
 
-    def test_a_child_with_a_slow_link_keeps_its_parents(self, replica: Replica) -> None:
+    def test_child_with_slow_link_keeps_its_parents(self, replica: SchedulerHarness) -> None:
         for number in range(2 * MAX_PARENTS):
-            replica.announce(identity(400 + number), held_of(TASK))
+            replica.announce(identity(400 + number), make_entry(TASK))
         quick, slow = CHILDREN[:2]
         for child, rate in ((quick, 90_000), (slow, 1000)):
             parents = replica.register(child, TASK).parents
             measured = tuple(ParentReport(parent, rate, 1000, 0) for parent in parents)
             for piece in range(4):
-                report(replica, child, piece, reports=measured)
-                run(replica, REVIEW_INTERVAL_S)
-        assert report(replica, slow).parents == parents
+                send_report(replica, child, piece, reports=measured)
+                advance(replica, REVIEW_INTERVAL_S)
+        assert send_report(replica, slow).parents == parents
 
-    def test_a_loaded_seed_is_spared_once_others_can_feed(self, replica: Replica) -> None:
+    def test_full_seed_is_skipped_when_other_parents_exist(self, replica: SchedulerHarness) -> None:
         first = [identity(200 + number) for number in range(MAX_CHILDREN)]
         for number, child in enumerate(first):
             replica.register(child, TASK, number % 7)
@@ -785,36 +813,36 @@ class TestSessions:
         assert SEED.node_id not in late.parents
         assert len(late.parents) == MAX_PARENTS
 
-    def test_a_child_that_fell_behind_gets_more_parents_than_others(self, replica: Replica) -> None:
+    def test_straggler_gets_extra_parents(self, replica: SchedulerHarness) -> None:
         last = identity(300)
         replica.register(last, TASK, 0)
         for number in range(MAX_CHILDREN):
             replica.register(identity(200 + number), TASK, *range(6))
-        run(replica, FREE_PARENT_WAIT_S + REVIEW_INTERVAL_S)
-        reply = report(replica, last)
-        assert len(reply.parents) == MAX_PARENTS + STRAGGLER_EXTRA_PARENTS
+        advance(replica, FREE_PARENT_WAIT_S + REVIEW_INTERVAL_S)
+        response = send_report(replica, last)
+        assert len(response.parents) == MAX_PARENTS + STRAGGLER_EXTRA_PARENTS
 
-    def test_a_full_parent_keeps_its_children(self, replica: Replica) -> None:
+    def test_full_parent_keeps_its_children(self, replica: SchedulerHarness) -> None:
         for child in CHILDREN[:MAX_CHILDREN]:
             assert replica.register(child, TASK).parents == (SEED.node_id,)
-        replica.announce(identity(3), held_of(TASK, 1))
-        run(replica, 2 * REVIEW_INTERVAL_S)
-        assert replica.core._assigner.count_free_slots(SEED.node_id) == 0
+        replica.announce(identity(3), make_entry(TASK, 1))
+        advance(replica, 2 * REVIEW_INTERVAL_S)
+        assert replica.scheduler._assigner.count_free_slots(SEED.node_id) == 0
 
-    def test_children_for_whom_nobody_has_room_wait_a_moment_before_they_share(
-        self, replica: Replica
+    def test_child_waits_for_free_slot_before_overloading_parent(
+        self, replica: SchedulerHarness
     ) -> None:
         for number in range(MAX_CHILDREN):
             assert replica.register(identity(200 + number), TASK).parents == (SEED.node_id,)
         late = identity(300)
         assert replica.register(late, TASK).parents == ()
         replica.now = 0.5
-        assert replica.core.handle_timeout(replica.now) == []
+        assert replica.scheduler.handle_timeout(replica.now) == []
         replica.now = FREE_PARENT_WAIT_S
-        (push,) = replica.core.handle_timeout(replica.now)
+        (push,) = replica.scheduler.handle_timeout(replica.now)
         assert (push.child_id, push.message.parents) == (late.node_id, (SEED.node_id,))
 
-    def test_a_child_that_registers_again_does_not_begin_anew(self, replica: Replica) -> None:
+    def test_reregistration_keeps_wait_time_and_version(self, replica: SchedulerHarness) -> None:
         for number in range(MAX_CHILDREN):
             replica.register(identity(200 + number), TASK)
         first = replica.register(CHILDREN[0], TASK)
@@ -823,152 +851,156 @@ class TestSessions:
         assert (first.parents, again.parents) == ((), (SEED.node_id,))
         assert again.version > first.version, "it must supersede any push in flight"
 
-    def test_a_child_that_moves_here_keeps_its_parents(self) -> None:
-        replica = Replica()
+    def test_child_keeps_its_parents_after_failover(self) -> None:
+        replica = SchedulerHarness()
         claimed = (SEED.node_id, CHILDREN[0].node_id)
-        reply = replica.register(CHILDREN[0], TASK, 0, 1, parents=claimed)
-        assert reply.parents == (SEED.node_id,)
+        response = replica.register(CHILDREN[0], TASK, 0, 1, parents=claimed)
+        assert response.parents == (SEED.node_id,)
 
-    def test_a_finished_child_feeds_others_before_it_is_announced(self, replica: Replica) -> None:
+    def test_finished_child_is_parent_before_it_announces(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
-        replica.core.on_leave(
+        replica.scheduler.on_leave(
             LeaveTask(task_id=TASK.task_id, session=1, complete=True),
             CHILDREN[0].node_id,
             replica.now,
         )
-        assert (CHILDREN[0].node_id, 8) in holders(replica)
-        assert replica.core.list_complete_holders(TASK.task_id) == [
+        assert (CHILDREN[0].node_id, 8) in list_holders(replica)
+        assert replica.scheduler.list_complete_holders(TASK.task_id) == [
             SEED.node_id,
             CHILDREN[0].node_id,
         ]
-        assert replica.core._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN
+        assert replica.scheduler._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN
         assert CHILDREN[0].node_id in replica.register(CHILDREN[1], TASK).parents
-        replica.announce(CHILDREN[0], held_of(TASK))
+        replica.announce(CHILDREN[0], make_entry(TASK))
         replica.announce(CHILDREN[0], withdrawn=(TASK.task_id,))
-        assert (CHILDREN[0].node_id, 8) not in holders(replica)
+        assert (CHILDREN[0].node_id, 8) not in list_holders(replica)
 
-    def test_a_finished_child_that_never_announces_its_copy_is_forgotten(
-        self, replica: Replica
+    def test_finished_child_expires_when_it_never_announces(
+        self, replica: SchedulerHarness
     ) -> None:
         replica.register(CHILDREN[0], TASK)
-        farewell = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
-        replica.core.on_leave(farewell, CHILDREN[0].node_id, replica.now)
-        run(replica, LEASE_TTL_S)
-        assert holders(replica) == []
+        leave_message = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
+        replica.scheduler.on_leave(leave_message, CHILDREN[0].node_id, replica.now)
+        advance(replica, LEASE_TTL_S)
+        assert list_holders(replica) == []
 
-    def test_a_child_that_finishes_late_counts_for_a_whole_lease(self, replica: Replica) -> None:
+    def test_finishing_renews_lease(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
-        run(replica, LEASE_TTL_S - 1)
-        farewell = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
-        replica.core.on_leave(farewell, CHILDREN[0].node_id, replica.now)
-        run(replica, LEASE_TTL_S - 1)
-        assert holders(replica) == [(CHILDREN[0].node_id, 8)]
+        advance(replica, LEASE_TTL_S - 1)
+        leave_message = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
+        replica.scheduler.on_leave(leave_message, CHILDREN[0].node_id, replica.now)
+        advance(replica, LEASE_TTL_S - 1)
+        assert list_holders(replica) == [(CHILDREN[0].node_id, 8)]
 
-    def test_a_child_that_breaks_off_is_forgotten(self, replica: Replica) -> None:
+    def test_child_that_leaves_incomplete_is_removed(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK, 1)
-        replica.core.on_leave(
+        replica.scheduler.on_leave(
             LeaveTask(task_id=TASK.task_id, session=1, complete=False),
             CHILDREN[0].node_id,
             replica.now,
         )
-        assert holders(replica) == [(SEED.node_id, 8)]
-        assert report(replica, CHILDREN[0], 2).status == "unregistered"
+        assert list_holders(replica) == [(SEED.node_id, 8)]
+        assert send_report(replica, CHILDREN[0], 2).status == "unregistered"
 
-    def test_a_silent_child_is_forgotten(self, replica: Replica) -> None:
+    def test_session_expires_without_reports(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK, 1)
-        run(replica, LEASE_TTL_S + 1)
-        assert report(replica, CHILDREN[0], 2).status == "unregistered"
-        assert replica.core.next_timeout() is None
+        advance(replica, LEASE_TTL_S + 1)
+        assert send_report(replica, CHILDREN[0], 2).status == "unregistered"
+        assert replica.scheduler.next_timeout() is None
 
-    def test_a_newer_session_takes_the_place_of_the_older(self, replica: Replica) -> None:
+    def test_new_session_replaces_previous_one(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
         replica.register(CHILDREN[0], TASK, session=2)
-        assert report(replica, CHILDREN[0], 2).status == "unregistered"
-        assert report(replica, CHILDREN[0], 2, session=2).status == "assigned"
+        assert send_report(replica, CHILDREN[0], 2).status == "unregistered"
+        assert send_report(replica, CHILDREN[0], 2, session=2).status == "assigned"
 
-    def test_sessions_leave_nothing_behind_however_they_end(
-        self, replica: Replica, monkeypatch: pytest.MonkeyPatch
+    def test_closing_session_releases_its_resources(
+        self, replica: SchedulerHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(scheduler_module, "MAX_TOTAL_PIECES", SESSION_OVERHEAD_PIECES + 8)
         child = CHILDREN[0]
 
         def leave(session: int, *, complete: bool) -> None:
             message = LeaveTask(task_id=TASK.task_id, session=session, complete=complete)
-            replica.core.on_leave(message, child.node_id, replica.now)
+            replica.scheduler.on_leave(message, child.node_id, replica.now)
 
         for end in (
             lambda: replica.register(child, TASK, session=2),
             lambda: leave(2, complete=False),
             lambda: leave(1, complete=True),
-            lambda: replica.core.on_member_down(child.node_id, replica.now),
-            lambda: replica.core.on_generation_ended(TASK.task_id),
+            lambda: replica.scheduler.on_member_down(child.node_id, replica.now),
+            lambda: replica.scheduler.on_generation_ended(TASK.task_id),
         ):
             assert replica.register(child, TASK).parents == (SEED.node_id,)
             end()
-        assert replica.core._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN - 1
-        replica.core.on_member_down(child.node_id, replica.now)
-        assert replica.core._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN
+        assert replica.scheduler._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN - 1
+        replica.scheduler.on_member_down(child.node_id, replica.now)
+        assert replica.scheduler._assigner.count_free_slots(SEED.node_id) == MAX_CHILDREN
 
-    def test_a_deleted_task_ends_its_sessions_with_the_proof(self, replica: Replica) -> None:
+    def test_deletion_closes_sessions_and_pushes_proof(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
-        replica.records[TASK.task_id] = Record(tombstone=tombstone_of(TASK))
-        (push,) = replica.core.on_generation_ended(TASK.task_id)
+        replica.records[TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
+        (push,) = replica.scheduler.on_generation_ended(TASK.task_id)
         assert push.message.deleted is not None
         assert replica.register(CHILDREN[1], TASK).status == "deleted"
-        assert report(replica, CHILDREN[0]).status == "deleted"
+        assert send_report(replica, CHILDREN[0]).status == "deleted"
 
-    def test_a_child_that_has_finished_needs_no_proof(self, replica: Replica) -> None:
+    def test_deletion_is_not_pushed_to_finished_child(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
         done = LeaveTask(task_id=TASK.task_id, session=1, complete=True)
-        replica.core.on_leave(done, CHILDREN[0].node_id, replica.now)
-        replica.records[TASK.task_id] = Record(tombstone=tombstone_of(TASK))
-        assert replica.core.on_generation_ended(TASK.task_id) == []
+        replica.scheduler.on_leave(done, CHILDREN[0].node_id, replica.now)
+        replica.records[TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
+        assert replica.scheduler.on_generation_ended(TASK.task_id) == []
 
-    def test_complaints_about_a_parent_end_with_its_restart(self, replica: Replica) -> None:
-        replica.announce(OTHER_SEED, held_of(TASK))
+    def test_failure_reports_are_cleared_when_parent_restarts(
+        self, replica: SchedulerHarness
+    ) -> None:
+        replica.announce(OTHER_SEED, make_entry(TASK))
         first = [replica.register(child, TASK).parents[0] for child in CHILDREN]
         assert set(first) == {SEED.node_id, OTHER_SEED.node_id}, "both are equally good"
         failure = ParentReport(SEED.node_id, 0, 0, 1)
         for child in CHILDREN:
-            report(replica, child, reports=(failure,))
+            send_report(replica, child, reports=(failure,))
         assert replica.register(CHILDREN[0], TASK).parents[0] == OTHER_SEED.node_id
-        replica.core.on_member_down(SEED.node_id, replica.now)
-        replica.announce(SEED, held_of(TASK))
+        replica.scheduler.on_member_down(SEED.node_id, replica.now)
+        replica.announce(SEED, make_entry(TASK))
         for child in CHILDREN:
-            replica.core.on_member_down(child.node_id, replica.now)
+            replica.scheduler.on_member_down(child.node_id, replica.now)
         assert [replica.register(child, TASK).parents[0] for child in CHILDREN] == first
 
-    def test_a_child_of_replaced_content_keeps_its_parents(self, replica: Replica) -> None:
+    def test_child_keeps_its_parents_when_task_is_replaced(self, replica: SchedulerHarness) -> None:
         parents = replica.register(CHILDREN[0], TASK).parents
-        replica.knows(manifest_named("a", generation=2))
-        replica.core.on_generation_ended(TASK.task_id)
-        assert run(replica, 10 * REVIEW_INTERVAL_S) == []
-        assert report(replica, CHILDREN[0]).parents == parents
+        replica.add_records(manifest_named("a", generation=2))
+        replica.scheduler.on_generation_ended(TASK.task_id)
+        assert advance(replica, 10 * REVIEW_INTERVAL_S) == []
+        assert send_report(replica, CHILDREN[0]).parents == parents
 
-    def test_children_of_replaced_content_feed_each_other_when_its_holder_dies(
-        self, replica: Replica
+    def test_children_of_replaced_task_pair_up_when_holder_dies(
+        self, replica: SchedulerHarness
     ) -> None:
         for child in CHILDREN[:2]:
             replica.register(child, TASK)
-        replica.knows(manifest_named("a", generation=2))
-        replica.core.on_generation_ended(TASK.task_id)
-        report(replica, CHILDREN[0], 0)
-        report(replica, CHILDREN[1], 1)
+        replica.add_records(manifest_named("a", generation=2))
+        replica.scheduler.on_generation_ended(TASK.task_id)
+        send_report(replica, CHILDREN[0], 0)
+        send_report(replica, CHILDREN[1], 1)
         replica.dead.add(SEED.node_id)
-        pushes = replica.core.on_member_down(SEED.node_id, replica.now)
+        pushes = replica.scheduler.on_member_down(SEED.node_id, replica.now)
         assert {push.child_id: push.message.parents for push in pushes} == {
             CHILDREN[0].node_id: (CHILDREN[1].node_id,),
             CHILDREN[1].node_id: (CHILDREN[0].node_id,),
         }
 
-    def test_a_task_that_moved_away_is_named_with_its_replicas(self, replica: Replica) -> None:
+    def test_non_replica_redirects_and_closes_session(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)
-        replica.foreign.add(TASK.task_id)
-        for reply in (report(replica, CHILDREN[0]), replica.register(CHILDREN[1], TASK)):
-            assert reply == SessionResponse(status="not_replica", replicas=(identity(101).node_id,))
-        assert replica.core.list_transfers() == ()
+        replica.foreign_tasks.add(TASK.task_id)
+        for response in (send_report(replica, CHILDREN[0]), replica.register(CHILDREN[1], TASK)):
+            assert response == SessionResponse(
+                status="not_replica", replicas=(identity(101).node_id,)
+            )
+        assert replica.scheduler.list_transfers() == ()
 
-    def test_one_peer_cannot_fill_the_memory(self, replica: Replica) -> None:
+    def test_pieces_per_peer_are_limited(self, replica: SchedulerHarness) -> None:
         huge = [manifest_named(f"huge {number}") for number in range(MAX_PIECES_PER_PEER // 2**22)]
         for task in huge[:-1]:
             replica.register(CHILDREN[0], task, piece_count=2**22)
@@ -976,11 +1008,11 @@ class TestSessions:
             replica.register(CHILDREN[0], huge[-1], piece_count=2**22)
         assert replica.register(CHILDREN[1], TASK).status == "assigned"
 
-    def test_one_peer_has_a_limited_number_of_downloads(
-        self, replica: Replica, monkeypatch: pytest.MonkeyPatch
+    def test_sessions_per_peer_are_limited(
+        self, replica: SchedulerHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(scheduler_module, "MAX_SESSIONS_PER_PEER", 2)
-        for task in (TASK, LARGE):
+        for task in (TASK, LARGE_TASK):
             assert replica.register(CHILDREN[0], task).status == "assigned"
         with pytest.raises(Busy):
             replica.register(CHILDREN[0], manifest_named("b"))
@@ -988,7 +1020,7 @@ class TestSessions:
             "replaces a session"
         )
 
-    def test_of_many_together_the_greediest_gives_way(self, replica: Replica) -> None:
+    def test_total_piece_limit_evicts_from_heaviest_peer(self, replica: SchedulerHarness) -> None:
         task, per_peer = manifest_named("huge"), 2**22
         count = MAX_TOTAL_PIECES // (per_peer + SESSION_OVERHEAD_PIECES)
         greedy = [identity(1000 + number) for number in range(count)]
@@ -997,28 +1029,28 @@ class TestSessions:
         with pytest.raises(Busy):
             replica.register(CHILDREN[0], task, piece_count=per_peer)
         assert replica.register(CHILDREN[0], TASK).status == "assigned"
-        assert report(replica, CHILDREN[0]).status == "assigned"
-        left = [report(replica, peer, task=task).status for peer in greedy]
+        assert send_report(replica, CHILDREN[0]).status == "assigned"
+        left = [send_report(replica, peer, task=task).status for peer in greedy]
         assert left.count("unregistered") == 1
 
-    def test_nothing_is_kept_of_a_node_that_is_no_member(self, replica: Replica) -> None:
-        stranger = CHILDREN[0]
-        replica.dead.add(stranger.node_id)
-        for say in (
-            lambda: replica.register(stranger, TASK),
-            lambda: replica.announce(stranger, held_of(TASK)),
-            lambda: release(replica, stranger, SEED),
+    def test_requests_from_non_member_raise_not_ready(self, replica: SchedulerHarness) -> None:
+        non_member = CHILDREN[0]
+        replica.dead.add(non_member.node_id)
+        for send in (
+            lambda: replica.register(non_member, TASK),
+            lambda: replica.announce(non_member, make_entry(TASK)),
+            lambda: request_eviction(replica, non_member, SEED),
         ):
             with pytest.raises(NotReady):
-                say()
+                send()
 
 
-def test_many_keys_that_come_and_go_use_up_no_memory() -> None:
-    replica = Replica()
-    replica.knows(TASK)
+def test_lost_holders_per_task_are_bounded() -> None:
+    replica = SchedulerHarness()
+    replica.add_records(TASK)
     holders = [identity(200 + number) for number in range(20)]
     for holder in holders:
-        replica.announce(holder, held_of(TASK))
-        replica.core.on_member_down(holder.node_id, replica.now)
-    lost = replica.core.list_lost_holders(TASK.task_id)
+        replica.announce(holder, make_entry(TASK))
+        replica.scheduler.on_member_down(holder.node_id, replica.now)
+    lost = replica.scheduler.list_lost_holders(TASK.task_id)
     assert lost == tuple(one.node_id for one in holders[:MAX_LOST_HOLDERS])

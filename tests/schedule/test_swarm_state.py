@@ -6,7 +6,7 @@ from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.schedule.swarm_state import MAX_BANS_PER_CHILD, ChildSession
 
 
-def test_a_ban_ends_in_time_or_when_there_are_too_many() -> None:
+def test_ban_expires_or_is_evicted_at_limit() -> None:
     child = ChildSession(
         node_id=NodeId(bytes(16)),
         task_id=TaskId(bytes(16)),

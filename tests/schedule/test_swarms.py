@@ -7,7 +7,7 @@ from gossipcache.schedule.swarm_state import ChildSession
 TASK = TaskId(bytes(16))
 
 
-def child(number: int, zone: str) -> ChildSession:
+def make_child(number: int, zone: str) -> ChildSession:
     return ChildSession(
         node_id=NodeId(bytes([number]) * 16),
         task_id=TASK,
@@ -20,31 +20,31 @@ def child(number: int, zone: str) -> ChildSession:
     )
 
 
-class TestMemory:
-    def test_a_peer_that_names_one_zone_after_the_other_leaves_nothing(self) -> None:
-        swarms = SessionTable()
-        swarms.add(child(1, "here"))
+class TestCleanup:
+    def test_empty_zones_are_removed(self) -> None:
+        table = SessionTable()
+        table.add(make_child(1, "here"))
         for number in range(100):
-            moving = child(2, f"zone {number}")
-            swarms.add(moving)
-            swarms.remove(moving)
-        assert list(swarms.get_swarm(TASK).uploaders_by_zone) == ["here"]
+            moving = make_child(2, f"zone {number}")
+            table.add(moving)
+            table.remove(moving)
+        assert list(table.get_swarm(TASK).uploaders_by_zone) == ["here"]
 
-    def test_nothing_is_kept_of_a_task_without_sessions(self) -> None:
-        swarms = SessionTable()
-        only = child(1, "here")
-        swarms.add(only)
-        assert swarms.get_peer_sessions(only.node_id) == (only,)
-        swarms.remove(only)
-        assert swarms.get_peer_sessions(only.node_id) == ()
-        assert not swarms.get_swarm(TASK).children
-        assert not swarms._pieces_by_peer
+    def test_removing_last_session_clears_peer_state(self) -> None:
+        table = SessionTable()
+        child = make_child(1, "here")
+        table.add(child)
+        assert table.get_peer_sessions(child.node_id) == (child,)
+        table.remove(child)
+        assert table.get_peer_sessions(child.node_id) == ()
+        assert not table.get_swarm(TASK).children
+        assert not table._pieces_by_peer
 
-    def test_a_task_without_sessions_is_forgotten(self) -> None:
-        swarms = SessionTable()
-        only = child(1, "here")
-        swarms.add(only)
-        held = swarms.get_swarm(TASK)
-        assert swarms.get_swarm(TASK) is held
-        swarms.remove(only)
-        assert swarms.get_swarm(TASK) is not held
+    def test_removing_last_session_drops_swarm(self) -> None:
+        table = SessionTable()
+        child = make_child(1, "here")
+        table.add(child)
+        swarm = table.get_swarm(TASK)
+        assert table.get_swarm(TASK) is swarm
+        table.remove(child)
+        assert table.get_swarm(TASK) is not swarm

@@ -10,7 +10,7 @@ from gossipcache.schedule.zone_stripes import MIN_STRIPE_TENURE_S, ZoneStripes
 PIECES = 256
 
 
-def child(number: int) -> ChildSession:
+def make_child(number: int) -> ChildSession:
     return ChildSession(
         node_id=NodeId(bytes([number]) * 16),
         task_id=TaskId(bytes(32)),
@@ -23,61 +23,61 @@ def child(number: int) -> ChildSession:
     )
 
 
-def settled(count: int) -> tuple[ZoneStripes, list[ChildSession]]:
+def make_balanced_zone(count: int) -> tuple[ZoneStripes, list[ChildSession]]:
     """Return the stripe assignment after `count` children have joined in turn."""
-    gateways, children = ZoneStripes(), [child(number) for number in range(count)]
-    for one in children:
-        gateways.rebalance(one, 0.0)
-    return gateways, children
+    stripes, children = ZoneStripes(), [make_child(number) for number in range(count)]
+    for child in children:
+        stripes.rebalance(child, 0.0)
+    return stripes, children
 
 
-def test_a_child_that_goes_short_takes_one_share_and_may_show_that_it_does_better() -> None:
-    gateways, (other, starving) = settled(2)
+def test_starved_child_takes_over_one_stripe_on_trial() -> None:
+    stripes, (other, starving) = make_balanced_zone(2)
     other.last_progress_at = STARVATION_TIMEOUT_S
-    assert gateways.rebalance(starving, STARVATION_TIMEOUT_S / 2) == ()
-    assert gateways.rebalance(starving, STARVATION_TIMEOUT_S) == (other,)
-    assert gateways.get_stripe_mask(starving).bit_count() == STRIPE_COUNT / 2 + 1
-    gateways.rebalance(other, STARVATION_TIMEOUT_S + 1)
-    assert gateways.get_stripe_mask(starving).bit_count() == 1, (
+    assert stripes.rebalance(starving, STARVATION_TIMEOUT_S / 2) == ()
+    assert stripes.rebalance(starving, STARVATION_TIMEOUT_S) == (other,)
+    assert stripes.get_stripe_mask(starving).bit_count() == STRIPE_COUNT / 2 + 1
+    stripes.rebalance(other, STARVATION_TIMEOUT_S + 1)
+    assert stripes.get_stripe_mask(starving).bit_count() == 1, (
         "a stalled relay keeps only its trial stripe"
     )
 
 
-def test_every_share_is_fetched_by_one_child() -> None:
+def test_stripes_are_divided_evenly_among_children() -> None:
     for count in range(1, 12):
-        gateways, children = settled(count)
-        masks = [gateways.get_stripe_mask(one) for one in children]
+        stripes, children = make_balanced_zone(count)
+        masks = [stripes.get_stripe_mask(child) for child in children]
         assert sum(masks) == (1 << STRIPE_COUNT) - 1, "each stripe needs exactly one relay"
         parts = [mask.bit_count() for mask in masks]
         assert max(parts[:STRIPE_COUNT]) - min(parts[:STRIPE_COUNT]) <= 1
 
 
-def test_a_share_of_who_is_gone_goes_to_the_next_that_asks() -> None:
-    gateways, children = settled(3)
-    gateways.remove(children[0])
-    assert gateways.rebalance(children[1], 0.0) == ()
+def test_released_stripes_go_to_next_reviewed_child() -> None:
+    stripes, children = make_balanced_zone(3)
+    stripes.remove(children[0])
+    assert stripes.rebalance(children[1], 0.0) == ()
     assert (
-        gateways.get_stripe_mask(children[1]) | gateways.get_stripe_mask(children[2])
+        stripes.get_stripe_mask(children[1]) | stripes.get_stripe_mask(children[2])
         == (1 << STRIPE_COUNT) - 1
     )
 
 
-def test_a_share_that_falls_behind_the_others_is_taken_over_once() -> None:
-    gateways, children = settled(STRIPE_COUNT)
-    slow, helper = children[0], child(100)
-    for one in children:
-        one.last_progress_at = MIN_STRIPE_TENURE_S
-        one.have = (1 << PIECES) - 1 if one is not slow else 0
-    share = gateways.get_stripe_mask(slow)
-    assert gateways.rebalance(helper, MIN_STRIPE_TENURE_S / 2) == ()
-    assert gateways.rebalance(helper, MIN_STRIPE_TENURE_S) == (slow,)
-    assert gateways.get_stripe_mask(helper) == share
-    assert gateways.rebalance(slow, MIN_STRIPE_TENURE_S) == (), "stripes must not flap"
+def test_lagging_stripe_is_reassigned_without_flapping() -> None:
+    stripes, children = make_balanced_zone(STRIPE_COUNT)
+    slow, helper = children[0], make_child(100)
+    for child in children:
+        child.last_progress_at = MIN_STRIPE_TENURE_S
+        child.have = (1 << PIECES) - 1 if child is not slow else 0
+    mask = stripes.get_stripe_mask(slow)
+    assert stripes.rebalance(helper, MIN_STRIPE_TENURE_S / 2) == ()
+    assert stripes.rebalance(helper, MIN_STRIPE_TENURE_S) == (slow,)
+    assert stripes.get_stripe_mask(helper) == mask
+    assert stripes.rebalance(slow, MIN_STRIPE_TENURE_S) == (), "stripes must not flap"
 
 
-def test_a_child_that_needs_other_zones_again_first_waits_for_what_it_is_given() -> None:
-    gateways, (other, back) = settled(2)
-    gateways.remove(back)
+def test_returning_child_is_not_considered_starved() -> None:
+    stripes, (other, returning) = make_balanced_zone(2)
+    stripes.remove(returning)
     other.last_progress_at = 2 * STARVATION_TIMEOUT_S
-    assert gateways.rebalance(back, 2 * STARVATION_TIMEOUT_S) == ()
-    assert gateways.get_stripe_mask(back).bit_count() == STRIPE_COUNT / 2
+    assert stripes.rebalance(returning, 2 * STARVATION_TIMEOUT_S) == ()
+    assert stripes.get_stripe_mask(returning).bit_count() == STRIPE_COUNT / 2

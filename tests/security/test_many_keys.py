@@ -13,7 +13,7 @@ from gossipcache.schedule.assignments import PUBLISHER_FALLBACK_DELAY_S
 from tests.fakes.identities import identity
 from tests.fakes.manifests import manifest_named
 from tests.node.harness import SimCluster, in_cluster
-from tests.schedule.fixtures import Replica, held_of
+from tests.schedule.fixtures import SchedulerHarness, make_entry
 from tests.security.governed import Governed, governed
 from tests.security.test_bad_members import accusation_of, seen
 
@@ -43,28 +43,30 @@ def test_its_keys_together_kill_nobody() -> None:
 
 
 def test_many_false_holders_do_not_hide_the_publisher() -> None:
-    replica, publisher = Replica(), identity(1)
+    replica, publisher = SchedulerHarness(), identity(1)
     task = manifest_named("model", publisher=publisher)
-    replica.knows(task)
+    replica.add_records(task)
     for node in (*(identity(number) for number in range(1000, 2000)), publisher):
-        replica.announce(node, held_of(task))
-    named = replica.core.find_holders(task.task_id).holders
+        replica.announce(node, make_entry(task))
+    named = replica.scheduler.find_holders(task.task_id).holders
     assert named[0].node_id == publisher.node_id
     child = identity(2)
     replica.register(child, task)
     replica.now = PUBLISHER_FALLBACK_DELAY_S
-    replica.core.handle_timeout(replica.now)
+    replica.scheduler.handle_timeout(replica.now)
     told = ReportPiecesRequest(task_id=task.task_id, session=1, have=(), reports=(), failed=())
-    assert publisher.node_id in replica.core.on_report(told, child.node_id, replica.now).parents
+    assert (
+        publisher.node_id in replica.scheduler.on_report(told, child.node_id, replica.now).parents
+    )
 
 
 def test_its_announcements_leave_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(holder_index, "MAX_TOTAL_ENTRIES", 20)
-    replica, honest, liar = Replica(), identity(1), identity(2)
-    tasks = [held_of(manifest_named(str(number))) for number in range(30)]
+    replica, honest, liar = SchedulerHarness(), identity(1), identity(2)
+    tasks = [make_entry(manifest_named(str(number))) for number in range(30)]
     assert len(replica.announce(liar, *tasks).refused) == 10
     assert len(replica.announce(honest, *tasks).refused) == 20
-    replica.core.on_member_down(liar.node_id, replica.now)
+    replica.scheduler.on_member_down(liar.node_id, replica.now)
     assert len(replica.announce(honest, *tasks).refused) == 10
 
 

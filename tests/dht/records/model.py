@@ -1,6 +1,6 @@
 """A cluster of schedulers in which everything goes wrong, and a checker of what clients saw.
 
-The schedulers run the code of the product: `Replica`, `Proposer`, `Reconfigurer` and `RecordMutation`. Only the
+The schedulers run the code of the product: `SchedulerHarness`, `Proposer`, `Reconfigurer` and `RecordMutation`. Only the
 clock, the network and the disk are made up. One seed is one history. Messages are late or lost.
 Schedulers crash, lose their disks, join and leave, and hear of each other's fate at different
 moments.
