@@ -70,7 +70,7 @@ class FirewallTopology:
     async def run(self) -> AsyncIterator[None]:
         async with run_nodes(self.scheduler, self.firewalled, self.client, network=self.network):
             assert self.firewalled.address is not None
-            self.network.closed.add(self.firewalled.address)
+            self.network.rejected.add(self.firewalled.address)
             yield
 
 
@@ -83,23 +83,25 @@ async def test_firewalled_node_serves_requests_and_pieces(topology: FirewallTopo
     served: list[RpcNode] = []
 
     async def serve(channel: PieceChannel) -> None:
-        assert channel.peer.node_id == topology.asker.node_id
-        served.append(topology.hidden)
+        assert channel.peer.node_id == topology.client.node_id
+        served.append(topology.firewalled)
         await channel.send(TaskRefused(code="not_found"))
         await channel.receive()
 
-    topology.hidden.pool.register_channel_handler(serve)
+    topology.firewalled.pool.register_channel_handler(serve)
     async with topology.run():
-        await topology.hidden.echo(topology.scheduler)
-        assert await topology.asker.echo(topology.hidden, "hello") == "HELLO"
+        await topology.firewalled.echo(topology.scheduler)
+        assert await topology.client.echo(topology.firewalled, "hello") == "HELLO"
         for _ in range(2):
-            channel = await topology.asker.pool.open_channel(topology.hidden.node_id)
-            assert channel.peer.node_id == topology.hidden.node_id
+            channel = await topology.client.pool.open_channel(topology.firewalled.node_id)
+            assert channel.peer.node_id == topology.firewalled.node_id
             assert await channel.receive() == TaskRefused(code="not_found")
             await channel.aclose()
     assert len(served) == 2
-    assert topology.network.dials == 1, "the failed dial should not be repeated for each channel"
-    assert not topology.asker.pool._reverse_channel_waiters
+    assert topology.network.rejected_dials == 1, (
+        "the failed dial should not be repeated for each channel"
+    )
+    assert not topology.client.pool._reverse_channel_waiters
 
 
 async def test_direct_dial_is_skipped_while_node_is_known_to_be_firewalled(
@@ -110,24 +112,24 @@ async def test_direct_dial_is_skipped_while_node_is_known_to_be_firewalled(
     async def serve(channel: PieceChannel) -> None:
         await channel.send(TaskRefused(code="not_found"))
 
-    topology.hidden.pool.register_channel_handler(serve)
+    topology.firewalled.pool.register_channel_handler(serve)
     async with topology.run():
         for dials in (1, 2):
-            await topology.hidden.echo(topology.asker)
+            await topology.firewalled.echo(topology.client)
             for _ in range(3):
-                channel = await topology.asker.pool.open_channel(topology.hidden.node_id)
+                channel = await topology.client.pool.open_channel(topology.firewalled.node_id)
                 assert await channel.receive() == TaskRefused(code="not_found")
                 await channel.aclose()
-            assert topology.network.dials == dials
+            assert topology.network.rejected_dials == dials
             await trio.sleep(pool.FIREWALLED_TTL_S)
 
 
 async def test_reverse_dial_is_repeated_after_disconnect(topology: FirewallTopology) -> None:
     async with topology.run():
-        await topology.hidden.echo(topology.scheduler)
+        await topology.firewalled.echo(topology.scheduler)
         for text in ("first", "second"):
-            assert await topology.asker.echo(topology.hidden, text) == text.upper()
-            topology.asker.pool.on_peer_address_changed(topology.hidden.node_id, "192.0.2.1")
+            assert await topology.client.echo(topology.firewalled, text) == text.upper()
+            topology.client.pool.on_peer_address_changed(topology.firewalled.node_id, "192.0.2.1")
             await trio.testing.wait_all_tasks_blocked(0.01)
 
 
@@ -140,15 +142,15 @@ async def test_cancelled_open_channel_does_not_steal_later_channel(
         await channel.receive()
 
     async def open_one() -> None:
-        opened.append(await topology.asker.pool.open_channel(topology.hidden.node_id))
+        opened.append(await topology.client.pool.open_channel(topology.firewalled.node_id))
 
-    topology.hidden.pool.register_channel_handler(serve)
+    topology.firewalled.pool.register_channel_handler(serve)
     async with topology.run():
-        await topology.hidden.echo(topology.asker)
-        del topology.hidden.addresses[topology.asker.node_id]
+        await topology.firewalled.echo(topology.client)
+        del topology.firewalled.addresses[topology.client.node_id]
         with trio.move_on_after(0.1):
             await open_one()
-        topology.hidden.add_peer(topology.asker)
+        topology.firewalled.add_peer(topology.client)
         with trio.fail_after(4):
             async with trio.open_nursery() as nursery:
                 for _ in range(3):
@@ -165,13 +167,13 @@ async def test_reverse_channels_count_toward_channel_limit(
 
     monkeypatch.setattr(pool, "MAX_CHANNELS_PER_NODE", 2)
     topology = FirewallTopology(None, MemoryNetwork())
-    topology.hidden.pool.register_channel_handler(serve)
+    topology.firewalled.pool.register_channel_handler(serve)
     async with topology.run():
-        await topology.hidden.echo(topology.asker)
+        await topology.firewalled.echo(topology.client)
         for _ in range(2):
-            await topology.asker.pool.open_channel(topology.hidden.node_id)
+            await topology.client.pool.open_channel(topology.firewalled.node_id)
         with pytest.raises(NodeUnreachable):
-            await topology.asker.pool.open_channel(topology.hidden.node_id)
+            await topology.client.pool.open_channel(topology.firewalled.node_id)
 
 
 async def test_reverse_dial_skips_unresponsive_scheduler(
@@ -180,13 +182,13 @@ async def test_reverse_dial_skips_unresponsive_scheduler(
     topology = FirewallTopology(None, MemoryNetwork())
     silent = make_node(4)
     silent.address = Address("192.0.2.1", 1)
-    topology.network.silent.add(silent.address)
+    topology.network.blackholed.add(silent.address)
     async with topology.run():
-        topology.asker.add_peer(silent)
-        topology.asker.schedulers = (silent.node_id, topology.scheduler.node_id)
-        await topology.hidden.echo(topology.scheduler)
+        topology.client.add_peer(silent)
+        topology.client.schedulers = (silent.node_id, topology.scheduler.node_id)
+        await topology.firewalled.echo(topology.scheduler)
         started_at = trio.current_time()
-        assert await topology.asker.echo(topology.hidden, "hello") == "HELLO"
+        assert await topology.client.echo(topology.firewalled, "hello") == "HELLO"
         assert trio.current_time() - started_at < 2.0
 
 
@@ -195,12 +197,12 @@ async def test_reverse_dial_starts_early_when_firewall_drops_packets(
 ) -> None:
     topology = FirewallTopology(None, MemoryNetwork())
     async with topology.run():
-        topology.network.closed.clear()
-        assert topology.hidden.address is not None
-        topology.network.silent.add(topology.hidden.address)
-        await topology.hidden.echo(topology.scheduler)
+        topology.network.rejected.clear()
+        assert topology.firewalled.address is not None
+        topology.network.blackholed.add(topology.firewalled.address)
+        await topology.firewalled.echo(topology.scheduler)
         started_at = trio.current_time()
-        assert await topology.asker.echo(topology.hidden, "hello") == "HELLO"
+        assert await topology.client.echo(topology.firewalled, "hello") == "HELLO"
         assert trio.current_time() - started_at < 1.0
 
 
@@ -209,11 +211,11 @@ async def test_dial_times_out_after_five_seconds(
 ) -> None:
     topology = FirewallTopology(None, MemoryNetwork())
     dead_address = Address("192.0.2.1", 1)
-    topology.network.silent.add(dead_address)
+    topology.network.blackholed.add(dead_address)
     async with topology.run():
         started_at = trio.current_time()
         with pytest.raises(NodeUnreachable, match=f"{dead_address}: timed out"):
-            await topology.asker.pool.request_address(
+            await topology.client.pool.request_address(
                 dead_address, EchoRequest(text="x"), EchoResponse, TEST_TIMEOUT_S
             )
         assert trio.current_time() - started_at < 6.0
@@ -224,12 +226,12 @@ async def test_new_address_is_dialled_while_old_dial_is_pending(
 ) -> None:
     async with topology.run(), trio.open_nursery() as nursery:
         dead_address = Address("192.0.2.1", 1)
-        topology.network.silent.add(dead_address)
-        topology.asker.addresses[topology.scheduler.node_id] = dead_address
-        nursery.start_soon(topology.asker.echo, topology.scheduler)
+        topology.network.blackholed.add(dead_address)
+        topology.client.addresses[topology.scheduler.node_id] = dead_address
+        nursery.start_soon(topology.client.echo, topology.scheduler)
         await trio.testing.wait_all_tasks_blocked(0.01)
-        topology.asker.add_peer(topology.scheduler)
-        assert await topology.asker.echo(topology.scheduler, timeout_s=2.0) == "HI"
+        topology.client.add_peer(topology.scheduler)
+        assert await topology.client.echo(topology.scheduler, timeout_s=2.0) == "HI"
         nursery.cancel_scope.cancel()
 
 
@@ -239,25 +241,25 @@ async def test_direct_dial_error_is_raised_when_reverse_dial_fails(
     async with topology.run():
         for _ in range(2):
             with pytest.raises(NodeUnreachable, match="No route to host"):
-                await topology.asker.echo(topology.hidden)
+                await topology.client.echo(topology.firewalled)
             with pytest.raises(NodeUnreachable, match="No route to host"):
-                await topology.asker.pool.open_channel(topology.hidden.node_id)
-        assert not topology.asker.refused, "an unroutable node should not be reported as dead"
+                await topology.client.pool.open_channel(topology.firewalled.node_id)
+        assert not topology.client.refused, "an unroutable node should not be reported as dead"
         # The node becomes reachable once it connects to its scheduler.
-        await topology.hidden.echo(topology.scheduler)
-        assert await topology.asker.echo(topology.hidden, "hello") == "HELLO"
+        await topology.firewalled.echo(topology.scheduler)
+        assert await topology.client.echo(topology.firewalled, "hello") == "HELLO"
 
 
 async def test_reverse_dial_notification_requires_scheduler_role(
     topology: FirewallTopology,
 ) -> None:
     async with topology.run():
-        target, dialler = topology.scheduler, topology.hidden
+        target, dialler = topology.scheduler, topology.firewalled
         assert target.address is not None
         notification = ReverseDialNotification(
             node=target.node_id, host=target.address.host, port=target.address.port
         )
-        peer = Peer(topology.asker.node_id, b"", frozenset({"peer"}), 1, target.address)
+        peer = Peer(topology.client.node_id, b"", frozenset({"peer"}), 1, target.address)
         with pytest.raises(NotPermitted, match="only a scheduler"):
             await dialler.pool._on_dial_node(peer, notification)
         assert target.metrics.value("link_opened") == 0
@@ -270,14 +272,14 @@ async def test_reverse_dial_requests_are_rate_limited(
     monkeypatch.setattr(pool, "TRIGGERED_DIALS_PER_S", 0.1)
     topology = FirewallTopology(None, MemoryNetwork())
     async with topology.run():
-        await topology.hidden.echo(topology.scheduler)
-        request = ReverseDialRequest(node=topology.hidden.node_id)
+        await topology.firewalled.echo(topology.scheduler)
+        request = ReverseDialRequest(node=topology.firewalled.node_id)
         for allowed in (5, 1, 1):
             passed = 0
             for _ in range(20):
                 with suppress(Busy):
                     node = topology.scheduler.node_id
-                    await topology.asker.pool.request(node, request, ReverseDialResponse, 5.0)
+                    await topology.client.pool.request(node, request, ReverseDialResponse, 5.0)
                     passed += 1
             assert passed == allowed
             await trio.sleep(10)
@@ -291,17 +293,17 @@ async def test_failed_reverse_uploads_are_rate_limited(
     monkeypatch.setattr(pool, "TRIGGERED_DIALS_PER_S", 0.001)
     topology = FirewallTopology(None, MemoryNetwork())
     async with topology.run():
-        topology.scheduler.add_peer(topology.hidden)
+        topology.scheduler.add_peer(topology.firewalled)
         for _ in range(100):
-            await topology.hidden.pool.notify(
+            await topology.firewalled.pool.notify(
                 topology.scheduler.node_id, ReverseUploadNotification()
             )
-        await topology.hidden.echo(topology.scheduler)  # Messages are processed in order.
+        await topology.firewalled.echo(topology.scheduler)  # Messages are processed in order.
         with trio.fail_after(TEST_TIMEOUT_S):
-            while topology.network.dials < 5:
+            while topology.network.rejected_dials < 5:
                 await trio.testing.wait_all_tasks_blocked(0.001)
         await trio.testing.wait_all_tasks_blocked(0.01)
-        assert topology.network.dials < 20
+        assert topology.network.rejected_dials < 20
 
 
 async def test_unsolicited_reverse_channel_is_closed() -> None:

@@ -110,14 +110,14 @@ def get_single_batch(effects: list[AnnouncerEffect], replica: NodeId = REPLICA_1
 def holder() -> AnnouncerHarness:
     """Return a holder that has already announced `TASK` to both of its replicas."""
     holder = AnnouncerHarness()
-    holder.core.announce(make_entry(TASK), 0.0)
+    holder.announcer.announce(make_entry(TASK), 0.0)
     holder.advance(0.0)
     return holder
 
 
 def test_new_task_is_announced_to_all_replicas_immediately() -> None:
     holder = AnnouncerHarness()
-    holder.core.announce(make_entry(TASK), 0.0)
+    holder.announcer.announce(make_entry(TASK), 0.0)
     batches = holder.poll_batches()
     assert {replica: batch.held for replica, batch in batches.items()} == {
         REPLICA_1: (make_entry(TASK),),
@@ -127,15 +127,15 @@ def test_new_task_is_announced_to_all_replicas_immediately() -> None:
 
 
 def test_unchanged_entry_is_not_resent(holder: AnnouncerHarness) -> None:
-    holder.core.announce(make_entry(TASK), 0.0)
+    holder.announcer.announce(make_entry(TASK), 0.0)
     assert holder.poll() == []
 
 
 def test_many_tasks_are_split_into_sequential_batches() -> None:
     holder = AnnouncerHarness()
-    holder.default = (REPLICA_1,)
+    holder.default_replicas = (REPLICA_1,)
     for number in range(2000):
-        holder.core.announce(make_entry(manifest_named(f"task {number}", pieces=1)), 0.0)
+        holder.announcer.announce(make_entry(manifest_named(f"task {number}", pieces=1)), 0.0)
     first = holder.poll()
     assert len(first) == 1
     holder.acknowledge(get_single_batch(first))
@@ -146,29 +146,29 @@ def test_many_tasks_are_split_into_sequential_batches() -> None:
 
 def test_progress_is_coalesced_and_completion_is_immediate(holder: AnnouncerHarness) -> None:
     partial = manifest_named("partial")
-    holder.core.announce(make_entry(partial, 0), holder.now)
+    holder.announcer.announce(make_entry(partial, 0), holder.now)
     holder.advance(0.0)
     for pieces in range(1, 6):
-        holder.core.announce(make_entry(partial, pieces), holder.now)
+        holder.announcer.announce(make_entry(partial, pieces), holder.now)
     assert holder.poll() == []
     announced = [batch.held for _, batch in extract_batches(holder.advance(1.0))]
     assert announced == [(make_entry(partial, 5),)] * 2
-    holder.core.announce(make_entry(partial), holder.now)
+    holder.announcer.announce(make_entry(partial), holder.now)
     assert set(holder.poll_batches()) == {REPLICA_1, REPLICA_2}
 
 
 def test_withdrawal_is_sent_to_all_replicas(holder: AnnouncerHarness) -> None:
-    holder.core.withdraw(TASK.task_id)
+    holder.announcer.withdraw(TASK.task_id)
     batches = holder.poll_batches()
     assert {batch.withdrawn for batch in batches.values()} == {(TASK.task_id,)}
     assert set(batches) == {REPLICA_1, REPLICA_2}
 
 
 def test_failed_withdrawal_is_retried(holder: AnnouncerHarness) -> None:
-    holder.core.withdraw(TASK.task_id)
+    holder.announcer.withdraw(TASK.task_id)
     effects = holder.poll()
     holder.acknowledge(get_single_batch(effects, REPLICA_2))
-    holder.core.on_failure(get_single_batch(effects, REPLICA_1), holder.now)
+    holder.announcer.on_failure(get_single_batch(effects, REPLICA_1), holder.now)
     assert holder.poll() == []
     ((replica, batch),) = extract_batches(holder.advance(1.0))
     assert (replica, batch.withdrawn) == (REPLICA_1, (TASK.task_id,))
@@ -176,15 +176,15 @@ def test_failed_withdrawal_is_retried(holder: AnnouncerHarness) -> None:
 
 def test_unannounced_task_is_not_withdrawn() -> None:
     holder = AnnouncerHarness()
-    holder.core.announce(make_entry(TASK), 0.0)
-    holder.core.withdraw(TASK.task_id)
+    holder.announcer.announce(make_entry(TASK), 0.0)
+    holder.announcer.withdraw(TASK.task_id)
     assert holder.poll() == []
-    assert holder.core.next_timeout() is None
+    assert holder.announcer.next_timeout() is None
 
 
 def test_heartbeat_covers_only_that_replicas_entries(holder: AnnouncerHarness) -> None:
     holder.replicas[OTHER_TASK.task_id] = (REPLICA_1,)
-    holder.core.announce(make_entry(OTHER_TASK), 0.0)
+    holder.announcer.announce(make_entry(OTHER_TASK), 0.0)
     holder.advance(0.0)
     heartbeats = [
         (sent.replica, sent.message.entries)
@@ -208,8 +208,8 @@ def test_resync_response_triggers_full_announcement(holder: AnnouncerHarness) ->
 def test_ring_change_announces_to_new_replica_and_withdraws_from_old(
     holder: AnnouncerHarness,
 ) -> None:
-    holder.default = (REPLICA_2, REPLICA_3)
-    holder.core.on_ring_changed(holder.now)
+    holder.default_replicas = (REPLICA_2, REPLICA_3)
+    holder.announcer.on_ring_changed(holder.now)
     assert holder.poll() == []
     batches = dict(extract_batches(holder.advance(2.0)))
     assert batches[REPLICA_1].withdrawn == (TASK.task_id,)
@@ -219,16 +219,16 @@ def test_ring_change_announces_to_new_replica_and_withdraws_from_old(
 
 def test_ring_change_sweep_covers_more_than_one_batch() -> None:
     holder = AnnouncerHarness()
-    holder.default = (REPLICA_1,)
+    holder.default_replicas = (REPLICA_1,)
     entries = [
         make_entry(manifest_named(f"task {number}", pieces=1))
         for number in range(SWEEP_BATCH_SIZE + 1)
     ]
     for held in entries:
-        holder.core.announce(held, 0.0)
+        holder.announcer.announce(held, 0.0)
     holder.advance(0.0)
-    holder.default = (REPLICA_2,)
-    holder.core.on_ring_changed(holder.now)
+    holder.default_replicas = (REPLICA_2,)
+    holder.announcer.on_ring_changed(holder.now)
     sent = extract_batches(holder.advance(2.0))
     announced = [held for replica, batch in sent if replica == REPLICA_2 for held in batch.held]
     assert sorted(announced, key=lambda held: held.task_id) == sorted(
@@ -239,12 +239,12 @@ def test_ring_change_sweep_covers_more_than_one_batch() -> None:
 def test_repeated_ring_changes_do_not_starve_tasks() -> None:
     holder = AnnouncerHarness()
     for number in range(2 * SWEEP_BATCH_SIZE):
-        holder.core.announce(make_entry(manifest_named(f"task {number}", pieces=1)), 0.0)
+        holder.announcer.announce(make_entry(manifest_named(f"task {number}", pieces=1)), 0.0)
     holder.advance(0.0)
-    holder.default = (REPLICA_3,)
+    holder.default_replicas = (REPLICA_3,)
     announced: set[bytes] = set()
     for _ in range(2):
-        holder.core.on_ring_changed(holder.now)
+        holder.announcer.on_ring_changed(holder.now)
         holder.now += MAX_REANNOUNCE_DELAY_S  # enough for one sweep batch
         sent = [
             batch for replica, batch in extract_batches(holder.advance(0.0)) if replica == REPLICA_3
@@ -255,29 +255,29 @@ def test_repeated_ring_changes_do_not_starve_tasks() -> None:
 
 def test_replica_that_rejoins_ring_gets_full_announcement(holder: AnnouncerHarness) -> None:
     holder.dead.add(REPLICA_1)
-    holder.default = (REPLICA_2,)
-    holder.core.on_ring_changed(holder.now)
+    holder.default_replicas = (REPLICA_2,)
+    holder.announcer.on_ring_changed(holder.now)
     assert not [sent for sent in holder.advance(60.0) if sent.replica == REPLICA_1]
     holder.dead.clear()
-    holder.default = (REPLICA_1, REPLICA_2)
-    holder.core.on_ring_changed(holder.now)
+    holder.default_replicas = (REPLICA_1, REPLICA_2)
+    holder.announcer.on_ring_changed(holder.now)
     ((_, batch),) = extract_batches(holder.advance(2.0))
     assert (batch.fresh, batch.held) == (True, (make_entry(TASK),))
 
 
 def test_failed_batch_is_retried_with_backoff() -> None:
     holder = AnnouncerHarness()
-    holder.default = (REPLICA_1,)
-    holder.core.announce(make_entry(TASK), 0.0)
+    holder.default_replicas = (REPLICA_1,)
+    holder.announcer.announce(make_entry(TASK), 0.0)
     times: list[float] = []
     for _ in range(5):
-        due = holder.core.next_timeout()
+        due = holder.announcer.next_timeout()
         assert due is not None
         holder.now = max(holder.now, due)
         times.append(holder.now)
         sent = get_single_batch(holder.poll())
         assert sent.message == AnnounceBatch(fresh=True, held=(make_entry(TASK),))
-        holder.core.on_failure(sent, holder.now)
+        holder.announcer.on_failure(sent, holder.now)
     delays = [after - before for before, after in pairwise(times)]
     assert delays == sorted(delays)
     assert delays[-1] > 1.0
@@ -285,11 +285,11 @@ def test_failed_batch_is_retried_with_backoff() -> None:
 
 def test_failed_entries_are_resent_before_newer_ones() -> None:
     holder = AnnouncerHarness()
-    holder.default = (REPLICA_1,)
-    holder.core.announce(make_entry(TASK), 0.0)
+    holder.default_replicas = (REPLICA_1,)
+    holder.announcer.announce(make_entry(TASK), 0.0)
     lost = get_single_batch(holder.poll())
-    holder.core.announce(make_entry(OTHER_TASK), 0.0)
-    holder.core.on_failure(lost, holder.now)
+    holder.announcer.announce(make_entry(OTHER_TASK), 0.0)
+    holder.announcer.on_failure(lost, holder.now)
     ((_, batch),) = extract_batches(holder.advance(1.0))
     assert batch.held == (make_entry(TASK), make_entry(OTHER_TASK))
 
@@ -298,24 +298,24 @@ def test_replica_that_recovers_before_ring_change_gets_full_announcement(
     holder: AnnouncerHarness,
 ) -> None:
     holder.dead.add(REPLICA_1)
-    holder.core.on_members_changed(holder.now)
+    holder.announcer.on_members_changed(holder.now)
     assert not [sent for sent in holder.advance(1.0) if sent.replica == REPLICA_1]
     holder.dead.clear()
-    holder.core.on_members_changed(holder.now)
+    holder.announcer.on_members_changed(holder.now)
     ((_, batch),) = extract_batches(holder.advance(1.0))
     assert (batch.fresh, batch.held) == (True, (make_entry(TASK),))
 
 
 def test_response_from_replica_marked_dead_is_ignored(holder: AnnouncerHarness) -> None:
-    holder.core.announce(make_entry(OTHER_TASK), holder.now)
+    holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
     sent = get_single_batch(holder.poll())
     holder.dead.add(REPLICA_1)
-    holder.core.on_ring_changed(holder.now)
+    holder.announcer.on_ring_changed(holder.now)
     assert holder.respond(sent, AnnounceResponse(unknown=(OTHER_TASK.task_id,))) == []
 
 
 def test_unknown_task_triggers_record_restore_and_retry(holder: AnnouncerHarness) -> None:
-    holder.core.announce(make_entry(OTHER_TASK), holder.now)
+    holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
     sent = get_single_batch(holder.poll())
     assert holder.respond(sent, AnnounceResponse(unknown=(OTHER_TASK.task_id,))) == [
         RestoreRecord(OTHER_TASK.task_id)
@@ -330,31 +330,31 @@ def test_unknown_task_triggers_record_restore_and_retry(holder: AnnouncerHarness
 
 
 def test_task_is_confirmed_after_record_is_restored(holder: AnnouncerHarness) -> None:
-    holder.default = (REPLICA_1,)
-    holder.core.announce(make_entry(OTHER_TASK), holder.now)
+    holder.default_replicas = (REPLICA_1,)
+    holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
     holder.respond(get_single_batch(holder.poll()), AnnounceResponse(unknown=(OTHER_TASK.task_id,)))
-    assert not holder.core.is_confirmed(OTHER_TASK.task_id, holder.now)
+    assert not holder.announcer.is_confirmed(OTHER_TASK.task_id, holder.now)
     holder.advance(2.0)
-    assert holder.core.is_confirmed(OTHER_TASK.task_id, holder.now)
+    assert holder.announcer.is_confirmed(OTHER_TASK.task_id, holder.now)
 
 
 def test_deletion_proof_drops_task_without_withdrawal(holder: AnnouncerHarness) -> None:
-    holder.core.announce(make_entry(OTHER_TASK), holder.now)
+    holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
     sent = get_single_batch(holder.poll())
     tombstone = tombstone_of(OTHER_TASK)
     proof = DeletionProof(
         task_id=OTHER_TASK.task_id, tombstone=tombstone.signed, manifest=OTHER_TASK.signed
     )
     assert holder.respond(sent, AnnounceResponse(deleted=(proof,))) == [DropDeletedTask(proof)]
-    holder.core.withdraw(OTHER_TASK.task_id)
+    holder.announcer.withdraw(OTHER_TASK.task_id)
     assert not [effect for effect in holder.advance(4.0) if effect.replica == REPLICA_1]
 
 
 def test_deletion_proof_for_task_outside_batch_is_ignored(holder: AnnouncerHarness) -> None:
     holder.replicas[OTHER_TASK.task_id] = (REPLICA_2,)
-    holder.core.announce(make_entry(OTHER_TASK), holder.now)
+    holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
     third = manifest_named("c")
-    holder.core.announce(make_entry(third), holder.now)
+    holder.announcer.announce(make_entry(third), holder.now)
     sent = get_single_batch(holder.poll())
     empty = Signed(b"", bytes(32), bytes(64))
     proof = DeletionProof(task_id=OTHER_TASK.task_id, tombstone=empty, manifest=empty)
@@ -362,73 +362,75 @@ def test_deletion_proof_for_task_outside_batch_is_ignored(holder: AnnouncerHarne
 
 
 def test_is_flushed_skips_unreachable_replica(holder: AnnouncerHarness) -> None:
-    holder.core.announce(make_entry(OTHER_TASK), holder.now)
-    assert not holder.core.is_flushed(OTHER_TASK.task_id)
+    holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
+    assert not holder.announcer.is_flushed(OTHER_TASK.task_id)
     effects = holder.poll()
     first, second = get_single_batch(effects, REPLICA_1), get_single_batch(effects, REPLICA_2)
     holder.acknowledge(first)
-    assert not holder.core.is_flushed(OTHER_TASK.task_id)
-    holder.core.on_failure(second, holder.now)
-    assert holder.core.is_flushed(OTHER_TASK.task_id)
+    assert not holder.announcer.is_flushed(OTHER_TASK.task_id)
+    holder.announcer.on_failure(second, holder.now)
+    assert holder.announcer.is_flushed(OTHER_TASK.task_id)
 
 
 def test_is_flushed_ignores_rejection_of_earlier_announcement(holder: AnnouncerHarness) -> None:
-    holder.core.announce(make_entry(OTHER_TASK), holder.now)
+    holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
     effects = holder.poll()
     holder.acknowledge(get_single_batch(effects, REPLICA_1))
     holder.respond(
         get_single_batch(effects, REPLICA_2), AnnounceResponse(refused=(OTHER_TASK.task_id,))
     )
-    assert holder.core.is_flushed(OTHER_TASK.task_id)
-    holder.core.withdraw(OTHER_TASK.task_id)
+    assert holder.announcer.is_flushed(OTHER_TASK.task_id)
+    holder.announcer.withdraw(OTHER_TASK.task_id)
     holder.advance(0.0)
-    holder.core.announce(make_entry(OTHER_TASK), holder.now)
+    holder.announcer.announce(make_entry(OTHER_TASK), holder.now)
     holder.acknowledge(get_single_batch(holder.poll(), REPLICA_1))
-    assert not holder.core.is_flushed(OTHER_TASK.task_id)
+    assert not holder.announcer.is_flushed(OTHER_TASK.task_id)
 
 
 def test_is_flushed_is_false_without_replicas() -> None:
     holder = AnnouncerHarness()
-    holder.default = ()
-    holder.core.announce(make_entry(TASK), 0.0)
-    assert not holder.core.is_flushed(TASK.task_id)
+    holder.default_replicas = ()
+    holder.announcer.announce(make_entry(TASK), 0.0)
+    assert not holder.announcer.is_flushed(TASK.task_id)
 
 
 def test_is_confirmed_expires_without_responses(holder: AnnouncerHarness) -> None:
-    assert holder.core.is_confirmed(TASK.task_id, holder.now)
+    assert holder.announcer.is_confirmed(TASK.task_id, holder.now)
     later = holder.now + 2 * LEASE_RENEWAL_INTERVAL_S
-    assert not holder.core.is_confirmed(TASK.task_id, later), "a stale response should not count"
+    assert not holder.announcer.is_confirmed(TASK.task_id, later), (
+        "a stale response should not count"
+    )
 
 
 def test_is_confirmed_allows_grace_period_for_heartbeat() -> None:
     holder = AnnouncerHarness()
-    holder.default = (REPLICA_1,)
-    holder.core.announce(make_entry(TASK), 0.0)
+    holder.default_replicas = (REPLICA_1,)
+    holder.announcer.announce(make_entry(TASK), 0.0)
     holder.advance(0.0)
-    due = holder.core.next_timeout()
+    due = holder.announcer.next_timeout()
     assert due is not None
-    assert holder.core.is_confirmed(TASK.task_id, due + HEARTBEAT_GRACE_S)
-    assert not holder.core.is_confirmed(TASK.task_id, due + 1.1 * HEARTBEAT_GRACE_S)
+    assert holder.announcer.is_confirmed(TASK.task_id, due + HEARTBEAT_GRACE_S)
+    assert not holder.announcer.is_confirmed(TASK.task_id, due + 1.1 * HEARTBEAT_GRACE_S)
 
 
 def test_failed_heartbeats_do_not_renew_confirmation(holder: AnnouncerHarness) -> None:
     end = holder.now + 60.0
-    while (due := holder.core.next_timeout()) is not None and due <= end:
+    while (due := holder.announcer.next_timeout()) is not None and due <= end:
         holder.now = due
         for heartbeat in holder.poll():
             assert isinstance(heartbeat, SendToReplica)
-            holder.core.on_failure(heartbeat, due + 5.0)
-            assert not holder.core.is_confirmed(TASK.task_id, due + 5.0)
+            holder.announcer.on_failure(heartbeat, due + 5.0)
+            assert not holder.announcer.is_confirmed(TASK.task_id, due + 5.0)
 
 
 def test_withdrawal_is_flushed_once_reachable_replicas_respond(holder: AnnouncerHarness) -> None:
-    holder.core.withdraw(TASK.task_id)
+    holder.announcer.withdraw(TASK.task_id)
     effects = holder.poll()
-    assert not holder.core.is_flushed(TASK.task_id)
+    assert not holder.announcer.is_flushed(TASK.task_id)
     holder.acknowledge(get_single_batch(effects, REPLICA_1))
-    assert not holder.core.is_flushed(TASK.task_id)
-    holder.core.on_failure(get_single_batch(effects, REPLICA_2), holder.now)
-    assert holder.core.is_flushed(TASK.task_id)
+    assert not holder.announcer.is_flushed(TASK.task_id)
+    holder.announcer.on_failure(get_single_batch(effects, REPLICA_2), holder.now)
+    assert holder.announcer.is_flushed(TASK.task_id)
 
 
 def test_entry_backoff_doubles_with_each_rejection() -> None:

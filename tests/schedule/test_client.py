@@ -87,8 +87,8 @@ async def test_unreachable_replicas_do_not_block_flush_or_lookup(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    scenario.cast.kill(101)
-    scenario.cast.board.silence(REPLICA_2)
+    scenario.cluster.kill(101)
+    scenario.cluster.board.silence(REPLICA_2)
     other = manifest_named("b")
     scenario.seed.announce(other.task_id, other.hash, 8, 8)
     await scenario.seed.flush(other.task_id, 6.0)
@@ -107,7 +107,7 @@ async def test_lookup_waits_longer_without_majority(
 ) -> None:
     scenario = await start_scenario(nursery)
     for replica in (REPLICA_2, REPLICA_3)[:silent]:
-        scenario.cast.board.silence(replica)
+        scenario.cluster.board.silence(replica)
     started_at = trio.current_time()
     assert (await scenario.child.find_holders(TASK.task_id, 5.0)).online
     assert trio.current_time() - started_at == pytest.approx(wait_s, abs=0.01)
@@ -122,7 +122,7 @@ async def test_lookup_queries_each_replica_once_in_redirect_loop(
         return HoldersResponse(holders=(), replicas=(REPLICA_1,))
 
     for number in (101, 102, 103):
-        scenario.cast.board.join(identity(number)).register_handler(HoldersRequest, redirect)
+        scenario.cluster.board.join(identity(number)).register_handler(HoldersRequest, redirect)
     with pytest.raises(NodeUnreachable):
         await scenario.child.find_holders(TASK.task_id, 5.0)
     assert [
@@ -136,13 +136,13 @@ async def test_flush_waits_until_replica_recovers(
 ) -> None:
     scenario = await start_scenario(nursery)
     for number in (101, 102, 103):
-        scenario.cast.kill(number)
+        scenario.cluster.kill(number)
     other = manifest_named("b")
-    scenario.cast.publish(other)
+    scenario.cluster.publish(other)
     scenario.seed.announce(other.task_id, other.hash, 8, 8)
     nursery.start_soon(scenario.seed.flush, other.task_id, 10.0)
     await trio.sleep(2.0)
-    scenario.cast.board.revive(REPLICA_1, REPLICA_2, REPLICA_3)
+    scenario.cluster.board.revive(REPLICA_1, REPLICA_2, REPLICA_3)
     await trio.sleep(5.0)
     assert scenario.seed.is_confirmed(other.task_id)
 
@@ -152,7 +152,7 @@ async def test_flush_and_lookup_raise_when_all_replicas_are_down(
 ) -> None:
     scenario = await start_scenario(nursery)
     for number in (101, 102, 103):
-        scenario.cast.kill(number)
+        scenario.cluster.kill(number)
     with pytest.raises(NodeUnreachable):
         await scenario.child.find_holders(TASK.task_id, 5.0)
     scenario.seed.announce(manifest_named("b").task_id, bytes(32), 8, 8)
@@ -164,9 +164,9 @@ async def test_flush_does_not_wait_for_hung_replica(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    scenario.cast.board.silence(REPLICA_2)
+    scenario.cluster.board.silence(REPLICA_2)
     other = manifest_named("b")
-    scenario.cast.publish(other)
+    scenario.cluster.publish(other)
     scenario.seed.announce(other.task_id, other.hash, 8, 8)
     with trio.fail_after(0.5):
         await scenario.seed.flush(other.task_id, 5.0)
@@ -177,12 +177,12 @@ async def test_holder_of_replaced_task_loses_confirmation(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    scenario.cast.publish(manifest_named("a", generation=2))
-    for scheduler in scenario.cast.schedulers.values():
+    scenario.cluster.publish(manifest_named("a", generation=2))
+    for scheduler in scenario.cluster.schedulers.values():
         scheduler.on_generation_ended(TASK.task_id)
     await trio.sleep(10)
     assert not scenario.seed.is_confirmed(TASK.task_id)
-    assert (SEED, TASK.task_id) in scenario.cast.restored
+    assert (SEED, TASK.task_id) in scenario.cluster.restored
 
 
 async def test_heartbeats_renew_lease_until_holder_dies(
@@ -191,7 +191,7 @@ async def test_heartbeats_renew_lease_until_holder_dies(
     scenario = await start_scenario(nursery)
     await trio.sleep(300)
     assert (await scenario.child.find_holders(TASK.task_id, 5.0)).online
-    scenario.cast.kill(2)
+    scenario.cluster.kill(2)
     await trio.sleep(31)
     assert (await scenario.child.find_holders(TASK.task_id, 5.0)).online == ()
 
@@ -213,7 +213,7 @@ async def test_sample_holders_excludes_requester_and_prefers_its_zone(
     scenario = await start_scenario(nursery)
     scenario.child.announce(TASK.task_id, TASK.hash, 8, 8)
     await scenario.child.flush(TASK.task_id, 5.0)
-    scheduler = scenario.cast.schedulers[REPLICA_1]
+    scheduler = scenario.cluster.schedulers[REPLICA_1]
     assert scheduler.sample_holders(TASK.task_id, CHILD) == (SEED,)
     assert {scheduler.sample_holders(TASK.task_id, REPLICA_1) for _ in range(20)} == {
         (SEED, CHILD), (CHILD, SEED),
@@ -235,13 +235,13 @@ async def test_new_replica_learns_holders_within_two_seconds(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    await scenario.cast.start_node(nursery, 104, replica=True)
+    await scenario.cluster.start_node(nursery, 104, replica=True)
     new = identity(104).node_id
-    scenario.cast.publish(TASK)
-    scenario.cast.set_ring(new, REPLICA_1, REPLICA_2)
+    scenario.cluster.publish(TASK)
+    scenario.cluster.set_ring(new, REPLICA_1, REPLICA_2)
     await trio.sleep(2.0)
     for number in (101, 102):
-        scenario.cast.kill(number)
+        scenario.cluster.kill(number)
     assert (await scenario.child.find_holders(TASK.task_id, 5.0)).online == (
         HolderInfo(SEED, 8, complete=True),
     )
@@ -251,14 +251,14 @@ async def test_returning_holder_drops_deleted_task(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    scenario.cast.kill(2)
-    for replica, scheduler in scenario.cast.schedulers.items():
-        scenario.cast.records[replica][TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
+    scenario.cluster.kill(2)
+    for replica, scheduler in scenario.cluster.schedulers.items():
+        scenario.cluster.records[replica][TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
         scheduler.on_generation_ended(TASK.task_id)
     await trio.sleep(60)
-    scenario.cast.board.revive(SEED)
+    scenario.cluster.board.revive(SEED)
     await trio.sleep(60)
-    assert (SEED, TASK.task_id) in scenario.cast.dropped
+    assert (SEED, TASK.task_id) in scenario.cluster.dropped
     assert (await scenario.child.find_holders(TASK.task_id, 5.0)).online == ()
 
 
@@ -277,7 +277,7 @@ async def test_missing_record_is_restored_by_holder(
     scenario.seed.announce(lost.task_id, lost.hash, 8, 8)
     await scenario.seed.flush(lost.task_id, 5.0)
     await trio.sleep(0.1)
-    assert (SEED, lost.task_id) in scenario.cast.restored
+    assert (SEED, lost.task_id) in scenario.cluster.restored
 
 
 async def test_session_receives_parents(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
@@ -291,7 +291,7 @@ async def test_concurrent_sessions_are_independent(
 ) -> None:
     scenario = await start_scenario(nursery)
     other = manifest_named("b")
-    scenario.cast.publish(other)
+    scenario.cluster.publish(other)
     async with (
         scenario.child.open_session(TASK, ()) as swarm,
         scenario.child.open_session(other, ()) as empty_swarm,
@@ -304,7 +304,7 @@ async def test_new_holder_is_pushed_as_parent(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    second = await scenario.cast.start_node(nursery, 4)
+    second = await scenario.cluster.start_node(nursery, 4)
     async with scenario.child.open_session(TASK, ()) as swarm:
         await swarm.next_parents()
         second.announce(TASK.task_id, TASK.hash, 8, 8)
@@ -336,17 +336,17 @@ async def test_session_fails_over_with_its_pieces_when_owner_dies(
     scenario = await start_scenario(nursery)
     async with scenario.child.open_session(TASK, (0, 1)) as swarm:
         assert await swarm.next_parents() == (SEED,)
-        scenario.cast.kill(101)
+        scenario.cluster.kill(101)
         swarm.report_pieces((2,), ())
         await trio.sleep(3.0)
         (moved,) = [
             message
-            for _, target, message in scenario.cast.board.sent
+            for _, target, message in scenario.cluster.board.sent
             if target == REPLICA_2 and isinstance(message, RegisterPeerRequest)
         ]
         assert sum(run.count for run in moved.have) == 3
         assert moved.parents == (SEED,)
-        scenario.cast.mark_dead(101)
+        scenario.cluster.mark_dead(101)
         swarm.report_pieces((3,), ())
         await trio.sleep(3.0)
         assert (
@@ -361,7 +361,7 @@ async def test_session_fails_over_when_owner_hangs(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    scenario.cast.board.silence(REPLICA_1)
+    scenario.cluster.board.silence(REPLICA_1)
     async with scenario.child.open_session(TASK, ()) as swarm:
         with trio.fail_after(3.0):
             assert await swarm.next_parents() == (SEED,)
@@ -371,8 +371,8 @@ async def test_session_survives_loss_of_two_replicas(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    scenario.cast.kill(101)
-    scenario.cast.kill(102)
+    scenario.cluster.kill(101)
+    scenario.cluster.kill(102)
     async with scenario.child.open_session(TASK, ()) as swarm:
         with trio.fail_after(3.0):
             assert await swarm.next_parents() == (SEED,)
@@ -383,12 +383,12 @@ async def test_session_retries_until_scheduler_recovers(
 ) -> None:
     scenario = await start_scenario(nursery)
     for number in (101, 102, 103):
-        scenario.cast.kill(number)
+        scenario.cluster.kill(number)
     async with scenario.child.open_session(TASK, ()) as swarm:
         with trio.move_on_after(60.0) as waited:
             await swarm.next_parents()
         assert waited.cancelled_caught
-        scenario.cast.board.revive(REPLICA_1, REPLICA_2, REPLICA_3)
+        scenario.cluster.board.revive(REPLICA_1, REPLICA_2, REPLICA_3)
         with trio.fail_after(30.0):
             while SEED not in await swarm.next_parents():
                 pass
@@ -398,7 +398,7 @@ async def test_session_moves_to_new_owner(nursery: trio.Nursery, autojump_clock:
     scenario = await start_scenario(nursery)
     async with scenario.child.open_session(TASK, ()) as swarm:
         await swarm.next_parents()
-        scenario.cast.set_ring(REPLICA_2, REPLICA_3, REPLICA_1)
+        scenario.cluster.set_ring(REPLICA_2, REPLICA_3, REPLICA_1)
         await trio.sleep(1.0)
         assert scenario.count_requests(RegisterPeerRequest, REPLICA_2) == 1
 
@@ -407,9 +407,9 @@ async def test_client_with_stale_ring_follows_redirect(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    outsider = await scenario.cast.start_node(nursery, 104, replica=True)
+    outsider = await scenario.cluster.start_node(nursery, 104, replica=True)
     del outsider
-    scenario.cast.set_ring(REPLICA_1, REPLICA_2, REPLICA_3)
+    scenario.cluster.set_ring(REPLICA_1, REPLICA_2, REPLICA_3)
     lost = scenario.child
 
     class StaleRing:
@@ -433,12 +433,14 @@ async def test_deletion_ends_session_and_drops_pieces(
     scenario = await start_scenario(nursery)
     async with scenario.child.open_session(TASK, ()) as swarm:
         await swarm.next_parents()
-        for replica, scheduler in scenario.cast.schedulers.items():
-            scenario.cast.records[replica][TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
+        for replica, scheduler in scenario.cluster.schedulers.items():
+            scenario.cluster.records[replica][TASK.task_id] = FakeRecord(
+                tombstone=tombstone_of(TASK)
+            )
             scheduler.on_generation_ended(TASK.task_id)
         with trio.fail_after(1.0), pytest.raises(TaskNotFound, match="was deleted"):
             await swarm.next_parents()
-    assert (CHILD, TASK.task_id) in scenario.cast.dropped, "local pieces should be dropped"
+    assert (CHILD, TASK.task_id) in scenario.cluster.dropped, "local pieces should be dropped"
 
 
 async def test_session_reports_deletion_when_removing_pieces_fails(
@@ -449,8 +451,8 @@ async def test_session_reports_deletion_when_removing_pieces_fails(
 
     scenario = await start_scenario(nursery)
     monkeypatch.setattr(scenario.child, "_on_deleted", fail)
-    for replica in scenario.cast.schedulers:
-        scenario.cast.records[replica][TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
+    for replica in scenario.cluster.schedulers:
+        scenario.cluster.records[replica][TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
     with pytest.raises(TaskNotFound, match="was deleted"):
         async with scenario.child.open_session(TASK, ()) as swarm:
             await swarm.next_parents()
@@ -461,10 +463,10 @@ async def test_session_ignores_deletion_of_older_generation(
 ) -> None:
     scenario = await start_scenario(nursery)
     newer = manifest_named("a", generation=2)
-    scenario.cast.publish(newer)
+    scenario.cluster.publish(newer)
     scenario.seed.announce(newer.task_id, newer.hash, 8, 8)
     await scenario.seed.flush(newer.task_id, 5.0)
-    scenario.cast.records[REPLICA_1][TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
+    scenario.cluster.records[REPLICA_1][TASK.task_id] = FakeRecord(tombstone=tombstone_of(TASK))
     async with scenario.child.open_session(newer, ()) as swarm:
         with trio.fail_after(5.0):
             assert await swarm.next_parents() == (SEED,)
@@ -477,7 +479,7 @@ async def test_assignment_from_non_replica_is_ignored(
     async with scenario.child.open_session(TASK, ()) as swarm:
         assert await swarm.next_parents() == (SEED,)
         (number,) = scenario.child._sessions
-        transport = scenario.cast.board.join(identity(66))
+        transport = scenario.cluster.board.join(identity(66))
         await transport.notify(
             CHILD,
             AssignParents(
@@ -495,7 +497,7 @@ async def test_failed_parent_is_replaced_immediately(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    second = await scenario.cast.start_node(nursery, 4)
+    second = await scenario.cluster.start_node(nursery, 4)
     second.announce(TASK.task_id, TASK.hash, 8, 8)
     await second.flush(TASK.task_id, 5.0)
     async with scenario.child.open_session(TASK, ()) as swarm:
@@ -512,7 +514,7 @@ async def test_dead_parent_is_removed_immediately(
     async with scenario.child.open_session(TASK, ()) as swarm:
         assert await swarm.next_parents() == (SEED,)
         await trio.sleep(1.5)
-        scenario.cast.mark_dead(2)
+        scenario.cluster.mark_dead(2)
         with trio.fail_after(0.1):
             assert await swarm.next_parents() == ()
 
@@ -544,7 +546,7 @@ async def test_eviction_cannot_rely_on_holder_with_grant(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    third = await scenario.cast.start_node(nursery, 4)
+    third = await scenario.cluster.start_node(nursery, 4)
     for holder in (scenario.child, third):
         holder.announce(TASK.task_id, TASK.hash, 8, 8)
         await holder.flush(TASK.task_id, 5.0)
@@ -560,10 +562,10 @@ async def test_eviction_requires_majority_of_replicas(
     scenario = await start_scenario(nursery)
     scenario.child.announce(TASK.task_id, TASK.hash, 8, 8)
     await scenario.child.flush(TASK.task_id, 5.0)
-    scenario.cast.kill(101)
-    scenario.cast.kill(102)
+    scenario.cluster.kill(101)
+    scenario.cluster.kill(102)
     assert not await scenario.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
-    scenario.cast.board.revive(REPLICA_2)
+    scenario.cluster.board.revive(REPLICA_2)
     await trio.sleep(31)
     assert await scenario.seed.request_eviction(TASK.task_id, [CHILD], 5.0)
 
@@ -573,7 +575,7 @@ async def test_eviction_requires_both_of_two_replicas(
 ) -> None:
     scenario = await start_scenario(nursery)
     scenario.child.announce(TASK.task_id, TASK.hash, 8, 8)
-    scenario.cast.set_ring(REPLICA_1, REPLICA_2)
+    scenario.cluster.set_ring(REPLICA_1, REPLICA_2)
     await scenario.child.flush(TASK.task_id, 5.0)
-    scenario.cast.kill(102)
+    scenario.cluster.kill(102)
     assert not await scenario.seed.request_eviction(TASK.task_id, [CHILD], 5.0)

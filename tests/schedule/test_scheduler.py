@@ -419,23 +419,23 @@ class TestPublisherFallback:
         replica.announce(PUBLISHER, make_entry(TASK))
         return replica
 
-    def test_stalled_child_gets_publisher_as_extra_parent(self, crowd: SchedulerHarness) -> None:
+    def test_stalled_child_gets_publisher_as_extra_parent(self, crowded: SchedulerHarness) -> None:
         child = CHILDREN[0]
-        others = crowd.register(child, TASK).parents
-        advance(crowd, PUBLISHER_FALLBACK_DELAY_S - 1)
-        assert send_report(crowd, child).parents == others
-        advance(crowd, 1.0)
-        assert send_report(crowd, child).parents == (*others, PUBLISHER.node_id)
+        others = crowded.register(child, TASK).parents
+        advance(crowded, PUBLISHER_FALLBACK_DELAY_S - 1)
+        assert send_report(crowded, child).parents == others
+        advance(crowded, 1.0)
+        assert send_report(crowded, child).parents == (*others, PUBLISHER.node_id)
         failure = ParentFailure(PUBLISHER.node_id, "digest mismatch")
-        assert PUBLISHER.node_id not in send_report(crowd, child, failed=(failure,)).parents
+        assert PUBLISHER.node_id not in send_report(crowded, child, failed=(failure,)).parents
 
-    def test_publisher_is_not_assigned_to_itself(self, crowd: SchedulerHarness) -> None:
-        crowd.register(PUBLISHER, TASK)
-        advance(crowd, PUBLISHER_FALLBACK_DELAY_S + 1)
-        assert PUBLISHER.node_id not in send_report(crowd, PUBLISHER).parents
+    def test_publisher_is_not_assigned_to_itself(self, crowded: SchedulerHarness) -> None:
+        crowded.register(PUBLISHER, TASK)
+        advance(crowded, PUBLISHER_FALLBACK_DELAY_S + 1)
+        assert PUBLISHER.node_id not in send_report(crowded, PUBLISHER).parents
 
-    def test_lookup_lists_publisher_first(self, crowd: SchedulerHarness) -> None:
-        assert list_holders(crowd)[0] == (PUBLISHER.node_id, 8)
+    def test_lookup_lists_publisher_first(self, crowded: SchedulerHarness) -> None:
+        assert list_holders(crowded)[0] == (PUBLISHER.node_id, 8)
 
 
 class TestZones:
@@ -446,124 +446,127 @@ class TestZones:
         replica.zones = {SEED.node_id: "a"} | {child.node_id: "b" for child in CHILDREN[:3]}
         return replica
 
-    def test_children_in_zone_split_stripes(self, far: SchedulerHarness) -> None:
-        first = far.register(CHILDREN[0], TASK)
+    def test_children_in_zone_split_stripes(self, zoned: SchedulerHarness) -> None:
+        first = zoned.register(CHILDREN[0], TASK)
         assert (first.far, first.shares) == ((SEED.node_id,), 0b1111_1111)
-        second = far.register(CHILDREN[1], TASK)
-        (left,) = advance(far, 0.0)
+        second = zoned.register(CHILDREN[1], TASK)
+        (left,) = advance(zoned, 0.0)
         assert left.child_id == CHILDREN[0].node_id
         assert left.message.shares ^ second.shares == 0b1111_1111
         assert left.message.shares.bit_count() == second.shares.bit_count() == 4
 
-    def test_relay_fetches_other_stripes_from_own_zone(self, far: SchedulerHarness) -> None:
-        far.register(CHILDREN[0], TASK)
-        far.register(CHILDREN[1], TASK)
-        send_report(far, CHILDREN[0], 0)
-        (push,) = [push for push in advance(far, 1.0) if push.child_id == CHILDREN[1].node_id]
+    def test_relay_fetches_other_stripes_from_own_zone(self, zoned: SchedulerHarness) -> None:
+        zoned.register(CHILDREN[0], TASK)
+        zoned.register(CHILDREN[1], TASK)
+        send_report(zoned, CHILDREN[0], 0)
+        (push,) = [push for push in advance(zoned, 1.0) if push.child_id == CHILDREN[1].node_id]
         assert push.message.parents == (CHILDREN[0].node_id, SEED.node_id)
         assert push.message.far == (SEED.node_id,)
 
-    def test_children_in_holders_zone_are_assigned_immediately(self, far: SchedulerHarness) -> None:
+    def test_children_in_holders_zone_are_assigned_immediately(
+        self, zoned: SchedulerHarness
+    ) -> None:
         near = CHILDREN[3:5]
-        far.zones |= {child.node_id: "a" for child in near}
+        zoned.zones |= {child.node_id: "a" for child in near}
         for child in near:
-            assert far.register(child, TASK).parents == (SEED.node_id,)
+            assert zoned.register(child, TASK).parents == (SEED.node_id,)
 
     def test_same_zone_holder_is_preferred_over_faster_remote_one(
-        self, far: SchedulerHarness
+        self, zoned: SchedulerHarness
     ) -> None:
         near = identity(3)
-        far.zones[near.node_id] = "b"
-        far.announce(near, make_entry(TASK))
+        zoned.zones[near.node_id] = "b"
+        zoned.announce(near, make_entry(TASK))
         measured = (ParentReport(SEED.node_id, 10_000_000, 1000, 0),)
-        far.register(CHILDREN[0], TASK)
-        send_report(far, CHILDREN[0], 0, reports=measured)
-        assert SEED.node_id not in far.register(CHILDREN[1], TASK).parents
+        zoned.register(CHILDREN[0], TASK)
+        send_report(zoned, CHILDREN[0], 0, reports=measured)
+        assert SEED.node_id not in zoned.register(CHILDREN[1], TASK).parents
 
-    def test_stripe_state_is_freed_when_children_leave(self, far: SchedulerHarness) -> None:
+    def test_stripe_state_is_freed_when_children_leave(self, zoned: SchedulerHarness) -> None:
         for child in CHILDREN[:2]:
-            far.register(child, TASK)
-        assert far.scheduler._assigner._zone_stripes
+            zoned.register(child, TASK)
+        assert zoned.scheduler._assigner._zone_stripes
         for child in CHILDREN[:2]:
-            far.scheduler.on_member_down(child.node_id, far.now)
-        assert not far.scheduler._assigner._zone_stripes
+            zoned.scheduler.on_member_down(child.node_id, zoned.now)
+        assert not zoned.scheduler._assigner._zone_stripes
 
-    def test_relay_keeps_its_stripes_when_another_leaves(self, far: SchedulerHarness) -> None:
-        far.register(CHILDREN[0], TASK)
-        far.register(CHILDREN[1], TASK)
-        advance(far, 1.0)
-        (zone_stripes,) = far.scheduler._assigner._zone_stripes.values()
-        left = far.scheduler._sessions.get_child(CHILDREN[1].node_id, TASK.task_id)
+    def test_relay_keeps_its_stripes_when_another_leaves(self, zoned: SchedulerHarness) -> None:
+        zoned.register(CHILDREN[0], TASK)
+        zoned.register(CHILDREN[1], TASK)
+        advance(zoned, 1.0)
+        (zone_stripes,) = zoned.scheduler._assigner._zone_stripes.values()
+        left = zoned.scheduler._sessions.get_child(CHILDREN[1].node_id, TASK.task_id)
         assert left is not None
         before = zone_stripes.get_stripe_mask(left)
-        far.scheduler.on_member_down(CHILDREN[0].node_id, far.now)
+        zoned.scheduler.on_member_down(CHILDREN[0].node_id, zoned.now)
         assert (
-            far.scheduler._assigner._zone_stripes[TASK.task_id, "b"].get_stripe_mask(left) & before
+            zoned.scheduler._assigner._zone_stripes[TASK.task_id, "b"].get_stripe_mask(left)
+            & before
             == before
         )
 
-    def test_stripes_of_dead_relay_are_reassigned(self, far: SchedulerHarness) -> None:
-        far.register(CHILDREN[0], TASK)
-        far.register(CHILDREN[1], TASK)
-        far.dead.add(CHILDREN[0].node_id)
-        far.scheduler.on_member_down(CHILDREN[0].node_id, far.now)
-        assert get_last_stripes(advance(far, 1.0), CHILDREN[1]) == 0b1111_1111
+    def test_stripes_of_dead_relay_are_reassigned(self, zoned: SchedulerHarness) -> None:
+        zoned.register(CHILDREN[0], TASK)
+        zoned.register(CHILDREN[1], TASK)
+        zoned.dead.add(CHILDREN[0].node_id)
+        zoned.scheduler.on_member_down(CHILDREN[0].node_id, zoned.now)
+        assert get_last_stripes(advance(zoned, 1.0), CHILDREN[1]) == 0b1111_1111
 
-    def test_stripes_of_stalled_relay_are_reassigned(self, far: SchedulerHarness) -> None:
-        far.register(CHILDREN[0], TASK)
-        far.register(CHILDREN[1], TASK)
-        advance(far, RELAY_STALL_TIMEOUT_S - 1)
-        send_report(far, CHILDREN[1], 0)
-        assert get_last_stripes(advance(far, 2.0), CHILDREN[1]) == 0b1111_1111
+    def test_stripes_of_stalled_relay_are_reassigned(self, zoned: SchedulerHarness) -> None:
+        zoned.register(CHILDREN[0], TASK)
+        zoned.register(CHILDREN[1], TASK)
+        advance(zoned, RELAY_STALL_TIMEOUT_S - 1)
+        send_report(zoned, CHILDREN[1], 0)
+        assert get_last_stripes(advance(zoned, 2.0), CHILDREN[1]) == 0b1111_1111
 
-    def test_other_zones_are_used_when_local_holder_is_full(self, far: SchedulerHarness) -> None:
+    def test_other_zones_are_used_when_local_holder_is_full(self, zoned: SchedulerHarness) -> None:
         crowd = [identity(number) for number in range(40, 41 + MAX_CHILDREN)]
-        far.zones |= {child.node_id: "a" for child in crowd}
+        zoned.zones |= {child.node_id: "a" for child in crowd}
         for child in crowd[:-1]:
-            far.register(child, TASK)
-        far.register(CHILDREN[0], TASK, 0)
-        response = far.register(crowd[-1], TASK)
+            zoned.register(child, TASK)
+        zoned.register(CHILDREN[0], TASK, 0)
+        response = zoned.register(crowd[-1], TASK)
         assert response.far == (CHILDREN[0].node_id,)
         assert response.shares
 
     def test_relay_gets_cross_zone_parents_that_have_its_stripes(
-        self, far: SchedulerHarness
+        self, zoned: SchedulerHarness
     ) -> None:
-        far.register(CHILDREN[0], TASK)
-        mine = far.register(CHILDREN[1], TASK).shares
+        zoned.register(CHILDREN[0], TASK)
+        mine = zoned.register(CHILDREN[1], TASK).shares
         others = [piece for piece in range(8) if not mine >> piece & 1]
         for number in range(MAX_CROSS_ZONE_PARENTS):
-            far.register(identity(40 + number), TASK, *others)
+            zoned.register(identity(40 + number), TASK, *others)
         useful = identity(50)
-        far.register(useful, TASK, (mine & -mine).bit_length() - 1)
-        assert set(get_last_cross_zone_parents(advance(far, 1.0), CHILDREN[1])) == {
+        zoned.register(useful, TASK, (mine & -mine).bit_length() - 1)
+        assert set(get_last_cross_zone_parents(advance(zoned, 1.0), CHILDREN[1])) == {
             SEED.node_id,
             useful.node_id,
         }
 
     def test_complete_cross_zone_parent_is_kept_while_it_delivers(
-        self, far: SchedulerHarness
+        self, zoned: SchedulerHarness
     ) -> None:
-        far.register(CHILDREN[0], TASK)
+        zoned.register(CHILDREN[0], TASK)
         others = [identity(40 + number) for number in range(MAX_CROSS_ZONE_PARENTS)]
         for other in others:
-            far.register(other, TASK, *range(7))
+            zoned.register(other, TASK, *range(7))
         fast = tuple(ParentReport(other.node_id, 90_000, 1000, 0) for other in others)
         slower = ParentReport(SEED.node_id, 40_000, 1000, 0)
-        send_report(far, CHILDREN[0], 7, reports=(slower, *fast))
-        parents = get_last_cross_zone_parents(advance(far, 1.0), CHILDREN[0])
+        send_report(zoned, CHILDREN[0], 7, reports=(slower, *fast))
+        parents = get_last_cross_zone_parents(advance(zoned, 1.0), CHILDREN[0])
         assert SEED.node_id in parents
         assert len(parents) == MAX_CROSS_ZONE_PARENTS
 
         def get_cross_zone_parents_after(*reports: ParentReport) -> tuple[bytes, ...]:
             """Repeat these reports past the starvation timeout; return the cross-zone parents."""
             for _ in range(4):
-                far.announce(SEED, make_entry(TASK))
+                zoned.announce(SEED, make_entry(TASK))
                 for other in others:
-                    send_report(far, other)
-                send_report(far, CHILDREN[0], reports=reports)
-                advance(far, STARVATION_TIMEOUT_S / 3)
-            return send_report(far, CHILDREN[0]).far
+                    send_report(zoned, other)
+                send_report(zoned, CHILDREN[0], reports=reports)
+                advance(zoned, STARVATION_TIMEOUT_S / 3)
+            return send_report(zoned, CHILDREN[0]).far
 
         assert SEED.node_id in get_cross_zone_parents_after(slower)
         only_failures = ParentReport(SEED.node_id, 0, 1000, 1)
@@ -572,55 +575,57 @@ class TestZones:
         )
 
     def test_complete_cross_zone_parent_is_preferred_over_partial_ones(
-        self, far: SchedulerHarness
+        self, zoned: SchedulerHarness
     ) -> None:
         for number in range(MAX_CROSS_ZONE_PARENTS):
-            far.register(identity(40 + number), TASK, *range(7))
-        assert SEED.node_id in far.register(CHILDREN[0], TASK).far
+            zoned.register(identity(40 + number), TASK, *range(7))
+        assert SEED.node_id in zoned.register(CHILDREN[0], TASK).far
 
     def test_partial_holder_without_session_can_be_cross_zone_parent(
-        self, far: SchedulerHarness
+        self, zoned: SchedulerHarness
     ) -> None:
         partial = identity(3)
-        far.announce(partial, make_entry(TASK, 1))
-        assert set(far.register(CHILDREN[0], TASK).far) == {SEED.node_id, partial.node_id}
+        zoned.announce(partial, make_entry(TASK, 1))
+        assert set(zoned.register(CHILDREN[0], TASK).far) == {SEED.node_id, partial.node_id}
 
-    def test_same_zone_holder_is_found_among_many_remote_ones(self, far: SchedulerHarness) -> None:
+    def test_same_zone_holder_is_found_among_many_remote_ones(
+        self, zoned: SchedulerHarness
+    ) -> None:
         for number in range(3 * MAX_CANDIDATES):
-            far.announce(identity(400 + number), make_entry(TASK))
+            zoned.announce(identity(400 + number), make_entry(TASK))
         near = identity(3)
-        far.zones[near.node_id] = "b"
-        far.announce(near, make_entry(TASK))
+        zoned.zones[near.node_id] = "b"
+        zoned.announce(near, make_entry(TASK))
         for child in CHILDREN[:3]:
-            assert far.register(child, TASK).parents == (near.node_id,)
+            assert zoned.register(child, TASK).parents == (near.node_id,)
 
     def test_local_partial_holder_does_not_prevent_cross_zone_fetch(
-        self, far: SchedulerHarness
+        self, zoned: SchedulerHarness
     ) -> None:
         partial = identity(3)
-        far.zones[partial.node_id] = "b"
-        far.announce(partial, make_entry(TASK, 1))
-        assert SEED.node_id in far.register(CHILDREN[0], TASK).parents
+        zoned.zones[partial.node_id] = "b"
+        zoned.announce(partial, make_entry(TASK, 1))
+        assert SEED.node_id in zoned.register(CHILDREN[0], TASK).parents
 
     @pytest.mark.parametrize("claimed", [range(1), range(63), range(64)])
     def test_relay_that_fakes_progress_does_not_stall_zone(
-        self, far: SchedulerHarness, claimed: range
+        self, zoned: SchedulerHarness, claimed: range
     ) -> None:
         malicious, honest = CHILDREN[:2]
-        far.add_records(LARGE_TASK)
-        far.announce(SEED, make_entry(LARGE_TASK))
-        far.register(malicious, LARGE_TASK, *claimed)
-        response = far.register(honest, LARGE_TASK)
+        zoned.add_records(LARGE_TASK)
+        zoned.announce(SEED, make_entry(LARGE_TASK))
+        zoned.register(malicious, LARGE_TASK, *claimed)
+        response = zoned.register(honest, LARGE_TASK)
         reported: set[int] = set()
         mine, has_far = response.shares, bool(response.far)
         for _ in range(300):
-            far.announce(SEED, make_entry(LARGE_TASK))
-            send_report(far, malicious, *claimed, task=LARGE_TASK)
+            zoned.announce(SEED, make_entry(LARGE_TASK))
+            send_report(zoned, malicious, *claimed, task=LARGE_TASK)
             fresh = [index for index in range(64) if mine >> index % STRIPE_COUNT & 1 and has_far]
             fresh = [index for index in fresh if index not in reported][:2]
             reported.update(fresh)
-            send_report(far, honest, *fresh, task=LARGE_TASK)
-            for push in advance(far, 1.0):
+            send_report(zoned, honest, *fresh, task=LARGE_TASK)
+            for push in advance(zoned, 1.0):
                 if push.child_id == honest.node_id:
                     mine, has_far = push.message.shares, bool(push.message.far)
         assert reported == set(range(64))

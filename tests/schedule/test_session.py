@@ -68,9 +68,9 @@ def test_session_registers_with_owner_and_stores_parents() -> None:
     assert (request.replica, request.timeout_s) == (OWNER, FIRST_ATTEMPT_TIMEOUT_S)
     assert isinstance(request.message, RegisterPeerRequest)
     assert request.message.have == (PieceRun(0, 1),)
-    assert harness.core.next_request(0.0) is None, "one request at a time"
-    harness.core.on_response(SessionResponse(status="assigned", version=1, parents=(SEED,)), 0.1)
-    assert harness.core.parents == (SEED,)
+    assert harness.state.next_request(0.0) is None, "one request at a time"
+    harness.state.on_response(SessionResponse(status="assigned", version=1, parents=(SEED,)), 0.1)
+    assert harness.state.parents == (SEED,)
 
 
 def test_pieces_and_statistics_are_batched_into_one_report() -> None:
@@ -127,8 +127,8 @@ def test_session_falls_back_to_ring_after_too_many_redirects() -> None:
     request: list[NodeId] = []
     for target in (SECOND, THIRD, SEED):
         request.append(harness.expect_request(0.0).replica)
-        harness.core.on_response(SessionResponse(status="not_replica", replicas=(target,)), 0.0)
-    assert harness.core.next_request(0.0) is None
+        harness.state.on_response(SessionResponse(status="not_replica", replicas=(target,)), 0.0)
+    assert harness.state.next_request(0.0) is None
     assert [*request, harness.expect_request(1.0).replica] == [OWNER, SECOND, THIRD, OWNER]
 
 
@@ -139,20 +139,20 @@ def test_redirect_count_resets_after_successful_registration() -> None:
     for number, target in enumerate((SECOND, THIRD, SEED), start=1):
         now = number * LEASE_RENEWAL_INTERVAL_S
         harness.expect_request(now)
-        harness.core.on_response(SessionResponse(status="not_replica", replicas=(target,)), now)
+        harness.state.on_response(SessionResponse(status="not_replica", replicas=(target,)), now)
         assert harness.expect_request(now).replica == target
-        harness.core.on_response(SessionResponse(status="assigned", version=1), now)
+        harness.state.on_response(SessionResponse(status="assigned", version=1), now)
 
 
 def test_ring_change_overrides_redirect() -> None:
     harness = SessionHarness()
     harness.replicas = (OWNER,)
     harness.expect_request(0.0)
-    harness.core.on_response(SessionResponse(status="not_replica", replicas=(SECOND,)), 0.0)
+    harness.state.on_response(SessionResponse(status="not_replica", replicas=(SECOND,)), 0.0)
     assert harness.expect_request(0.0).replica == SECOND
-    harness.core.on_response(SessionResponse(status="assigned", version=1), 0.0)
+    harness.state.on_response(SessionResponse(status="assigned", version=1), 0.0)
     harness.replicas = (THIRD,)
-    harness.core.on_ring_changed()
+    harness.state.on_ring_changed()
     assert harness.expect_request(1.0).replica == THIRD
 
 
@@ -178,15 +178,15 @@ def test_backoff_grows_to_maximum_and_resets_on_success() -> None:
 
     def measure_backoff_s(now: float) -> float:
         harness.expect_request(now)
-        harness.core.on_request_failed(now)
-        assert harness.core.next_request(now) is None
-        return (harness.core.next_timeout() or 0.0) - now
+        harness.state.on_request_failed(now)
+        assert harness.state.next_request(now) is None
+        return (harness.state.next_timeout() or 0.0) - now
 
     delays = [measure_backoff_s(100.0 * number) for number in range(9)]
     assert delays[4] > 4 * INITIAL_BACKOFF_S
     assert max(delays) < 1.25 * MAX_BACKOFF_S
     assert harness.expect_request(900.0).timeout_s == REQUEST_TIMEOUT_S
-    harness.core.on_response(SessionResponse(status="assigned", version=1), 900.0)
+    harness.state.on_response(SessionResponse(status="assigned", version=1), 900.0)
     assert measure_backoff_s(1000.0) < 2 * INITIAL_BACKOFF_S
 
 
@@ -206,9 +206,9 @@ def test_replicas_are_retried_after_backoff_when_all_fail() -> None:
     harness = SessionHarness()
     for replica in harness.replicas:
         assert harness.expect_request(0.0).replica == replica
-        harness.core.on_request_failed(0.0)
-    assert harness.core.next_request(0.0) is None
-    retry_at = harness.core.next_timeout()
+        harness.state.on_request_failed(0.0)
+    assert harness.state.next_request(0.0) is None
+    retry_at = harness.state.next_timeout()
     assert retry_at is not None
     assert 0.0 < retry_at < 1.0
     assert harness.expect_request(retry_at).replica in harness.replicas
@@ -266,8 +266,8 @@ def test_forged_deletion_proof_causes_long_backoff() -> None:
     assert harness.expect_request(0.0).replica == OWNER
     forged = replace(tombstone_of(TASK).signed, signature=bytes(64))
     proof = DeletionProof(task_id=TASK.task_id, tombstone=forged, manifest=TASK.signed)
-    harness.core.on_response(SessionResponse(status="deleted", deleted=proof), 0.0)
-    assert harness.core.deletion is None
+    harness.state.on_response(SessionResponse(status="deleted", deleted=proof), 0.0)
+    assert harness.state.deletion is None
     assert harness.expect_request(INVALID_PROOF_BACKOFF_S / 2).replica == SECOND
 
 
