@@ -40,11 +40,11 @@ class FrameError(Exception):
 class FrameLimits(Struct, frozen=True):
     """Per-connection limits on incoming frames. Rates are per second."""
 
-    opening_bytes: int = 8 * 1024
+    max_http_head_bytes: int = 8 * 1024
     """Maximum size of the HTTP head in the opening handshake."""
-    message_bytes: int = MAX_MESSAGE_BYTES
-    frames_per_message: int = 64
-    assembly_s: float = 10.0
+    max_message_bytes: int = MAX_MESSAGE_BYTES
+    max_fragments: int = 64
+    reassembly_timeout_s: float = 10.0
     """Maximum time between the first and last byte of a message."""
     frame_rate: float = 20_000.0
     byte_rate: float = 64.0 * 2**20
@@ -118,7 +118,7 @@ class FrameScanner:
         if self._in_handshake:
             return self._scan_http_head(now)
         while (header := self._pending_header or self._parse_header()) is not None:
-            if header.payload_size > self._limits.message_bytes:
+            if header.payload_size > self._limits.max_message_bytes:
                 return self._start_piece(header, now)
             if self._pending_header is None:
                 self._validate_frame(header, now)
@@ -162,7 +162,7 @@ class FrameScanner:
         return (
             None
             if self._message_started_at is None
-            else self._message_started_at + self._limits.assembly_s
+            else self._message_started_at + self._limits.reassembly_timeout_s
         )
 
     def handle_timeout(self, now: float) -> None:
@@ -174,9 +174,9 @@ class FrameScanner:
     def _scan_http_head(self, now: float) -> PassthroughData | None:
         if self._buffer and not self._buffer.startswith((b"G", b"H")):
             raise FrameError("opening", "expected an HTTP GET request or an HTTP response")
-        end = self._buffer.find(_HTTP_HEAD_END, 0, self._limits.opening_bytes)
+        end = self._buffer.find(_HTTP_HEAD_END, 0, self._limits.max_http_head_bytes)
         self._in_handshake = end < 0
-        if self._in_handshake and len(self._buffer) >= self._limits.opening_bytes:
+        if self._in_handshake and len(self._buffer) >= self._limits.max_http_head_bytes:
             raise FrameError("opening", "HTTP head too long")
         head = (
             None
@@ -262,9 +262,9 @@ class FrameScanner:
             raise FrameError("sequence", "message fragments out of order")
         self._fragment_count += 1
         self._message_bytes += header.payload_size
-        if self._fragment_count > self._limits.frames_per_message:
+        if self._fragment_count > self._limits.max_fragments:
             raise FrameError("fragments", "message has too many fragments")
-        if self._message_bytes > self._limits.message_bytes:
+        if self._message_bytes > self._limits.max_message_bytes:
             raise FrameError("too_large", "message too large")
         if header.final:
             self._fragment_count = self._message_bytes = 0

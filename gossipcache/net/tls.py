@@ -159,9 +159,8 @@ class TlsSecurity(DatagramCipher):
         """
         local_random = self._entropy(_SECRET_BYTES)
         await ssl_stream.send_all(local_random)
-        remote_random = await ssl_stream.receive_some(
-            _SECRET_BYTES
-        )  # arrives as a single TLS record
+        # One read is enough, because the value arrives in a single TLS record.
+        remote_random = await ssl_stream.receive_some(_SECRET_BYTES)
         if len(remote_random) < _SECRET_BYTES:
             raise trio.BrokenResourceError("connection closed during key exchange")
         # The acceptor sends close_notify first because it also sends the next message. It then

@@ -26,7 +26,7 @@ from gossipcache.protocol.messages.schedule import (
 from gossipcache.schedule.announced_set import AnnouncedSet
 
 LEASE_RENEWAL_INTERVAL_S = 5.0
-"""The longest that a holder or a running download stays silent towards a scheduler."""
+"""How often holders and download sessions renew their lease with a scheduler."""
 MAX_REANNOUNCE_DELAY_S = 0.5
 """After a ring change, holders spread their announcements over this period."""
 PROGRESS_INTERVAL_S = 1.0

@@ -24,6 +24,7 @@ from gossipcache.schedule.swarm_state import ChildSession, ClusterState, TaskSwa
 from gossipcache.schedule.zone_stripes import ZoneStripes
 
 MAX_PARENTS = 5
+"""Parents per child within its own zone."""
 MAX_CANDIDATES = 64
 """Sample size for candidate parents in one review."""
 MAX_CHILDREN = 8
@@ -98,10 +99,8 @@ class ParentAssigner:
             else ()
         )
         cross_zone = CrossZonePlan(tuple(sorted(remote_parents)), stripes)
-        is_same = {*chosen, *remote_parents} == set(
-            child.parents
-        ) and cross_zone == child.cross_zone
-        changed = child.version == 0 or not is_same
+        has_same_parents = {*chosen, *remote_parents} == set(child.parents)
+        changed = child.version == 0 or not has_same_parents or cross_zone != child.cross_zone
         if changed:
             self.set_parents(child, (*chosen, *remote_parents))
             child.last_received_at = {
@@ -141,11 +140,8 @@ class ParentAssigner:
         if now < child.registered_at + FREE_PARENT_WAIT_S:
             return 0  # A child that just joined is expected to be behind.
         counts = [other.have.bit_count() for other in self._sample(list(swarm.uploaders.values()))]
-        return (
-            STRAGGLER_EXTRA_PARENTS
-            if child.have.bit_count() < compute_straggler_threshold(counts)
-            else 0
-        )
+        is_straggler = child.have.bit_count() < compute_straggler_threshold(counts)
+        return STRAGGLER_EXTRA_PARENTS if is_straggler else 0
 
     def _choose_fallback_publisher(self, child: ChildSession, now: float) -> tuple[NodeId, ...]:
         """Return the publisher as an additional parent if the child has stalled.
@@ -202,6 +198,7 @@ class ParentAssigner:
 
         If `has_parents` is true, the child has other parents and never gets an overloaded one.
         """
+        has_waited = now >= child.registered_at + FREE_PARENT_WAIT_S
         return choose_parents(
             [
                 self._build_candidate(child, swarm, parent, coverage, now)
@@ -210,8 +207,7 @@ class ParentAssigner:
             child=child.node_id,
             max_parents=limit,
             max_children=MAX_CHILDREN,
-            allow_overload=not has_parents
-            and (now >= child.registered_at + FREE_PARENT_WAIT_S or not swarm.has_assignments),
+            allow_overload=not has_parents and (has_waited or not swarm.has_assignments),
         )
 
     def _split_by_zone(
@@ -223,9 +219,10 @@ class ParentAssigner:
             for parent, coverage in candidates.items()
             if self._cluster.zone_of(parent) == zone
         }
-        return same_zone, {
+        other_zones = {
             parent: coverage for parent, coverage in candidates.items() if parent not in same_zone
         }
+        return same_zone, other_zones
 
     def _rebalance_stripes(
         self,
@@ -310,11 +307,9 @@ class ParentAssigner:
         self, swarm: TaskSwarm, same_zone: list[ChildSession]
     ) -> list[ChildSession]:
         """Sample uploaders across all zones, or return none if they are all in the child's zone."""
-        return (
-            self._sample(list(swarm.uploaders.values()))
-            if len(same_zone) < len(swarm.uploaders)
-            else []
-        )
+        if len(same_zone) >= len(swarm.uploaders):
+            return []
+        return self._sample(list(swarm.uploaders.values()))
 
     def _sample(self, population: list[T], required: Iterable[T] = ()) -> list[T]:
         """Return `required` plus a random sample, or all of `population` if it is small.

@@ -37,7 +37,7 @@ from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, PieceR
 from gossipcache.schedule.announcer import LEASE_RENEWAL_INTERVAL_S
 
 MIN_REPORT_INTERVAL_S = 0.25
-"""The shortest time between two progress reports of a download."""
+"""Minimum interval between the progress reports of a download."""
 REQUEST_TIMEOUT_S = 2.0
 FIRST_ATTEMPT_TIMEOUT_S = 0.5
 """A short timeout for the first attempt, so that a hung replica does not delay failover."""

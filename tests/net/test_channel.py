@@ -299,8 +299,8 @@ async def test_wait_closed_returns_when_peer_disconnects(ending: str) -> None:
     async def serve(channel: PieceChannel) -> None:
         raw = cast(Any, channel)._stream._stream
         if ending == "reset":
-            at_once = struct.pack("ii", True, 0)
-            raw._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, at_once)
+            zero_linger = struct.pack("ii", True, 0)
+            raw._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, zero_linger)
         if ending != "graceful":
             await raw.aclose()
 

@@ -342,8 +342,11 @@ class TestLeases:
         for holder in (one, last):
             replica.announce(holder, make_entry(TASK))
         for at, holder, other in (
-            (0, SEED, last), (1, one, last), (20, SEED, last), (EVICTION_GRANT_TTL_S + 1, last, one),
-        ):  # fmt: skip
+            (0, SEED, last),
+            (1, one, last),
+            (20, SEED, last),
+            (EVICTION_GRANT_TTL_S + 1, last, one),
+        ):
             replica.now = at
             assert request_eviction(replica, holder, other)
 
