@@ -85,7 +85,7 @@ class RateLimiter:
         """Takes `size_bytes` from every bucket."""
         for position, bucket in enumerate(self._buckets):
             bucket.consume(size_bytes, now)
-            self._watermarks[position] = bucket.taken
+            self._watermarks[position] = bucket.consumed
 
     def ready_at(self) -> float:
         """When this transfer has paid for all it took. Later if a limit is lowered in the

@@ -118,7 +118,7 @@ def test_nodes_that_send_copies_take_turns_at_the_receiver() -> None:
 def test_one_lost_answer_does_not_end_a_long_copy() -> None:
     async def test(world: SimCluster) -> None:
         links: Any = world.node("n1").services.transport
-        handlers = links._links._handlers._handlers
+        handlers = links._transport._handlers._handlers
         honest, lost = handlers[ReplicateRequest], list[float]()
 
         async def answer(peer: Peer, message: ReplicateRequest) -> ReplicateResponse:

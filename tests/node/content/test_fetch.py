@@ -92,7 +92,7 @@ def value(world: SimCluster, machine: str, name: str) -> int:
 def answering(world: SimCluster, machine: str, answer: Callable[[Answer], Answer]) -> None:
     """Has a node answer `InlineContentRequest` of others in its own way."""
     links: Any = world.node(machine).services.transport
-    handlers = links._links._handlers._handlers
+    handlers = links._transport._handlers._handlers
     handlers[InlineContentRequest] = answer(handlers[InlineContentRequest])
 
 
