@@ -15,7 +15,8 @@ from importlib.resources import files
 from typing import Any
 from urllib.parse import parse_qsl
 
-from gossipcache.daemon.api import JSON_HEADER, ControlApi
+from gossipcache.daemon.api import ControlApi
+from gossipcache.daemon.handlers import JSON_HEADER
 from gossipcache.errors import GossipcacheError, NotPermitted, TaskNotFound, UsageError
 from gossipcache.gateway.auth import Right, require_token
 from gossipcache.gateway.frontend import Dialect, Shared

@@ -1,0 +1,325 @@
+"""Request types of the control API, and the parser that builds them from request parameters.
+
+A request type is a named tuple. Types that the library also uses are in `gossipcache.requests`.
+Field names are part of the API. The fields of a nested named tuple are flattened, so
+`StatParams.task.cid` is the parameter `cid`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import cache
+from pathlib import PurePath
+from types import NoneType
+from typing import Any, Literal, NamedTuple, TypeVar, get_args, get_type_hints
+
+import msgspec
+
+from gossipcache.errors import UsageError
+from gossipcache.model.config import Role, WritePolicy
+from gossipcache.model.units import parse_rate, validate_rate
+from gossipcache.node.node import STAT_TIMEOUT_S, WATCH_TIMEOUT_S
+from gossipcache.requests import TaskLimitsChange, TaskQuery
+
+MAX_TIMEOUT_S = 366 * 86400.0
+MAX_INT = 2**63 - 1
+
+T = TypeVar("T")
+
+
+class NoParams(NamedTuple):
+    """The request type of a route that takes no parameters."""
+
+
+class MembersParams(NamedTuple):
+    """Parameters for listing members, optionally after waiting until `expect` are alive."""
+
+    expect: int | None = None
+    timeout_s: float = MAX_TIMEOUT_S
+
+
+class PolicyParams(NamedTuple):
+    """Changes to the cluster policy. None leaves a setting unchanged."""
+
+    write: WritePolicy | None = None
+    encryption: Literal["on", "off"] | None = None
+    admission: Literal["open", "closed"] | None = None
+
+
+class InviteParams(NamedTuple):
+    """Parameters for creating an invite token."""
+
+    role: Role | None = None
+    ttl_s: float | None = None
+    addresses: tuple[str, ...] = ()
+
+
+class RevokeParams(NamedTuple):
+    """Parameters for revoking an invite or a node."""
+
+    name: str
+    with_nodes: bool = False
+
+
+class RecoverParams(NamedTuple):
+    """Parameters for replacing the cluster's signing key."""
+
+    root_key: str
+    without: tuple[str, ...] = ()
+
+
+class ListParams(NamedTuple):
+    """Parameters for listing this node's tasks, or with `all` one page of the cluster's."""
+
+    prefix: str = ""
+    all: bool = False
+    after_cid: str | None = None
+    after_tag: str = ""
+
+
+class LookupParams(NamedTuple):
+    """The hexadecimal ids of tasks to look up in the store."""
+
+    task_ids: tuple[str, ...]
+
+
+class GcParams(NamedTuple):
+    """Parameters for garbage collection."""
+
+    dry_run: bool = False
+
+
+class StopParams(NamedTuple):
+    """Parameters for stopping the node."""
+
+    if_idle: bool = False
+    look: bool = False
+    """Whether to report the tasks that no other node holds."""
+
+
+class OptionalTaskParams(NamedTuple):
+    """Parameters of a route that can be narrowed to one task."""
+
+    task: TaskQuery | None = None
+
+
+class StatParams(NamedTuple):
+    """Parameters for describing a task."""
+
+    task: TaskQuery
+    local: bool = False
+    timeout_s: float = STAT_TIMEOUT_S
+
+
+class HistoryParams(NamedTuple):
+    """Parameters for listing the versions of a task."""
+
+    task: TaskQuery
+    timeout_s: float = STAT_TIMEOUT_S
+
+
+class NextVersionParams(NamedTuple):
+    """Parameters of a long poll for a version newer than `after`."""
+
+    task: TaskQuery
+    after: int = 0
+    timeout_s: float = WATCH_TIMEOUT_S
+
+
+class ListFilesParams(NamedTuple):
+    """Parameters for listing the files in a directory."""
+
+    task: TaskQuery
+    timeout_s: float | None = 30.0
+
+
+class ContentParams(NamedTuple):
+    """Parameters for reading the content of a task."""
+
+    task: TaskQuery
+    path: str | None = None
+    """The path of a single file within a directory."""
+    sparse: bool = False
+    """Whether to download only the requested range, instead of prefetching the rest."""
+    at_once: bool = False
+    """Whether a framed response reports only the size if the content is not cached locally."""
+    local: bool = False
+    timeout_s: float | None = None
+
+
+class TaskLimitsParams(NamedTuple):
+    """Parameters for changing the bandwidth limits of one task."""
+
+    task: TaskQuery
+    change: TaskLimitsChange
+
+
+class Reserved(Enum):
+    """A field that the server fills in. A client that sends it gets an error."""
+
+    DEFAULT = auto()
+    """The field keeps its default value."""
+    CALLER_UID = auto()
+    """The field gets the caller's uid, or None if the caller is an administrator."""
+
+
+Limits = Mapping[str, Callable[[object], object] | Reserved]
+"""Per-field parsers, which raise `ValueError` if a value is out of bounds, and reserved fields."""
+
+
+@dataclass(frozen=True, slots=True)
+class IntRange:
+    """A parser for integers within inclusive bounds."""
+
+    minimum: int
+    maximum: int = MAX_INT
+
+    def __call__(self, value: object) -> int:
+        """Convert `value` and check its bounds."""
+        number = msgspec.convert(value, int, strict=False)
+        if not self.minimum <= number <= self.maximum:
+            raise ValueError(f"expected an integer from {self.minimum} to {self.maximum}")
+        return number
+
+
+@dataclass(frozen=True, slots=True)
+class Base64Bytes:
+    """A parser for base64 data of bounded length."""
+
+    max_bytes: int
+
+    def __call__(self, value: object) -> bytes:
+        """Decode `value` and check its length."""
+        data = msgspec.convert(value, bytes, strict=False)
+        if len(data) > self.max_bytes:
+            raise ValueError(f"expected at most {self.max_bytes} bytes")
+        return data
+
+
+def parse_optional_seconds(value: object) -> float | None:
+    """Parse a duration in seconds. Return None for 0, which means unlimited."""
+    seconds = msgspec.convert(value, float, strict=False)
+    if not 0 <= seconds <= MAX_TIMEOUT_S:
+        raise ValueError(f"expected 0 to {MAX_TIMEOUT_S:.0f} seconds (366 days)")
+    return seconds or None
+
+
+def parse_seconds(value: object) -> float:
+    """Parse a duration in seconds. Return `MAX_TIMEOUT_S` for 0, which means unlimited."""
+    return parse_optional_seconds(value) or MAX_TIMEOUT_S
+
+
+def parse_bandwidth(value: object) -> int:
+    """Parse a number of bytes per second, or a string with a unit such as "100MiB/s"."""
+    return parse_rate(value) if isinstance(value, str) else validate_rate(IntRange(0)(value))
+
+
+def parse_umask(value: object) -> int:
+    """Parse a umask given as an octal string."""
+    return int(msgspec.convert(value, str) or "077", 8) & 0o777
+
+
+def decode_json_object(data: bytes) -> dict[str, object]:
+    """Decode a JSON object, treating empty input as `{}`. Raises `UsageError`."""
+    try:
+        values = json.loads(data) if data else {}
+    except (ValueError, RecursionError) as error:
+        raise UsageError("invalid request body: malformed JSON") from error
+    if not isinstance(values, dict):
+        raise UsageError("invalid request body: expected a JSON object")
+    return values
+
+
+def parse_value(name: str, value: object, parser: Callable[[object], T]) -> T:
+    """Apply `parser` to the parameter `name`. Raises `UsageError`."""
+    try:
+        return parser(value)
+    except (msgspec.ValidationError, ValueError) as error:
+        raise UsageError(f"invalid parameter {name!r}: {error}") from error
+
+
+def parse_params(
+    request_type: type[T], limits: Limits, uid: int | None, values: Mapping[str, object]
+) -> T:
+    """Build a `request_type` from query strings or JSON values. A null counts as absent.
+
+    Raises `UsageError` for a missing or invalid parameter, and for an unknown one, so that typos do
+    not go unnoticed.
+    """
+    remaining = dict(values)
+    request: T = _build_request(request_type, limits, uid, remaining)
+    if remaining:
+        raise UsageError(f"unknown parameter {next(iter(remaining))!r}")
+    return request
+
+
+def check_limits(request_type: type, limits: Limits) -> None:
+    """Raise `TypeError` unless `limits` names only real fields and bounds all numbers and bytes."""
+    types = {field.name: field.type for field in _iter_leaf_fields(request_type)}
+    if unknown := sorted(limits.keys() - types.keys()):
+        raise TypeError(f"{request_type.__name__} has no field {unknown[0]!r}")
+    for name, field_type in types.items():
+        if field_type in (int, float, bytes) and name not in limits:
+            raise TypeError(f"no limit declared for {request_type.__name__}.{name}")
+
+
+@dataclass(frozen=True, slots=True)
+class _Field:
+    name: str
+    type: Any
+    """The annotation without `| None`."""
+    is_nullable: bool
+    has_default: bool
+
+    @property
+    def is_nested(self) -> bool:
+        return hasattr(self.type, "_fields")
+
+    def convert(self, value: object) -> object:
+        if self.type in (str, bool) and type(value) is self.type:
+            return value
+        if self.type is PurePath:
+            return PurePath(msgspec.convert(value, str))
+        return msgspec.convert(value, self.type, strict=False)
+
+
+@cache
+def _list_fields(request_type: Any) -> list[_Field]:
+    fields = []
+    for name, annotation in get_type_hints(request_type).items():
+        is_nullable = NoneType in get_args(annotation)
+        field_type = get_args(annotation)[0] if is_nullable else annotation
+        fields.append(_Field(name, field_type, is_nullable, name in request_type._field_defaults))
+    return fields
+
+
+def _iter_leaf_fields(request_type: type) -> Iterator[_Field]:
+    for field in _list_fields(request_type):
+        yield from _iter_leaf_fields(field.type) if field.is_nested else (field,)
+
+
+def _build_request(
+    request_type: Any, limits: Limits, uid: int | None, remaining: dict[str, object]
+) -> Any:
+    """Instantiate `request_type`, removing the parameters that it uses from `remaining`."""
+    arguments: dict[str, object] = {}
+    for field in _list_fields(request_type):
+        limit = limits.get(field.name, field.convert)
+        if isinstance(limit, Reserved):
+            if limit is Reserved.CALLER_UID:
+                arguments[field.name] = uid
+        elif field.is_nested:
+            is_omitted = field.is_nullable and remaining.keys().isdisjoint(field.type._fields)
+            arguments[field.name] = (
+                None if is_omitted else _build_request(field.type, limits, uid, remaining)
+            )
+        elif (value := remaining.pop(field.name, None)) is not None:
+            arguments[field.name] = parse_value(field.name, value, limit)
+        elif not field.has_default:
+            if not field.is_nullable:
+                raise UsageError(f"missing parameter {field.name!r}")
+            arguments[field.name] = None
+    return request_type(**arguments)

@@ -1,0 +1,95 @@
+"""The route table: who may call what, and which limits a route must declare."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from gossipcache.client.api import ControlClient
+from gossipcache.daemon import api, handlers
+from gossipcache.daemon.api import ROUTES, ApiRoute
+from gossipcache.daemon.params import MembersParams, parse_seconds
+from gossipcache.errors import NotPermitted
+from gossipcache.home.directory import Home
+from tests.fakes.served import served
+
+USER_ROUTES = {
+    "GET /health",
+    "GET /metrics",
+    "GET /v1/changes",
+    "GET /v1/clocks",
+    "GET /v1/cluster",
+    "GET /v1/followed",
+    "GET /v1/limits",
+    "GET /v1/members",
+    "GET /v1/reach",
+    "GET /v1/ring",
+    "GET /v1/status",
+    "GET /v1/tasks",
+    "GET /v1/tasks/{cid}",
+    "GET /v1/tasks/{cid}/content",
+    "GET /v1/tasks/{cid}/diagnosis",
+    "GET /v1/tasks/{cid}/files",
+    "GET /v1/tasks/{cid}/history",
+    "GET /v1/tasks/{cid}/next",
+    "GET /v1/transfers",
+    "HEAD /v1/tasks/{cid}/content",
+    "POST /v1/contents",
+    "POST /v1/imports",
+    "POST /v1/lookup",
+    "POST /v1/tasks",
+    "POST /v1/tasks/{cid}/fetch",
+    "POST /v1/tasks/{cid}/push",
+    "PUT /v1/tasks/{cid}/pin",
+    "DELETE /v1/tasks/{cid}",
+    "DELETE /v1/tasks/{cid}/pin",
+}
+
+
+@pytest.fixture
+def client(tmp_path: Path) -> Iterator[ControlClient]:
+    home = Home(tmp_path / "home")
+    with served(home):
+        yield ControlClient(home)
+
+
+def test_user_routes_match_allowlist() -> None:
+    routes = {f"{route.method} {route.path}" for route in ROUTES if route.role == "user"}
+    assert routes == USER_ROUTES
+
+
+def test_routes_are_unique() -> None:
+    assert len({(route.method, route.path) for route in ROUTES}) == len(ROUTES)
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+def test_new_route_requires_admin_by_default(
+    client: ControlClient, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    monkeypatch.setattr(api, "ROUTES", (ApiRoute(method, "/v1/new", handlers.get_health),))
+    assert client.call(method, "/v1/new") == {"status": "ok"}
+    monkeypatch.setattr(api, "_unprivileged_uid", lambda _request: 1000)
+    with pytest.raises(NotPermitted, match=f"{method} /v1/new.*user 1000"):
+        client.call(method, "/v1/new")
+
+
+def test_admin_routes_reject_ordinary_user(
+    client: ControlClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(api, "_unprivileged_uid", lambda _request: 1000)
+    for route in ROUTES:
+        if route.role == "admin":
+            with pytest.raises(NotPermitted, match="user 1000"):
+                client.call(route.method, route.path.format(cid="x"))
+
+
+def test_route_requires_limit_for_numeric_field() -> None:
+    with pytest.raises(TypeError, match=r"MembersParams\.expect"):
+        ApiRoute("GET", "/x", handlers.list_members, MembersParams, {"timeout_s": parse_seconds})
+
+
+def test_route_rejects_limit_for_unknown_field() -> None:
+    with pytest.raises(TypeError, match="'timeout_s'"):
+        ApiRoute("GET", "/x", handlers.get_health, limits={"timeout_s": parse_seconds})
