@@ -110,8 +110,8 @@ class Journal:
         else:
             journal = cls._open_existing(disk, path, on_change, MAX_READ_ATTEMPTS)
         if reserve:
-            journal._reserve = _append_suffix(path, ".reserve")
-            journal._has_reserve = disk.stat(journal._reserve) is not None
+            journal._reserve_path = _append_suffix(path, ".reserve")
+            journal._has_reserve = disk.stat(journal._reserve_path) is not None
             journal._ensure_reserve()
         return journal
 
