@@ -15,16 +15,16 @@ from dataclasses import dataclass
 from gossipcache.dht.ring import Ring
 from gossipcache.model.ids import NODE_ID_BYTES, TASK_ID_BYTES, NodeId, TaskId
 
-PEAK_BOUNDS = {10: 1.10, 100: 1.18, 500: 1.21}
+MAX_PEAK_TO_MEAN = {10: 1.10, 100: 1.18, 500: 1.21}
 """Schedulers → the largest arc share that is allowed, over the mean share."""
-LOOKUP_BOUND_US = 5.0
-CHANGE_BOUND_MS = 5.0
+MAX_LOOKUP_US = 5.0
+MAX_CHANGE_MS = 5.0
 _REPLICAS = 3
-_TASKS = 100
+_TASKS_PER_RING = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Balance:
+class RingBalance:
     """What was measured over many rings of as many schedulers each."""
 
     schedulers: int
@@ -38,19 +38,19 @@ class Balance:
     """One join or leave (median)."""
 
     @property
-    def missed(self) -> list[str]:
+    def exceeded_bounds(self) -> list[str]:
         """Which bounds do not hold."""
-        bound = PEAK_BOUNDS.get(self.schedulers, float("inf"))
+        bound = MAX_PEAK_TO_MEAN.get(self.schedulers, float("inf"))
         found = {
             f"peak/mean {self.peak_over_mean:.3f} > {bound}": self.peak_over_mean > bound,
             f"{self.strayed} moved between nodes that stayed": self.strayed > 0,
-            f"lookup {self.lookup_us:.1f} µs > {LOOKUP_BOUND_US}": self.lookup_us > LOOKUP_BOUND_US,
-            f"change {self.change_ms:.1f} ms > {CHANGE_BOUND_MS}": self.change_ms > CHANGE_BOUND_MS,
+            f"lookup {self.lookup_us:.1f} µs > {MAX_LOOKUP_US}": self.lookup_us > MAX_LOOKUP_US,
+            f"change {self.change_ms:.1f} ms > {MAX_CHANGE_MS}": self.change_ms > MAX_CHANGE_MS,
         }
-        return [what for what, holds in found.items() if holds]
+        return [message for message, is_exceeded in found.items() if is_exceeded]
 
 
-def measure(schedulers: int, rings: int, seed: int) -> Balance:
+def measure_balance(schedulers: int, rings: int, seed: int) -> RingBalance:
     """Draws `rings` rings from `seed`; of each one node leaves, and comes back."""
     rng = random.Random(seed)
     peaks: list[float] = []
@@ -59,20 +59,22 @@ def measure(schedulers: int, rings: int, seed: int) -> Balance:
     strayed = 0
     for _ in range(rings):
         ring = Ring(NodeId(rng.randbytes(NODE_ID_BYTES)) for _ in range(schedulers))
-        tasks = [TaskId(rng.randbytes(TASK_ID_BYTES)) for _ in range(_TASKS)]
-        gone = rng.choice(ring.members)
+        tasks = [TaskId(rng.randbytes(TASK_ID_BYTES)) for _ in range(_TASKS_PER_RING)]
+        leaver = rng.choice(ring.members)
         peaks.append(max(ring.compute_ownership().values()) * schedulers)
         started = time.process_time()
-        without = _changed(ring, [node for node in ring.members if node != gone])
+        without = _build_ring(ring, [node for node in ring.members if node != leaver])
         left = time.process_time()
-        back = _changed(without, ring.members)
+        restored = _build_ring(without, ring.members)
         changes_s += [left - started, time.process_time() - left]
-        strayed += _strayed(ring, without, gone, tasks) + _strayed(back, without, gone, tasks)
+        strayed += _count_needless_moves(ring, without, leaver, tasks) + _count_needless_moves(
+            restored, without, leaver, tasks
+        )
         started = time.process_time()
         for task_id in tasks:
             ring.replicas(task_id, _REPLICAS)
         lookups_s.append((time.process_time() - started) / len(tasks))
-    return Balance(
+    return RingBalance(
         schedulers,
         rings,
         statistics.mean(peaks),
@@ -82,14 +84,14 @@ def measure(schedulers: int, rings: int, seed: int) -> Balance:
     )
 
 
-def _changed(ring: Ring, members: Iterable[NodeId]) -> Ring:
+def _build_ring(ring: Ring, members: Iterable[NodeId]) -> Ring:
     """The ring after a change, its points placed, which the first look-up does."""
     changed = Ring(members)
     changed.replicas(TaskId(bytes(TASK_ID_BYTES)), _REPLICAS)
     return changed
 
 
-def _strayed(larger: Ring, smaller: Ring, node: NodeId, tasks: list[TaskId]) -> int:
+def _count_needless_moves(larger: Ring, smaller: Ring, node: NodeId, tasks: list[TaskId]) -> int:
     """What differs between the two rings though `node`, the only one that is not on both, does
     not explain it."""
     shares = larger.compute_ownership()

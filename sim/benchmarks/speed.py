@@ -27,16 +27,16 @@ from sim.network.impairment import Impairment
 
 SEED = 1
 SCHEDULERS = 5
-_STRETCHES = 8
-_SETTLING_S = 5.0
+_SAMPLE_COUNT = 8
+_WARMUP_S = 5.0
 _CHURN_LOSS = 0.015
 _DOWN_S = 20.0
-_DEATH_INTERVAL_S = 5.0
-_PIECES = 512
+_KILL_INTERVAL_S = 5.0
+_PIECE_COUNT = 512
 
 
 @dataclass(frozen=True, slots=True)
-class Speed:
+class SpeedResult:
     """What one case came to."""
 
     case: str
@@ -56,7 +56,7 @@ class Speed:
 
 
 @dataclass(frozen=True, slots=True)
-class Stretch:
+class SpeedSample:
     """One measured part of a run."""
 
     virtual_s: float
@@ -64,123 +64,129 @@ class Stretch:
     pieces: int = 0
 
 
-def members(nodes: int) -> Iterator[Stretch]:
+def bench_membership_only(nodes: int) -> Iterator[SpeedSample]:
     """Nodes with nothing but membership know each other, and nothing happens."""
-    return _lived(nodes, members_only=True)
+    return _sample_cluster(nodes, members_only=True)
 
 
-def light(nodes: int) -> Iterator[Stretch]:
+def bench_light_nodes(nodes: int) -> Iterator[SpeedSample]:
     """The same for nodes with all services, over light connections."""
-    return _lived(nodes, light=True)
+    return _sample_cluster(nodes, light=True)
 
 
-def full(nodes: int) -> Iterator[Stretch]:
+def bench_full_nodes(nodes: int) -> Iterator[SpeedSample]:
     """The same over websockets."""
-    return _lived(nodes)
+    return _sample_cluster(nodes)
 
 
-def churn(nodes: int) -> Iterator[Stretch]:
+def bench_churn(nodes: int) -> Iterator[SpeedSample]:
     """Nodes with nothing but membership, of which one dies every five seconds and comes back 20 s
     later, while 1.5 % of all packets are lost."""
 
-    async def live(world: SimCluster) -> None:
-        rng = world.streams.get("scenario")
-        name = rng.choice(world.running_names())
-        await world.kill(name)
-        world.spawn(_return, world, name)
-        await trio.sleep(_DEATH_INTERVAL_S)
+    async def step(cluster: SimCluster) -> None:
+        rng = cluster.streams.get("scenario")
+        name = rng.choice(cluster.running_names())
+        await cluster.kill(name)
+        cluster.spawn(_restart_later, cluster, name)
+        await trio.sleep(_KILL_INTERVAL_S)
 
-    return _lived(nodes, live, loss=_CHURN_LOSS, members_only=True)
+    return _sample_cluster(nodes, step, loss=_CHURN_LOSS, members_only=True)
 
 
-async def _return(world: SimCluster, name: str) -> None:
+async def _restart_later(cluster: SimCluster, name: str) -> None:
     await trio.sleep(_DOWN_S)
-    await world.start(name)
+    await cluster.start(name)
 
 
-async def _rest(_world: SimCluster) -> None:
+async def _idle(_cluster: SimCluster) -> None:
     await trio.sleep(1.0)
 
 
-def _lived(
+def _sample_cluster(
     nodes: int,
-    live: Callable[[SimCluster], Awaitable[None]] = _rest,
+    step: Callable[[SimCluster], Awaitable[None]] = _idle,
     *,
     loss: float = 0.0,
     light: bool = False,
     members_only: bool = False,
-) -> Iterator[Stretch]:
+) -> Iterator[SpeedSample]:
     """Repeats `live` in a cluster that has long been there."""
-    stretches: list[Stretch] = []
+    samples: list[SpeedSample] = []
 
     async def main(clock: SimClock, streams: RandomStreams) -> None:
         async with trio.open_nursery() as nursery:
             trace = Trace(clock)
-            world = SimCluster(
+            cluster = SimCluster(
                 clock, streams, trace, nursery, light=light, members_only=members_only
             )
-            await world.add_converged_nodes(nodes, schedulers=None if members_only else SCHEDULERS)
-            world.fabric.add_impairment(Impairment(loss=loss))
-            await trio.sleep(_SETTLING_S)
-            for _ in range(_STRETCHES):
+            await cluster.add_converged_nodes(
+                nodes, schedulers=None if members_only else SCHEDULERS
+            )
+            cluster.fabric.add_impairment(Impairment(loss=loss))
+            await trio.sleep(_WARMUP_S)
+            for _ in range(_SAMPLE_COUNT):
                 started, cpu_s = clock.now, time.process_time()
-                await live(world)
-                stretches.append(Stretch(clock.now - started, time.process_time() - cpu_s))
-            world.shutdown()
+                await step(cluster)
+                samples.append(SpeedSample(clock.now - started, time.process_time() - cpu_s))
+            cluster.shutdown()
 
     with cache_signature_checks():
         engine.run(main, seed=SEED)
-    yield from stretches
+    yield from samples
 
 
-def pieces(nodes: int) -> Iterator[Stretch]:
+def bench_piece_transfer(nodes: int) -> Iterator[SpeedSample]:
     """Whole nodes export what one has: pieces of 64 KiB over websockets."""
-    stretches: list[Stretch] = []
+    samples: list[SpeedSample] = []
 
     async def main(clock: SimClock, streams: RandomStreams) -> None:
         async with trio.open_nursery() as nursery:
-            world = SimCluster(clock, streams, Trace(clock), nursery)
-            await world.start_cluster(nodes)
-            await world.import_content("n0", "content", _PIECES * PIECE_BYTES)
+            cluster = SimCluster(clock, streams, Trace(clock), nursery)
+            await cluster.start_cluster(nodes)
+            await cluster.import_content("n0", "content", _PIECE_COUNT * PIECE_BYTES)
             for number in range(1, nodes):
                 started, cpu_s = clock.now, time.process_time()
-                await world.export(f"n{number}", "content")
+                await cluster.export(f"n{number}", "content")
                 used_s = time.process_time() - cpu_s
-                stretches.append(Stretch(clock.now - started, used_s, _PIECES))
-            world.shutdown()
+                samples.append(SpeedSample(clock.now - started, used_s, _PIECE_COUNT))
+            cluster.shutdown()
 
     engine.run(main, seed=SEED)
-    yield from stretches
+    yield from samples
 
 
-CASES: tuple[tuple[str, int, Callable[[int], Iterator[Stretch]]], ...] = (
-    ("members only, quiet", 1000, members),
-    ("members only, churn", 1000, churn),
-    ("light nodes, quiet", 100, light),
-    ("whole nodes, quiet", 100, full),
-    ("whole nodes, pieces", 5, pieces),
+CASES: tuple[tuple[str, int, Callable[[int], Iterator[SpeedSample]]], ...] = (
+    ("members only, quiet", 1000, bench_membership_only),
+    ("members only, churn", 1000, bench_churn),
+    ("light nodes, quiet", 100, bench_light_nodes),
+    ("whole nodes, quiet", 100, bench_full_nodes),
+    ("whole nodes, pieces", 5, bench_piece_transfer),
 )
 
 
-def measure(case: str, nodes: int, stretches: Callable[[int], Iterator[Stretch]]) -> Speed:
+def measure_speed(
+    case: str, nodes: int, samples: Callable[[int], Iterator[SpeedSample]]
+) -> SpeedResult:
     """One case, in a process of its own."""
     with multiprocessing.get_context("spawn").Pool(1) as pool:
-        return pool.apply(_measure, (case, nodes, stretches))
+        return pool.apply(_measure_in_process, (case, nodes, samples))
 
 
-def _measure(case: str, nodes: int, stretches: Callable[[int], Iterator[Stretch]]) -> Speed:
+def _measure_in_process(
+    case: str, nodes: int, samples: Callable[[int], Iterator[SpeedSample]]
+) -> SpeedResult:
     gc.disable()
     started_s = time.process_time()
-    found = list(stretches(nodes))
-    cpu_s = sum(each.cpu_s for each in found)
-    virtual_s = sum(each.virtual_s for each in found)
-    return Speed(
+    results = list(samples(nodes))
+    cpu_s = sum(sample.cpu_s for sample in results)
+    virtual_s = sum(sample.virtual_s for sample in results)
+    return SpeedResult(
         case=case,
         nodes=nodes,
         virtual_s=round(virtual_s, 3),
         times_real=round(virtual_s / cpu_s, 1),
-        best_times_real=round(max(each.virtual_s / each.cpu_s for each in found), 1),
+        best_times_real=round(max(sample.virtual_s / sample.cpu_s for sample in results), 1),
         start_s=round(time.process_time() - started_s - cpu_s, 1),
         memory_mib=round(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024, 1),
-        pieces_per_s=round(statistics.median(each.pieces / each.cpu_s for each in found)),
+        pieces_per_s=round(statistics.median(sample.pieces / sample.cpu_s for sample in results)),
     )

@@ -7,27 +7,27 @@ from dataclasses import asdict
 
 import click
 
-from sim.benchmarks.speed import CASES, Speed, measure
+from sim.benchmarks.speed import CASES, SpeedResult, measure_speed
 from sim.cli.options import json_option
 
 
 @click.command()
 @json_option
-@click.option("--case", "wanted", help="Only the cases in whose name this is.")
-def bench(as_json: bool, wanted: str | None) -> None:
+@click.option("--case", "case_filter", help="Only the cases in whose name this is.")
+def bench(as_json: bool, case_filter: str | None) -> None:
     """Measures virtual seconds a second of processor time, on one core."""
-    speeds: list[Speed] = []
-    for case, nodes, stretches in CASES:
-        if wanted and wanted not in f"{nodes} {case}":
+    speeds: list[SpeedResult] = []
+    for case, nodes, benchmark in CASES:
+        if case_filter and case_filter not in f"{nodes} {case}":
             continue
-        speeds.append(measure(case, nodes, stretches))
+        speeds.append(measure_speed(case, nodes, benchmark))
         if not as_json:
-            _show(speeds[-1])
+            _print_speed(speeds[-1])
     if as_json:
-        click.echo(json.dumps({"speeds": [asdict(each) for each in speeds]}))
+        click.echo(json.dumps({"speeds": [asdict(speed) for speed in speeds]}))
 
 
-def _show(speed: Speed) -> None:
+def _print_speed(speed: SpeedResult) -> None:
     line = (
         f"{speed.nodes:5} {speed.case:22} {speed.times_real:7.1f}x real time "
         f"(best {speed.best_times_real:.1f}x)  {speed.memory_mib:6.0f} MiB  "

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import click
 
-from sim.cli.options import nodes_option, runs_of, scenarios_option, seeds_option
-from sim.runner.swarm import Run
+from sim.cli.options import nodes_option, plan_runs, scenarios_option, seeds_option
+from sim.runner.swarm import RunSpec
 
 _HASH_SEEDS = ("0", "4242")
 
@@ -26,30 +26,32 @@ _HASH_SEEDS = ("0", "4242")
 def check_determinism(seeds: str, names: tuple[str, ...], nodes: int | None) -> None:
     """Runs each seed in processes of different hash seeds; where digests differ, says at which
     event the runs part, and exits with 1."""
-    wanted = runs_of(names, seeds, nodes)
-    with tempfile.TemporaryDirectory() as folder:
-        started = [_swarm(names, seeds, nodes, hash_seed, folder) for hash_seed in _HASH_SEEDS]
-        found = [_digests(process) for process in started]
+    runs = plan_runs(names, seeds, nodes)
+    with tempfile.TemporaryDirectory() as directory:
+        started = [
+            _start_swarm(names, seeds, nodes, hash_seed, directory) for hash_seed in _HASH_SEEDS
+        ]
+        found = [_collect_digests(process) for process in started]
         differing = 0
-        for each in wanted:
-            digests = sorted({run.get((each.scenario, each.seed), "none") for run in found})
-            click.echo(f"{each.scenario} seed {each.seed}: {' != '.join(digests)}")
+        for planned in runs:
+            digests = sorted({run.get((planned.scenario, planned.seed), "none") for run in found})
+            click.echo(f"{planned.scenario} seed {planned.seed}: {' != '.join(digests)}")
             if len(digests) > 1:
                 differing += 1
-                click.echo(_parting(each, Path(folder)))
+                click.echo(_explain_divergence(planned, Path(directory)))
     sys.exit(1 if differing else 0)
 
 
-def first_difference(one: Iterable[str], other: Iterable[str]) -> str | None:
+def find_first_difference(left: Iterable[str], right: Iterable[str]) -> str | None:
     """Where two traces part: the number of the event and what it was in each; None if they
     are equal."""
-    for number, (line, opposite) in enumerate(zip_longest(one, other), start=1):
+    for number, (line, opposite) in enumerate(zip_longest(left, right), start=1):
         if line != opposite:
-            return f"  event {number} is\n    {_event(line)}\n  or\n    {_event(opposite)}"
+            return f"  event {number} is\n    {_format_event(line)}\n  or\n    {_format_event(opposite)}"
     return None
 
 
-def _event(line: str | None) -> str:
+def _format_event(line: str | None) -> str:
     if line is None:
         return "none: the run is over"
     event = json.loads(line)
@@ -59,30 +61,30 @@ def _event(line: str | None) -> str:
     )
 
 
-def _parting(run: Run, folder: Path) -> str:
+def _explain_divergence(run: RunSpec, directory: Path) -> str:
     """Plays a run again under each hash seed, traced."""
-    traces = [folder / f"trace-{hash_seed}" for hash_seed in _HASH_SEEDS]
+    traces = [directory / f"trace-{hash_seed}" for hash_seed in _HASH_SEEDS]
     for hash_seed, trace in zip(_HASH_SEEDS, traces, strict=True):
-        asked = ["--scenario", run.scenario, "--seed", str(run.seed), "--trace", str(trace)]
-        asked += ["--failures", str(folder), *_nodes(run.nodes)]
-        _sim("run", *asked, hash_seed=hash_seed).communicate()
-    with traces[0].open() as one, traces[1].open() as other:
-        return first_difference(one, other) or "  played again, the runs are equal"
+        args = ["--scenario", run.scenario, "--seed", str(run.seed), "--trace", str(trace)]
+        args += ["--failures", str(directory), *_nodes_args(run.nodes)]
+        _start_sim("run", *args, hash_seed=hash_seed).communicate()
+    with traces[0].open() as left, traces[1].open() as right:
+        return find_first_difference(left, right) or "  played again, the runs are equal"
 
 
-def _swarm(
-    names: tuple[str, ...], seeds: str, nodes: int | None, hash_seed: str, folder: str
+def _start_swarm(
+    names: tuple[str, ...], seeds: str, nodes: int | None, hash_seed: str, directory: str
 ) -> subprocess.Popen[str]:
-    asked = ["--json", "--jobs", "1", "--seeds", seeds, "--failures", folder, *_nodes(nodes)]
-    asked += [part for name in names for part in ("--scenario", name)]
-    return _sim("swarm", *asked, hash_seed=hash_seed)
+    args = ["--json", "--jobs", "1", "--seeds", seeds, "--failures", directory, *_nodes_args(nodes)]
+    args += [part for name in names for part in ("--scenario", name)]
+    return _start_sim("swarm", *args, hash_seed=hash_seed)
 
 
-def _nodes(nodes: int | None) -> list[str]:
+def _nodes_args(nodes: int | None) -> list[str]:
     return ["--nodes", str(nodes)] if nodes else []
 
 
-def _sim(*command: str, hash_seed: str) -> subprocess.Popen[str]:
+def _start_sim(*command: str, hash_seed: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-m", "sim", *command],
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
@@ -92,7 +94,7 @@ def _sim(*command: str, hash_seed: str) -> subprocess.Popen[str]:
     )
 
 
-def _digests(process: subprocess.Popen[str]) -> dict[tuple[str, int], str]:
+def _collect_digests(process: subprocess.Popen[str]) -> dict[tuple[str, int], str]:
     lines = process.communicate()[0].splitlines()
     if not lines:
         return {}

@@ -11,12 +11,18 @@ from statistics import median
 import click
 
 from gossipcache.errors import UsageError
-from sim.cli.options import jobs_option, json_option, seed_range, seeds_option, told
+from sim.cli.options import (
+    exit_on_usage_error,
+    jobs_option,
+    json_option,
+    parse_seed_range,
+    seeds_option,
+)
 from sim.mutation.campaign import Hunt, hunt_all, innocent
 from sim.mutation.mutant import Mutant
 from sim.mutation.registry import MUTANTS
 from sim.mutation.worker import Outcome, Shrinkage
-from sim.runner.discovery import find
+from sim.runner.discovery import find_scenario
 
 
 @click.command()
@@ -42,10 +48,10 @@ def mutants(
     as_json: bool,
 ) -> None:
     """Plants bugs one by one, each until a seed finds it; exit 1 if one is not found."""
-    with told():
-        chosen, wanted = _chosen(names), seed_range(seeds)
+    with exit_on_usage_error():
+        chosen, wanted = _chosen(names), parse_seed_range(seeds)
         for name in scenarios:
-            find(name)
+            find_scenario(name)
     hunts: list[Hunt] = []
     for hunt in hunt_all(chosen, wanted, jobs, scenarios=scenarios, shrink_s=shrink_s):
         hunts.append(hunt)

@@ -11,9 +11,9 @@ from typing import Any, TypeVar
 import click
 
 from gossipcache.errors import UsageError
-from sim.runner.discovery import find, scenarios
-from sim.runner.recording import FOLDER
-from sim.runner.swarm import Run
+from sim.runner.discovery import find_scenario, load_scenarios
+from sim.runner.recording import DEFAULT_FAILURES_DIR
+from sim.runner.swarm import RunSpec
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -34,7 +34,7 @@ jobs_option = click.option(
 failures_option = click.option(
     "--failures",
     type=click.Path(file_okay=False, path_type=Path),
-    default=FOLDER,
+    default=DEFAULT_FAILURES_DIR,
     show_default=True,
     help="Where a failing run is recorded.",
 )
@@ -48,7 +48,7 @@ def seeds_option(default: str) -> Callable[[Command], Command]:
 
 
 @contextmanager
-def told() -> Iterator[None]:
+def exit_on_usage_error() -> Iterator[None]:
     """Ends with the usual line, and 2, where the user asked for what is not there."""
     try:
         yield
@@ -57,14 +57,14 @@ def told() -> Iterator[None]:
         sys.exit(2)
 
 
-def runs_of(names: tuple[str, ...], seeds: str, nodes: int | None) -> list[Run]:
+def plan_runs(names: tuple[str, ...], seeds: str, nodes: int | None) -> list[RunSpec]:
     """Every named scenario (none named: all) with every seed."""
-    with told():
-        chosen = [find(name).name for name in names] or list(scenarios())
-        return [Run(name, seed, nodes) for name in chosen for seed in seed_range(seeds)]
+    with exit_on_usage_error():
+        chosen = [find_scenario(name).name for name in names] or list(load_scenarios())
+        return [RunSpec(name, seed, nodes) for name in chosen for seed in parse_seed_range(seeds)]
 
 
-def seed_range(text: str) -> range:
+def parse_seed_range(text: str) -> range:
     """The seeds in `A..B`, or the one in `A`. Raises `UsageError`."""
     first, separator, last = text.partition("..")
     try:

@@ -9,16 +9,16 @@ from pathlib import Path
 import click
 
 from sim.harness.registry import RunReport
-from sim.runner.recording import again, drawn, record, smaller
+from sim.runner.recording import record_run, replay_command, report_command, shrink_command
 
 
-def keep(report: RunReport, folder: Path) -> None:
+def save_failure(report: RunReport, directory: Path) -> None:
     """Records a run that failed, and says how to play it again and how to look into it."""
     if report.violations:
-        path = record(report, folder)
-        click.echo(f"run it again: {again(path)}", err=True)
-        click.echo(f"make it smaller: {smaller(path)}", err=True)
-        click.echo(f"look at it: {drawn(path)}", err=True)
+        path = record_run(report, directory)
+        click.echo(f"run it again: {replay_command(path)}", err=True)
+        click.echo(f"make it smaller: {shrink_command(path)}", err=True)
+        click.echo(f"look at it: {report_command(path)}", err=True)
 
 
 def print_report(report: RunReport, as_json: bool) -> None:

@@ -8,7 +8,7 @@ from dataclasses import asdict
 
 import click
 
-from sim.benchmarks.ring_balance import PEAK_BOUNDS, measure
+from sim.benchmarks.ring_balance import MAX_PEAK_TO_MEAN, measure_balance
 from sim.cli.options import json_option
 
 
@@ -18,17 +18,17 @@ from sim.cli.options import json_option
 @json_option
 def ring(rings: int, seed: int, as_json: bool) -> None:
     """Measures rings of 10, 100 and 500 schedulers; exit 1 if a bound does not hold."""
-    measured = [measure(schedulers, rings, seed) for schedulers in PEAK_BOUNDS]
-    for each in measured:
+    measured = [measure_balance(schedulers, rings, seed) for schedulers in MAX_PEAK_TO_MEAN]
+    for balance in measured:
         if not as_json:
             click.echo(
-                f"{each.schedulers:4} schedulers, {each.rings} rings: "
-                f"peak/mean {each.peak_over_mean:.3f} (bound {PEAK_BOUNDS[each.schedulers]}), "
-                f"{each.strayed} strayed, lookup {each.lookup_us:.2f} µs, "
-                f"change {each.change_ms:.2f} ms"
+                f"{balance.schedulers:4} schedulers, {balance.rings} rings: "
+                f"peak/mean {balance.peak_over_mean:.3f} (bound {MAX_PEAK_TO_MEAN[balance.schedulers]}), "
+                f"{balance.strayed} strayed, lookup {balance.lookup_us:.2f} µs, "
+                f"change {balance.change_ms:.2f} ms"
             )
-        for what in each.missed:
-            click.echo(f"  WRONG  {each.schedulers} schedulers: {what}", err=True)
+        for message in balance.exceeded_bounds:
+            click.echo(f"  WRONG  {balance.schedulers} schedulers: {message}", err=True)
     if as_json:
-        click.echo(json.dumps({"rings": [asdict(each) for each in measured]}))
-    sys.exit(1 if any(each.missed for each in measured) else 0)
+        click.echo(json.dumps({"rings": [asdict(balance) for balance in measured]}))
+    sys.exit(1 if any(balance.exceeded_bounds for balance in measured) else 0)

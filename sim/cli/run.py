@@ -10,11 +10,10 @@ from typing import TextIO
 
 import click
 
-from sim.cli.options import failures_option, json_option, nodes_option, told
-from sim.cli.output import keep, print_report
-from sim.harness.registry import Scenario
-from sim.harness.registry import run_scenario as run_scenario
-from sim.runner.discovery import find, scenarios
+from sim.cli.options import exit_on_usage_error, failures_option, json_option, nodes_option
+from sim.cli.output import print_report, save_failure
+from sim.harness.registry import Scenario, run_scenario
+from sim.runner.discovery import find_scenario, load_scenarios
 from sim.runner.recording import read_recording
 from sim.runner.recording import replay as replay_recording
 
@@ -25,31 +24,33 @@ from sim.runner.recording import replay as replay_recording
 def list_scenarios(words: tuple[str, ...], as_json: bool) -> None:
     """Lists the scenarios by theme: name, number of nodes, story. With WORDs, only those whose
     name, story or theme has all of them."""
-    found = [each for each in scenarios().values() if _has(each, words)]
+    matching = [
+        scenario for scenario in load_scenarios().values() if _matches_words(scenario, words)
+    ]
     if as_json:
         listed = [
             {"name": e.name, "nodes": e.nodes, "summary": e.summary, "theme": e.topic}
-            for e in found
+            for e in matching
         ]
         click.echo(json.dumps({"scenarios": listed}))
         return
-    by_theme: dict[str, list[Scenario]] = {}
-    for each in found:
-        by_theme.setdefault(each.topic, []).append(each)
-    for theme, those in sorted(by_theme.items()):
-        click.secho(theme, bold=True)
-        width = max(len(each.name) for each in those)
-        for each in those:
-            click.echo(f"  {each.name:{width}} {each.nodes:4} nodes  {each.summary}")
+    by_topic: dict[str, list[Scenario]] = {}
+    for scenario in matching:
+        by_topic.setdefault(scenario.topic, []).append(scenario)
+    for topic, group in sorted(by_topic.items()):
+        click.secho(topic, bold=True)
+        width = max(len(scenario.name) for scenario in group)
+        for scenario in group:
+            click.echo(f"  {scenario.name:{width}} {scenario.nodes:4} nodes  {scenario.summary}")
         click.echo()
-    if found:
+    if matching:
         click.echo("Run one: python -m sim run --scenario NAME --seed N", err=True)
     else:
         click.echo(f"no scenario has {' and '.join(words)}; try another word", err=True)
 
 
-def _has(each: Scenario, words: tuple[str, ...]) -> bool:
-    text = f"{each.name} {each.summary} {each.topic}".lower()
+def _matches_words(scenario: Scenario, words: tuple[str, ...]) -> bool:
+    text = f"{scenario.name} {scenario.summary} {scenario.topic}".lower()
     return all(word.lower() in text for word in words)
 
 
@@ -72,9 +73,9 @@ def run(
 ) -> None:
     """Runs one scenario; exit 1 if an invariant was violated."""
     logging.basicConfig(level=logging.INFO if verbose else logging.CRITICAL)
-    with told():
-        report = run_scenario(find(name), seed, nodes, trace)
-    keep(report, failures)
+    with exit_on_usage_error():
+        report = run_scenario(find_scenario(name), seed, nodes, trace)
+    save_failure(report, failures)
     print_report(report, as_json)
     sys.exit(1 if report.violations else 0)
 
@@ -85,7 +86,7 @@ def run(
 def replay(file: Path, as_json: bool) -> None:
     """Plays a recorded run again, on the faults in its FILE; exit 1 on a violation."""
     logging.basicConfig(level=logging.CRITICAL)
-    with told():
+    with exit_on_usage_error():
         recording = read_recording(file)
         report = replay_recording(recording)
     print_report(report, as_json)

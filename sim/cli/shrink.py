@@ -10,12 +10,17 @@ from pathlib import Path
 import click
 import msgspec
 
-from sim.cli.options import json_option, told
+from sim.cli.options import exit_on_usage_error, json_option
 from sim.cluster.event_log import EventLog
-from sim.runner.recording import again, drawn, read_recording, replay, write
-from sim.runner.report.document import page
-from sim.runner.shrinking.search import Budget, Shrunk
-from sim.runner.shrinking.search import shrink as shrink_recording
+from sim.runner.recording import (
+    read_recording,
+    replay,
+    replay_command,
+    report_command,
+    write_recording,
+)
+from sim.runner.report.document import render_report
+from sim.runner.shrinking.search import ShrinkBudget, ShrinkResult, shrink_recording
 
 
 @click.command()
@@ -41,20 +46,20 @@ def shrink(file: Path, seconds: float, runs: int, any_of: int, as_json: bool) ->
     --runs alone gives the same result everywhere.
     """
     logging.basicConfig(level=logging.CRITICAL)
-    with told():
+    with exit_on_usage_error():
         recording = read_recording(file)
-        found = shrink_recording(
-            recording, Budget(seconds, runs), any_of, lambda line: click.echo(line, err=True)
+        result = shrink_recording(
+            recording, ShrinkBudget(seconds, runs), any_of, lambda line: click.echo(line, err=True)
         )
-    if found is None:
+    if result is None:
         click.echo(f"{file} does not fail any more: no invariant is violated", err=True)
         sys.exit(1)
     path = file.with_name(f"{file.stem.removesuffix('-shrunk')}-shrunk.json")
-    write(found.recording, path)
+    write_recording(result.recording, path)
     if as_json:
-        click.echo(json.dumps({**_plain(found), "file": str(path)}))
+        click.echo(json.dumps({**_to_builtins(result), "file": str(path)}))
     else:
-        _print(found, path)
+        _print_result(result, path)
 
 
 @click.command()
@@ -69,31 +74,31 @@ def report(file: Path, output: Path | None) -> None:
     """Plays a recorded run again and draws it on one HTML page: nodes, messages, faults, views,
     and the invariant that broke."""
     logging.basicConfig(level=logging.CRITICAL)
-    with told():
+    with exit_on_usage_error():
         recording = read_recording(file)
-        chronicle = EventLog()
-        played = replay(recording, chronicle)
+        event_log = EventLog()
+        run_report = replay(recording, event_log)
     path = output or file.with_suffix(".html")
-    path.write_text(page(played, chronicle, file))
-    if not played.violations:
+    path.write_text(render_report(run_report, event_log, file))
+    if not run_report.violations:
         click.echo("no invariant is violated in this run", err=True)
     click.echo(f"{path}: {path.stat().st_size / 1e6:.1f} MB")
 
 
-def _print(found: Shrunk, path: Path) -> None:
-    for fault in found.recording.faults or []:
+def _print_result(result: ShrinkResult, path: Path) -> None:
+    for fault in result.recording.faults or []:
         if fault is not None:
             click.echo(f"  {msgspec.json.encode(fault).decode()}")
-    click.echo(f"  WRONG    {found.recording.violations[0]}")
-    ended = "nothing smaller fails" if found.is_finished else "the search was cut short"
+    click.echo(f"  WRONG    {result.recording.violations[0]}")
+    ending = "nothing smaller fails" if result.is_finished else "the search was cut short"
     click.echo(
-        f"{found.before} faults → {found.after}, {found.recording.nodes} nodes, "
-        f"in {found.runs} runs and {found.seconds:.1f} s; {ended}"
+        f"{result.before} faults → {result.after}, {result.recording.nodes} nodes, "
+        f"in {result.runs} runs and {result.seconds:.1f} s; {ending}"
     )
-    click.echo(f"look at it: {drawn(path)}")
-    click.echo(f"run it again: {again(path)}")
+    click.echo(f"look at it: {report_command(path)}")
+    click.echo(f"run it again: {replay_command(path)}")
 
 
-def _plain(found: Shrunk) -> dict[str, object]:
-    plain: dict[str, object] = msgspec.to_builtins(found)
+def _to_builtins(result: ShrinkResult) -> dict[str, object]:
+    plain: dict[str, object] = msgspec.to_builtins(result)
     return plain

@@ -16,14 +16,14 @@ from sim.cli.options import (
     jobs_option,
     json_option,
     nodes_option,
-    runs_of,
+    plan_runs,
     scenarios_option,
     seeds_option,
 )
-from sim.cli.output import keep
-from sim.runner.swarm import Summary, play_all
+from sim.cli.output import save_failure
+from sim.runner.swarm import ScenarioSummary, run_in_parallel
 
-QUIET_S = 10.0
+PROGRESS_INTERVAL_S = 10.0
 """How often progress is told where stderr is no terminal."""
 
 
@@ -43,37 +43,39 @@ def swarm(
     failures: Path,
 ) -> None:
     """Runs scenarios × seeds; exit 1 if an invariant was violated in one of the runs."""
-    wanted = runs_of(names, seeds, nodes)
-    summaries: dict[str, Summary] = {}
+    runs = plan_runs(names, seeds, nodes)
+    summaries: dict[str, ScenarioSummary] = {}
     digests = []
-    progress = Progress(len(wanted))
+    progress = ProgressLine(len(runs))
     progress.show()
-    for report in play_all(wanted, jobs):
-        progress.count(is_failed=bool(report.violations))
-        summary = summaries.setdefault(report.scenario, Summary(report.scenario))
+    for report in run_in_parallel(runs, jobs):
+        progress.record_run(is_failed=bool(report.violations))
+        summary = summaries.setdefault(report.scenario, ScenarioSummary(report.scenario))
         summary.add(report)
         digests.append([report.scenario, report.seed, report.digest])
-        if summary.runs == len(wanted) // len({each.scenario for each in wanted}) and not as_json:
+        if summary.runs == len(runs) // len({item.scenario for item in runs}) and not as_json:
             _print_summary(summary)
         for violation in report.violations:
             click.echo(f"{report.scenario} seed {report.seed}: {violation}", err=True)
-        keep(report, failures)
+        save_failure(report, failures)
         progress.show()
     progress.clear()
-    failed = sum(len(each.failed) for each in summaries.values())
+    failed = sum(len(item.failed) for item in summaries.values())
     if as_json:
-        told = [{**asdict(each), "metrics": each.spread()} for each in summaries.values()]
+        results = [
+            {**asdict(item), "metrics": item.summarize_metrics()} for item in summaries.values()
+        ]
         click.echo(
             json.dumps(
-                {"runs": len(wanted), "failed": failed, "scenarios": told, "digests": digests}
+                {"runs": len(runs), "failed": failed, "scenarios": results, "digests": digests}
             )
         )
     else:
-        click.echo(f"{len(wanted)} runs, {failed} failed")
+        click.echo(f"{len(runs)} runs, {failed} failed")
     sys.exit(1 if failed else 0)
 
 
-class Progress:
+class ProgressLine:
     """A line on stderr: runs done, failures, time left. On a terminal the line is always there,
     elsewhere a new one comes every ten seconds."""
 
@@ -81,9 +83,9 @@ class Progress:
         self._total = total
         self._done = self._failed = 0
         self._started_at = self._shown_at = time.monotonic()
-        self._is_live = sys.stderr.isatty()
+        self._is_terminal = sys.stderr.isatty()
 
-    def count(self, *, is_failed: bool) -> None:
+    def record_run(self, *, is_failed: bool) -> None:
         """A run has ended. Takes the line away, so that others can be printed."""
         self._done += 1
         self._failed += is_failed
@@ -92,29 +94,29 @@ class Progress:
     def show(self) -> None:
         """Shows the line."""
         now = time.monotonic()
-        if self._is_live:
-            click.echo(self.line(now - self._started_at), err=True, nl=False)
-        elif now >= self._shown_at + QUIET_S:
+        if self._is_terminal:
+            click.echo(self.format(now - self._started_at), err=True, nl=False)
+        elif now >= self._shown_at + PROGRESS_INTERVAL_S:
             self._shown_at = now
-            click.echo(self.line(now - self._started_at), err=True)
+            click.echo(self.format(now - self._started_at), err=True)
 
     def clear(self) -> None:
         """Takes the line away."""
-        if self._is_live:
+        if self._is_terminal:
             click.echo("\r\x1b[K", err=True, nl=False)
 
-    def line(self, passed_s: float) -> str:
+    def format(self, elapsed_s: float) -> str:
         """The text after so many seconds."""
         text = f"{self._done}/{self._total} runs, {self._failed} failed"
         if not self._done:
             return text
-        left_s = passed_s / self._done * (self._total - self._done)
+        left_s = elapsed_s / self._done * (self._total - self._done)
         return f"{text}, about {format_age(left_s)} left"
 
 
-def _print_summary(each: Summary) -> None:
-    verdict = f"{len(each.failed)} FAILED" if each.failed else "all held"
+def _print_summary(summary: ScenarioSummary) -> None:
+    verdict = f"{len(summary.failed)} FAILED" if summary.failed else "all held"
     click.echo(
-        f"{each.scenario:27} {each.runs:4} runs  {verdict:10} {len(each.vacuous):3} vacuous  "
-        f"{each.virtual_s:8.0f} s virtual in {each.wall_s:6.1f} s"
+        f"{summary.scenario:27} {summary.runs:4} runs  {verdict:10} {len(summary.vacuous):3} vacuous  "
+        f"{summary.virtual_s:8.0f} s virtual in {summary.wall_s:6.1f} s"
     )

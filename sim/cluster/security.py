@@ -21,7 +21,7 @@ from gossipcache.model.config import ALL_ROLES, Role, WritePolicy
 from gossipcache.model.ids import derive_node_id
 from gossipcache.net.interface import SecureSession
 from gossipcache.net.websocket import WebSocketStream
-from gossipcache.protocol import signing as identity
+from gossipcache.protocol import signing
 from gossipcache.protocol.codec import MapRecord, decode, encode
 from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.policy import (
@@ -44,8 +44,8 @@ DATAGRAM_OVERHEAD_BYTES = 72
 @contextmanager
 def cache_signature_checks() -> Iterator[None]:
     """What one node has found to be a valid signature, no other one computes again."""
-    check = lru_cache(maxsize=_SIGNATURE_CACHE_SIZE)(identity._verify_signature)
-    with mock.patch.object(identity, "_verify_signature", check):
+    check = lru_cache(maxsize=_SIGNATURE_CACHE_SIZE)(signing._verify_signature)
+    with mock.patch.object(signing, "_verify_signature", check):
         yield
 
 

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from typing import get_args
 
-from sim.faults.base import Fault, kind_of
+from sim.faults.base import Fault, fault_kind
 from sim.faults.byzantine import (
     BadSignature,
+    ByzantineFault,
     CborBomb,
     EndlessPromise,
     ExtremeValues,
@@ -20,7 +21,6 @@ from sim.faults.byzantine import (
     ForgedPolicy,
     ForgedSuspicion,
     GarbageFrames,
-    LiarFault,
     LyingHave,
     LyingParent,
     MintedKeys,
@@ -30,7 +30,7 @@ from sim.faults.byzantine import (
     TruncatedPiece,
     WrongLength,
 )
-from sim.faults.clock import ClockDrift, ClockSkew, ClockStepBack, ClockStepForward, TimeFault
+from sim.faults.clock import ClockDrift, ClockFault, ClockSkew, ClockStepBack, ClockStepForward
 from sim.faults.disk import (
     BitRot,
     DiskFault,
@@ -87,15 +87,15 @@ from sim.faults.process import (
     Stall,
 )
 
-AnyFault = NodeFault | NetworkFault | TimeFault | DiskFault | LiarFault
+AnyFault = NodeFault | NetworkFault | ClockFault | DiskFault | ByzantineFault
 
-KINDS: dict[str, type[Fault]] = {
+FAULT_TYPES: dict[str, type[Fault]] = {
     str(each.__struct_config__.tag): each for each in get_args(AnyFault)
 }
 """Every kind by its name in JSON."""
 
 __all__ = [
-    "KINDS",
+    "FAULT_TYPES",
     "AddressChange",
     "AnyFault",
     "BadSignature",
@@ -103,8 +103,10 @@ __all__ = [
     "BitRot",
     "Bufferbloat",
     "BurstyLoss",
+    "ByzantineFault",
     "CborBomb",
     "ClockDrift",
+    "ClockFault",
     "ClockSkew",
     "ClockStepBack",
     "ClockStepForward",
@@ -133,7 +135,6 @@ __all__ = [
     "Jitter",
     "Kill",
     "Leave",
-    "LiarFault",
     "Loss",
     "LostWrite",
     "LyingHave",
@@ -165,11 +166,10 @@ __all__ = [
     "Stall",
     "StreamsBlocked",
     "SyncError",
-    "TimeFault",
     "TornWrite",
     "TruncatedPiece",
     "VanishedFile",
     "WriteError",
     "WrongLength",
-    "kind_of",
+    "fault_kind",
 ]

@@ -12,6 +12,6 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind"):
     at_s: float = 0.0
 
 
-def kind_of(fault: Fault) -> str:
+def fault_kind(fault: Fault) -> str:
     """The fault's name in reports."""
     return str(fault.__struct_config__.tag)

@@ -144,7 +144,7 @@ class ExtremeValues(Fault, frozen=True, kw_only=True, tag="extreme-values"):
     for_s: float
 
 
-LiarFault = (
+ByzantineFault = (
     LyingParent
     | TruncatedPiece
     | WrongLength

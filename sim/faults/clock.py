@@ -39,4 +39,4 @@ class ClockStepForward(Fault, frozen=True, kw_only=True, tag="clock-step-forward
     for_s: float
 
 
-TimeFault = ClockSkew | ClockDrift | ClockStepBack | ClockStepForward
+ClockFault = ClockSkew | ClockDrift | ClockStepBack | ClockStepForward

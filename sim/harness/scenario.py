@@ -18,7 +18,7 @@ from sim.cluster.invariants.monitor import monitor_invariants
 from sim.cluster.machine import NodeKilled
 from sim.cluster.security import cache_signature_checks
 from sim.faults import AnyFault
-from sim.faults.injection.injector import Injector
+from sim.faults.injection.injector import FaultInjector
 from sim.harness.registry import DEFAULT_LIMIT_S, RunContext, RunReport, StopCondition, register
 from sim.kernel import engine
 from sim.kernel.clock import SimClock
@@ -33,7 +33,7 @@ class ScenarioContext:
     """What a scenario plays on: the world, its faults, and the number of nodes asked for."""
 
     cluster: SimCluster
-    faults: Injector
+    faults: FaultInjector
     nodes: int
 
 
@@ -88,7 +88,7 @@ def run_body(
                 light=light,
                 members_only=members_only,
             )
-            injector = Injector(cluster, run.plan)
+            injector = FaultInjector(cluster, run.plan)
             guard.on_leak = cluster.report_violation
             try:
                 with report_logged_errors(cluster.report_violation):
@@ -124,8 +124,10 @@ async def _run_and_check(body: ScenarioBody, ctx: ScenarioContext, stop: StopCon
         ctx.cluster.report_violation(f"the scenario stopped: {format_error(stopped)}")
 
 
-def _fill_report(report: RunReport, cluster: SimCluster, injector: Injector, trace: Trace) -> None:
-    counts = injector.counts()
+def _fill_report(
+    report: RunReport, cluster: SimCluster, injector: FaultInjector, trace: Trace
+) -> None:
+    counts = injector.count_by_kind()
     report.virtual_s = round(cluster.clock.now, 6)
     report.events = trace.events
     report.digest = cluster.shutdown()

@@ -90,12 +90,12 @@ def main() -> None:
 
 def _play(scenario: str, seed: int, shrink_s: float) -> Outcome:
     from sim.harness.registry import StopCondition, run_scenario
-    from sim.runner.discovery import find  # with them comes the code with the bug
+    from sim.runner.discovery import find_scenario  # with them comes the code with the bug
 
     started = time.process_time()
     try:
         wrong = run_scenario(
-            find(scenario), seed, stop=StopCondition(on_violation=lambda _: True)
+            find_scenario(scenario), seed, stop=StopCondition(on_violation=lambda _: True)
         ).violations
     except Exception as error:
         wrong = [f"{type(error).__name__}: {error}"]
@@ -106,13 +106,13 @@ def _play(scenario: str, seed: int, shrink_s: float) -> Outcome:
 
 
 def _shrink(scenario: str, seed: int, seconds: float) -> Shrinkage | None:
-    from sim.runner.discovery import find
+    from sim.runner.discovery import find_scenario
     from sim.runner.recording import Recording
-    from sim.runner.shrinking.search import Budget, shrink
+    from sim.runner.shrinking.search import ShrinkBudget, shrink_recording
 
-    given = Recording(scenario=scenario, seed=seed, nodes=find(scenario).nodes)
+    given = Recording(scenario=scenario, seed=seed, nodes=find_scenario(scenario).nodes)
     # Processor time, which does not hang on what else the machine does.
-    found = shrink(given, Budget(seconds), clock=time.process_time)
+    found = shrink_recording(given, ShrinkBudget(seconds), clock=time.process_time)
     if found is None:
         return None
     return Shrinkage(found.before, found.after, found.runs, found.seconds)

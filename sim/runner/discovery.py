@@ -10,16 +10,16 @@ from gossipcache.errors import UsageError
 from sim.harness.registry import SCENARIOS, Scenario
 
 
-def scenarios() -> dict[str, Scenario]:
+def load_scenarios() -> dict[str, Scenario]:
     """Return all scenarios, sorted by name."""
     for module in pkgutil.iter_modules(sim.scenarios.__path__, "sim.scenarios."):
         import_module(module.name)
     return dict(sorted(SCENARIOS.items()))
 
 
-def find(name: str) -> Scenario:
+def find_scenario(name: str) -> Scenario:
     """Return the scenario called `name`, or raise `UsageError`."""
-    known = scenarios()
+    known = load_scenarios()
     if name not in known:
         raise UsageError(f"unknown scenario: {name!r}", "run 'python -m sim list'")
     return known[name]

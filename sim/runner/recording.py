@@ -20,9 +20,9 @@ from gossipcache.errors import UsageError
 from sim.cluster.event_log import EventLog
 from sim.faults import AnyFault
 from sim.harness.registry import RunReport, run_scenario
-from sim.runner.discovery import find
+from sim.runner.discovery import find_scenario
 
-FOLDER = "sim-failures"
+DEFAULT_FAILURES_DIR = "sim-failures"
 """Where runs that fail are recorded, unless told otherwise."""
 
 
@@ -38,7 +38,7 @@ class Recording(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     faults: list[AnyFault | None] | None = None
 
 
-def record(report: RunReport, folder: Path) -> Path:
+def record_run(report: RunReport, directory: Path) -> Path:
     """Writes a run's file into `folder`."""
     recording = Recording(
         scenario=report.scenario,
@@ -48,13 +48,13 @@ def record(report: RunReport, folder: Path) -> Path:
         violations=report.violations,
         faults=msgspec.convert(report.schedule, list[AnyFault | None]),
     )
-    folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"{report.scenario}-{report.nodes}-nodes-seed-{report.seed}.json"
-    write(recording, path)
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / f"{report.scenario}-{report.nodes}-nodes-seed-{report.seed}.json"
+    write_recording(recording, path)
     return path
 
 
-def write(recording: Recording, path: Path) -> None:
+def write_recording(recording: Recording, path: Path) -> None:
     """Writes a run's file."""
     path.write_bytes(msgspec.json.format(msgspec.json.encode(recording), indent=2) + b"\n")
 
@@ -71,27 +71,27 @@ def read_recording(path: Path) -> Recording:
         ) from error
 
 
-def replay(recording: Recording, chronicle: EventLog | None = None) -> RunReport:
+def replay(recording: Recording, event_log: EventLog | None = None) -> RunReport:
     """Plays a run again on the faults of its file."""
     return run_scenario(
-        find(recording.scenario),
+        find_scenario(recording.scenario),
         recording.seed,
         recording.nodes,
         plan=recording.faults,
-        event_log=chronicle,
+        event_log=event_log,
     )
 
 
-def again(path: Path) -> str:
+def replay_command(path: Path) -> str:
     """The line that replays a run's file."""
     return f"python -m sim replay {path}"
 
 
-def smaller(path: Path) -> str:
+def shrink_command(path: Path) -> str:
     """The line that makes a failing run smaller."""
     return f"python -m sim shrink {path}"
 
 
-def drawn(path: Path) -> str:
+def report_command(path: Path) -> str:
     """The line that draws a run on a page."""
     return f"python -m sim report {path}"

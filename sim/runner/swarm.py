@@ -9,14 +9,14 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from sim.harness.registry import RunReport, run_scenario
-from sim.runner.discovery import find
+from sim.runner.discovery import find_scenario
 
 RUNS_PER_PROCESS = 50
 """A process is replaced after as many runs: each leaves the litter of a torn-down world."""
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class RunSpec:
     """One run to be made."""
 
     scenario: str
@@ -25,7 +25,7 @@ class Run:
 
 
 @dataclass(slots=True)
-class Summary:
+class ScenarioSummary:
     """What the runs of one scenario came to."""
 
     scenario: str
@@ -51,7 +51,7 @@ class Summary:
         for name, value in report.metrics.items():
             self.metrics.setdefault(name, []).append(value)
 
-    def spread(self) -> dict[str, dict[str, float]]:
+    def summarize_metrics(self) -> dict[str, dict[str, float]]:
         """Median and maximum of each metric."""
         return {
             name: {"median": statistics.median(values), "max": max(values)}
@@ -59,17 +59,19 @@ class Summary:
         }
 
 
-def play_all(runs: Iterable[Run], jobs: int) -> Iterator[RunReport]:
+def run_in_parallel(runs: Iterable[RunSpec], jobs: int) -> Iterator[RunReport]:
     """The reports of `runs`, in their order, from `jobs` processes."""
     # Spawned, not forked: each process begins like `python -m sim run`.
     context = multiprocessing.get_context("spawn")
-    with context.Pool(jobs, initializer=_hush, maxtasksperchild=RUNS_PER_PROCESS) as pool:
-        yield from pool.imap(_play, runs)
+    with context.Pool(
+        jobs, initializer=_silence_logging, maxtasksperchild=RUNS_PER_PROCESS
+    ) as pool:
+        yield from pool.imap(_run_one, runs)
 
 
-def _hush() -> None:
+def _silence_logging() -> None:
     logging.basicConfig(level=logging.CRITICAL)
 
 
-def _play(each: Run) -> RunReport:
-    return run_scenario(find(each.scenario), each.seed, each.nodes)
+def _run_one(spec: RunSpec) -> RunReport:
+    return run_scenario(find_scenario(spec.scenario), spec.seed, spec.nodes)

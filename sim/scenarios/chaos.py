@@ -7,15 +7,15 @@ from collections.abc import Sequence
 from typing import get_args
 
 from sim.faults import (
-    KINDS,
+    FAULT_TYPES,
+    ByzantineFault,
+    ClockFault,
     DiskFault,
     Fault,
     Kill,
-    LiarFault,
     NetworkFault,
     NodeFault,
     Restart,
-    TimeFault,
 )
 from sim.harness.chaos.generators import GENERATORS
 from sim.harness.chaos.nemesis import run_chaos
@@ -31,13 +31,13 @@ _FEW_KINDS = 8
 
 _DAMAGE: tuple[type[Fault], ...] = get_args(DiskFault)
 # Some lies make sense only where publishers alone may delete: `malicious-member` plays them.
-_LIES = tuple(kind for kind in get_args(LiarFault) if kind in GENERATORS)
+_LIES = tuple(kind for kind in get_args(ByzantineFault) if kind in GENERATORS)
 
 
 @scenario("chaos-nodes", nodes=NODES)
 async def chaos_nodes(stage: ScenarioContext) -> None:
     """Processes and machines fail under load in every way, and clocks go wrong; then all heals."""
-    await _storm_of(stage, (*get_args(NodeFault), *get_args(TimeFault)))
+    await _storm_of(stage, (*get_args(NodeFault), *get_args(ClockFault)))
 
 
 @scenario("chaos-network", nodes=NODES)
@@ -100,6 +100,6 @@ def _register_alone(name: str, kind: type[Fault]) -> None:
     register(f"fault-{name}", 3, story, lambda drive: run_body(alone, drive))
 
 
-for _name, _kind in KINDS.items():
+for _name, _kind in FAULT_TYPES.items():
     if _kind in GENERATORS:
         _register_alone(_name, _kind)

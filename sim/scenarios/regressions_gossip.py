@@ -18,7 +18,7 @@ from sim.faults import (
     PowerLoss,
     Replay,
 )
-from sim.faults.injection.forged_gossip import death, gossip
+from sim.faults.injection.forged_gossip import accuse_dead, broadcast
 from sim.harness.scenario import ScenarioContext, scenario
 
 IDLE_DATAGRAMS = 2.5
@@ -164,8 +164,8 @@ async def tireless_accuser(stage: ScenarioContext) -> None:
     liar, victim = world.machines["n1"], world.machines["n2"]
     for_s, step_s = 20.0, 0.02
     for _ in range(int(for_s / step_s)):
-        lie = death(liar, world.node(victim.name).services.membership.me)
-        await gossip(world, liar, accusations=(lie,))
+        lie = accuse_dead(liar, world.node(victim.name).services.membership.me)
+        await broadcast(world, liar, accusations=(lie,))
         await trio.sleep(step_s)
         if world.nodes_not_seeing("n2"):
             world.report_violation("one liar made the others bury a member")

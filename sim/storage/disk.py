@@ -20,7 +20,7 @@ from typing import Literal
 
 from gossipcache.errors import NoSpace
 from gossipcache.system.filesystem import DiskFile, FileStat, OpenMode
-from sim.storage import paths as tree
+from sim.storage import paths
 from sim.storage.directory import SimDirHandle
 from sim.storage.fault_state import DEFAULT_CAPACITY_BYTES, DiskFaultState
 from sim.storage.file import SimFile
@@ -188,10 +188,10 @@ class SimDisk(DiskFaultState):
         """Opens a regular file of a folder."""
         if mode != "create":
             return SimFile(
-                self, tree.require_file(directory.entries.get(name), path), path, mode == "write"
+                self, paths.require_file(directory.entries.get(name), path), path, mode == "write"
             )
         if name in directory.entries:
-            raise tree.os_error(errno.EEXIST, path)
+            raise paths.os_error(errno.EEXIST, path)
         self._begin_mutation("create", directory.number, 0, name.encode())
         number, now_ns = self._new_inode()
         inode = FileInode(number, FILE_MODE, now_ns, now_ns)
@@ -278,7 +278,7 @@ class SimDisk(DiskFaultState):
             self._begin_mutation("exchange", moved.number, 0, str(path).encode())
             self._move_entry(directory, (name, replaced), other, (new, moved))
             return
-        tree.check_replaceable(moved, replaced, path)
+        paths.check_replaceable(moved, replaced, path)
         self._begin_mutation("rename", moved.number, 0, str(path).encode())
         self._move_entry(directory, (name, None), other, (new, moved))
         self._drop_link(replaced)
@@ -293,9 +293,9 @@ class SimDisk(DiskFaultState):
         assert isinstance(existing, SimFile)
         inode = existing.inode
         if not inode.link_count:
-            raise tree.os_error(errno.ENOENT, path)
+            raise paths.os_error(errno.ENOENT, path)
         if name in directory.entries:
-            raise tree.os_error(errno.EEXIST, path)
+            raise paths.os_error(errno.EEXIST, path)
         self._begin_mutation("link", inode.number, directory.number, name.encode())
         self._add_entry(directory, name, inode)
         inode.ctime_ns = self._now_ns()
@@ -310,7 +310,7 @@ class SimDisk(DiskFaultState):
         """The text of a symbolic link."""
         inode = self._lookup(path)
         if not isinstance(inode, SymlinkInode):
-            raise tree.os_error(errno.EINVAL, path)
+            raise paths.os_error(errno.EINVAL, path)
         return inode.target
 
     def clone(self, source: DiskFile, new: PurePath) -> bool:
@@ -323,7 +323,7 @@ class SimDisk(DiskFaultState):
             return False
         origin = source.inode
         self.open_in(directory, name, path, "create").close()
-        copy = tree.require_file(directory.entries[name], path)
+        copy = paths.require_file(directory.entries[name], path)
         self._begin_mutation("write", copy.number, 0, bytes(origin.data))
         self._reserve(path, len(origin.data), copy)
         copy.write(0, bytes(origin.data))  # no bytes move: no bad write can hit them
@@ -400,11 +400,11 @@ class SimDisk(DiskFaultState):
     def _lookup(self, path: PurePath) -> Inode:
         self.check_alive()
         self._count_vanished_access(path)
-        return tree.lookup(self.medium.root, path)
+        return paths.lookup(self.medium.root, path)
 
     def _parent(self, path: PurePath) -> tuple[DirInode, str]:
         self.check_alive()
-        return tree.lookup_parent(self.medium.root, path)
+        return paths.lookup_parent(self.medium.root, path)
 
     def _count_vanished_access(self, path: PurePath) -> None:
         """Counts a look for a file that has vanished."""
@@ -414,11 +414,11 @@ class SimDisk(DiskFaultState):
     def _lookup_file(self, path: PurePath) -> FileInode:
         self.check_alive()
         self._count_vanished_access(path)
-        return tree.lookup_file(self.medium.root, path)
+        return paths.lookup_file(self.medium.root, path)
 
     def _lookup_dir(self, path: PurePath) -> DirInode:
         self.check_alive()
-        return tree.lookup_dir(self.medium.root, path)
+        return paths.lookup_dir(self.medium.root, path)
 
     # Accounts.
 

@@ -8,7 +8,7 @@ from gossipcache.cli.forecast import Broadcast, forecast
 from gossipcache.errors import UsageError
 from sim.scenarios.broadcast import RATE_BYTES_S, ZONES
 from tests.cli.conftest import Run
-from tests.sim.scenarios.test_broadcast import played
+from tests.sim.scenarios.test_broadcast import run_checked
 
 GIB = 2**30
 
@@ -39,8 +39,8 @@ def test_plan_succeeds_when_nodes_are_fewer_than_default_zones(run: Run) -> None
 def test_forecast_matches_simulator() -> None:
     nodes = 30
     expected = forecast(Broadcast(nodes, GIB, RATE_BYTES_S, len(ZONES)))
-    healthy = played("broadcast-zones", nodes, 1).metrics
-    degraded = played("broadcast-zone-dies", nodes, 1).metrics
+    healthy = run_checked("broadcast-zones", nodes, 1).metrics
+    degraded = run_checked("broadcast-zone-dies", nodes, 1).metrics
     assert healthy["bound s"] == pytest.approx(expected.bound_s, rel=0.001)
     for simulated, estimate in (
         (healthy["first s"], expected.safe_after_s),

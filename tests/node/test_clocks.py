@@ -16,7 +16,7 @@ from gossipcache.model.results import BatchItemResult, ImportResult
 from sim.cluster.client import SimNode
 from sim.cluster.security import SimAuthority
 from sim.faults import Isolation
-from sim.faults.injection.injector import Injector
+from sim.faults.injection.injector import FaultInjector
 from tests.node.commands.test_drain import add_peer, drain
 from tests.node.content.test_eviction import held
 from tests.node.harness import (
@@ -76,7 +76,7 @@ def test_only_copy_is_kept_when_clock_is_ahead_in_isolation(role: str, restarts:
     async def test(world: SimCluster, name: str) -> None:
         await world.import_content(name, "file", SIZE, ttl_s=DAY_S)
         await trio.sleep(5)  # The node saves its list of members.
-        await Injector(world).inject(Isolation(node=name, for_s=60.0))
+        await FaultInjector(world).inject(Isolation(node=name, for_s=60.0))
         world.machines[name].wall_clock.ahead_s = MONTH_S
         if restarts:
             await world.kill(name)

@@ -45,13 +45,13 @@ from sim.faults import (
     WrongLength,
 )
 from sim.faults.injection import forged_gossip
-from sim.faults.injection.dispatch import Bites, Strike, applies, nothing
+from sim.faults.injection.dispatch import HitCounter, Injection, fault_handler, no_hits
 from sim.network.stream import SimStream
 
 ANSWER_TIMEOUT_S = 5.0
-_PATIENCE_S = 20.0
+_DISCONNECT_TIMEOUT_S = 20.0
 """How long a victim may take to hang up."""
-_BOMBS = (
+_CBOR_BOMBS = (
     b"\x81" * 60_000 + b"\x00",  # an array in an array in an array …
     b"\x9b\x7f" + b"\xff" * 7,  # an array of 2^63 items
     b"\x5b\x7f" + b"\xff" * 7,  # a byte string of 2^63
@@ -61,95 +61,102 @@ _BOMBS = (
 )
 
 
-@applies(LyingParent)
-async def _serve_wrong_bytes(strike: Strike, fault: LyingParent) -> Bites:
-    life = strike.life(fault.node)
-    if life is None:
-        return nothing
-    told, lies = [0], life.host.tamperers
+@fault_handler(LyingParent)
+async def _inject_lying_parent(injection: Injection, fault: LyingParent) -> HitCounter:
+    instance = injection.running_instance(fault.node)
+    if instance is None:
+        return no_hits
+    tampered_count, tamperers = [0], instance.host.tamperers
 
-    def lie(data: bytes) -> bytes:
-        told[0] += 1
+    def tamper(data: bytes) -> bytes:
+        tampered_count[0] += 1
         return bytes(((data[0] + 1) % 256,)) + data[1:]
 
-    handlers = _pool_of(life.node)._handlers._handlers
+    handlers = _get_connection_manager(instance.node)._handlers._handlers
     honest = handlers[InlineContentRequest]
 
-    async def answer(peer: Peer, question: InlineContentRequest) -> InlineContentResponse:
+    async def handle_inline_request(
+        peer: Peer, request: InlineContentRequest
+    ) -> InlineContentResponse:
         """Content also travels in replies."""
-        true: InlineContentResponse = await honest(peer, question)
-        if lie not in lies:
-            return true
-        contents = (replace(one, data=lie(one.data)) if one.data else one for one in true.contents)
+        response: InlineContentResponse = await honest(peer, request)
+        if tamper not in tamperers:
+            return response
+        contents = (
+            replace(content, data=tamper(content.data)) if content.data else content
+            for content in response.contents
+        )
         return InlineContentResponse(contents=tuple(contents))
 
-    handlers[InlineContentRequest] = answer
-    strike.stands(lies, lie, fault.for_s)
-    return lambda: told[0]
+    handlers[InlineContentRequest] = handle_inline_request
+    injection.add_condition(tamperers, tamper, fault.for_s)
+    return lambda: tampered_count[0]
 
 
-@applies(TruncatedPiece)
-async def _truncate(strike: Strike, fault: TruncatedPiece) -> Bites:
-    return _serve_through(strike, fault.node, fault.for_s, _Truncating)
+@fault_handler(TruncatedPiece)
+async def _inject_truncated_piece(injection: Injection, fault: TruncatedPiece) -> HitCounter:
+    return _wrap_piece_channels(injection, fault.node, fault.for_s, _TruncatingChannel)
 
 
-@applies(WrongLength)
-async def _shorten(strike: Strike, fault: WrongLength) -> Bites:
-    return _serve_through(strike, fault.node, fault.for_s, _Shortening)
+@fault_handler(WrongLength)
+async def _inject_wrong_length(injection: Injection, fault: WrongLength) -> HitCounter:
+    return _wrap_piece_channels(injection, fault.node, fault.for_s, _ShortPieceChannel)
 
 
-@applies(LyingHave)
-async def _boast(strike: Strike, fault: LyingHave) -> Bites:
-    return _serve_through(strike, fault.node, fault.for_s, _Boasting)
+@fault_handler(LyingHave)
+async def _inject_lying_have(injection: Injection, fault: LyingHave) -> HitCounter:
+    return _wrap_piece_channels(injection, fault.node, fault.for_s, _FalseHaveChannel)
 
 
-@applies(MutePeer)
-async def _say_nothing(strike: Strike, fault: MutePeer) -> Bites:
-    return _serve_through(strike, fault.node, fault.for_s, _Mute)
+@fault_handler(MutePeer)
+async def _inject_mute_peer(injection: Injection, fault: MutePeer) -> HitCounter:
+    return _wrap_piece_channels(injection, fault.node, fault.for_s, _MuteChannel)
 
 
-@applies(EndlessPromise)
-async def _promise(strike: Strike, fault: EndlessPromise) -> Bites:
-    return _serve_through(strike, fault.node, fault.for_s, _Promising)
+@fault_handler(EndlessPromise)
+async def _inject_endless_promise(injection: Injection, fault: EndlessPromise) -> HitCounter:
+    return _wrap_piece_channels(injection, fault.node, fault.for_s, _EndlessQueueChannel)
 
 
-def _serve_through(
-    strike: Strike,
+def _wrap_piece_channels(
+    injection: Injection,
     name: str,
     for_s: float,
-    liar: Callable[[PieceChannel, list[str]], _LyingChannel],
-) -> Bites:
-    life = strike.life(name)
-    if life is None:
-        return nothing
-    liars, lies = life.byzantine_handlers, list[str]()
-    pool = _pool_of(life.node)
+    wrapper: Callable[[PieceChannel, list[str]], _ByzantineChannel],
+) -> HitCounter:
+    instance = injection.running_instance(name)
+    if instance is None:
+        return no_hits
+    active_handlers, misbehaviors = instance.byzantine_handlers, list[str]()
+    pool = _get_connection_manager(instance.node)
     honest: ChannelHandler = pool._channel_handler
 
     async def serve(channel: PieceChannel) -> None:
-        await honest(liar(channel, lies) if serve in liars else channel)
+        await honest(wrapper(channel, misbehaviors) if serve in active_handlers else channel)
 
     pool._channel_handler = serve
-    strike.stands(liars, serve, for_s)
-    return lambda: len(lies)
+    injection.add_condition(active_handlers, serve, for_s)
+    return lambda: len(misbehaviors)
 
 
-@applies(GarbageFrames)
-async def _send_garbage(strike: Strike, fault: GarbageFrames) -> Bites:
-    garbage = strike.world.streams.get(f"liar/{fault.node}").randbytes(4096)
-    return await _provoke(strike, fault.node, fault.victim, partial(_send_raw, garbage))
+@fault_handler(GarbageFrames)
+async def _inject_garbage_frames(injection: Injection, fault: GarbageFrames) -> HitCounter:
+    garbage = injection.cluster.streams.get(f"liar/{fault.node}").randbytes(4096)
+    return await _expect_disconnects(
+        injection, fault.node, fault.victim, partial(_send_raw, garbage)
+    )
 
 
-@applies(CborBomb)
-async def _send_bombs(strike: Strike, fault: CborBomb) -> Bites:
-    bombs = [partial(_send_message, bomb) for bomb in _BOMBS]
-    return await _provoke(strike, fault.node, fault.victim, *bombs)
+@fault_handler(CborBomb)
+async def _inject_cbor_bomb(injection: Injection, fault: CborBomb) -> HitCounter:
+    bombs = [partial(_send_message, bomb) for bomb in _CBOR_BOMBS]
+    return await _expect_disconnects(injection, fault.node, fault.victim, *bombs)
 
 
-@applies(OversizedMessage)
-async def _send_too_much(strike: Strike, fault: OversizedMessage) -> Bites:
+@fault_handler(OversizedMessage)
+async def _inject_oversized_message(injection: Injection, fault: OversizedMessage) -> HitCounter:
     sent = partial(_send_message, bytes(MAX_MESSAGE_BYTES + 1))
-    return await _provoke(strike, fault.node, fault.victim, sent)
+    return await _expect_disconnects(injection, fault.node, fault.victim, sent)
 
 
 async def _send_raw(data: bytes, connection: NodeConnection) -> None:
@@ -160,171 +167,188 @@ async def _send_message(data: bytes, connection: NodeConnection) -> None:
     await connection.send(data)
 
 
-async def _provoke(
-    strike: Strike,
-    liar: str,
+async def _expect_disconnects(
+    injection: Injection,
+    attacker: str,
     victim: str,
-    *provocations: Callable[[NodeConnection], Awaitable[None]],
-) -> Bites:
+    *attacks: Callable[[NodeConnection], Awaitable[None]],
+) -> HitCounter:
     """Opens a connection for each of `provocations`; bites those on which the victim hung up.
     A victim that does not is a violation."""
-    if strike.life(liar) is None or strike.life(victim) is None:
-        return nothing
-    hung_up = 0
-    for provocation in provocations:
-        told = await strike.world.run_on(
-            liar, partial(_told_to_go, strike, liar, victim, provocation)
+    if injection.running_instance(attacker) is None or injection.running_instance(victim) is None:
+        return no_hits
+    disconnects = 0
+    for attack in attacks:
+        disconnected = await injection.cluster.run_on(
+            attacker, partial(_is_disconnected_after, injection, attacker, victim, attack)
         )
-        if not told and strike.life(victim) is not None and strike.life(liar) is not None:
-            strike.world.report_violation(
-                f"{victim} goes on listening to {liar}, which sends nonsense"
+        if (
+            not disconnected
+            and injection.running_instance(victim) is not None
+            and injection.running_instance(attacker) is not None
+        ):
+            injection.cluster.report_violation(
+                f"{victim} goes on listening to {attacker}, which sends nonsense"
             )
-        hung_up += told
-    return lambda: hung_up
+        disconnects += disconnected
+    return lambda: disconnects
 
 
-async def _told_to_go(
-    strike: Strike,
-    liar: str,
+async def _is_disconnected_after(
+    injection: Injection,
+    attacker: str,
     victim: str,
-    provocation: Callable[[NodeConnection], Awaitable[None]],
+    attack: Callable[[NodeConnection], Awaitable[None]],
     node: SimNode,
 ) -> bool:
-    life, other = strike.world.machines[liar].instance, strike.world.machines[victim]
-    assert life is not None
-    terms: HandshakeParams = _pool_of(node)._handshake_params
+    instance, other = (
+        injection.cluster.machines[attacker].instance,
+        injection.cluster.machines[victim],
+    )
+    assert instance is not None
+    params: HandshakeParams = _get_connection_manager(node)._handshake_params
 
     async def body(connection: NodeConnection) -> None:
-        await provocation(connection)
+        await attack(connection)
         while True:
             await connection.receive()
 
     opened: list[SimStream] = []
 
-    async def provoke() -> bool:
+    async def attack_victim() -> bool:
         with suppress(GossipcacheError, trio.EndOfChannel, OSError):
-            stream = await life.host.dial(Address(other.ip, 7100))
+            stream = await instance.host.dial(Address(other.ip, 7100))
             assert isinstance(stream, SimStream)
             opened.append(stream)
-            await run_connection(stream, "dialler", terms, body)
+            await run_connection(stream, "dialler", params, body)
         return True
 
-    async def wait() -> None:
+    async def enforce_timeout() -> None:
         """Time in which the victim stands still or is cut off does not count."""
-        left_s = _PATIENCE_S
+        left_s = _DISCONNECT_TIMEOUT_S
         while left_s > 0:
             await trio.sleep(1.0)
             is_held = other.instance is not None and other.instance.process.is_suspended
-            left_s -= not is_held and strike.world.fabric.is_connected(life.host.ip, other.ip)
-        patience.cancel()
+            left_s -= not is_held and injection.cluster.fabric.is_connected(
+                instance.host.ip, other.ip
+            )
+        timeout_scope.cancel()
 
-    with trio.CancelScope() as patience:
-        return await run_with_background(wait, provoke)
+    with trio.CancelScope() as timeout_scope:
+        return await run_with_background(enforce_timeout, attack_victim)
     # A firewall may have forgotten the connection. Then nobody hears that the victim hung up.
     return any(stream.is_blackholed for stream in opened)
 
 
-@applies(BadSignature)
-async def _forge_signatures(strike: Strike, fault: BadSignature) -> Bites:
-    world = strike.world
-    victim = _victim(strike, fault.node, fault.victim)
+@fault_handler(BadSignature)
+async def _inject_bad_signature(injection: Injection, fault: BadSignature) -> HitCounter:
+    cluster = injection.cluster
+    victim = _lookup_victim(injection, fault.node, fault.victim)
     if victim is None:
-        return nothing
-    liar = world.machines[fault.node]
+        return no_hits
+    attacker = cluster.machines[fault.node]
     third = next(
-        (name for name in world.running_names() if name not in (fault.node, fault.victim)), None
+        (name for name in cluster.running_names() if name not in (fault.node, fault.victim)), None
     )
-    accusation = forged_gossip.death(liar, victim)
+    accusation = forged_gossip.accuse_dead(attacker, victim)
     if third is not None:
-        accusation = forged_gossip.in_the_name_of(world.machines[third], accusation)
-    before = _counted(strike, "gossip_forged")
-    await forged_gossip.gossip(world, liar, (forged_gossip.readdressed(victim),), (accusation,))
-    return lambda: _counted(strike, "gossip_forged") - before
+        accusation = forged_gossip.impersonate(cluster.machines[third], accusation)
+    before = _sum_metric(injection, "gossip_forged")
+    await forged_gossip.broadcast(
+        cluster, attacker, (forged_gossip.forge_address(victim),), (accusation,)
+    )
+    return lambda: _sum_metric(injection, "gossip_forged") - before
 
 
-@applies(ForgedSuspicion)
-async def _slander(strike: Strike, fault: ForgedSuspicion) -> Bites:
-    refuted = _counted(strike, "gossip_refutations", fault.victim)
+@fault_handler(ForgedSuspicion)
+async def _inject_forged_suspicion(injection: Injection, fault: ForgedSuspicion) -> HitCounter:
+    refuted = _sum_metric(injection, "gossip_refutations", fault.victim)
     for _ in range(fault.times):
-        victim = _victim(strike, fault.node, fault.victim)
+        victim = _lookup_victim(injection, fault.node, fault.victim)
         if victim is None:
             break
-        liar = strike.world.machines[fault.node]
-        await forged_gossip.gossip(strike.world, liar, (), (forged_gossip.death(liar, victim),))
+        attacker = injection.cluster.machines[fault.node]
+        await forged_gossip.broadcast(
+            injection.cluster, attacker, (), (forged_gossip.accuse_dead(attacker, victim),)
+        )
         await trio.sleep(1.0)
-    return lambda: _counted(strike, "gossip_refutations", fault.victim) - refuted
+    return lambda: _sum_metric(injection, "gossip_refutations", fault.victim) - refuted
 
 
-@applies(FalseWitnesses)
-async def _call_witnesses(strike: Strike, fault: FalseWitnesses) -> Bites:
-    world = strike.world
-    victim = _victim(strike, fault.node, fault.victim)
+@fault_handler(FalseWitnesses)
+async def _inject_false_witnesses(injection: Injection, fault: FalseWitnesses) -> HitCounter:
+    cluster = injection.cluster
+    victim = _lookup_victim(injection, fault.node, fault.victim)
     if victim is None:
-        return nothing
-    liar = world.machines[fault.node]
+        return no_hits
+    attacker = cluster.machines[fault.node]
     others = [
-        world.machines[n] for n in world.running_names() if n not in (fault.node, fault.victim)
+        cluster.machines[n] for n in cluster.running_names() if n not in (fault.node, fault.victim)
     ][:2]
-    before = _counted(strike, "gossip_forged")
-    said = forged_gossip.death(liar, victim)
-    forged = tuple(forged_gossip.in_the_name_of(other, said) for other in others)
-    once_said = tuple(forged_gossip.death(other, victim, before=True) for other in others)
-    await forged_gossip.gossip(world, liar, (), forged)
-    await forged_gossip.gossip(world, liar, (), once_said)
-    return lambda: _counted(strike, "gossip_forged") - before
+    before = _sum_metric(injection, "gossip_forged")
+    accusation = forged_gossip.accuse_dead(attacker, victim)
+    forged = tuple(forged_gossip.impersonate(other, accusation) for other in others)
+    stale = tuple(forged_gossip.accuse_dead(other, victim, before=True) for other in others)
+    await forged_gossip.broadcast(cluster, attacker, (), forged)
+    await forged_gossip.broadcast(cluster, attacker, (), stale)
+    return lambda: _sum_metric(injection, "gossip_forged") - before
 
 
-@applies(ForgedIncarnation)
-async def _forge_incarnations(strike: Strike, fault: ForgedIncarnation) -> Bites:
-    world = strike.world
-    victim = _victim(strike, fault.node, fault.victim)
-    me = _victim(strike, fault.node, fault.node)
+@fault_handler(ForgedIncarnation)
+async def _inject_forged_incarnation(injection: Injection, fault: ForgedIncarnation) -> HitCounter:
+    cluster = injection.cluster
+    victim = _lookup_victim(injection, fault.node, fault.victim)
+    me = _lookup_victim(injection, fault.node, fault.node)
     if victim is None or me is None:
-        return nothing
-    liar = world.machines[fault.node]
-    record = forged_gossip.from_the_future(liar.identity, me)
-    refuted = _counted(strike, "gossip_refutations", fault.node)
-    world.oracle.record_incarnation(me.node_id.hex(), me.incarnation + forged_gossip.FAR_AHEAD)
-    await forged_gossip.gossip(
-        world, liar, (record,), (forged_gossip.death(liar, victim, ahead=True),)
+        return no_hits
+    attacker = cluster.machines[fault.node]
+    record = forged_gossip.sign_future_record(attacker.identity, me)
+    refuted = _sum_metric(injection, "gossip_refutations", fault.node)
+    cluster.oracle.record_incarnation(
+        me.node_id.hex(), me.incarnation + forged_gossip.INCARNATION_JUMP
     )
-    return lambda: _counted(strike, "gossip_refutations", fault.node) - refuted
+    await forged_gossip.broadcast(
+        cluster, attacker, (record,), (forged_gossip.accuse_dead(attacker, victim, ahead=True),)
+    )
+    return lambda: _sum_metric(injection, "gossip_refutations", fault.node) - refuted
 
 
-def _victim(strike: Strike, liar: str, victim: str) -> Member | None:
+def _lookup_victim(injection: Injection, attacker: str, victim: str) -> Member | None:
     """What the liar knows of its victim; None if one of them is not there."""
-    if strike.life(liar) is None or victim not in strike.world.machines:
+    if injection.running_instance(attacker) is None or victim not in injection.cluster.machines:
         return None
-    return forged_gossip.seen_by(strike.world, liar, victim)
+    return forged_gossip.lookup_member(injection.cluster, attacker, victim)
 
 
-def _counted(strike: Strike, metric: str, name: str | None = None) -> int:
+def _sum_metric(injection: Injection, metric: str, name: str | None = None) -> int:
     """A counter of one running node, or of all together."""
-    names = strike.world.running_names() if name is None else [name]
-    lives = [strike.life(each) for each in names]
-    return sum(int(life.node.metrics.value(metric)) for life in lives if life is not None)
+    names = injection.cluster.running_names() if name is None else [name]
+    instances = [injection.running_instance(node_name) for node_name in names]
+    return sum(
+        int(instance.node.metrics.value(metric)) for instance in instances if instance is not None
+    )
 
 
-class _LyingChannel:
+class _ByzantineChannel:
     """A `PieceChannel` that is honest; liars override what they lie about."""
 
-    def __init__(self, true: Any, lies: list[str]) -> None:
-        self.true = true
-        self.lies = lies
+    def __init__(self, inner: Any, misbehaviors: list[str]) -> None:
+        self.inner = inner
+        self.misbehaviors = misbehaviors
         """What was ever said that is not so."""
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.true, name)
+        return getattr(self.inner, name)
 
 
-class _Truncating(_LyingChannel):
+class _TruncatingChannel(_ByzantineChannel):
     """Sends the first half of each piece and hangs up."""
 
     async def send_piece(
         self, request_id: int, file: DiskFile, offset: int, count: int, *_pay: Any
     ) -> None:
         """Sends what a parent that dies in the midst of a piece does."""
-        self.lies.append(f"half of the piece at {offset}")
+        self.misbehaviors.append(f"half of the piece at {offset}")
         prefix = encode_piece_prefix(request_id, count)
         half = file.read_at(offset, count // 2)
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
@@ -333,43 +357,43 @@ class _Truncating(_LyingChannel):
         raise NodeUnreachable("the liar hung up")
 
 
-class _Shortening(_LyingChannel):
+class _ShortPieceChannel(_ByzantineChannel):
     """Sends each piece a byte too short."""
 
     async def send_piece(
         self, request_id: int, file: DiskFile, offset: int, count: int, *pay: Any
     ) -> None:
         """Sends a frame that is whole, of a piece that is not."""
-        self.lies.append(f"a short piece at {offset}")
-        await self.true.send_piece(request_id, file, offset, count - 1, *pay)
+        self.misbehaviors.append(f"a short piece at {offset}")
+        await self.inner.send_piece(request_id, file, offset, count - 1, *pay)
 
 
-class _Boasting(_LyingChannel):
+class _FalseHaveChannel(_ByzantineChannel):
     """Says that it has every piece, and refuses every other one that it is asked for."""
 
     async def send(self, message: Message) -> None:
         """Turns "I have some pieces" into "I have all"."""
         if isinstance(message, OpenTaskResponse) and not message.complete:
             message = OpenTaskResponse(complete=True)
-        await self.true.send(message)
+        await self.inner.send(message)
 
     async def send_piece(
         self, request_id: int, file: DiskFile, offset: int, count: int, *pay: Any
     ) -> None:
         """Sends a piece, or says that it is not there."""
         if request_id % 2:
-            self.lies.append(f"no piece at {offset}")
-            await self.true.send(PieceRefused(request_id=request_id))
+            self.misbehaviors.append(f"no piece at {offset}")
+            await self.inner.send(PieceRefused(request_id=request_id))
         else:
-            await self.true.send_piece(request_id, file, offset, count, *pay)
+            await self.inner.send_piece(request_id, file, offset, count, *pay)
 
 
-class _Mute(_LyingChannel):
+class _MuteChannel(_ByzantineChannel):
     """Accepts, and never says a word."""
 
     async def send(self, message: Message) -> None:
         """Says nothing, for as long as the child has patience."""
-        self.lies.append(type(message).__name__)
+        self.misbehaviors.append(type(message).__name__)
         await trio.sleep_forever()
 
     async def send_piece(self, *_: Any) -> None:
@@ -377,27 +401,27 @@ class _Mute(_LyingChannel):
         await trio.sleep_forever()
 
 
-class _Promising(_LyingChannel):
+class _EndlessQueueChannel(_ByzantineChannel):
     """Says of each piece that it still waits in the queue, for ever."""
 
-    def __init__(self, true: Any, lies: list[str]) -> None:
-        super().__init__(true, lies)
-        self._asked: int | None = None
+    def __init__(self, inner: Any, misbehaviors: list[str]) -> None:
+        super().__init__(inner, misbehaviors)
+        self._request_id: int | None = None
 
     async def receive(self) -> Message:
         """Keeps requests to itself, and answers each two seconds."""
         while True:
             with trio.move_on_after(2.0):
-                message: Message = await self.true.receive()
+                message: Message = await self.inner.receive()
                 if not isinstance(message, PieceRequest):
                     return message
-                self._asked = message.request_id
-            if self._asked is not None:
-                self.lies.append(f"still queued: {self._asked}")
-                await self.true.send(PieceQueued(request_id=self._asked))
+                self._request_id = message.request_id
+            if self._request_id is not None:
+                self.misbehaviors.append(f"still queued: {self._request_id}")
+                await self.inner.send(PieceQueued(request_id=self._request_id))
 
 
-def _pool_of(node: SimNode) -> Any:
+def _get_connection_manager(node: SimNode) -> Any:
     """The connections of a node. Liars reach into them."""
     links: Any = node.services.transport
     return links._transport

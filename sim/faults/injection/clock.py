@@ -4,41 +4,41 @@ from __future__ import annotations
 
 from sim.cluster.machine import ClockError
 from sim.faults import ClockDrift, ClockSkew, ClockStepBack, ClockStepForward
-from sim.faults.injection.dispatch import Bites, Strike, applies, nothing
-from sim.faults.injection.process import start
+from sim.faults.injection.dispatch import HitCounter, Injection, fault_handler, no_hits
+from sim.faults.injection.process import start_node
 
 
-@applies(ClockSkew)
-async def _skew(strike: Strike, fault: ClockSkew) -> Bites:
-    if strike.life(fault.node) is None:
-        return nothing
-    await strike.world.kill(fault.node)
-    bites = _set_wrong(strike, fault.node, fault.for_s, ahead_s=fault.by_s)
-    await start(strike.world, fault.node)
-    return bites
+@fault_handler(ClockSkew)
+async def _inject_clock_skew(injection: Injection, fault: ClockSkew) -> HitCounter:
+    if injection.running_instance(fault.node) is None:
+        return no_hits
+    await injection.cluster.kill(fault.node)
+    count_hits = _add_clock_error(injection, fault.node, fault.for_s, ahead_s=fault.by_s)
+    await start_node(injection.cluster, fault.node)
+    return count_hits
 
 
-@applies(ClockDrift)
-async def _drift(strike: Strike, fault: ClockDrift) -> Bites:
-    return _set_wrong(strike, fault.node, fault.for_s, rate=fault.rate)
+@fault_handler(ClockDrift)
+async def _inject_clock_drift(injection: Injection, fault: ClockDrift) -> HitCounter:
+    return _add_clock_error(injection, fault.node, fault.for_s, rate=fault.rate)
 
 
-@applies(ClockStepBack)
-async def _step_back(strike: Strike, fault: ClockStepBack) -> Bites:
-    return _set_wrong(strike, fault.node, fault.for_s, ahead_s=-fault.by_s)
+@fault_handler(ClockStepBack)
+async def _inject_clock_step_back(injection: Injection, fault: ClockStepBack) -> HitCounter:
+    return _add_clock_error(injection, fault.node, fault.for_s, ahead_s=-fault.by_s)
 
 
-@applies(ClockStepForward)
-async def _step_forward(strike: Strike, fault: ClockStepForward) -> Bites:
-    return _set_wrong(strike, fault.node, fault.for_s, ahead_s=fault.by_s)
+@fault_handler(ClockStepForward)
+async def _inject_clock_step_forward(injection: Injection, fault: ClockStepForward) -> HitCounter:
+    return _add_clock_error(injection, fault.node, fault.for_s, ahead_s=fault.by_s)
 
 
-def _set_wrong(
-    strike: Strike, name: str, for_s: float, *, ahead_s: float = 0.0, rate: float = 0.0
-) -> Bites:
-    machine = strike.world.machines.get(name)
+def _add_clock_error(
+    injection: Injection, name: str, for_s: float, *, ahead_s: float = 0.0, rate: float = 0.0
+) -> HitCounter:
+    machine = injection.cluster.machines.get(name)
     if machine is None:
-        return nothing
-    wrong = ClockError(strike.world.clock.now, ahead_s, rate)
-    strike.stands(machine.wall_clock.errors, wrong, for_s)
-    return lambda: wrong.hits
+        return no_hits
+    error = ClockError(injection.cluster.clock.now, ahead_s, rate)
+    injection.add_condition(machine.wall_clock.errors, error, for_s)
+    return lambda: error.hits

@@ -18,117 +18,121 @@ from sim.faults import (
     VanishedFile,
     WriteError,
 )
-from sim.faults.injection.dispatch import Bites, Strike, applies, nothing
-from sim.storage.defects import LostWriteDefect as Losing
-from sim.storage.defects import MisdirectedWriteDefect as Misdirecting
-from sim.storage.defects import TornWriteDefect as Tearing
+from sim.faults.injection.dispatch import HitCounter, Injection, fault_handler, no_hits
+from sim.storage.defects import LostWriteDefect, MisdirectedWriteDefect, TornWriteDefect
 from sim.storage.disk import SimDisk
 from sim.storage.inodes import Defect
 
 
-def _stands(strike: Strike, name: str, for_s: float, defect: Defect) -> Bites:
+def _add_defect(injection: Injection, name: str, for_s: float, defect: Defect) -> HitCounter:
     """A machine's disk has a `defect` for a while."""
-    disk = _disk(strike, name)
+    disk = _find_disk(injection, name)
     if disk is None:
-        return nothing
-    strike.stands(disk.medium.defects, defect, for_s)
+        return no_hits
+    injection.add_condition(disk.medium.defects, defect, for_s)
     return lambda: defect.hits
 
 
-def _goes_astray(strike: Strike, name: str, for_s: float, defect: Defect) -> Bites:
+def _add_cache_masked_defect(
+    injection: Injection, name: str, for_s: float, defect: Defect
+) -> HitCounter:
     """A write of a machine goes astray. The page cache hides that for a while."""
-    disk = _disk(strike, name)
+    disk = _find_disk(injection, name)
     if disk is not None:
-        strike.ends(for_s, disk.medium.drop_cache)
-    return _stands(strike, name, for_s, defect)
+        injection.schedule_undo(for_s, disk.medium.drop_cache)
+    return _add_defect(injection, name, for_s, defect)
 
 
-def _disk(strike: Strike, name: str) -> SimDisk | None:
-    machine = strike.world.machines.get(name)
+def _find_disk(injection: Injection, name: str) -> SimDisk | None:
+    machine = injection.cluster.machines.get(name)
     return None if machine is None else machine.disk
 
 
-@applies(DiskFull)
-async def _fill(strike: Strike, fault: DiskFull) -> Bites:
-    disk = _disk(strike, fault.node)
+@fault_handler(DiskFull)
+async def _inject_disk_full(injection: Injection, fault: DiskFull) -> HitCounter:
+    disk = _find_disk(injection, fault.node)
     capacity_bytes = fault.free_bytes + (0 if disk is None else disk.used_bytes)
-    return _stands(strike, fault.node, fault.for_s, Defect(capacity_bytes=capacity_bytes))
+    return _add_defect(injection, fault.node, fault.for_s, Defect(capacity_bytes=capacity_bytes))
 
 
-@applies(ReadError)
-async def _fail_reads(strike: Strike, fault: ReadError) -> Bites:
-    return _stands(
-        strike, fault.node, fault.for_s, Defect(failing_operation="read", count=fault.count)
+@fault_handler(ReadError)
+async def _inject_read_error(injection: Injection, fault: ReadError) -> HitCounter:
+    return _add_defect(
+        injection, fault.node, fault.for_s, Defect(failing_operation="read", count=fault.count)
     )
 
 
-@applies(WriteError)
-async def _fail_writes(strike: Strike, fault: WriteError) -> Bites:
-    return _stands(
-        strike, fault.node, fault.for_s, Defect(failing_operation="write", count=fault.count)
+@fault_handler(WriteError)
+async def _inject_write_error(injection: Injection, fault: WriteError) -> HitCounter:
+    return _add_defect(
+        injection, fault.node, fault.for_s, Defect(failing_operation="write", count=fault.count)
     )
 
 
-@applies(SyncError)
-async def _fail_syncs(strike: Strike, fault: SyncError) -> Bites:
-    return _stands(
-        strike, fault.node, fault.for_s, Defect(failing_operation="sync", count=fault.count)
+@fault_handler(SyncError)
+async def _inject_sync_error(injection: Injection, fault: SyncError) -> HitCounter:
+    return _add_defect(
+        injection, fault.node, fault.for_s, Defect(failing_operation="sync", count=fault.count)
     )
 
 
-@applies(TornWrite)
-async def _tear(strike: Strike, fault: TornWrite) -> Bites:
-    torn = Tearing(lose_power=partial(strike.world.lose_power, fault.node))
-    return _stands(strike, fault.node, fault.for_s, torn)
+@fault_handler(TornWrite)
+async def _inject_torn_write(injection: Injection, fault: TornWrite) -> HitCounter:
+    torn = TornWriteDefect(lose_power=partial(injection.cluster.lose_power, fault.node))
+    return _add_defect(injection, fault.node, fault.for_s, torn)
 
 
-@applies(LostWrite)
-async def _lose(strike: Strike, fault: LostWrite) -> Bites:
-    return _goes_astray(strike, fault.node, fault.for_s, Losing(min_bytes=fault.min_bytes))
+@fault_handler(LostWrite)
+async def _inject_lost_write(injection: Injection, fault: LostWrite) -> HitCounter:
+    return _add_cache_masked_defect(
+        injection, fault.node, fault.for_s, LostWriteDefect(min_bytes=fault.min_bytes)
+    )
 
 
-@applies(MisdirectedWrite)
-async def _misdirect(strike: Strike, fault: MisdirectedWrite) -> Bites:
-    return _goes_astray(strike, fault.node, fault.for_s, Misdirecting(min_bytes=fault.min_bytes))
+@fault_handler(MisdirectedWrite)
+async def _inject_misdirected_write(injection: Injection, fault: MisdirectedWrite) -> HitCounter:
+    return _add_cache_masked_defect(
+        injection, fault.node, fault.for_s, MisdirectedWriteDefect(min_bytes=fault.min_bytes)
+    )
 
 
-@applies(SlowSync)
-async def _slow_syncs(strike: Strike, fault: SlowSync) -> Bites:
-    return _stands(strike, fault.node, fault.for_s, Defect(sync_delay_s=fault.seconds))
+@fault_handler(SlowSync)
+async def _inject_slow_sync(injection: Injection, fault: SlowSync) -> HitCounter:
+    return _add_defect(injection, fault.node, fault.for_s, Defect(sync_delay_s=fault.seconds))
 
 
-@applies(ReadOnlyDisk)
-async def _mount_read_only(strike: Strike, fault: ReadOnlyDisk) -> Bites:
-    return _stands(strike, fault.node, fault.for_s, Defect(read_only=True))
+@fault_handler(ReadOnlyDisk)
+async def _inject_read_only_disk(injection: Injection, fault: ReadOnlyDisk) -> HitCounter:
+    return _add_defect(injection, fault.node, fault.for_s, Defect(read_only=True))
 
 
-@applies(BitRot)
-async def _rot(strike: Strike, fault: BitRot) -> Bites:
-    disk = _disk(strike, fault.node)
+@fault_handler(BitRot)
+async def _inject_bit_rot(injection: Injection, fault: BitRot) -> HitCounter:
+    disk = _find_disk(injection, fault.node)
     if disk is None or not _is_file(disk, fault.path):
-        return nothing
+        return no_hits
     disk.flip_bit(PurePath(fault.path), fault.offset)
-    return _bites(disk, "rot")
+    return _make_hit_counter(disk, "rot")
 
 
-@applies(VanishedFile)
-async def _vanish(strike: Strike, fault: VanishedFile) -> Bites:
-    disk, path = _disk(strike, fault.node), PurePath(fault.path)
+@fault_handler(VanishedFile)
+async def _inject_vanished_file(injection: Injection, fault: VanishedFile) -> HitCounter:
+    disk, path = _find_disk(injection, fault.node), PurePath(fault.path)
     if disk is None or not _is_file(disk, fault.path):
-        return nothing
+        return no_hits
     with disk.suspend_faults():
         disk.remove(path)
         disk.sync_dir(path.parent)
     disk.medium.vanished[path] = None
-    return _bites(disk, "vanished")
+    return _make_hit_counter(disk, "vanished")
 
 
-def _bites(disk: SimDisk, kind: str) -> Bites:
+def _make_hit_counter(disk: SimDisk, kind: str) -> HitCounter:
     """How often a fault of `kind` took effect from now on."""
     before = disk.fault_hits.get(kind, 0)
     return lambda: disk.fault_hits.get(kind, 0) - before
 
 
 def _is_file(disk: SimDisk, path: str) -> bool:
-    stamp = disk.stat(PurePath(path))
-    return stamp is not None and stamp.kind == "file"
+    stat = disk.stat(PurePath(path))
+    return stat is not None and stat.kind == "file"

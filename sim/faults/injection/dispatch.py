@@ -18,92 +18,92 @@ from sim.kernel.event_heap import Timer
 
 C = TypeVar("C")
 F = TypeVar("F", bound=Fault)
-Bites = Callable[[], int]
+HitCounter = Callable[[], int]
 """How often a fault took effect so far."""
-Apply = Callable[["Strike", F], Awaitable[Bites]]
+FaultHandler = Callable[["Injection", F], Awaitable[HitCounter]]
 
-_APPLIED: dict[type[Fault], Apply[Any]] = {}
+_HANDLERS: dict[type[Fault], FaultHandler[Any]] = {}
 
 
-class Strike:
+class Injection:
     """One fault as it is applied."""
 
-    def __init__(self, world: SimCluster) -> None:
-        self.world = world
-        self._beginnings: list[Timer] = []
-        self._endings: list[tuple[Timer, Callable[[], None]]] = []
+    def __init__(self, cluster: SimCluster) -> None:
+        self.cluster = cluster
+        self._action_timers: list[Timer] = []
+        self._undo_timers: list[tuple[Timer, Callable[[], None]]] = []
 
-    def stands(
+    def add_condition(
         self,
         conditions: list[C],
         condition: C,
         for_s: float,
-        changed: Callable[[], None] = lambda: None,
+        on_change: Callable[[], None] = lambda: None,
     ) -> None:
         """Makes `condition` one of the `conditions` of a machine for `for_s` seconds. What holds
         at an instant follows from all that stand then. So no fault ends another. `changed` is
         called after each change."""
         conditions.append(condition)
-        changed()
+        on_change()
 
         def end() -> None:
             conditions.remove(condition)
-            changed()
+            on_change()
 
-        self.ends(for_s, end)
+        self.schedule_undo(for_s, end)
 
-    def ends(self, after_s: float, undo: Callable[[], None]) -> None:
+    def schedule_undo(self, after_s: float, undo: Callable[[], None]) -> None:
         """Calls `undo` in `after_s` seconds, or when all is healed if that is earlier."""
-        self._endings.append((self.world.clock.call_later(after_s, undo), undo))
+        self._undo_timers.append((self.cluster.clock.call_later(after_s, undo), undo))
 
-    def begins(self, after_s: float, work: Callable[[], None]) -> None:
+    def schedule_action(self, after_s: float, action: Callable[[], None]) -> None:
         """Calls `work` in `after_s` seconds, unless all is healed before."""
-        self._beginnings.append(self.world.clock.call_later(after_s, work))
+        self._action_timers.append(self.cluster.clock.call_later(after_s, action))
 
     def heal(self) -> None:
         """Ends what has not ended yet."""
-        for timer in self._beginnings:
+        for timer in self._action_timers:
             timer.cancel()
-        for timer, undo in self._endings:
+        for timer, undo in self._undo_timers:
             if timer.is_pending:
                 timer.cancel()
                 undo()
 
-    def life(self, name: str) -> NodeInstance | None:
+    def running_instance(self, name: str) -> NodeInstance | None:
         """The process of a machine's node that runs and serves; None if there is none."""
-        machine = self.world.machines.get(name)
-        life = machine.instance if machine is not None and machine.is_up else None
-        return life if life is not None and life.started.is_set() else None
+        machine = self.cluster.machines.get(name)
+        instance = machine.instance if machine is not None and machine.is_up else None
+        return instance if instance is not None and instance.started.is_set() else None
 
-    def ips(self, *names: str) -> frozenset[str]:
+    def addresses_of(self, *names: str) -> frozenset[str]:
         """The addresses of machines."""
-        machines = self.world.machines
+        machines = self.cluster.machines
         return frozenset(machines[name].ip for name in names if name in machines)
 
 
-def applies(kind: type[F]) -> Callable[[Apply[F]], Apply[F]]:
+def fault_handler(kind: type[F]) -> Callable[[FaultHandler[F]], FaultHandler[F]]:
     """Registers the function below it for faults of `kind`."""
 
-    def registered(function: Apply[F]) -> Apply[F]:
-        _APPLIED[kind] = function
+    def register(function: FaultHandler[F]) -> FaultHandler[F]:
+        _HANDLERS[kind] = function
         return function
 
-    return registered
+    return register
 
 
-def applied_kinds() -> set[type[Fault]]:
+def handled_fault_types() -> set[type[Fault]]:
     """The kinds for which there is a function."""
-    return set(_APPLIED)
+    return set(_HANDLERS)
 
 
-async def apply(strike: Strike, fault: Fault) -> Bites:
+async def apply_fault(injection: Injection, fault: Fault) -> HitCounter:
     """Applies `fault`; returns when it stands, or is over where it takes its time."""
     try:
-        return await _APPLIED[type(fault)](strike, fault)
+        return await _HANDLERS[type(fault)](injection, fault)
     except (NodeKilled, GossipcacheError):
-        return nothing  # another fault was faster
+        return no_hits  # another fault was faster
 
 
-def nothing() -> int:
+def no_hits() -> int:
     """A fault that bites nobody."""
     return 0

@@ -25,28 +25,28 @@ from sim.cluster.client import SimNode
 from sim.cluster.machine import SimMachine
 from sim.faults import ForgedDeletion, ForgedPolicy, MintedKeys, RivalManifest
 from sim.faults.injection import forged_gossip
-from sim.faults.injection.dispatch import Bites, Strike, applies, nothing
+from sim.faults.injection.dispatch import HitCounter, Injection, fault_handler, no_hits
 
-ANSWER_TIMEOUT_S = 5.0
-FAR_NUMBER = 1 << 40
+REQUEST_TIMEOUT_S = 5.0
+FUTURE_POLICY_NUMBER = 1 << 40
 """Of a charter that nobody has."""
 
 Request = tuple[Message, type[Message]]
 
 
-@applies(MintedKeys)
-async def _mint(strike: Strike, fault: MintedKeys) -> Bites:
-    world = strike.world
-    if strike.life(fault.node) is None or fault.victim not in world.machines:
-        return nothing
-    liar = world.machines[fault.node]
-    victim = forged_gossip.seen_by(world, fault.node, fault.victim)
-    me = forged_gossip.seen_by(world, fault.node, fault.node)
+@fault_handler(MintedKeys)
+async def _inject_minted_keys(injection: Injection, fault: MintedKeys) -> HitCounter:
+    cluster = injection.cluster
+    if injection.running_instance(fault.node) is None or fault.victim not in cluster.machines:
+        return no_hits
+    attacker = cluster.machines[fault.node]
+    victim = forged_gossip.lookup_member(cluster, fault.node, fault.victim)
+    me = forged_gossip.lookup_member(cluster, fault.node, fault.node)
     if victim is None or me is None:
-        return nothing
-    random = world.streams.get(f"liar/{fault.node}")
-    keys = [Identity(random.randbytes(SEED_BYTES)) for _ in range(fault.keys)]
-    cluster_id = liar.cluster.cluster_id
+        return no_hits
+    rng = cluster.streams.get(f"liar/{fault.node}")
+    keys = [Identity(rng.randbytes(SEED_BYTES)) for _ in range(fault.keys)]
+    cluster_id = attacker.cluster.cluster_id
     profile = MemberProfile(cluster_id, "minted", me.address, frozenset(("peer", "scheduler")))
     push = SyncPush(
         records=tuple(profile.sign_record(key, 1, "active").record for key in keys),
@@ -55,18 +55,18 @@ async def _mint(strike: Strike, fault: MintedKeys) -> Bites:
             for key in keys
         ),
     )
-    before = _counted(strike, "members_unadmitted")
-    for target in _others(strike, liar):
-        await world.run_on(fault.node, partial(_tell, target, push))
-    return lambda: _counted(strike, "members_unadmitted") - before
+    before = _sum_metric(injection, "members_unadmitted")
+    for target in _other_node_ids(injection, attacker):
+        await cluster.run_on(fault.node, partial(_notify, target, push))
+    return lambda: _sum_metric(injection, "members_unadmitted") - before
 
 
-@applies(RivalManifest)
-async def _rival(strike: Strike, fault: RivalManifest) -> Bites:
-    genuine = await _record(strike, fault.node, fault.cid)
+@fault_handler(RivalManifest)
+async def _inject_rival_manifest(injection: Injection, fault: RivalManifest) -> HitCounter:
+    genuine = await _read_manifest(injection, fault.node, fault.cid)
     if genuine is None:
-        return nothing
-    liar = strike.world.machines[fault.node]
+        return no_hits
+    attacker = injection.cluster.machines[fault.node]
     requests: list[Request] = []
     for later in (0, 1):
         other = replace(
@@ -74,95 +74,105 @@ async def _rival(strike: Strike, fault: RivalManifest) -> Bites:
             generation=genuine.manifest.generation + later,
             digest="blake3:" + "0" * 64,
         )
-        signed = sign_manifest(other, liar.identity).signed
+        signed = sign_manifest(other, attacker.identity).signed
         for condition in ("", "any"):
             change = RecordChange(
                 task_id=other.task_id, write_id=b"a rival!", manifest=signed, condition=condition
             )
             requests.append((WriteRecordsRequest(changes=(change,)), WriteRecordsResponse))
-    return await _request_all(strike, liar, requests)
+    return await _request_all(injection, attacker, requests)
 
 
-@applies(ForgedDeletion)
-async def _delete(strike: Strike, fault: ForgedDeletion) -> Bites:
-    genuine = await _record(strike, fault.node, fault.cid)
+@fault_handler(ForgedDeletion)
+async def _inject_forged_deletion(injection: Injection, fault: ForgedDeletion) -> HitCounter:
+    genuine = await _read_manifest(injection, fault.node, fault.cid)
     if genuine is None:
-        return nothing
-    liar = strike.world.machines[fault.node]
-    own = sign_manifest(genuine.manifest, liar.identity)
-    present = strike.world.node(fault.node).services.policy.trust.policy_number
+        return no_hits
+    attacker = injection.cluster.machines[fault.node]
+    own = sign_manifest(genuine.manifest, attacker.identity)
+    present = injection.cluster.node(fault.node).services.policy.trust.policy_number
     requests: list[Request] = []
     for dead in (genuine, own):
-        for number in sorted({0, present, FAR_NUMBER}):
-            stone = sign_tombstone(dead, liar.identity, policy_number=number, deleted_at=0)
+        for number in sorted({0, present, FUTURE_POLICY_NUMBER}):
+            tombstone = sign_tombstone(dead, attacker.identity, policy_number=number, deleted_at=0)
             change = RecordChange(
-                task_id=dead.task_id, write_id=b"deleted!", tombstone=stone.signed
+                task_id=dead.task_id, write_id=b"deleted!", tombstone=tombstone.signed
             )
-            drop = DeleteCopyRequest(tombstone=stone.signed, manifest=dead.signed)
+            drop = DeleteCopyRequest(tombstone=tombstone.signed, manifest=dead.signed)
             requests.append((WriteRecordsRequest(changes=(change,)), WriteRecordsResponse))
             requests.append((drop, DeleteCopyResponse))
-    return await _request_all(strike, liar, requests)
+    return await _request_all(injection, attacker, requests)
 
 
-@applies(ForgedPolicy)
-async def _decree(strike: Strike, fault: ForgedPolicy) -> Bites:
-    world = strike.world
-    if strike.life(fault.node) is None:
-        return nothing
-    liar = world.machines[fault.node]
-    made_up = replace(initial_policy(liar.cluster.cluster_id, "anyone"), number=FAR_NUMBER)
-    keys = world.node(fault.node).services.policy.trust.signed_keys
+@fault_handler(ForgedPolicy)
+async def _inject_forged_policy(injection: Injection, fault: ForgedPolicy) -> HitCounter:
+    cluster = injection.cluster
+    if injection.running_instance(fault.node) is None:
+        return no_hits
+    attacker = cluster.machines[fault.node]
+    forged = replace(
+        initial_policy(attacker.cluster.cluster_id, "anyone"), number=FUTURE_POLICY_NUMBER
+    )
+    keys = cluster.node(fault.node).services.policy.trust.signed_keys
     assert keys is not None
-    news = PolicyUpdate(signing_keys=keys, policy=sign_policy(made_up, liar.identity))
-    before = _counted(strike, "decisions_forged")
-    for target in _others(strike, liar):
-        await world.run_on(fault.node, partial(_tell, target, news))
-    return lambda: _counted(strike, "decisions_forged") - before
+    update = PolicyUpdate(signing_keys=keys, policy=sign_policy(forged, attacker.identity))
+    before = _sum_metric(injection, "decisions_forged")
+    for target in _other_node_ids(injection, attacker):
+        await cluster.run_on(fault.node, partial(_notify, target, update))
+    return lambda: _sum_metric(injection, "decisions_forged") - before
 
 
-def _counted(strike: Strike, metric: str) -> int:
-    lives = [strike.life(name) for name in strike.world.running_names()]
-    return sum(int(life.node.metrics.value(metric)) for life in lives if life is not None)
+def _sum_metric(injection: Injection, metric: str) -> int:
+    instances = [injection.running_instance(name) for name in injection.cluster.running_names()]
+    return sum(
+        int(instance.node.metrics.value(metric)) for instance in instances if instance is not None
+    )
 
 
-async def _request_all(strike: Strike, liar: SimMachine, requests: list[Request]) -> Bites:
+async def _request_all(
+    injection: Injection, attacker: SimMachine, requests: list[Request]
+) -> HitCounter:
     """Sends them to all others; bites those that were turned down."""
     refused = 0
-    for target in _others(strike, liar):
-        for message, reply in requests:
-            refused += not await strike.world.run_on(
-                liar.name, partial(_ask, target, message, reply)
+    for target in _other_node_ids(injection, attacker):
+        for message, response_type in requests:
+            refused += not await injection.cluster.run_on(
+                attacker.name, partial(_is_request_accepted, target, message, response_type)
             )
     return lambda: refused
 
 
-def _others(strike: Strike, liar: SimMachine) -> list[NodeId]:
-    machines = strike.world.machines
+def _other_node_ids(injection: Injection, attacker: SimMachine) -> list[NodeId]:
+    machines = injection.cluster.machines
     return [
         machines[name].identity.node_id
-        for name in strike.world.running_names()
-        if name != liar.name
+        for name in injection.cluster.running_names()
+        if name != attacker.name
     ]
 
 
-async def _record(strike: Strike, name: str, cid: str) -> SignedManifest | None:
-    if strike.life(name) is None:
+async def _read_manifest(injection: Injection, name: str, cid: str) -> SignedManifest | None:
+    if injection.running_instance(name) is None:
         return None
     task_id = derive_task_id(cid, "")
-    record = await strike.world.run_on(
-        name, lambda node: node.services.records.read(task_id, timeout_s=ANSWER_TIMEOUT_S)
+    record = await injection.cluster.run_on(
+        name, lambda node: node.services.records.read(task_id, timeout_s=REQUEST_TIMEOUT_S)
     )
     return None if record is None else record.manifest
 
 
-async def _tell(target: NodeId, message: Message, node: SimNode) -> None:
+async def _notify(target: NodeId, message: Message, node: SimNode) -> None:
     await node.services.transport.notify(target, message)
 
 
-async def _ask(target: NodeId, message: Message, reply: type[Message], node: SimNode) -> bool:
+async def _is_request_accepted(
+    target: NodeId, message: Message, response_type: type[Message], node: SimNode
+) -> bool:
     """Whether the target does what it is asked."""
     try:
-        answer = await node.services.transport.request(target, message, reply, ANSWER_TIMEOUT_S)
+        response = await node.services.transport.request(
+            target, message, response_type, REQUEST_TIMEOUT_S
+        )
     except GossipcacheError:
         return False
-    return not isinstance(answer, WriteRecordsResponse) or not answer.results[0].code
+    return not isinstance(response, WriteRecordsResponse) or not response.results[0].code

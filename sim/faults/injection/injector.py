@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from sim.cluster.cluster import SimCluster
-from sim.faults import AnyFault, kind_of
+from sim.faults import AnyFault, fault_kind
 
 # Imported for their side effect: each module registers its fault handlers.
 from sim.faults.injection import (  # noqa: F401
@@ -27,7 +27,7 @@ from sim.faults.injection import (  # noqa: F401
     network,
     process,
 )
-from sim.faults.injection.dispatch import Bites, Strike, apply, nothing
+from sim.faults.injection.dispatch import HitCounter, Injection, apply_fault, no_hits
 
 
 @dataclass(slots=True)
@@ -39,15 +39,15 @@ class FaultCount:
 
 
 @dataclass(slots=True, eq=False)
-class _Armed:
+class _ArmedFault:
     """A fault that was asked for; None: it was left out, or waits for its instant."""
 
-    strike: Strike
+    injection: Injection
     fault: AnyFault | None = None
-    bites: Bites = nothing
+    count_hits: HitCounter = no_hits
 
 
-class Injector:
+class FaultInjector:
     """All the faults of one run.
 
     With a `plan` (the faults of an earlier run, in the order in which they were asked for; None
@@ -55,42 +55,42 @@ class Injector:
     replaced by the next of the plan, and waits for its instant.
     """
 
-    def __init__(self, world: SimCluster, plan: Iterable[AnyFault | None] | None = None) -> None:
-        self._world = world
+    def __init__(self, cluster: SimCluster, plan: Iterable[AnyFault | None] | None = None) -> None:
+        self._cluster = cluster
         self._plan = None if plan is None else deque(plan)
-        self._armed: list[_Armed] = []
+        self._armed: list[_ArmedFault] = []
 
     async def inject(self, fault: AnyFault) -> float:
         """Applies `fault` now, or what the plan says at its instant; returns when it stands, with
         the instant at which it struck. What it undoes after a while, it undoes by itself."""
-        armed = _Armed(Strike(self._world))
+        armed = _ArmedFault(Injection(self._cluster))
         self._armed.append(armed)
-        wanted: AnyFault | None = fault
+        planned: AnyFault | None = fault
         if self._plan is not None:
-            wanted = self._plan.popleft() if self._plan else None
-        if wanted is None:
-            return self._world.clock.now
-        if self._plan is not None and wanted.at_s > self._world.clock.now:
-            await trio.sleep_until(wanted.at_s)
-        armed.fault = applied = msgspec.structs.replace(wanted, at_s=self._world.clock.now)
-        armed.bites = await apply(armed.strike, applied)
+            planned = self._plan.popleft() if self._plan else None
+        if planned is None:
+            return self._cluster.clock.now
+        if self._plan is not None and planned.at_s > self._cluster.clock.now:
+            await trio.sleep_until(planned.at_s)
+        armed.fault = applied = msgspec.structs.replace(planned, at_s=self._cluster.clock.now)
+        armed.count_hits = await apply_fault(armed.injection, applied)
         return applied.at_s
 
     def heal(self) -> None:
         """Ends, at once, all that would end by itself later."""
         for armed in self._armed:
-            armed.strike.heal()
+            armed.injection.heal()
 
     def schedule(self) -> list[AnyFault | None]:
         """What was applied and when, so that it can be played again."""
         return [armed.fault for armed in self._armed]
 
-    def counts(self) -> dict[str, FaultCount]:
+    def count_by_kind(self) -> dict[str, FaultCount]:
         """Armed and bit, by kind of fault."""
-        found: dict[str, FaultCount] = {}
+        counts: dict[str, FaultCount] = {}
         for armed in self._armed:
             if armed.fault is not None:
-                count = found.setdefault(kind_of(armed.fault), FaultCount())
+                count = counts.setdefault(fault_kind(armed.fault), FaultCount())
                 count.armed += 1
-                count.bit += armed.bites() > 0
-        return dict(sorted(found.items()))
+                count.bit += armed.count_hits() > 0
+        return dict(sorted(counts.items()))

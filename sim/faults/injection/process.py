@@ -24,192 +24,194 @@ from sim.faults import (
     SlowCpu,
     Stall,
 )
-from sim.faults.injection.dispatch import Bites, Strike, applies, nothing
+from sim.faults.injection.dispatch import HitCounter, Injection, fault_handler, no_hits
 from sim.storage.disk import SimDisk
 
 
-@applies(Kill)
-async def _kill(strike: Strike, fault: Kill) -> Bites:
-    return await kill(strike.world, fault.node)
+@fault_handler(Kill)
+async def _inject_kill(injection: Injection, fault: Kill) -> HitCounter:
+    return await kill_node(injection.cluster, fault.node)
 
 
-@applies(PowerLoss)
-async def _lose_power(strike: Strike, fault: PowerLoss) -> Bites:
-    return await kill(strike.world, fault.node, power_loss=fault.lost)
+@fault_handler(PowerLoss)
+async def _inject_power_loss(injection: Injection, fault: PowerLoss) -> HitCounter:
+    return await kill_node(injection.cluster, fault.node, power_loss=fault.lost)
 
 
-async def kill(world: SimCluster, name: str, *, power_loss: str = "") -> Bites:
+async def kill_node(cluster: SimCluster, name: str, *, power_loss: str = "") -> HitCounter:
     """Ends a node's process; bites whoever was connected, or calls it in vain."""
-    machine = world.machines.get(name)
-    life = machine.instance if machine is not None else None
-    if life is None:
-        return nothing
-    open_streams = 0 if life.is_stopping else len(life.host.streams)
-    await world.kill(name, power_loss=bool(power_loss), lose_all=power_loss == "all")
-    return lambda: open_streams + life.host.missed_packets
+    machine = cluster.machines.get(name)
+    instance = machine.instance if machine is not None else None
+    if instance is None:
+        return no_hits
+    open_streams = 0 if instance.is_stopping else len(instance.host.streams)
+    await cluster.kill(name, power_loss=bool(power_loss), lose_all=power_loss == "all")
+    return lambda: open_streams + instance.host.missed_packets
 
 
-async def start(world: SimCluster, name: str) -> None:
+async def start_node(cluster: SimCluster, name: str) -> None:
     """Starts a dead node. If another fault keeps it down, that fault starts it when it ends."""
-    if not world.machines[name].outages:
-        await world.start(name)
+    if not cluster.machines[name].outages:
+        await cluster.start(name)
 
 
-async def _outage(world: SimCluster, name: str, down_s: float) -> Bites:
+async def _run_outage(cluster: SimCluster, name: str, down_s: float) -> HitCounter:
     """Kills a node, and starts it again when no fault keeps it down any more."""
-    machine = world.machines[name]
+    machine = cluster.machines[name]
     machine.outages += 1
-    bites = await kill(world, name)
+    hits = await kill_node(cluster, name)
     await trio.sleep(down_s)
     machine.outages -= 1
-    await start(world, name)
-    return bites
+    await start_node(cluster, name)
+    return hits
 
 
-@applies(Restart)
-async def _restart(strike: Strike, fault: Restart) -> Bites:
-    world = strike.world
-    if fault.node not in world.machines or world.machines[fault.node].is_up:
-        return nothing
+@fault_handler(Restart)
+async def _inject_restart(injection: Injection, fault: Restart) -> HitCounter:
+    cluster = injection.cluster
+    if fault.node not in cluster.machines or cluster.machines[fault.node].is_up:
+        return no_hits
     if fault.wiped:
-        world.wipe_disk(fault.node)
-    await start(world, fault.node)
+        cluster.wipe_disk(fault.node)
+    await start_node(cluster, fault.node)
     return lambda: 1
 
 
-@applies(OldSnapshot)
-async def _restore(strike: Strike, fault: OldSnapshot) -> Bites:
-    world, name = strike.world, fault.node
-    if strike.life(name) is None:
-        return nothing
-    image = world.machines[name].disk.medium.snapshot()
+@fault_handler(OldSnapshot)
+async def _inject_old_snapshot(injection: Injection, fault: OldSnapshot) -> HitCounter:
+    cluster, name = injection.cluster, fault.node
+    if injection.running_instance(name) is None:
+        return no_hits
+    image = cluster.machines[name].disk.medium.snapshot()
     await trio.sleep(fault.after_s)
-    while world.machines[name].is_up:  # another fault may start it at this instant
-        await world.kill(name)
-    world.machines[name].disk = SimDisk(medium=image)
-    world.oracle.record_disk_rollback(name)
-    await start(world, name)
+    while cluster.machines[name].is_up:  # another fault may start it at this instant
+        await cluster.kill(name)
+    cluster.machines[name].disk = SimDisk(medium=image)
+    cluster.oracle.record_disk_rollback(name)
+    await start_node(cluster, name)
     return lambda: 1
 
 
-@applies(Leave)
-async def _leave(strike: Strike, fault: Leave) -> Bites:
-    if strike.life(fault.node) is None:
-        return nothing
-    await strike.world.stop(fault.node)
+@fault_handler(Leave)
+async def _inject_leave(injection: Injection, fault: Leave) -> HitCounter:
+    if injection.running_instance(fault.node) is None:
+        return no_hits
+    await injection.cluster.stop(fault.node)
     return lambda: 1
 
 
-@applies(Pause)
-async def _pause(strike: Strike, fault: Pause) -> Bites:
-    life = strike.life(fault.node)
-    if life is None:
-        return nothing
-    life.process.suspend()
-    strike.ends(fault.for_s, life.process.resume)
-    return lambda: life.process.deferred_wakeups
+@fault_handler(Pause)
+async def _inject_pause(injection: Injection, fault: Pause) -> HitCounter:
+    instance = injection.running_instance(fault.node)
+    if instance is None:
+        return no_hits
+    instance.process.suspend()
+    injection.schedule_undo(fault.for_s, instance.process.resume)
+    return lambda: instance.process.deferred_wakeups
 
 
-@applies(Stall)
-async def _stall(strike: Strike, fault: Stall) -> Bites:
-    life = strike.life(fault.node)
-    if life is None:
-        return nothing
+@fault_handler(Stall)
+async def _inject_stall(injection: Injection, fault: Stall) -> HitCounter:
+    instance = injection.running_instance(fault.node)
+    if instance is None:
+        return no_hits
 
     def stall() -> None:
-        life.process.suspend()
-        strike.ends(fault.stall_s, life.process.resume)
+        instance.process.suspend()
+        injection.schedule_undo(fault.stall_s, instance.process.resume)
 
     for turn in range(max(1, int(fault.for_s / fault.every_s))):
-        strike.begins(turn * fault.every_s, stall)
-    return lambda: life.process.deferred_wakeups
+        injection.schedule_action(turn * fault.every_s, stall)
+    return lambda: instance.process.deferred_wakeups
 
 
-@applies(SlowCpu)
-async def _slow_cpu(strike: Strike, fault: SlowCpu) -> Bites:
-    life = strike.life(fault.node)
-    if life is None:
-        return nothing
-    machine = strike.world.machines[fault.node]
-    strike.stands(machine.step_delays_s, fault.step_s, fault.for_s, machine.apply_cpu_slowdown)
-    return lambda: life.process.delayed_steps
+@fault_handler(SlowCpu)
+async def _inject_slow_cpu(injection: Injection, fault: SlowCpu) -> HitCounter:
+    instance = injection.running_instance(fault.node)
+    if instance is None:
+        return no_hits
+    machine = injection.cluster.machines[fault.node]
+    injection.add_condition(
+        machine.step_delays_s, fault.step_s, fault.for_s, machine.apply_cpu_slowdown
+    )
+    return lambda: instance.process.delayed_steps
 
 
-@applies(RollingRestart)
-async def _restart_in_turn(strike: Strike, fault: RollingRestart) -> Bites:
-    bites: list[Bites] = []
+@fault_handler(RollingRestart)
+async def _inject_rolling_restart(injection: Injection, fault: RollingRestart) -> HitCounter:
+    hits: list[HitCounter] = []
     for name in fault.nodes:
-        if strike.life(name) is None:
+        if injection.running_instance(name) is None:
             continue
-        bites.append(await _outage(strike.world, name, fault.down_s))
+        hits.append(await _run_outage(injection.cluster, name, fault.down_s))
         await trio.sleep(fault.interval_s)
-    return lambda: sum(each() for each in bites)
+    return lambda: sum(item() for item in hits)
 
 
-@applies(SchedulerDeath)
-async def _kill_schedulers(strike: Strike, fault: SchedulerDeath) -> Bites:
-    world = strike.world
-    bites: list[Bites] = []
+@fault_handler(SchedulerDeath)
+async def _inject_scheduler_death(injection: Injection, fault: SchedulerDeath) -> HitCounter:
+    cluster = injection.cluster
+    hits: list[HitCounter] = []
 
-    async def strike_down(name: str) -> None:
-        bites.append(await _outage(world, name, fault.down_s))
+    async def take_down(name: str) -> None:
+        hits.append(await _run_outage(cluster, name, fault.down_s))
 
     async with trio.open_nursery() as nursery:
-        for name, machine in world.machines.items():
-            is_there = machine.is_up or machine.outages > 0
-            if is_there and "scheduler" in machine.config.roles:
-                nursery.start_soon(strike_down, name)
-    return lambda: sum(each() for each in bites)
+        for name, machine in cluster.machines.items():
+            is_affected = machine.is_up or machine.outages > 0
+            if is_affected and "scheduler" in machine.config.roles:
+                nursery.start_soon(take_down, name)
+    return lambda: sum(item() for item in hits)
 
 
-@applies(CrashLoop)
-async def _crash_again_and_again(strike: Strike, fault: CrashLoop) -> Bites:
-    bites: list[Bites] = []
+@fault_handler(CrashLoop)
+async def _inject_crash_loop(injection: Injection, fault: CrashLoop) -> HitCounter:
+    hits: list[HitCounter] = []
     for _ in range(fault.times):
-        if strike.life(fault.node) is None:
+        if injection.running_instance(fault.node) is None:
             break
-        bites.append(await _outage(strike.world, fault.node, fault.down_s))
+        hits.append(await _run_outage(injection.cluster, fault.node, fault.down_s))
         await trio.sleep(fault.up_s)
-    return lambda: sum(each() for each in bites)
+    return lambda: sum(item() for item in hits)
 
 
-@applies(FlashJoin)
-async def _join_in_a_flash(strike: Strike, fault: FlashJoin) -> Bites:
-    world = strike.world
-    visitors = [world.add_machine() for _ in range(fault.count)]
-    for visitor in visitors:
-        visitor.is_temporary = True
+@fault_handler(FlashJoin)
+async def _inject_flash_join(injection: Injection, fault: FlashJoin) -> HitCounter:
+    cluster = injection.cluster
+    joiners = [cluster.add_machine() for _ in range(fault.count)]
+    for joiner in joiners:
+        joiner.is_temporary = True
     async with trio.open_nursery() as nursery:
-        for visitor in visitors:
-            nursery.start_soon(world.start, visitor.name)
+        for joiner in joiners:
+            nursery.start_soon(cluster.start, joiner.name)
     await trio.sleep(fault.for_s)
-    bites = [await kill(world, visitor.name) for visitor in visitors]
-    return lambda: sum(each() for each in bites)
+    hits = [await kill_node(cluster, joiner.name) for joiner in joiners]
+    return lambda: sum(item() for item in hits)
 
 
-@applies(ClonedKey)
-async def _clone(strike: Strike, fault: ClonedKey) -> Bites:
-    world = strike.world
-    if fault.node not in world.machines:
-        return nothing
-    original = world.machines[fault.node]
-    clone = world.add_machine(join=(Address(original.ip, 7100), *original.config.join))
+@fault_handler(ClonedKey)
+async def _inject_cloned_key(injection: Injection, fault: ClonedKey) -> HitCounter:
+    cluster = injection.cluster
+    if fault.node not in cluster.machines:
+        return no_hits
+    original = cluster.machines[fault.node]
+    clone = cluster.add_machine(join=(Address(original.ip, 7100), *original.config.join))
     clone.identity, clone.credentials = original.identity, original.credentials
     # What is wrong with the disk of the original is not copied, and neither is what comes later.
     clone.disk = SimDisk(medium=replace(original.disk.medium.snapshot(), defects=[]))
     clone.is_temporary = True
-    await world.start(clone.name)
-    life = clone.instance
-    confused = 0
-    assert life is not None
+    await cluster.start(clone.name)
+    instance = clone.instance
+    conflicts = 0
+    assert instance is not None
     await trio.sleep(fault.for_s)
-    for each in (life, strike.life(fault.node)):
-        if each is not None and not each.is_stopping:
-            confused += int(each.node.metrics.value("gossip_refutations"))
-    for name in world.running_names():
-        membership = world.node(name).services.membership
-        believed = membership.resolve(clone.identity.node_id)
-        confused += name != clone.name and believed is not None and believed.host == clone.ip
-        confused += any(each.code == DuplicateNodeKey.code for each in membership.list_problems())
-    await kill(world, clone.name)
-    return lambda: confused
+    for item in (instance, injection.running_instance(fault.node)):
+        if item is not None and not item.is_stopping:
+            conflicts += int(item.node.metrics.value("gossip_refutations"))
+    for name in cluster.running_names():
+        membership = cluster.node(name).services.membership
+        resolved = membership.resolve(clone.identity.node_id)
+        conflicts += name != clone.name and resolved is not None and resolved.host == clone.ip
+        conflicts += any(item.code == DuplicateNodeKey.code for item in membership.list_problems())
+    await kill_node(cluster, clone.name)
+    return lambda: conflicts

@@ -13,19 +13,19 @@ import msgspec
 from sim.cluster.event_log import EventLog
 from sim.faults import AnyFault
 from sim.harness.registry import RunReport
-from sim.runner.discovery import find
-from sim.runner.recording import again, smaller
+from sim.runner.discovery import find_scenario
+from sim.runner.recording import replay_command, shrink_command
 from sim.runner.report.diagram import Diagram
-from sim.runner.report.events import last_events, told
-from sim.runner.report.selection import Selection, select
+from sim.runner.report.events import format_fault, last_events
+from sim.runner.report.selection import DiagramSelection, select_events
 
-_HERE = Path(__file__).parent
-_INSTANT = re.compile(r"^(\d+\.\d+) s: (.*)$", re.DOTALL)
-_SPANS = (("10 s", 10.0), ("3 s", 3.0), ("1 s", 1.0), ("0.3 s", 0.3), ("0.1 s", 0.1))
+_ASSETS_DIR = Path(__file__).parent
+_TIMESTAMPED = re.compile(r"^(\d+\.\d+) s: (.*)$", re.DOTALL)
+_ZOOM_PRESETS = (("10 s", 10.0), ("3 s", 3.0), ("1 s", 1.0), ("0.3 s", 0.3), ("0.1 s", 0.1))
 _LEAD_S = 6.0
 """How long before the violation the drawing of a run without faults begins."""
-_EVENTS = 30
-_KEYS = (
+_LAST_EVENT_COUNT = 30
+_LEGEND = (
     ("g", "gossip", "gossip"),
     ("q", "gossip", "probes without news"),
     ("c", "control", "requests and answers"),
@@ -34,69 +34,69 @@ _KEYS = (
 )
 
 
-def page(report: RunReport, chronicle: EventLog, file: Path) -> str:
+def render_report(report: RunReport, event_log: EventLog, file: Path) -> str:
     """The page of a run that was recorded in `file`."""
-    faults = [fault for fault in _faults(report) if fault is not None]
-    violations = [_placed(each, report.virtual_s) for each in report.violations]
+    faults = [fault for fault in _parse_schedule(report) if fault is not None]
+    violations = [_split_timestamp(item, report.virtual_s) for item in report.violations]
     focus_s = violations[0][0] if violations else report.virtual_s
-    drawn = select(chronicle, faults, report.violations, focus_s)
-    diagram = Diagram(chronicle, drawn, faults, violations, report.virtual_s)
+    selection = select_events(event_log, faults, report.violations, focus_s)
+    diagram = Diagram(event_log, selection, faults, violations, report.virtual_s)
     title = f"{report.scenario}, seed {report.seed}, {report.nodes} nodes"
     parts = [
         "<!doctype html>",
         f'<html lang="en"><head><meta charset="utf-8"><title>{escape(title)}</title>',
         '<meta name="viewport" content="width=device-width">',
-        f"<style>{(_HERE / 'page.css').read_text()}</style></head><body>",
-        *_head(report, title, file),
-        *_plot(diagram, report.virtual_s, focus_s, _start(faults, focus_s)),
-        *_omissions(drawn),
-        *_last_events(chronicle, faults, violations, focus_s),
+        f"<style>{(_ASSETS_DIR / 'page.css').read_text()}</style></head><body>",
+        *_render_header(report, title, file),
+        *_render_plot(diagram, report.virtual_s, focus_s, _initial_view_start_s(faults, focus_s)),
+        *_render_omissions(selection),
+        *_render_last_events(event_log, faults, violations, focus_s),
         '<div class="tables">',
-        *_fault_table(report, faults),
-        *_message_table(chronicle, drawn),
-        *_table("Metrics", ["metric", "value"], sorted(report.metrics.items())),
+        *_render_fault_tables(report, faults),
+        *_render_message_table(event_log, selection),
+        *_render_table("Metrics", ["metric", "value"], sorted(report.metrics.items())),
         "</div>",
-        f"<script>{(_HERE / 'page.js').read_text()}</script></body></html>",
+        f"<script>{(_ASSETS_DIR / 'page.js').read_text()}</script></body></html>",
     ]
     return "\n".join(parts) + "\n"
 
 
-def _faults(report: RunReport) -> list[AnyFault | None]:
+def _parse_schedule(report: RunReport) -> list[AnyFault | None]:
     return msgspec.convert(report.schedule, list[AnyFault | None])
 
 
-def _placed(violation: str, ended_s: float) -> tuple[float, str]:
-    found = _INSTANT.match(violation)
+def _split_timestamp(violation: str, ended_s: float) -> tuple[float, str]:
+    found = _TIMESTAMPED.match(violation)
     return (float(found[1]), found[2]) if found else (ended_s, violation)
 
 
-def _start(faults: list[AnyFault], focus_s: float) -> float:
+def _initial_view_start_s(faults: list[AnyFault], focus_s: float) -> float:
     """Where the first look begins: at the first fault before the violation."""
     before = [fault.at_s for fault in faults if fault.at_s < focus_s]
     return min(before, default=max(0.0, focus_s - _LEAD_S))
 
 
-def _head(report: RunReport, title: str, file: Path) -> Iterator[str]:
+def _render_header(report: RunReport, title: str, file: Path) -> Iterator[str]:
     yield f"<h1>{escape(title)}</h1>"
-    yield f'<p class="soft">{escape(find(report.scenario).summary)}</p>'
+    yield f'<p class="soft">{escape(find_scenario(report.scenario).summary)}</p>'
     for violation in report.violations:
         yield f'<p class="verdict">{escape(violation)}</p>'
     if not report.violations:
         yield '<p class="held">all invariants held</p>'
-    yield f"<pre>{escape(again(file))}\n{escape(smaller(file))}</pre>"
+    yield f"<pre>{escape(replay_command(file))}\n{escape(shrink_command(file))}</pre>"
     yield (
         f'<p class="soft">digest <code>{report.digest}</code> over {report.events} events in '
         f"{report.virtual_s:.3f} virtual seconds</p>"
     )
 
 
-def _plot(diagram: Diagram, ended_s: float, focus_s: float, start_s: float) -> Iterator[str]:
+def _render_plot(diagram: Diagram, ended_s: float, focus_s: float, start_s: float) -> Iterator[str]:
     width_s = max(0.05, (focus_s - start_s) * 1.08)
     yield '<div class="bar">'
     yield '<button data-span="0">whole run</button><span class="soft">up to the end:</span>'
-    yield from (f'<button data-span="{span}">{text}</button>' for text, span in _SPANS)
+    yield from (f'<button data-span="{span}">{text}</button>' for text, span in _ZOOM_PRESETS)
     yield '<button data-by="0.5">+</button><button data-by="2">−</button>'
-    for kind, colour, text in _KEYS:
+    for kind, colour, text in _LEGEND:
         key = f'<span class="key" style="background: var(--{colour})"></span>'
         yield f'<label><input type="checkbox" data-hides="{kind}" checked>{key}{text}</label>'
     yield "</div>"
@@ -115,7 +115,7 @@ def _plot(diagram: Diagram, ended_s: float, focus_s: float, start_s: float) -> I
     yield from diagram.shapes()
     yield "</svg>"
     for label in diagram.labels():
-        place = f"--t: {label.at_s:.4f}; --e: {label.to_s:.4f}; top: {label.y_px:.1f}px"
+        place = f"--t: {label.at_s:.4f}; --e: {label.end_s:.4f}; top: {label.y_px:.1f}px"
         yield f'<span class="{label.kind}" style="{place}">{escape(label.text)}</span>'
     yield '<div class="axis"></div></div></div>'
     yield '<p class="word"></p>'
@@ -128,49 +128,52 @@ def _plot(diagram: Diagram, ended_s: float, focus_s: float, start_s: float) -> I
     )
 
 
-def _omissions(drawn: Selection) -> Iterator[str]:
-    messages = sum(drawn.left_out.values())
-    if messages or drawn.views_left_out or drawn.nodes_left_out:
+def _render_omissions(selection: DiagramSelection) -> Iterator[str]:
+    messages = sum(selection.omitted_messages.values())
+    if messages or selection.omitted_views or selection.omitted_nodes:
         yield (
-            f'<p class="soft">Left out of the drawing: {drawn.nodes_left_out} nodes, '
-            f"{drawn.views_left_out} changes of views, {messages} messages: those of nodes that "
+            f'<p class="soft">Left out of the drawing: {selection.omitted_nodes} nodes, '
+            f"{selection.omitted_views} changes of views, {messages} messages: those of nodes that "
             "are left out, that say nothing new, or far from the end (counted below).</p>"
         )
 
 
-def _last_events(
-    chronicle: EventLog,
+def _render_last_events(
+    event_log: EventLog,
     faults: list[AnyFault],
     violations: list[tuple[float, str]],
     focus_s: float,
 ) -> Iterator[str]:
     rows = [
-        (f"{at_s:.4f} s", text) for at_s, text in last_events(chronicle, faults, focus_s, _EVENTS)
+        (f"{at_s:.4f} s", text)
+        for at_s, text in last_events(event_log, faults, focus_s, _LAST_EVENT_COUNT)
     ]
     end = "violation" if violations else "end"
-    yield from _table(f"The last {len(rows)} events before the {end}", ["at", "event"], rows)
+    yield from _render_table(f"The last {len(rows)} events before the {end}", ["at", "event"], rows)
 
 
-def _fault_table(report: RunReport, faults: list[AnyFault]) -> Iterator[str]:
-    listed = [(f"{fault.at_s:.3f} s", told(fault)) for fault in faults]
-    yield from _table("Faults", ["struck at", "fault"], listed)
-    counts = [(kind, each["armed"], each["bit"]) for kind, each in report.faults.items()]
-    yield from _table("Faults by kind", ["kind", "armed", "bit"], counts)
+def _render_fault_tables(report: RunReport, faults: list[AnyFault]) -> Iterator[str]:
+    listed = [(f"{fault.at_s:.3f} s", format_fault(fault)) for fault in faults]
+    yield from _render_table("Faults", ["struck at", "fault"], listed)
+    counts = [(kind, item["armed"], item["bit"]) for kind, item in report.faults.items()]
+    yield from _render_table("Faults by kind", ["kind", "armed", "bit"], counts)
 
 
-def _message_table(chronicle: EventLog, drawn: Selection) -> Iterator[str]:
-    counts = Counter(message.kind for message in chronicle.messages)
+def _render_message_table(event_log: EventLog, selection: DiagramSelection) -> Iterator[str]:
+    counts = Counter(message.kind for message in event_log.messages)
     sizes: Counter[str] = Counter()
-    for message in chronicle.messages:
+    for message in event_log.messages:
         sizes[message.kind] += message.size
     rows = [
-        (kind, count, drawn.left_out.get(kind, 0), sizes[kind])
+        (kind, count, selection.omitted_messages.get(kind, 0), sizes[kind])
         for kind, count in counts.most_common()
     ]
-    yield from _table("Messages", ["kind", "arrived", "not drawn", "bytes"], rows)
+    yield from _render_table("Messages", ["kind", "arrived", "not drawn", "bytes"], rows)
 
 
-def _table(title: str, heads: list[str], rows: Iterable[tuple[str | float, ...]]) -> Iterator[str]:
+def _render_table(
+    title: str, heads: list[str], rows: Iterable[tuple[str | float, ...]]
+) -> Iterator[str]:
     filled = list(rows)
     if not filled:
         return
@@ -180,11 +183,11 @@ def _table(title: str, heads: list[str], rows: Iterable[tuple[str | float, ...]]
         yield f"{head}</th>"
     yield "</tr>"
     for row in filled:
-        yield f"<tr>{''.join(map(_cell, row))}</tr>"
+        yield f"<tr>{''.join(map(_render_cell, row))}</tr>"
     yield "</table></div>"
 
 
-def _cell(value: str | float) -> str:
+def _render_cell(value: str | float) -> str:
     if isinstance(value, str):
         return f"<td>{escape(value)}</td>"
     return f'<td class="number">{value:,.10g}</td>'

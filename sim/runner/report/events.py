@@ -8,63 +8,67 @@ from typing import Any
 import msgspec
 
 from sim.cluster.event_log import EventLog, MessageEvent, OperationEvent, ViewEvent
-from sim.faults import AnyFault, kind_of
+from sim.faults import AnyFault, fault_kind
 
-ROUNDED_S = 0.0005
+TIMESTAMP_TOLERANCE_S = 0.0005
 """A violation names its instant in milliseconds."""
 
 
 def last_events(
-    chronicle: EventLog, faults: Iterable[AnyFault], until_s: float, count: int
+    event_log: EventLog, faults: Iterable[AnyFault], until_s: float, count: int
 ) -> list[tuple[float, str]]:
     """The last events up to `until_s`, each with its instant. Messages without news are left
     out."""
-    found = [(fault.at_s, f"fault: {told(fault)}") for fault in faults]
-    found += [
-        (life.at_s, f"{life.node} {'starts' if life.is_up else 'ends'}")
-        for life in chronicle.processes
+    events = [(fault.at_s, f"fault: {format_fault(fault)}") for fault in faults]
+    events += [
+        (event.at_s, f"{event.node} {'starts' if event.is_up else 'ends'}")
+        for event in event_log.processes
     ]
-    found += [(each.started_s, f"{asked(each)} begins") for each in chronicle.operations]
-    found += [(each.ended_s, came_of(each)) for each in chronicle.operations]
-    found += [(each.at_s, seen(each)) for each in chronicle.views]
-    found += [(each.arrived_s, said(each)) for each in chronicle.messages if not each.is_routine]
-    before = [event for event in found if event[0] <= until_s + ROUNDED_S]
+    events += [
+        (each.started_s, f"{format_operation(each)} begins") for each in event_log.operations
+    ]
+    events += [(each.ended_s, format_outcome(each)) for each in event_log.operations]
+    events += [(each.at_s, format_view_change(each)) for each in event_log.views]
+    events += [
+        (each.arrived_s, format_message(each)) for each in event_log.messages if not each.is_routine
+    ]
+    before = [event for event in events if event[0] <= until_s + TIMESTAMP_TOLERANCE_S]
     return sorted(before, key=lambda event: event[0])[-count:]
 
 
-def told(fault: AnyFault) -> str:
+def format_fault(fault: AnyFault) -> str:
     """A fault: its kind and what sets it apart."""
     plain: dict[str, Any] = msgspec.to_builtins(fault)
     parts = [
-        _parameter(name, value)
+        _format_parameter(name, value)
         for name, value in plain.items()
         if name not in ("kind", "at_s") and value is not False
     ]
-    return f"{kind_of(fault)} {', '.join(parts)}".strip()
+    return f"{fault_kind(fault)} {', '.join(parts)}".strip()
 
 
-def said(message: MessageEvent) -> str:
+def format_message(message: MessageEvent) -> str:
     """A message: who sent what to whom."""
     detail = f": {message.detail}" if message.detail else ""
     return f"{message.source} → {message.target} {message.kind}, {message.size} B{detail}"
 
 
-def seen(view: ViewEvent) -> str:
+def format_view_change(view: ViewEvent) -> str:
     """A change of a view."""
     return f"{view.viewer} sees {view.member} {view.state}"
 
 
-def asked(verb: OperationEvent) -> str:
+def format_operation(operation: OperationEvent) -> str:
     """What a user asked of a node."""
-    return f"{verb.operation} {verb.cid} on {verb.node}"
+    return f"{operation.operation} {operation.cid} on {operation.node}"
 
 
-def came_of(verb: OperationEvent) -> str:
+def format_outcome(operation: OperationEvent) -> str:
     """The same with its result."""
-    return f"{asked(verb)}: {verb.failure or 'done'}"
+    return f"{format_operation(operation)}: {operation.failure or 'done'}"
 
 
-def _parameter(name: str, value: Any) -> str:
+def _format_parameter(name: str, value: Any) -> str:
     if name in ("node", "island"):
         return value if isinstance(value, str) else "+".join(value)
     return name if value is True else f"{name}={value}"

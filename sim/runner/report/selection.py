@@ -9,60 +9,62 @@ from dataclasses import dataclass
 
 from sim.cluster.event_log import EventLog, MessageEvent, ViewEvent
 from sim.faults import AnyFault
-from sim.runner.shrinking.candidates import nodes_of
+from sim.runner.shrinking.candidates import referenced_nodes
 
 MAX_NODES = 40
 MAX_MESSAGES = 6000
 """Some 150 bytes each on the page."""
 MAX_VIEWS = 3000
-_NODE = re.compile(r"\bn(\d+)\b")
+_NODE_NAME = re.compile(r"\bn(\d+)\b")
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class DiagramSelection:
     """What is drawn, and how much is not."""
 
     nodes: list[str]
     """In the order of their rows."""
-    nodes_left_out: int
+    omitted_nodes: int
     messages: list[MessageEvent]
     views: list[ViewEvent]
-    left_out: dict[str, int]
+    omitted_messages: dict[str, int]
     """Messages that are not drawn, by kind."""
-    views_left_out: int
+    omitted_views: int
 
 
-def select(
-    chronicle: EventLog, faults: Iterable[AnyFault], violations: list[str], focus_s: float
-) -> Selection:
+def select_events(
+    event_log: EventLog, faults: Iterable[AnyFault], violations: list[str], focus_s: float
+) -> DiagramSelection:
     """Of many nodes those that faults, violations and verbs name, then the others by number. Of
     many messages those that say something new, then the routine, the nearest to `focus_s`
     first."""
-    everybody = sorted({life.node for life in chronicle.processes}, key=_number)
-    named = {f"n{number}" for fault in faults for number in nodes_of(fault)}
-    named |= {f"n{number}" for each in violations for number in _NODE.findall(each)}
-    named |= {verb.node for verb in chronicle.operations}
-    nodes = sorted(everybody, key=lambda name: (name not in named, _number(name)))[:MAX_NODES]
+    all_nodes = sorted({event.node for event in event_log.processes}, key=_node_sort_key)
+    named = {f"n{number}" for fault in faults for number in referenced_nodes(fault)}
+    named |= {f"n{number}" for item in violations for number in _NODE_NAME.findall(item)}
+    named |= {operation.node for operation in event_log.operations}
+    nodes = sorted(all_nodes, key=lambda name: (name not in named, _node_sort_key(name)))[
+        :MAX_NODES
+    ]
     shown = set(nodes)
-    between = [each for each in chronicle.messages if {each.source, each.target} <= shown]
-    ranked = sorted(between, key=lambda each: (each.is_routine, abs(each.arrived_s - focus_s)))
+    between = [item for item in event_log.messages if {item.source, item.target} <= shown]
+    ranked = sorted(between, key=lambda item: (item.is_routine, abs(item.arrived_s - focus_s)))
     kept = sorted(ranked[:MAX_MESSAGES])
     views = sorted(
-        (each for each in chronicle.views if each.viewer in shown),
-        key=lambda each: (each.member not in shown, abs(each.at_s - focus_s)),
+        (item for item in event_log.views if item.viewer in shown),
+        key=lambda item: (item.member not in shown, abs(item.at_s - focus_s)),
     )[:MAX_VIEWS]
-    left_out = Counter(each.kind for each in chronicle.messages)
-    left_out.subtract(each.kind for each in kept)
-    return Selection(
-        sorted(nodes, key=_number),
-        len(everybody) - len(nodes),
+    left_out = Counter(item.kind for item in event_log.messages)
+    left_out.subtract(item.kind for item in kept)
+    return DiagramSelection(
+        sorted(nodes, key=_node_sort_key),
+        len(all_nodes) - len(nodes),
         kept,
         sorted(views),
         {kind: count for kind, count in left_out.most_common() if count},
-        len(chronicle.views) - len(views),
+        len(event_log.views) - len(views),
     )
 
 
-def _number(name: str) -> tuple[int, str]:
-    found = _NODE.fullmatch(name)
+def _node_sort_key(name: str) -> tuple[int, str]:
+    found = _NODE_NAME.fullmatch(name)
     return (int(found[1]) if found else -1, name)

@@ -8,22 +8,21 @@ from dataclasses import dataclass
 
 import msgspec
 
-from sim.faults import AnyFault
-from sim.faults import kind_of as kind_of_fault
+from sim.faults import AnyFault, fault_kind
 from sim.harness.registry import RunReport, StopCondition, run_scenario
-from sim.runner.discovery import find
+from sim.runner.discovery import find_scenario
 from sim.runner.recording import Recording
-from sim.runner.shrinking.shrinker import Case, Shrinker
-from sim.runner.shrinking.signature import kind_of
+from sim.runner.shrinking.shrinker import ShrinkCase, Shrinker
+from sim.runner.shrinking.signature import violation_signature
 
-_PATIENCE = 1.5
-_PATIENCE_S = 10.0
+_TIME_LIMIT_FACTOR = 1.5
+_TIME_LIMIT_SLACK_S = 10.0
 """A case that has not failed after this many times the virtual time that the failure took, and
 as many seconds more, passes."""
 
 
 @dataclass(frozen=True, slots=True)
-class Budget:
+class ShrinkBudget:
     """What a search may cost. Only a number of runs gives the same result everywhere."""
 
     seconds: float = 60.0
@@ -31,7 +30,7 @@ class Budget:
 
 
 @dataclass(frozen=True, slots=True)
-class Shrunk:
+class ShrinkResult:
     """What a search came to."""
 
     recording: Recording
@@ -46,7 +45,7 @@ class Shrunk:
     """Whether nothing smaller was left to try when the search ended."""
 
 
-class Trial:
+class CaseRunner:
     """Whether a scenario, played with other faults and nodes, breaks the same invariant."""
 
     def __init__(self, recording: Recording, any_of: int = 1) -> None:
@@ -55,41 +54,41 @@ class Trial:
         self.runs = 0
         self.invariant = ""
         """The kind of the violation that is looked for; known once `start` has found it."""
-        self._scenario = find(recording.scenario)
+        self._scenario = find_scenario(recording.scenario)
         self._seeds = range(recording.seed, recording.seed + any_of)
         self._recording = recording
-        self._cut = StopCondition(lambda violation: True)
+        self._stop = StopCondition(lambda violation: True)
 
-    def start(self) -> Case | None:
+    def reproduce(self) -> ShrinkCase | None:
         """Plays the recorded run up to its first violation, which is the one to be kept, and
         gives what was asked for until then. None if it does not fail."""
-        given = self._recording
+        recording = self._recording
         self.runs += 1
         report = run_scenario(
-            self._scenario, given.seed, given.nodes, plan=given.faults, stop=self._cut
+            self._scenario, recording.seed, recording.nodes, plan=recording.faults, stop=self._stop
         )
         if not report.violations:
             return None
-        self.invariant = invariant = kind_of(report.violations[0])
-        self._cut = StopCondition(lambda violation: kind_of(violation) == invariant)
-        self._allow(report.virtual_s)
+        self.invariant = invariant = violation_signature(report.violations[0])
+        self._stop = StopCondition(lambda violation: violation_signature(violation) == invariant)
+        self._set_time_limit(report.virtual_s)
         faults = msgspec.convert(report.schedule, list[AnyFault | None])
-        return Case(given.nodes, tuple(faults))
+        return ShrinkCase(recording.nodes, tuple(faults))
 
-    def play(self, case: Case) -> int | None:
+    def run_case(self, case: ShrinkCase) -> int | None:
         """How many faults were asked for until the invariant broke; None if it held, with each
         of the seeds."""
         for seed in sorted(self._seeds, key=lambda seed: seed != self.seed):
             report = self._run(case, seed)
             if report is not None and any(
-                self._cut.on_violation(each) for each in report.violations
+                self._stop.on_violation(violation) for violation in report.violations
             ):
                 self.seed = seed
-                self._allow(report.virtual_s)
+                self._set_time_limit(report.virtual_s)
                 return len(report.schedule)
         return None
 
-    def record(self, case: Case) -> Recording:
+    def record(self, case: ShrinkCase) -> Recording:
         """The whole run of a case that fails."""
         self.runs += 1
         report = run_scenario(self._scenario, self.seed, case.nodes, plan=case.faults)
@@ -102,56 +101,58 @@ class Trial:
             faults=list(case.faults),
         )
 
-    def _run(self, case: Case, seed: int) -> RunReport | None:
+    def _run(self, case: ShrinkCase, seed: int) -> RunReport | None:
         self.runs += 1
         try:
-            return run_scenario(self._scenario, seed, case.nodes, plan=case.faults, stop=self._cut)
+            return run_scenario(self._scenario, seed, case.nodes, plan=case.faults, stop=self._stop)
         except Exception:
             # The scenario cannot be played so: a node that it needs is gone, say.
             return None
 
-    def _allow(self, virtual_s: float) -> None:
+    def _set_time_limit(self, virtual_s: float) -> None:
         """A run that takes much longer than one that failed passes; unless what is looked for
         is a run that does not end."""
         if not self.invariant.startswith("time limit"):
-            self._cut = StopCondition(self._cut.on_violation, virtual_s * _PATIENCE + _PATIENCE_S)
+            self._stop = StopCondition(
+                self._stop.on_violation, virtual_s * _TIME_LIMIT_FACTOR + _TIME_LIMIT_SLACK_S
+            )
 
 
-def shrink(
+def shrink_recording(
     recording: Recording,
-    budget: Budget,
+    budget: ShrinkBudget,
     any_of: int = 1,
-    tell: Callable[[str], None] = lambda line: None,
+    on_progress: Callable[[str], None] = lambda line: None,
     clock: Callable[[], float] = time.monotonic,
-) -> Shrunk | None:
+) -> ShrinkResult | None:
     """The smallest run found that breaks the invariant which the recorded one breaks first;
     None if it breaks none. `tell` is told of progress; `clock` measures the budget's seconds."""
     started = clock()
-    trial = Trial(recording, any_of)
-    case = trial.start()
+    runner = CaseRunner(recording, any_of)
+    case = runner.reproduce()
     if case is None:
         return None
-    tell(f"violated: {trial.invariant}")
+    on_progress(f"violated: {runner.invariant}")
     search = Shrinker(case)
-    before = len(search.best.places)
+    before = len(search.best.fault_indexes)
     while (proposed := search.propose()) is not None:
-        if trial.runs >= budget.runs or clock() - started >= budget.seconds:
+        if runner.runs >= budget.runs or clock() - started >= budget.seconds:
             break
         smallest = search.best
-        search.judge(trial.play(proposed))
+        search.report_result(runner.run_case(proposed))
         if search.best != smallest:
-            tell(_progress(search.best, trial.runs, clock() - started))
-    return Shrunk(
-        trial.record(search.best),
-        trial.invariant,
+            on_progress(_format_progress(search.best, runner.runs, clock() - started))
+    return ShrinkResult(
+        runner.record(search.best),
+        runner.invariant,
         before,
-        len(search.best.places),
-        trial.runs,
+        len(search.best.fault_indexes),
+        runner.runs,
         round(clock() - started, 3),
         search.propose() is None,
     )
 
 
-def _progress(case: Case, runs: int, elapsed_s: float) -> str:
-    kinds = [kind_of_fault(fault) for fault in case.faults if fault is not None]
+def _format_progress(case: ShrinkCase, runs: int, elapsed_s: float) -> str:
+    kinds = [fault_kind(fault) for fault in case.faults if fault is not None]
     return f"run {runs:3}, {elapsed_s:5.1f} s: {case.nodes} nodes, {', '.join(kinds) or 'no fault'}"

@@ -11,7 +11,7 @@ from gossipcache.errors import Busy
 from gossipcache.model.ids import Address
 from gossipcache.protocol.messages.diagnostics import NONCE_BYTES, DialBackRequest, DialBackResponse
 from sim.cluster.client import SimNode
-from sim.faults.injection.injector import Injector
+from sim.faults.injection.injector import FaultInjector
 from sim.faults.network import DatagramsBlocked
 from tests.node.harness import SimCluster, importing, in_cluster
 
@@ -38,7 +38,7 @@ def test_who_does_not_answer_is_left_out() -> None:
 def test_others_call_back(blocked: bool) -> None:
     async def test(world: SimCluster) -> None:
         if blocked:
-            await Injector(world).inject(DatagramsBlocked(node="n0", for_s=100.0))
+            await FaultInjector(world).inject(DatagramsBlocked(node="n0", for_s=100.0))
         views = await world.run_on("n0", lambda node: node.check_reachability())
         found = [(view.name, view.failure, view.datagrams) for view in views]
         assert sorted(found) == [("n1", "", not blocked), ("n2", "", not blocked)]

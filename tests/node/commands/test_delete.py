@@ -14,7 +14,7 @@ from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import sign_manifest, sign_tombstone
 from gossipcache.protocol.messages.replication import DeleteCopyRequest, DeleteCopyResponse
 from sim.cluster.machine import DATA_DIR
-from sim.faults.injection.injector import Injector
+from sim.faults.injection.injector import FaultInjector
 from sim.faults.process import OldSnapshot, Pause
 from tests.node.harness import (
     PIECE_BYTES,
@@ -54,7 +54,7 @@ def test_a_frozen_holder_is_named(frozen_for_s: float) -> None:
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        await Injector(world).inject(Pause(node="n0", for_s=60.0))
+        await FaultInjector(world).inject(Pause(node="n0", for_s=60.0))
         await trio.sleep(frozen_for_s)
         deleted = await world.delete("n1", "report")
         (copy,) = deleted.copies
@@ -171,7 +171,7 @@ def test_a_later_generation_outlives_an_old_image_of_its_replicas(image: str) ->
 
     async def test(world: SimCluster) -> None:
         owner, replicas, (former, holder) = await world.locate_record("n0", "report")
-        faults = Injector(world)
+        faults = FaultInjector(world)
         await world.import_content(former, "report", SIZE)
         async with trio.open_nursery() as nursery:
             if image == "with the deletion":
@@ -287,7 +287,7 @@ def test_a_deletion_outlives_the_disks_of_all_its_schedulers(write: WritePolicy)
         replicas = [owner, *replicas]
         await world.import_content(owner, "report", SIZE)
         await world.export(other, "report")
-        faults = Injector(world)
+        faults = FaultInjector(world)
         async with trio.open_nursery() as nursery:
             for replica in replicas:
                 nursery.start_soon(faults.inject, OldSnapshot(node=replica, after_s=5.0))

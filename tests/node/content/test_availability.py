@@ -22,7 +22,7 @@ from gossipcache.schedule.client import HolderInfo
 from sim.faults import AnyFault
 from sim.faults.clock import ClockSkew
 from sim.faults.disk import ReadError
-from sim.faults.injection.injector import Injector
+from sim.faults.injection.injector import FaultInjector
 from sim.faults.network import Isolation, StreamsBlocked
 from sim.faults.process import Kill, Pause
 from tests.node.harness import PIECE_BYTES, SimCluster, exporting, forget, in_cluster, query, read
@@ -69,7 +69,7 @@ async def failed_export(world: SimCluster, name: str) -> Failure:
 def test_an_export_names_the_holder_that_cannot_give(fault: AnyFault, cause: str) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        await Injector(world).inject(fault)
+        await FaultInjector(world).inject(fault)
         failed = await failed_export(world, "n1")
         assert cause in failed.text
         assert failed.code == 4
@@ -106,7 +106,7 @@ def test_a_timeout_of_the_user_names_who_was_waited_for() -> None:
 
 def test_a_wrong_clock_of_the_holder_keeps_nobody_from_its_copy() -> None:
     async def test(world: SimCluster) -> None:
-        await Injector(world).inject(ClockSkew(node="n0", by_s=-7200.0, for_s=FOR_EVER_S))
+        await FaultInjector(world).inject(ClockSkew(node="n0", by_s=-7200.0, for_s=FOR_EVER_S))
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
 
@@ -258,7 +258,7 @@ def test_a_tag_in_a_command_to_copy_is_quoted() -> None:
 
 def test_one_fast_clock_ends_no_task() -> None:
     async def test(world: SimCluster) -> None:
-        await Injector(world).inject(ClockSkew(node="n1", by_s=700.0, for_s=FOR_EVER_S))
+        await FaultInjector(world).inject(ClockSkew(node="n1", by_s=700.0, for_s=FOR_EVER_S))
         await world.import_content("n0", "short", SIZE, ttl_s=300.0)
         await world.stat("n1", "short")
 
@@ -267,7 +267,7 @@ def test_one_fast_clock_ends_no_task() -> None:
 
 def test_a_node_that_sees_nobody_says_so() -> None:
     async def test(world: SimCluster) -> None:
-        await Injector(world).inject(Isolation(node="n1", for_s=FOR_EVER_S))
+        await FaultInjector(world).inject(Isolation(node="n1", for_s=FOR_EVER_S))
         await trio.sleep(60.0)
         stat = await failure(lambda: world.run_on("n1", lambda node: node.stat(query("report"))))
         assert "this node sees no other member" in stat.text
@@ -285,7 +285,7 @@ def test_a_node_that_sees_nobody_says_so() -> None:
 def test_stat_tells_soon_that_the_only_holder_does_not_answer(fault: AnyFault, nodes: int) -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        await Injector(world).inject(fault)
+        await FaultInjector(world).inject(fault)
         alone = await failure(lambda: world.run_on("n1", lambda node: node.stat(query("report"))))
         assert "n0 10.0.0.1:7100" in alone.text
         assert (alone.code, alone.after_s < 2.0) == (4, True)

@@ -11,7 +11,7 @@ import trio
 from gossipcache.errors import NodeUnreachable
 from sim.cluster.cluster import SimCluster
 from sim.faults import (
-    KINDS,
+    FAULT_TYPES,
     CborBomb,
     ClockDrift,
     ClockStepForward,
@@ -30,63 +30,65 @@ from sim.faults import (
     SlowLoris,
     Stall,
 )
-from sim.faults.injection.injector import Injector
+from sim.faults.injection.injector import FaultInjector
 from sim.kernel.entropy import WALL_EPOCH_S
 from tests.node.harness import in_cluster
 
-NO_STATE = {ClonedKey, ExtremeValues, FlashJoin, SlowLoris, Stall}
+STATELESS_FAULTS = {ClonedKey, ExtremeValues, FlashJoin, SlowLoris, Stall}
 """They bring somebody who goes again, or stop a process for moments."""
-LASTING = [
-    kind for kind in KINDS.values() if "for_s" in kind.__struct_fields__ and kind not in NO_STATE
+TIMED_FAULTS = [
+    kind
+    for kind in FAULT_TYPES.values()
+    if "for_s" in kind.__struct_fields__ and kind not in STATELESS_FAULTS
 ]
-FIELDS: dict[str, Any] = {
+FIELD_VALUES: dict[str, Any] = {
     "node": "n0", "island": ("n0",), "one": "n0", "other": "n1", "probability": 0.01,
     "seconds": 0.01, "after_s": 1.0, "enter": 0.01, "exit": 0.5, "loss": 0.1, "by_s": 3.0,
     "rate": 0.1, "step_s": 0.001, "every_s": 1.0, "bytes_per_s": 1e6, "mtu_bytes": 9000,
 }  # fmt: skip
 
 
-def lasting(kind: type[Fault], for_s: float) -> Any:
+def make_fault(kind: type[Fault], for_s: float) -> Any:
     """A fault of `kind` on n0."""
-    fields = {name: FIELDS[name] for name in kind.__struct_fields__ if name in FIELDS}
+    fields = {name: FIELD_VALUES[name] for name in kind.__struct_fields__ if name in FIELD_VALUES}
     return kind(**fields | {"for_s": for_s})
 
 
-def conditions(world: SimCluster) -> list[object]:
+def active_conditions(cluster: SimCluster) -> list[object]:
     """All that is wrong with n0 and its links."""
-    machine, life = world.machines["n0"], world.machines["n0"].instance
-    assert life is not None
+    machine, instance = cluster.machines["n0"], cluster.machines["n0"].instance
+    assert instance is not None
     return [
-        *world.fabric._impairments,
+        *cluster.fabric._impairments,
         *machine.disk.medium.defects,
         *machine.wall_clock.errors,
         *machine.step_delays_s,
-        *life.host.tamperers,
-        *life.byzantine_handlers,
-        *["held"] * life.process._suspend_count,
+        *instance.host.tamperers,
+        *instance.byzantine_handlers,
+        *["held"] * instance.process._suspend_count,
     ]
 
 
-@pytest.mark.parametrize("kind", LASTING, ids=lambda kind: kind.__name__)
-def test_of_two_faults_of_a_kind_the_longer_one_stands_until_its_end(kind: type[Fault]) -> None:
-    async def test(world: SimCluster) -> None:
-        faults = Injector(world)
-        await faults.inject(lasting(kind, 8.0))
-        alone = conditions(world)
+@pytest.mark.parametrize("kind", TIMED_FAULTS, ids=lambda kind: kind.__name__)
+def test_longer_fault_outlasts_shorter_fault_of_same_kind(kind: type[Fault]) -> None:
+    async def test(cluster: SimCluster) -> None:
+        faults = FaultInjector(cluster)
+        await faults.inject(make_fault(kind, 8.0))
+        alone = active_conditions(cluster)
         assert alone
-        await faults.inject(lasting(kind, 2.0))
-        assert len(conditions(world)) == 2 * len(alone)
+        await faults.inject(make_fault(kind, 2.0))
+        assert len(active_conditions(cluster)) == 2 * len(alone)
         await trio.sleep(3.0)
-        assert conditions(world) == alone
+        assert active_conditions(cluster) == alone
         await trio.sleep(6.0)
-        assert conditions(world) == []
+        assert active_conditions(cluster) == []
 
     in_cluster(test, nodes=2)
 
 
-def test_all_that_stands_counts() -> None:
-    async def test(world: SimCluster) -> None:
-        faults, machine, root = Injector(world), world.machines["n0"], PurePath("/")
+def test_overlapping_faults_combine() -> None:
+    async def test(cluster: SimCluster) -> None:
+        faults, machine, root = FaultInjector(cluster), cluster.machines["n0"], PurePath("/")
         before = machine.disk.free_bytes(root)
         await faults.inject(DiskFull(node="n0", free_bytes=5_000_000, for_s=2.0))
         await faults.inject(DiskFull(node="n0", free_bytes=9_000_000, for_s=4.0))
@@ -95,7 +97,7 @@ def test_all_that_stands_counts() -> None:
         seen = []
         for _ in range(3):
             await trio.sleep(1.0)
-            ahead_s = machine.wall_clock.read() - WALL_EPOCH_S - world.clock.now
+            ahead_s = machine.wall_clock.read() - WALL_EPOCH_S - cluster.clock.now
             seen.append((round(machine.disk.free_bytes(root), -6), round(ahead_s)))
             await trio.sleep(1.0)
         assert seen == [(5_000_000, 101), (9_000_000, 3), (round(before, -6), 0)]
@@ -103,37 +105,37 @@ def test_all_that_stands_counts() -> None:
     in_cluster(test, nodes=2)
 
 
-def test_a_copied_machine_has_a_disk_of_its_own() -> None:
-    async def test(world: SimCluster) -> None:
-        faults = Injector(world)
+def test_cloned_machine_does_not_share_disk_faults() -> None:
+    async def test(cluster: SimCluster) -> None:
+        faults = FaultInjector(cluster)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(faults.inject, ClonedKey(node="n0", for_s=5.0))
             await trio.sleep(2.0)
             await faults.inject(DiskFull(node="n0", free_bytes=0, for_s=1.0))
-            original, _, copy = world.machines.values()
+            original, _, copy = cluster.machines.values()
             assert original.disk.free_bytes(PurePath("/")) == 0
             assert copy.disk.free_bytes(PurePath("/")) > 0
 
     in_cluster(test, nodes=2)
 
 
-def test_a_pause_that_ends_wakes_no_killed_node() -> None:
-    async def test(world: SimCluster) -> None:
-        faults = Injector(world)
+def test_pause_expiry_does_not_resume_killed_node() -> None:
+    async def test(cluster: SimCluster) -> None:
+        faults = FaultInjector(cluster)
         await faults.inject(Pause(node="n0", for_s=2.0))
         await faults.inject(Kill(node="n0"))
         await trio.sleep(4.0)
         with pytest.raises(NodeUnreachable):
-            await world.node("n1").services.transport.open_channel(world.node("n0").node_id)
+            await cluster.node("n1").services.transport.open_channel(cluster.node("n0").node_id)
         await faults.inject(Restart(node="n0"))
-        await world.wait_converged(2)
+        await cluster.wait_converged(2)
 
     in_cluster(test, nodes=2)
 
 
-def test_a_node_is_down_until_the_last_outage_ends() -> None:
-    async def test(world: SimCluster) -> None:
-        faults = Injector(world)
+def test_node_stays_down_until_last_outage_ends() -> None:
+    async def test(cluster: SimCluster) -> None:
+        faults = FaultInjector(cluster)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(faults.inject, CrashLoop(node="n0", times=1, up_s=0.0, down_s=1.0))
             await trio.sleep(0.5)
@@ -141,21 +143,21 @@ def test_a_node_is_down_until_the_last_outage_ends() -> None:
             await trio.sleep(1.0)
             await faults.inject(Restart(node="n0"))
             await trio.sleep(3.0)
-            assert world.running_names() == []
-        assert world.running_names() == ["n0", "n1"]
-        await world.wait_converged(2)
+            assert cluster.running_names() == []
+        assert cluster.running_names() == ["n0", "n1"]
+        await cluster.wait_converged(2)
 
     in_cluster(test, nodes=2)
 
 
-def test_who_hangs_up_on_a_liar_is_not_blamed_if_a_firewall_swallows_that() -> None:
-    async def test(world: SimCluster) -> None:
-        faults = Injector(world)
+def test_victim_is_not_blamed_when_its_disconnect_is_blackholed() -> None:
+    async def test(cluster: SimCluster) -> None:
+        faults = FaultInjector(cluster)
         await faults.inject(Delay(node="n0", seconds=0.5, for_s=60.0))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(faults.inject, CborBomb(node="n0", victim="n1"))
             await trio.sleep(3.75)  # The nonsense is sent, and the answer is on its way.
             await faults.inject(HalfOpen(node="n0"))
-        assert world.violations == []
+        assert cluster.violations == []
 
     in_cluster(test, nodes=2)

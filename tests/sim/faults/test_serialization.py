@@ -5,19 +5,19 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from sim.faults import KINDS, AnyFault, Kill, Partition, Restart, kind_of
-from sim.faults.injection.dispatch import applied_kinds
+from sim.faults import FAULT_TYPES, AnyFault, Kill, Partition, Restart, fault_kind
+from sim.faults.injection.dispatch import handled_fault_types
 
 
-def test_the_catalogue_is_large_and_every_kind_can_be_applied() -> None:
-    assert len(KINDS) >= 50
-    assert applied_kinds() == set(KINDS.values())
-    for name, kind in KINDS.items():
+def test_every_fault_type_has_handler_and_docstring() -> None:
+    assert len(FAULT_TYPES) >= 50
+    assert handled_fault_types() == set(FAULT_TYPES.values())
+    for name, kind in FAULT_TYPES.items():
         assert name.replace("-", "") == kind.__name__.lower()
         assert kind.__doc__
 
 
-def test_a_schedule_survives_json() -> None:
+def test_schedule_round_trips_through_json() -> None:
     schedule: list[AnyFault] = [
         Kill(at_s=1.5, node="n1"),
         Partition(at_s=2.0, island=("n1", "n2"), for_s=30.0, one_way=True),
@@ -25,10 +25,10 @@ def test_a_schedule_survives_json() -> None:
     ]
     encoded = msgspec.json.encode(schedule)
     assert msgspec.json.decode(encoded, type=list[AnyFault]) == schedule
-    assert [kind_of(fault) for fault in schedule] == ["kill", "partition", "restart"]
+    assert [fault_kind(fault) for fault in schedule] == ["kill", "partition", "restart"]
 
 
 @pytest.mark.parametrize("text", ['[{"kind":"kill"}]', '[{"kind":"meteor","node":"n1"}]', "{}"])
-def test_a_wrong_schedule_is_refused(text: str) -> None:
+def test_invalid_schedule_is_rejected(text: str) -> None:
     with pytest.raises(msgspec.ValidationError):
         msgspec.json.decode(text, type=list[AnyFault])

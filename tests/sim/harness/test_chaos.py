@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from sim.faults import (
-    KINDS,
+    FAULT_TYPES,
     AnyFault,
     ForgedDeletion,
     ForgedPolicy,
@@ -14,20 +14,22 @@ from sim.faults import (
 )
 from sim.harness.chaos.generators import GENERATORS
 from sim.harness.registry import run_scenario
-from sim.runner.discovery import find
+from sim.runner.discovery import find_scenario
 
-IN_STRICT_CLUSTERS = {ForgedPolicy, ForgedDeletion, MintedKeys, RivalManifest}
+STRICT_POLICY_FAULTS = {ForgedPolicy, ForgedDeletion, MintedKeys, RivalManifest}
 """They say nothing where anyone may delete; `malicious-member` plays them."""
 
 
-def test_there_is_a_draw_of_every_kind() -> None:
-    assert set(GENERATORS) == set(KINDS.values()) - IN_STRICT_CLUSTERS
+def test_every_fault_type_has_generator() -> None:
+    assert set(GENERATORS) == set(FAULT_TYPES.values()) - STRICT_POLICY_FAULTS
     assert len(GENERATORS) >= 50
 
 
-def test_a_storm_played_by_its_schedule_is_the_same_storm() -> None:
-    storm = run_scenario(find("fault-crash-loop"), seed=2)
-    plan = msgspec.convert(storm.schedule, list[AnyFault | None])
-    assert run_scenario(find("fault-crash-loop"), seed=2, plan=plan).digest == storm.digest
-    calm = run_scenario(find("fault-crash-loop"), seed=2, plan=[None])
-    assert (calm.faults, calm.violations) == ({}, [])
+def test_chaos_run_replays_from_its_schedule() -> None:
+    original = run_scenario(find_scenario("fault-crash-loop"), seed=2)
+    plan = msgspec.convert(original.schedule, list[AnyFault | None])
+    assert (
+        run_scenario(find_scenario("fault-crash-loop"), seed=2, plan=plan).digest == original.digest
+    )
+    fault_free = run_scenario(find_scenario("fault-crash-loop"), seed=2, plan=[None])
+    assert (fault_free.faults, fault_free.violations) == ({}, [])

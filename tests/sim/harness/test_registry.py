@@ -5,20 +5,20 @@ from __future__ import annotations
 import pytest
 
 from sim.harness.registry import RunContext, register
-from sim.runner.discovery import scenarios
+from sim.runner.discovery import load_scenarios
 
 
-def test_a_name_is_given_once() -> None:
-    known = scenarios()
-    taken = next(iter(known))
+def test_register_rejects_duplicate_name() -> None:
+    known = load_scenarios()
+    existing = next(iter(known))
 
-    def drive(_asked: RunContext) -> None: ...
+    def execute(_run: RunContext) -> None: ...
 
-    with pytest.raises(ValueError, match=taken):
-        register(taken, 3, "Another one.", drive)
-    assert scenarios() == known
+    with pytest.raises(ValueError, match=existing):
+        register(existing, 3, "Another one.", execute)
+    assert load_scenarios() == known
 
 
-def test_a_scenario_belongs_to_the_theme_of_its_file() -> None:
-    assert scenarios()["owner-death"].topic.startswith("Nodes die at the worst moment")
-    assert all(each.topic for each in scenarios().values())
+def test_scenario_topic_comes_from_module_docstring() -> None:
+    assert load_scenarios()["owner-death"].topic.startswith("Nodes die at the worst moment")
+    assert all(scenario.topic for scenario in load_scenarios().values())

@@ -21,7 +21,7 @@ from sim.kernel.leak_guard import NondeterminismLeak
 from sim.kernel.process import CURRENT_PROCESS, SimProcess
 
 
-def test_time_jumps_and_events_come_in_order() -> None:
+def test_events_and_tasks_run_in_virtual_time_order() -> None:
     async def main(clock: SimClock, _: RandomStreams) -> list[str]:
         seen: list[str] = []
         clock.call_at(2.0, seen.append, "event at 2")
@@ -37,17 +37,17 @@ def test_time_jumps_and_events_come_in_order() -> None:
     assert time.monotonic() - started < 10
 
 
-def test_an_event_wakes_a_task() -> None:
+def test_scheduled_event_wakes_task() -> None:
     async def main(clock: SimClock, _: RandomStreams) -> float:
-        rung = trio.Event()
-        clock.call_later(5.0, rung.set)
-        await rung.wait()
+        fired = trio.Event()
+        clock.call_later(5.0, fired.set)
+        await fired.wait()
         return trio.current_time()
 
     assert engine.run(main, seed=0) == 5.0
 
 
-def test_a_deadlock_is_reported_with_who_waits() -> None:
+def test_deadlock_error_names_blocked_tasks() -> None:
     async def wait_in_vain() -> None:
         await trio.Event().wait()
 
@@ -58,7 +58,7 @@ def test_a_deadlock_is_reported_with_who_waits() -> None:
         engine.run(main, seed=0)
 
 
-def test_a_run_has_a_time_limit() -> None:
+def test_run_aborts_at_time_limit() -> None:
     async def main(clock: SimClock, _: RandomStreams) -> None:
         await trio.sleep(11)
 
@@ -66,7 +66,7 @@ def test_a_run_has_a_time_limit() -> None:
         engine.run(main, seed=0, limit_s=10)
 
 
-def test_an_endless_source_of_events_does_not_starve_the_end() -> None:
+def test_recurring_event_does_not_starve_shutdown() -> None:
     async def main(clock: SimClock, _: RandomStreams) -> str:
         def again() -> None:
             clock.call_later(0.001, again)
@@ -78,7 +78,7 @@ def test_an_endless_source_of_events_does_not_starve_the_end() -> None:
     assert engine.run(main, seed=0) == "ended"
 
 
-async def _draws(clock: SimClock, streams: RandomStreams) -> list[object]:
+async def _sample_nondeterminism(clock: SimClock, streams: RandomStreams) -> list[object]:
     order: list[object] = []
 
     async def finish(number: int) -> None:
@@ -93,30 +93,30 @@ async def _draws(clock: SimClock, streams: RandomStreams) -> list[object]:
     return order
 
 
-def test_one_seed_is_one_run() -> None:
-    first, again, other = (engine.run(_draws, seed=seed) for seed in (7, 7, 8))
+def test_same_seed_gives_same_run() -> None:
+    first, again, other = (engine.run(_sample_nondeterminism, seed=seed) for seed in (7, 7, 8))
     assert first == again
     assert first != other
 
 
-def test_the_outside_is_left_as_it_was() -> None:
+def test_run_restores_global_state() -> None:
     random.seed(5)
     expected = random.random()
     random.seed(5)
-    engine.run(_draws, seed=7)
+    engine.run(_sample_nondeterminism, seed=7)
     assert random.random() == expected
     assert os.urandom(8) != os.urandom(8)
     assert abs(time.time() - 1_700_000_000) > 1000
 
 
-def test_another_trio_fails_loudly(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_fails_when_trio_internals_are_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     engine.check_trio_internals()
     monkeypatch.delattr("trio._core._run._r")
     with pytest.raises(engine.UnsupportedTrioVersion, match=r"Trio .* has no .*_r.*pyproject"):
-        engine.run(_draws, seed=0)
+        engine.run(_sample_nondeterminism, seed=0)
 
 
-def test_real_sockets_are_refused() -> None:
+def test_real_sockets_are_forbidden() -> None:
     async def main(clock: SimClock, _: RandomStreams) -> None:
         trio.socket.socket()
 
@@ -124,7 +124,7 @@ def test_real_sockets_are_refused() -> None:
         engine.run(main, seed=0)
 
 
-def test_a_stopped_process_goes_on_where_it_was() -> None:
+def test_suspended_process_continues_after_resume() -> None:
     async def main(clock: SimClock, _: RandomStreams) -> list[float]:
         ticks: list[float] = []
 
@@ -149,7 +149,7 @@ def test_a_stopped_process_goes_on_where_it_was() -> None:
     assert engine.run(main, seed=0) == [1.0, 4.5, 5.5]
 
 
-def test_the_steps_of_a_slow_process_take_time_one_after_the_other() -> None:
+def test_slow_process_runs_steps_serially() -> None:
     async def main(clock: SimClock, _: RandomStreams) -> list[float]:
         ends: list[float] = []
 
@@ -172,15 +172,15 @@ def test_the_steps_of_a_slow_process_take_time_one_after_the_other() -> None:
     assert engine.run(main, seed=0) == [1.0, 1.2]
 
 
-def test_a_killed_process_says_no_goodbye() -> None:
+def test_killed_process_skips_finally_blocks() -> None:
     async def main(clock: SimClock, _: RandomStreams) -> list[str]:
-        said: list[str] = []
+        cleanups: list[str] = []
 
         async def work() -> None:
             try:
                 await trio.sleep(2)
             finally:
-                said.append("goodbye")
+                cleanups.append("goodbye")
 
         process = SimProcess("n")
         async with trio.open_nursery() as nursery:
@@ -190,18 +190,18 @@ def test_a_killed_process_says_no_goodbye() -> None:
             await trio.sleep(1)
             process.suspend()
             await trio.sleep(10)
-            heard = list(said)
+            observed = list(cleanups)
             process.resume()  # only now, when the world is torn down, it is let go
-        return heard
+        return observed
 
     assert engine.run(main, seed=0) == []
 
 
-def test_the_hash_seed_changes_nothing() -> None:
+def test_run_is_independent_of_hash_seed() -> None:
     program = (
         "import sys; from sim.kernel import engine;"
-        "from tests.sim.kernel.test_engine import _draws;"
-        "print(repr(engine.run(_draws, seed=3)))"
+        "from tests.sim.kernel.test_engine import _sample_nondeterminism;"
+        "print(repr(engine.run(_sample_nondeterminism, seed=3)))"
     )
     outputs = {
         subprocess.run(

@@ -19,7 +19,7 @@ from sim.kernel.entropy import RandomStreams
 from sim.kernel.leak_guard import LeakGuard, NondeterminismLeak
 from sim.kernel.process import CURRENT_PROCESS, SimProcess
 
-LEAKS = [
+LEAKING_CALLS = [
     "time.time()",
     "time.time_ns()",
     "time.monotonic()",
@@ -42,7 +42,9 @@ LEAKS = [
 ]
 
 
-def planted(code: str, module: str = "gossipcache.planted") -> Callable[[], Awaitable[Any]]:
+def compile_in_module(
+    code: str, module: str = "gossipcache.planted"
+) -> Callable[[], Awaitable[Any]]:
     """An async function that evaluates `code` as a line of `module`."""
     names: dict[str, Any] = {"__name__": module}
     imports = "import os, pathlib, random, secrets, socket, tempfile, threading, time, trio, uuid"
@@ -51,7 +53,7 @@ def planted(code: str, module: str = "gossipcache.planted") -> Callable[[], Awai
     return work
 
 
-def leaks_of(work: Callable[[], Awaitable[Any]], process: SimProcess | None) -> list[str]:
+def collect_leaks(work: Callable[[], Awaitable[Any]], process: SimProcess | None) -> list[str]:
     """What the guard notes while `work` runs in `process`."""
     guard = LeakGuard()
 
@@ -64,41 +66,41 @@ def leaks_of(work: Callable[[], Awaitable[Any]], process: SimProcess | None) -> 
     return guard.leaks
 
 
-@pytest.mark.parametrize("code", LEAKS)
-def test_a_leak_is_noted_even_if_its_error_is_swallowed(code: str) -> None:
-    (leak,) = leaks_of(planted(code), SimProcess("n7"))
+@pytest.mark.parametrize("code", LEAKING_CALLS)
+def test_leak_is_recorded_when_error_is_swallowed(code: str) -> None:
+    (leak,) = collect_leaks(compile_in_module(code), SimProcess("n7"))
     assert leak.startswith("gossipcache.planted:3 on n7 reached for ")
 
 
 @pytest.mark.parametrize(
     "code", ["os.urandom(1)", "time.time()", "uuid.uuid4()", "time.monotonic()"]
 )
-def test_libraries_are_served(code: str) -> None:
-    assert leaks_of(planted(code, "wsproto.planted"), SimProcess("n7")) == []
+def test_third_party_code_is_exempt(code: str) -> None:
+    assert collect_leaks(compile_in_module(code, "wsproto.planted"), SimProcess("n7")) == []
 
 
 @pytest.mark.parametrize("code", ["os.urandom(1)", "time.monotonic()", "open('/dev/null').close()"])
-def test_what_is_not_in_a_node_is_left_alone(code: str) -> None:
-    assert leaks_of(planted(code), None) == []
+def test_code_outside_nodes_is_exempt(code: str) -> None:
+    assert collect_leaks(compile_in_module(code), None) == []
 
 
-def test_project_code_may_log() -> None:
+def test_logging_is_exempt() -> None:
     async def work() -> None:
         logging.getLogger("gossipcache.planted").warning("at what time?")
 
-    assert leaks_of(work, SimProcess("n7")) == []
+    assert collect_leaks(work, SimProcess("n7")) == []
 
 
-def test_a_leak_in_a_node_is_a_violation_of_the_run() -> None:
-    leak = planted("time.monotonic()")
+def test_leak_is_reported_as_violation() -> None:
+    leak = compile_in_module("time.monotonic()")
 
-    async def careless(_node: SimNode) -> None:
+    async def swallow_leak(_node: SimNode) -> None:
         with suppress(Exception):
             await leak()
 
-    async def body(stage: ScenarioContext) -> None:
-        await stage.cluster.start(stage.cluster.add_machine().name)
-        await stage.cluster.run_on("n0", careless)
+    async def body(ctx: ScenarioContext) -> None:
+        await ctx.cluster.start(ctx.cluster.add_machine().name)
+        await ctx.cluster.run_on("n0", swallow_leak)
         await trio.sleep(1.0)
 
     report = RunReport("test", seed=1, nodes=1)

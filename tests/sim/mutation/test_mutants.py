@@ -9,7 +9,7 @@ import pytest
 from sim.mutation.campaign import hunt_all, innocent
 from sim.mutation.mutant import Mutant, MutantError, plant
 from sim.mutation.registry import MUTANTS
-from sim.runner.discovery import scenarios
+from sim.runner.discovery import load_scenarios
 
 SOME = ("piece-not-verified", "conflict-not-seen")
 
@@ -20,7 +20,7 @@ def test_a_mutant_fits_the_code(mutant: Mutant) -> None:
     patched = mutant.patched(source)
     assert patched != source
     compile(patched, str(mutant.path), "exec")
-    assert set(mutant.scenarios) <= set(scenarios())
+    assert set(mutant.scenarios) <= set(load_scenarios())
 
 
 def test_there_are_many() -> None:

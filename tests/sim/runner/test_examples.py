@@ -12,13 +12,13 @@ EXAMPLES = sorted((Path(__file__).parents[3] / "sim" / "examples").glob("*.json"
 
 
 @pytest.mark.parametrize("file", EXAMPLES, ids=lambda file: file.stem)
-def test_what_once_failed_holds(file: Path) -> None:
+def test_recorded_failure_stays_fixed(file: Path) -> None:
     recording = read_recording(file)
     assert recording.violations
     assert replay(recording).violations == []
 
 
 @pytest.mark.parametrize("file", EXAMPLES, ids=lambda file: file.stem)
-def test_each_has_its_page(file: Path) -> None:
+def test_recorded_failure_has_html_report(file: Path) -> None:
     page = file.with_suffix(".html").read_text()
     assert all(violation in page for violation in read_recording(file).violations)

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from sim.__main__ import main
 from sim.harness.registry import run_scenario
-from sim.runner.discovery import find, scenarios
+from sim.runner.discovery import find_scenario, load_scenarios
 
 MOST_NODES = 8
 """Larger clusters are played by `make soak`."""
@@ -44,19 +44,19 @@ QUICK_SCENARIOS = {
 
 
 def test_quick_scenarios_exist() -> None:
-    assert scenarios().keys() >= QUICK_SCENARIOS
+    assert load_scenarios().keys() >= QUICK_SCENARIOS
 
 
 @pytest.mark.parametrize(
     "name",
     [
         pytest.param(name, marks=() if name in QUICK_SCENARIOS else pytest.mark.soak)
-        for name in scenarios()
+        for name in load_scenarios()
         if name.partition("-")[0] not in SEPARATELY_TESTED
     ],
 )
-def test_scenario(name: str) -> None:
-    scenario = find(name)
+def test_scenario_holds_invariants(name: str) -> None:
+    scenario = find_scenario(name)
     nodes = NODES.get(name, min(scenario.nodes, MOST_NODES))
     report = run_scenario(scenario, seed=1, nodes=nodes)
     assert report.violations == []
@@ -65,22 +65,22 @@ def test_scenario(name: str) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", ["chaos", "chaos-one-machine"])
-def test_storm(name: str) -> None:
+def test_chaos_scenario_holds_invariants(name: str) -> None:
     """`make soak` plays storms of one theme too. Above, each of their faults strikes alone."""
-    report = run_scenario(find(name), seed=1, nodes=4)
+    report = run_scenario(find_scenario(name), seed=1, nodes=4)
     assert report.violations == []
     armed = sum(count["armed"] for count in report.faults.values())
     bit = sum(count["bit"] for count in report.faults.values())
     assert bit >= armed / 2, "what is drawn by chance may meet nobody, but not most of it"
 
 
-def test_an_unknown_scenario_is_a_usage_error() -> None:
+def test_unknown_scenario_is_usage_error() -> None:
     result = CliRunner().invoke(main, ["run", "--scenario", "nope"])
     assert result.exit_code == 2
     assert "hint:" in result.output
 
 
-def test_the_list_can_be_searched() -> None:
+def test_list_filters_by_keywords() -> None:
     result = CliRunner().invoke(main, ["list", "Owner", "export", "--json"])
     found = {each["name"]: each for each in json.loads(result.stdout)["scenarios"]}
     assert "owner-death-during-export" in found
@@ -89,10 +89,10 @@ def test_the_list_can_be_searched() -> None:
     assert CliRunner().invoke(main, ["list", "no-such-word"]).exit_code == 0
 
 
-def test_the_list_tells_each_story() -> None:
+def test_list_prints_every_summary() -> None:
     result = CliRunner().invoke(main, ["list"])
     assert result.exit_code == 0
-    for name, each in scenarios().items():
+    for name, each in load_scenarios().items():
         assert len(each.summary) > 30
         assert f"{name} " in result.output
         assert each.summary in result.output

@@ -17,11 +17,11 @@ FILE = PurePath("/file")
 @pytest.fixture
 def disk() -> SimDisk:
     disk = SimDisk()
-    put(disk, FILE, b"." * 16_384)
+    write_file(disk, FILE, b"." * 16_384)
     return disk
 
 
-def put(disk: SimDisk, path: PurePath, data: bytes) -> None:
+def write_file(disk: SimDisk, path: PurePath, data: bytes) -> None:
     file = disk.open(path, "create")
     file.write_at(0, data)
     file.sync()
@@ -29,7 +29,7 @@ def put(disk: SimDisk, path: PurePath, data: bytes) -> None:
     disk.sync_dir(path.parent)
 
 
-def test_a_lost_write_is_acknowledged_and_the_disk_is_to_blame(disk: SimDisk) -> None:
+def test_lost_write_succeeds_and_marks_range_corrupt(disk: SimDisk) -> None:
     disk.medium.defects.append(LostWriteDefect(min_bytes=100))
     file = disk.open(FILE, "write")
     file.write_at(0, b"small")
@@ -44,17 +44,17 @@ def test_a_lost_write_is_acknowledged_and_the_disk_is_to_blame(disk: SimDisk) ->
     assert not file.is_corrupt(0, 200)
 
 
-def test_a_lost_write_is_read_as_if_it_were_there_until_the_page_cache_is_gone(
+def test_lost_write_is_masked_by_page_cache(
     disk: SimDisk,
 ) -> None:
     disk.medium.defects.append(LostWriteDefect(min_bytes=100))
     new = PurePath("/new")
-    put(disk, new, b"x" * 100)
+    write_file(disk, new, b"x" * 100)
     assert disk.get(new) == b"x" * 100
     assert disk.crash().get(new) == bytes(100)
 
 
-def test_a_misdirected_write_lands_elsewhere(disk: SimDisk) -> None:
+def test_misdirected_write_lands_at_wrong_offset(disk: SimDisk) -> None:
     disk.medium.defects.append(MisdirectedWriteDefect(min_bytes=100))
     file = disk.open(FILE, "write")
     file.write_at(0, b"x" * 100)
@@ -67,24 +67,24 @@ def test_a_misdirected_write_lands_elsewhere(disk: SimDisk) -> None:
     assert file.is_corrupt(content.index(b"x"), 1)
 
 
-def test_a_misdirected_write_may_hit_another_file(disk: SimDisk) -> None:
+def test_misdirected_write_can_hit_another_file(disk: SimDisk) -> None:
     disk.medium.defects.append(MisdirectedWriteDefect(min_bytes=100))
-    put(disk, PurePath("/new"), b"x" * 100)
+    write_file(disk, PurePath("/new"), b"x" * 100)
     disk.medium.drop_cache()
     assert disk.open(FILE, "read").read_at(0, 100) == b"x" * 100
     assert disk.open(PurePath("/new"), "read").read_at(0, 100) == bytes(100)
 
 
-def test_a_torn_write_is_half_there_when_the_power_goes(disk: SimDisk) -> None:
-    went: list[bool] = []
-    disk.medium.defects.append(TornWriteDefect(lose_power=lambda: went.append(True)))
+def test_torn_write_persists_first_half(disk: SimDisk) -> None:
+    power_losses: list[bool] = []
+    disk.medium.defects.append(TornWriteDefect(lose_power=lambda: power_losses.append(True)))
     disk.open(FILE, "write").write_at(0, b"x" * 4096)
-    assert went == [True]
+    assert power_losses == [True]
     after = disk.crash()
     assert after.open(FILE, "read").read_at(0, 4096) == b"x" * 2048 + b"." * 2048
 
 
-def test_what_a_failed_sync_should_have_saved_is_lost_for_good(disk: SimDisk) -> None:
+def test_failed_sync_is_not_repaired_by_retry(disk: SimDisk) -> None:
     file = disk.open(FILE, "write")
     file.write_at(0, b"x" * 10)
     disk.fail_next("sync")
@@ -95,7 +95,7 @@ def test_what_a_failed_sync_should_have_saved_is_lost_for_good(disk: SimDisk) ->
     assert disk.crash().open(FILE, "read").read_at(0, 10) == b"." * 10
 
 
-def test_a_read_only_disk_can_be_read(disk: SimDisk) -> None:
+def test_read_only_disk_rejects_writes_and_allows_reads(disk: SimDisk) -> None:
     disk.medium.defects.append(Defect(read_only=True))
     with pytest.raises(OSError) as caught:
         disk.open(FILE, "write").write_at(0, b"x")
@@ -103,18 +103,18 @@ def test_a_read_only_disk_can_be_read(disk: SimDisk) -> None:
     assert disk.open(FILE, "read").read_at(0, 1) == b"."
 
 
-def test_an_image_is_what_was_durable(disk: SimDisk) -> None:
+def test_snapshot_contains_only_synced_data(disk: SimDisk) -> None:
     disk.open(FILE, "write").write_at(0, b"not synced")
     image = SimDisk(medium=disk.medium.snapshot())
     disk.remove(FILE)
     assert image.open(FILE, "read").read_at(0, 3) == b"..."
 
 
-def test_the_simulation_itself_meets_no_fault(disk: SimDisk) -> None:
+def test_suspend_faults_bypasses_defects(disk: SimDisk) -> None:
     disk.fail_next("write")
     disk.medium.defects.append(read_only := Defect(read_only=True))
     with disk.suspend_faults():
-        put(disk, PurePath("/mine"), b"written")
+        write_file(disk, PurePath("/mine"), b"written")
     disk.medium.defects.remove(read_only)
     with pytest.raises(OSError, match="Input/output"):
         disk.open(FILE, "write").write_at(0, b"x")

@@ -22,7 +22,7 @@ def disk() -> SimDisk:
     return disk
 
 
-def put(disk: SimDisk, name: str, data: bytes, *, sync: bool) -> None:
+def write_file(disk: SimDisk, name: str, data: bytes, *, sync: bool) -> None:
     file = disk.open(HOME / name, "create")
     file.write_at(0, data)
     if sync:
@@ -31,59 +31,59 @@ def put(disk: SimDisk, name: str, data: bytes, *, sync: bool) -> None:
     file.close()
 
 
-def content(disk: SimDisk, name: str) -> bytes:
+def read_file(disk: SimDisk, name: str) -> bytes:
     return disk.open(HOME / name, "read").read_at(0, 10_000)
 
 
-def test_power_loss_takes_what_was_not_synced(disk: SimDisk) -> None:
-    put(disk, "synced", b"safe", sync=True)
-    put(disk, "pending", b"lost", sync=False)
+def test_power_loss_discards_unsynced_changes(disk: SimDisk) -> None:
+    write_file(disk, "synced", b"safe", sync=True)
+    write_file(disk, "pending", b"lost", sync=False)
     file = disk.open(HOME / "synced", "write")
     file.write_at(0, b"S")
     disk = disk.crash()
     assert disk.list_dir(HOME) == ["synced"]
-    assert content(disk, "synced") == b"safe"
+    assert read_file(disk, "synced") == b"safe"
 
 
-def test_a_dead_process_loses_nothing(disk: SimDisk) -> None:
-    put(disk, "pending", b"kept", sync=False)
+def test_process_crash_keeps_unsynced_changes(disk: SimDisk) -> None:
+    write_file(disk, "pending", b"kept", sync=False)
     disk = disk.crash(power_loss=False)
-    assert content(disk, "pending") == b"kept"
+    assert read_file(disk, "pending") == b"kept"
 
 
-def test_the_dead_change_nothing(disk: SimDisk) -> None:
+def test_crashed_process_cannot_modify_disk(disk: SimDisk) -> None:
     file = disk.open(HOME / "a", "create")
     survivor = disk.crash(power_loss=False)
     with pytest.raises(DiskCrashed):
         file.write_at(0, b"x")
     with pytest.raises(DiskCrashed):
         disk.remove(HOME / "a")
-    assert content(survivor, "a") == b""
+    assert read_file(survivor, "a") == b""
 
 
-def test_rename_without_a_folder_sync_may_be_lost_but_never_half(disk: SimDisk) -> None:
-    put(disk, "target", b"old", sync=True)
-    put(disk, "new", b"new", sync=True)
+def test_unsynced_rename_is_atomic_across_power_loss(disk: SimDisk) -> None:
+    write_file(disk, "target", b"old", sync=True)
+    write_file(disk, "new", b"new", sync=True)
     disk.rename(HOME / "new", HOME / "target")
     for seed in range(8):
         copy = SimDisk()
         copy.make_dirs(HOME)
         for name in ("target", "new"):
-            put(copy, name, name.encode(), sync=True)
+            write_file(copy, name, name.encode(), sync=True)
         copy.sync_dir(PurePath("/"))
         copy.rename(HOME / "new", HOME / "target")
         copy = copy.crash(rng=random.Random(seed))
         assert copy.list_dir(HOME) in (["target"], ["new", "target"])
-        assert content(copy, "target") in (b"target", b"new")
+        assert read_file(copy, "target") in (b"target", b"new")
 
 
-def test_a_folder_that_moved_stands_in_one_place_after_a_power_loss() -> None:
+def test_cross_directory_rename_is_atomic_across_power_loss() -> None:
     for seed in range(40):
         disk = SimDisk()
         for name in ("from/it", "to"):
             disk.make_dirs(HOME / name)
-        for folder in (PurePath("/"), HOME, HOME / "from"):
-            disk.sync_dir(folder)
+        for directory in (PurePath("/"), HOME, HOME / "from"):
+            disk.sync_dir(directory)
         disk.rename(HOME / "from/it", HOME / "to/it")
         synced = seed % 2 == 0
         if synced:
@@ -93,29 +93,29 @@ def test_a_folder_that_moved_stands_in_one_place_after_a_power_loss() -> None:
         assert places == ["to"] or (not synced and places == ["from"])
 
 
-def test_pending_writes_survive_partly_and_torn() -> None:
+def test_power_loss_tears_writes_at_sector_boundaries() -> None:
     seen = set()
     for seed in range(40):
         disk = SimDisk()
         disk.make_dirs(HOME)
         disk.sync_dir(PurePath("/"))
-        put(disk, "a", b"-" * 2048, sync=True)
+        write_file(disk, "a", b"-" * 2048, sync=True)
         file = disk.open(HOME / "a", "write")
         file.write_at(0, b"x" * 2048)
-        seen.add(content(disk.crash(rng=random.Random(seed)), "a").count(b"x"))
+        seen.add(read_file(disk.crash(rng=random.Random(seed)), "a").count(b"x"))
     assert {0, 2048} < seen
     assert all(count % 512 == 0 for count in seen)
 
 
-def test_the_process_can_die_at_any_operation(disk: SimDisk) -> None:
+def test_crash_at_kills_process_before_operation(disk: SimDisk) -> None:
     disk.crash_at(disk.operations + 2)
     file = disk.open(HOME / "a", "create")
     with pytest.raises(DiskCrashed):
         file.write_at(0, b"never")
-    assert content(disk.crash(power_loss=False), "a") == b""
+    assert read_file(disk.crash(power_loss=False), "a") == b""
 
 
-def test_a_full_disk_raises_no_space_and_gives_room_back(disk: SimDisk) -> None:
+def test_full_disk_raises_no_space_until_last_link_is_removed(disk: SimDisk) -> None:
     file = disk.open(HOME / "a", "create")
     with pytest.raises(NoSpace):
         file.write_at(0, bytes(10_001))
@@ -132,18 +132,18 @@ def test_a_full_disk_raises_no_space_and_gives_room_back(disk: SimDisk) -> None:
     assert disk.fault_hits["no_space"] == 2
 
 
-def test_rot_flips_a_bit_and_counts_when_it_is_read(disk: SimDisk) -> None:
-    put(disk, "a", b"abc", sync=True)
+def test_flipped_bit_counts_as_hit_when_read(disk: SimDisk) -> None:
+    write_file(disk, "a", b"abc", sync=True)
     disk.flip_bit(HOME / "a", 1)
     assert disk.fault_hits.get("rot", 0) == 0
-    assert content(disk, "a") == b"acc"
+    assert read_file(disk, "a") == b"acc"
     assert disk.fault_hits["rot"] == 1
     disk.open(HOME / "a", "write").write_at(0, b"abc")
-    assert content(disk, "a") == b"abc"
+    assert read_file(disk, "a") == b"abc"
     assert disk.fault_hits["rot"] == 1
 
 
-def test_an_armed_failure_is_raised_once(disk: SimDisk) -> None:
+def test_fail_next_raises_once(disk: SimDisk) -> None:
     disk.fail_next("sync", errno.EIO)
     file = disk.open(HOME / "a", "create")
     with pytest.raises(OSError, match="Input/output"):
@@ -152,8 +152,8 @@ def test_an_armed_failure_is_raised_once(disk: SimDisk) -> None:
     assert disk.fault_hits["sync_error"] == 1
 
 
-def test_work_costs_virtual_time(disk: SimDisk) -> None:
+def test_operations_cost_virtual_time(disk: SimDisk) -> None:
     disk.take_cost_s()
-    put(disk, "a", bytes(5_000), sync=True)
+    write_file(disk, "a", bytes(5_000), sync=True)
     assert disk.take_cost_s() > 2 * disk.medium.timing.sync_s
     assert disk.take_cost_s() == 0

@@ -8,95 +8,93 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sim.faults import AnyFault, BitRot, CrashLoop, Kill, Loss, Partition, Pause, kind_of
-from sim.runner.shrinking.candidates import simpler
-from sim.runner.shrinking.shrinker import Case, Shrinker
-from sim.runner.shrinking.signature import kind_of as kind_of_violation
+from sim.faults import AnyFault, BitRot, CrashLoop, Kill, Loss, Partition, Pause, fault_kind
+from sim.runner.shrinking.candidates import simplify_fault
+from sim.runner.shrinking.shrinker import ShrinkCase, Shrinker
+from sim.runner.shrinking.signature import violation_signature
 
-Fails = Callable[[Case], bool]
+FailurePredicate = Callable[[ShrinkCase], bool]
 
 
-def shrink(case: Case, fails: Fails) -> tuple[Case, int]:
+def shrink(case: ShrinkCase, fails: FailurePredicate) -> tuple[ShrinkCase, int]:
     """The smallest case found, and how many were played."""
-    search, played = Shrinker(case), 0
+    search, runs = Shrinker(case), 0
     while (proposed := search.propose()) is not None:
-        played += 1
-        search.judge(len(proposed.faults) if fails(proposed) else None)
-    return search.best, played
+        runs += 1
+        search.report_result(len(proposed.faults) if fails(proposed) else None)
+    return search.best, runs
 
 
-def kills(count: int) -> Case:
+def make_kill_case(count: int) -> ShrinkCase:
     """A case whose faults are told apart by their node."""
-    return Case(3, tuple(Kill(node=f"m{number}") for number in range(count)))
+    return ShrinkCase(3, tuple(Kill(node=f"m{number}") for number in range(count)))
 
 
-def killed(case: Case) -> set[int]:
+def killed_nodes(case: ShrinkCase) -> set[int]:
     return {int(fault.node[1:]) for fault in case.faults if isinstance(fault, Kill)}
 
 
-def test_one_guilty_fault_among_twelve_takes_few_runs() -> None:
-    best, played = shrink(kills(12), lambda case: 5 in killed(case))
-    assert best == Case(3, (None, None, None, None, None, Kill(node="m5")))
-    assert played <= 8
+def test_shrinker_isolates_single_fault_in_few_runs() -> None:
+    best, runs = shrink(make_kill_case(12), lambda case: 5 in killed_nodes(case))
+    assert best == ShrinkCase(3, (None, None, None, None, None, Kill(node="m5")))
+    assert runs <= 8
 
 
-def test_a_run_that_fails_without_any_fault_says_so_at_once() -> None:
-    assert shrink(kills(12), lambda case: True) == (Case(3, ()), 1)
+def test_shrinker_tries_empty_schedule_first() -> None:
+    assert shrink(make_kill_case(12), lambda case: True) == (ShrinkCase(3, ()), 1)
 
 
 @given(count=st.integers(1, 12), data=st.data())
-def test_of_a_monotone_failure_exactly_the_guilty_faults_are_left(
-    count: int, data: st.DataObject
-) -> None:
-    guilty = data.draw(st.sets(st.integers(0, count - 1), min_size=1))
-    best, _ = shrink(kills(count), lambda case: guilty <= killed(case))
-    assert killed(best) == guilty
-    assert all(fault == Kill(node=f"m{place}") for place, fault in enumerate(best.faults) if fault)
+def test_shrinker_finds_exact_cause_of_monotone_failure(count: int, data: st.DataObject) -> None:
+    causal = data.draw(st.sets(st.integers(0, count - 1), min_size=1))
+    best, _ = shrink(make_kill_case(count), lambda case: causal <= killed_nodes(case))
+    assert killed_nodes(best) == causal
+    assert all(fault == Kill(node=f"m{index}") for index, fault in enumerate(best.faults) if fault)
 
 
 @given(failing=st.sets(st.sets(st.integers(0, 7)).map(frozenset), max_size=40))
-def test_whatever_fails_the_best_case_fails_and_no_single_fault_can_be_left_out(
+def test_shrinker_result_is_one_minimal(
     failing: set[frozenset[int]],
 ) -> None:
-    first = kills(8)
-    failing.add(frozenset(killed(first)))
+    first = make_kill_case(8)
+    failing.add(frozenset(killed_nodes(first)))
 
-    def fails(case: Case) -> bool:
-        return frozenset(killed(case)) in failing
+    def fails(case: ShrinkCase) -> bool:
+        return frozenset(killed_nodes(case)) in failing
 
-    best, played = shrink(first, fails)
+    best, runs = shrink(first, fails)
     assert fails(best)
-    for place in best.places:
-        assert not fails(best.keeping(other for other in best.places if other != place))
-    assert played <= 8**2 + 3 * 8  # ddmin's bound
+    for index in best.fault_indexes:
+        assert not fails(best.keep_only(other for other in best.fault_indexes if other != index))
+    assert runs <= 8**2 + 3 * 8  # ddmin's bound
 
 
-def test_faults_beyond_those_asked_for_had_no_part() -> None:
-    search = Shrinker(kills(8))
-    assert search.propose() == Case(3, ())
-    search.judge(None)
+def test_shrinker_drops_faults_after_violation() -> None:
+    search = Shrinker(make_kill_case(8))
+    assert search.propose() == ShrinkCase(3, ())
+    search.report_result(None)
     proposed = search.propose()
     assert proposed is not None
-    assert killed(proposed) == {4, 5, 6, 7}
-    search.judge(6)
-    assert killed(search.best) == {4, 5}
+    assert killed_nodes(proposed) == {4, 5, 6, 7}
+    search.report_result(6)
+    assert killed_nodes(search.best) == {4, 5}
 
 
-def test_parameters_become_round_and_small_while_it_fails() -> None:
+def test_shrinker_simplifies_fault_parameters() -> None:
     island = ("n0", "n1", "n2", "n3")
     faults = (
         Partition(at_s=3.217, island=island, for_s=63.2, one_way=True),
         Loss(at_s=4.5, probability=0.0731, for_s=10.0),
     )
 
-    def fails(case: Case) -> bool:
+    def fails(case: ShrinkCase) -> bool:
         match case.faults:
             case (Partition() as cut, Loss() as loss):
                 return "n2" in cut.island and cut.for_s > 11 and loss.probability > 0.05
         return False
 
-    best, _ = shrink(Case(5, faults), fails)
-    assert best == Case(
+    best, _ = shrink(ShrinkCase(5, faults), fails)
+    assert best == ShrinkCase(
         3,
         (
             Partition(island=("n2",), for_s=20.0),
@@ -105,15 +103,15 @@ def test_parameters_become_round_and_small_while_it_fails() -> None:
     )
 
 
-def test_fewer_nodes_give_the_faults_others_in_place_of_those_that_are_gone() -> None:
-    case = Case(9, (Kill(node="n8"), None, Pause(node="n1", for_s=1.0)))
-    assert case.with_nodes(3) == Case(3, (Kill(node="n2"), None, Pause(node="n1", for_s=1.0)))
-    assert Case(9, tuple(Kill(node=f"n{each}") for each in range(4))).with_nodes(3) is None
+def test_with_nodes_retargets_faults_on_removed_nodes() -> None:
+    case = ShrinkCase(9, (Kill(node="n8"), None, Pause(node="n1", for_s=1.0)))
+    assert case.with_nodes(3) == ShrinkCase(3, (Kill(node="n2"), None, Pause(node="n1", for_s=1.0)))
+    assert ShrinkCase(9, tuple(Kill(node=f"n{item}") for item in range(4))).with_nodes(3) is None
 
 
-def test_less_is_tried_of_what_is_counted_and_of_what_lasts() -> None:
+def test_simplify_fault_halves_counts_and_durations() -> None:
     loop = CrashLoop(node="n0", times=4, up_s=1.0, down_s=2.0)
-    assert list(simpler(loop)) == [
+    assert list(simplify_fault(loop)) == [
         CrashLoop(node="n0", times=2, up_s=1.0, down_s=2.0),
         CrashLoop(node="n0", times=4, up_s=0.5, down_s=2.0),
         CrashLoop(node="n0", times=4, up_s=1.0, down_s=1.0),
@@ -125,16 +123,18 @@ def test_less_is_tried_of_what_is_counted_and_of_what_lasts() -> None:
     [
         Kill(at_s=1.234, node="n1"),
         Pause(at_s=1.0, node="n1", for_s=37.25),
-        Partition(island=tuple(f"n{each}" for each in range(9)), for_s=1e6, one_way=True),
+        Partition(island=tuple(f"n{item}" for item in range(9)), for_s=1e6, one_way=True),
         BitRot(node="n0", path="/x", offset=123_456),
         CrashLoop(node="n0", times=40, up_s=1.5, down_s=2.5),
     ],
-    ids=kind_of,
+    ids=fault_kind,
 )
-def test_simpler_and_simpler_comes_to_an_end(fault: AnyFault) -> None:
+def test_repeated_simplification_terminates(fault: AnyFault) -> None:
     variants = {fault}
     for _ in range(60):
-        variants = {less for each in variants for less in list(simpler(each))[:3]}
+        variants = {
+            simplified for item in variants for simplified in list(simplify_fault(item))[:3]
+        }
     assert variants == set()
 
 
@@ -155,10 +155,10 @@ def test_simpler_and_simpler_comes_to_an_end(fault: AnyFault) -> None:
         ("no node 0123456789abcdef", "no node 88888888deadbeef"),
     ],
 )
-def test_one_invariant_has_one_kind_of_violation(one: str, other: str) -> None:
-    assert kind_of_violation(one) == kind_of_violation(other)
+def test_signature_ignores_times_names_and_numbers(one: str, other: str) -> None:
+    assert violation_signature(one) == violation_signature(other)
 
 
-def test_different_invariants_have_different_kinds() -> None:
+def test_signature_distinguishes_invariants() -> None:
     texts = ["1.0 s: n1 shows 'a' again", "1.0 s: n1 still finds 'a'", "1.0 s: n1 failed: OSError"]
-    assert len({kind_of_violation(text) for text in texts}) == 3
+    assert len({violation_signature(text) for text in texts}) == 3
