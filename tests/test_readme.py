@@ -147,7 +147,7 @@ def test_the_walk_through_several_machines(tmp_path: Path, environment: dict[str
                 "GOSSIPCACHE_LISTEN": f"{network}.{step.machine[-1]}:7101",
             }
             printed = run(command, tmp_path, environment | here)
-            printed = [line for line in printed if not line.startswith("only nodes on this")]
+            printed = [line for line in printed if not line.startswith(("warning:", "hint:"))]
             code = code or "".join(re.findall(r"gc1-\w+", "".join(printed)))
             assert masked(printed) == masked(step.output), command
             if "export" in command:

@@ -1,4 +1,4 @@
-"""Commands about the program itself: help, version."""
+"""The `help` and `version` commands."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gossipcache.model.version import __version__
 @click.argument("command", nargs=-1)
 @click.pass_context
 def help_command(ctx: click.Context, command: tuple[str, ...]) -> None:
-    """Show all commands, or what one COMMAND takes."""
+    """Show help for a command."""
     root = ctx.find_root()
     root.command.main([*command, "--help"], prog_name=root.info_name, standalone_mode=False)
 

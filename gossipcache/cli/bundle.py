@@ -1,4 +1,4 @@
-"""`doctor --bundle`: an archive with what a bug report needs, and without secrets."""
+"""Build the support bundle that `doctor --bundle` writes for bug reports."""
 
 from __future__ import annotations
 
@@ -23,57 +23,59 @@ from gossipcache.home.directory import Home
 from gossipcache.model.version import __version__
 
 MAX_LOG_BYTES = 2**20
-"""The end of the log that goes into the archive."""
-ASK_TIMEOUT_S = 5.0
-ASKED = ("status", "members", "ring", "cluster", "limits", "followed")
-"""The paths below `/v1/` whose answers go into the archive."""
-LONG_WORD = 8
+REQUEST_TIMEOUT_S = 5.0
+ENDPOINTS = ("status", "members", "ring", "cluster", "limits", "followed")
+"""The control API endpoints under `/v1/` whose responses are included."""
+MIN_SECRET_LENGTH = 8
 
-_SECRET = re.compile(r"\bg[cs]1-[a-z2-7]+|(?<=://)[^/@\s\"]+(?=@)")
-"""Codes for new machines and for `get`, and passwords in addresses."""
+_SECRET_PATTERN = re.compile(r"\bg[cs]1-[a-z2-7]+|(?<=://)[^/@\s\"]+(?=@)")
+"""Matches invite tokens, transfer codes and credentials in URLs."""
 
 
 def write_bundle(home: Home, target: Path, checks: object) -> None:
-    """Writes the archive to a new file. `checks`: the findings of `doctor`. Raises `Conflict` if
-    the file exists, and other errors if it cannot be written."""
+    """Write a gzipped tar archive of `checks`, the node's state and its log, without secrets.
+
+    Raises:
+        Conflict: `target` already exists.
+    """
     parts = {
-        "machine.json": _machine(),
+        "machine.json": _collect_system_info(),
         "checks.json": checks,
-        "settings.json": _settings(home),
-        **{f"{name}.json": _answer(home, name) for name in ASKED},
+        "settings.json": _collect_settings(home),
+        **{f"{name}.json": _query_endpoint(home, name) for name in ENDPOINTS},
     }
     texts = {name: json.dumps(part, indent=1) + "\n" for name, part in parts.items()}
-    texts["node.log"] = _end_of_log(home.log_path)
-    secrets = _secrets(home)
-    whole = io.BytesIO()
-    with tarfile.open(fileobj=whole, mode="w:gz") as archive:
+    texts["node.log"] = _read_log_tail(home.log_path)
+    secrets = _read_secrets(home)
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
         for name, text in texts.items():
-            data = _without(secrets, text).encode(errors="backslashreplace")
+            data = _redact(secrets, text).encode(errors="backslashreplace")
             entry = tarfile.TarInfo(f"gossipcache-report/{name}")
             entry.size, entry.mtime = len(data), int(time.time())
             archive.addfile(entry, io.BytesIO(data))
     try:
         with target.open("xb") as file:
-            file.write(whole.getvalue())
+            file.write(buffer.getvalue())
     except FileExistsError as error:
-        raise Conflict(f"{target} exists already", "name another file") from error
+        raise Conflict(f"{target} already exists", "choose another path for --bundle") from error
     except OSError as error:
         raise from_os_error(error) from error
 
 
-def _machine() -> dict[str, Any]:
-    found = {one.metadata["Name"]: one.version for one in distributions()}
+def _collect_system_info() -> dict[str, Any]:
+    versions = {package.metadata["Name"]: package.version for package in distributions()}
     return {
         "gossipcache": __version__,
         "python": platform.python_version(),
         "system": platform.platform(),
         "processors": os.cpu_count(),
         "memory_bytes": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
-        "packages": dict(sorted(found.items())),
+        "packages": dict(sorted(versions.items())),
     }
 
 
-def _settings(home: Home) -> object:
+def _collect_settings(home: Home) -> object:
     try:
         settings = read_settings(home, {})
         return [asdict(setting) | {"value": setting.json_value} for setting in settings]
@@ -81,14 +83,14 @@ def _settings(home: Home) -> object:
         return {"error": error.message}
 
 
-def _answer(home: Home, name: str) -> object:
+def _query_endpoint(home: Home, name: str) -> object:
     try:
-        return ControlClient(home).call("GET", f"/v1/{name}", timeout_s=ASK_TIMEOUT_S)
+        return ControlClient(home).call("GET", f"/v1/{name}", timeout_s=REQUEST_TIMEOUT_S)
     except GossipcacheError as error:
         return {"error": error.message}
 
 
-def _end_of_log(path: Path) -> str:
+def _read_log_tail(path: Path) -> str:
     try:
         with path.open("rb") as log:
             log.seek(max(0, path.stat().st_size - MAX_LOG_BYTES))
@@ -97,8 +99,8 @@ def _end_of_log(path: Path) -> str:
         return f"{error}\n"
 
 
-def _secrets(home: Home) -> list[str]:
-    """The tokens of this node. Nothing should write them anywhere; this makes sure."""
+def _read_secrets(home: Home) -> list[str]:
+    """Return the node's access tokens, so that they can be redacted if they were ever logged."""
     secrets = list[str]()
     with suppress(OSError, UnicodeDecodeError):
         secrets.append(home.token_path.read_text())
@@ -106,12 +108,16 @@ def _secrets(home: Home) -> list[str]:
         if (tokens := read_settings(home, {})["gateway.tokens"]) is not None:
             for line in Path(tokens).read_text(errors="replace").splitlines():
                 words = [] if line.lstrip().startswith("#") else line.split()
-                # A wrong line can have a token anywhere. Short words are also in ordinary texts.
-                secrets += [*words[1:2], *(word for word in words if len(word) >= LONG_WORD)]
+                # In a malformed line the token could be any word. Skip short words, because
+                # redacting them would mangle ordinary text.
+                secrets += [
+                    *words[1:2],
+                    *(word for word in words if len(word) >= MIN_SECRET_LENGTH),
+                ]
     return [secret.strip() for secret in secrets if secret.strip()]
 
 
-def _without(secrets: Iterable[str], text: str) -> str:
+def _redact(secrets: Iterable[str], text: str) -> str:
     for secret in secrets:
         text = text.replace(secret, "[secret]")
-    return _SECRET.sub("[secret]", text)
+    return _SECRET_PATTERN.sub("[secret]", text)

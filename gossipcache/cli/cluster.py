@@ -1,4 +1,4 @@
-"""The cluster: its members, and how machines get in and out."""
+"""Commands that create, join, inspect and administer a cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,12 @@ from typing import Any
 import click
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.cli.node import check_may_restart, ended_node, start_and_save, task_names
+from gossipcache.cli.node import (
+    check_restartable,
+    format_task_names,
+    start_and_save_settings,
+    stop_for_restart,
+)
 from gossipcache.cli.options import (
     DURATION,
     GlobalOptions,
@@ -26,7 +31,7 @@ from gossipcache.cli.options import (
     read_token_argument,
     task_argument,
 )
-from gossipcache.cli.output import format_address, format_table
+from gossipcache.cli.output import format_address, format_fields, format_table
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings, wait_until_listening
 from gossipcache.errors import (
@@ -50,110 +55,120 @@ from gossipcache.model.ids import Address, matches_node, parse_address
 from gossipcache.model.units import format_count, parse_lifetime
 from gossipcache.requests import TaskQuery
 
-EXPECT_TIMEOUT_S = 10.0
-SHORTEST_WAIT_S = 0.1
+MEMBERS_TIMEOUT_S = 10.0
+MIN_TIMEOUT_S = 0.1
 
-FIRST_CODE_TTL_S = 86400.0
-DEFAULT_TTL = "30d"
+INITIAL_INVITE_TTL_S = 86400.0
+DEFAULT_INVITE_TTL = "30d"
 DEFAULT_PORT = 7101
 RECOVERY_TIMEOUT_S = 40.0
-SAFE_SCHEDULERS = 3
-"""Each record is on so many schedulers, if there are as many."""
-LOOK_S = 5.0
-"""How long `cluster revoke` may look for tasks that others would lose."""
-_RECOVERY_HINT = "it is the file that `gossipcache cluster init` made"
+MIN_RECOMMENDED_SCHEDULERS = 3
+"""The number of record replicas. With fewer schedulers, losing one loses the quorum."""
+SOLE_COPY_SEARCH_TIMEOUT_S = 5.0
+"""How long to search for files that a revocation would make unavailable."""
+_RECOVERY_HINT = "use the recovery file that was written when the cluster was created"
 
 listen_option = click.option(
     "--listen",
     metavar="HOST:PORT",
-    help="Saved in config.toml. Default: the configured address, or port 7101 of all addresses.",
+    help="Address to listen on (default: as configured, or port 7101 on all interfaces).",
 )
 
 
 @click.command("members", epilog=format_examples("members --expect 3 --timeout 30s"))
-@click.option("--expect", type=click.IntRange(min=1), help="Wait until exactly N are alive.")
-@click.option("--timeout", type=DURATION, help="How long to wait, also for the node to come up.")
+@click.option(
+    "--expect", type=click.IntRange(min=1), metavar="N", help="Wait until exactly N are alive."
+)
+@click.option("--timeout", type=DURATION, help="Maximum time to wait, including node start-up.")
 @global_options
 @pass_options
 def members_command(options: GlobalOptions, expect: int | None, timeout: float | None) -> None:
-    """List the members of the cluster. With --expect exit 5 if N is not reached.
+    """List the members of the cluster.
 
-    In JSON, `reachable` says whether a member answers the probes of the cluster, that is, whether
-    its state is alive. `gossipcache doctor` also tests the connections.
+    A member is alive if it responds to the cluster's probes; 'gossipcache doctor' also tests
+    connections to it. With --expect, the exit code is 5 if the count is not reached in time.
     """
     client = ControlClient(options.home)
     query: dict[str, object] = {}
     if expect is not None and timeout is None:
-        timeout = EXPECT_TIMEOUT_S
+        timeout = MEMBERS_TIMEOUT_S
     if timeout is not None:
         deadline = time.monotonic() + timeout
         wait_until_listening(client, timeout)
-        timeout = max(SHORTEST_WAIT_S, deadline - time.monotonic())
+        timeout = max(MIN_TIMEOUT_S, deadline - time.monotonic())
     if expect is not None:
         query = {"expect": expect, "timeout_s": timeout}
-    view = client.call("GET", "/v1/members", query=query, timeout_s=timeout)
-    header = ("NAME", "STATE", "ADDRESS", "ROLES", "ZONE", "INCARNATION", "ID")
+    result = client.call("GET", "/v1/members", query=query, timeout_s=timeout)
+    header = ("NAME", "STATE", "ADDRESS", "ROLES", "ZONE", "ID")
     options.print_result(
-        view, lambda: format_table(header, sorted(map(_member_row, view["members"])))
+        result, lambda: format_table(header, sorted(map(_format_member_row, result["members"])))
     )
-    for problem in view["problems"]:
+    for problem in result["problems"]:
         options.warn(problem["message"], problem["hint"])
 
 
-@click.command("ring", epilog=format_examples("ring model -t v2"))
+@click.command("ring", hidden=True, epilog=format_examples("ring model -t v2"))
 @task_argument(optional=True)
 @global_options
 @pass_options
 def ring_command(options: GlobalOptions, task: TaskQuery | None) -> None:
-    """Show each scheduler's share of the ring. With a cid, also who keeps its record."""
+    """Show each scheduler's share of the hash ring.
+
+    With NAME, also show which schedulers store its record.
+    """
     query = None if task is None else {"cid": task.cid, "tag": task.tag}
-    view = ControlClient(options.home).call("GET", "/v1/ring", query=query)
-    options.print_result(view, lambda: _ring_lines(view, with_task=task is not None))
+    result = ControlClient(options.home).call("GET", "/v1/ring", query=query)
+    options.print_result(result, lambda: _format_ring(result, with_task=task is not None))
 
 
 @click.group("cluster")
 def cluster_group() -> None:
-    """Make a cluster, invite machines, put machines out."""
+    """Create a cluster and manage its members."""
 
 
 @cluster_group.command("init", epilog=format_examples("cluster init --listen 10.0.0.1:7101"))
 @listen_option
-@click.option("--recovery-file", metavar="PATH", help="Default: recovery.key in the home.")
+@click.option(
+    "--recovery-file",
+    metavar="PATH",
+    help="Where to write the recovery key (default: recovery.key in the home directory).",
+)
 @global_options
 @pass_options
 def init_command(options: GlobalOptions, listen: str | None, recovery_file: str | None) -> None:
-    """Make a cluster, start this node in it, and print the line to run on other machines.
+    """Create a cluster with this node as its first member.
 
-    Tasks of this node come along. The recovery file is the key above the cluster: keep it in a safe
-    place off this machine.
+    Starts the node and prints the command that other machines run to join. Files that are already
+    cached stay available. The recovery file holds the cluster's root key: move it to a safe place
+    off this machine.
     """
     from gossipcache.auth.trust import create_cluster
     from gossipcache.protocol.signing import Identity
 
-    home = _own_home(options, "cluster init")
+    home = _lock_home_for_enrollment(options, "cluster init")
     if home.read_credentials() is not None:
         raise Conflict(
-            f"the home {home.path} belongs to a cluster already",
-            "run `gossipcache cluster invite` for another code",
+            f"cannot create a cluster: {home.path} already belongs to one",
+            "run 'gossipcache cluster invite' to add machines to it",
         )
     recovery = Path(recovery_file or home.path / "recovery.key").absolute()
     if recovery.exists():
-        raise Conflict(f"{recovery} exists already", "give another --recovery-file")
-    check_may_restart(home)
+        raise Conflict(f"{recovery} already exists", "choose another path with --recovery-file")
+    check_restartable(home)
     root_seed = os.urandom(SEED_BYTES)
     credentials = create_cluster(
         root_seed, os.urandom(SEED_BYTES), Identity(home.ensure_node_seed())
     )
     write_private(recovery, root_seed.hex().encode() + b"\n")
     try:
-        ready = start_in_cluster(options, credentials, [], listen)
+        ready = _start_in_cluster(options, credentials, [], listen)
     except (GossipcacheError, OSError):
         if not home.cluster_path.exists():
             recovery.unlink()
         raise
-    body = {"ttl_s": FIRST_CODE_TTL_S}
+    body = {"ttl_s": INITIAL_INVITE_TTL_S}
     invite = ControlClient(home).call("POST", "/v1/invites", body=body)
-    view = {
+    result = {
         "cluster_id": credentials.cluster_id.hex(),
         "listen": ready["listen"],
         "join": f"gossipcache join {invite['code']}",
@@ -161,205 +176,223 @@ def init_command(options: GlobalOptions, listen: str | None, recovery_file: str 
         **invite,
     }
     options.print_result(
-        view,
+        result,
         lambda: [
-            f"made a cluster; this node serves at {ready['listen']}",
-            f"the recovery file is {recovery}: move it to a safe place off this machine",
-            "run this on other machines within 24 hours:",
-            f"  {view['join']}",
+            f"created a cluster; this node is listening on {ready['listen']}",
+            f"wrote the recovery key to {recovery}; move it to a safe place off this machine",
+            "to add a machine, run this command on it within 24 hours:",
+            f"  {result['join']}",
         ],
     )
     if parse_address(ready["listen"]).is_loopback:
-        options.notify(
-            "only nodes on this machine can join, since the address is loopback. For other"
-            f" machines, run `gossipcache node restart --listen 0.0.0.0:{DEFAULT_PORT}`, then"
-            " `gossipcache cluster invite`"
+        options.warn(
+            "other machines cannot join because the node is listening on a loopback address",
+            f"run 'gossipcache node restart --listen 0.0.0.0:{DEFAULT_PORT}' and then"
+            " 'gossipcache cluster invite'",
         )
 
 
 @cluster_group.command("invite", epilog=format_examples("cluster invite --ttl 30d"))
 @click.option("--role", type=click.Choice(("peer", "scheduler", "auto")), default="peer",
-              help="Schedulers keep records and admit nodes; 3 to 15 are enough. With auto, the"
-              " first five nodes of the cluster are schedulers.", show_default=True)  # fmt: skip
-@click.option("--ttl", default=DEFAULT_TTL, metavar="DURATION",
-              help="How long the code admits new nodes, or none.", show_default=True)  # fmt: skip
+              help="Role of the new nodes. Schedulers store metadata and admit nodes; 3 to 15 are"
+              " enough. 'auto' makes the cluster's first five nodes schedulers.",
+              show_default=True)  # fmt: skip
+@click.option("--ttl", default=DEFAULT_INVITE_TTL, metavar="DURATION",
+              help="Lifetime of the token, or 'none'.", show_default=True)  # fmt: skip
 @click.option("--address", "addresses", multiple=True, metavar="HOST:PORT",
-              help="Where new nodes ask, if not at the schedulers of today; a name may stand for"
-              " several. Repeatable.")  # fmt: skip
-@click.option("-O", "--output", "target", metavar="FILE", help="Write the code there (0600).")
+              help="Address or DNS name that new nodes contact (default: the current schedulers)."
+              " Can be repeated.")  # fmt: skip
+@click.option("-O", "--output", "target", metavar="FILE",
+              help="Write the token to FILE, with mode 0600.")  # fmt: skip
 @global_options
 @pass_options
 def invite_command(
     options: GlobalOptions, role: str, ttl: str, addresses: tuple[str, ...], target: str | None
 ) -> None:
-    """Make another code, for one machine or for hundreds. Its end stops new nodes only."""
+    """Create an invite token for adding machines.
+
+    Any number of machines can use the same token. Expiry does not affect nodes that have already
+    joined.
+    """
     ttl_s = 0.0 if ttl == "none" else parse_lifetime(ttl)
     client = ControlClient(options.home)
-    wanted = {"ttl_s": ttl_s, "addresses": addresses} | ({} if role == "auto" else {"role": role})
-    invite = client.call("POST", "/v1/invites", body=wanted)
+    body = {"ttl_s": ttl_s, "addresses": addresses} | ({} if role == "auto" else {"role": role})
+    invite = client.call("POST", "/v1/invites", body=body)
     if target is not None:
         write_private(Path(target).absolute(), invite["code"].encode() + b"\n")
-        where = shlex.join(("gossipcache", "join", target))
+        join_line = shlex.join(("gossipcache", "join", target))
     else:
-        where = f"gossipcache join {invite['code']}"
-    options.print_result({**invite, "join": where}, lambda: [where])
-    if not options.is_json:  # On stderr, so that the output can go to `join -` or into a file.
-        options.notify(f"to withdraw it: gossipcache cluster revoke {invite['invite']}")
+        join_line = f"gossipcache join {invite['code']}"
+    options.print_result({**invite, "join": join_line}, lambda: [join_line])
+    if not options.is_json:
+        # This goes to stderr, so that stdout can be piped into `gossipcache join -`.
+        options.print_hint(f"run 'gossipcache cluster revoke {invite['invite']}' to revoke it")
     if role == "peer":
-        _tell_few_schedulers(options, client)
+        _warn_if_few_schedulers(options, client)
 
 
-def _tell_few_schedulers(options: GlobalOptions, client: ControlClient) -> None:
-    """Warns who invites peers to a cluster in which few machines may die."""
+def _warn_if_few_schedulers(options: GlobalOptions, client: ControlClient) -> None:
     members = client.call("GET", "/v1/members")["members"]
-    count = sum("scheduler" in one["roles"] and one["state"] == "alive" for one in members)
-    if count < SAFE_SCHEDULERS:
+    count = sum("scheduler" in node["roles"] and node["state"] == "alive" for node in members)
+    if count < MIN_RECOMMENDED_SCHEDULERS:
         options.warn(
-            f"the cluster has {format_count(count, 'live scheduler')}, and this code adds none."
-            " Without one, nobody finds tasks",
-            "make the code for machines that you trust by"
-            " `gossipcache cluster invite --role auto`.",
+            f"the cluster has only {format_count(count, 'live scheduler')} and this invite adds"
+            " none; files cannot be looked up without one",
+            "run 'gossipcache cluster invite --role auto' for machines that you trust",
         )
 
 
 @cluster_group.command("revoke", epilog=format_examples("cluster revoke build-7"))
 @click.argument("name", metavar="INVITE|NODE")
-@click.option("--with-nodes", is_flag=True, help="Also put out all nodes that came by the invite.")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask, even if others lose tasks.")
+@click.option("--with-nodes", is_flag=True, help="Also revoke the nodes that used the invite.")
+@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
 @global_options
 @pass_options
 def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: bool) -> None:
-    """Close an invite, so that it admits nobody any more, or put a node out for good.
+    """Revoke an invite, or permanently remove a node.
 
-    Names the tasks that only this node has, and on a terminal asks before others lose them.
+    Warns about files that would become unavailable and, on a terminal, prompts for confirmation.
     """
     client = ControlClient(options.home)
     leaving = {name}
     if with_nodes:
         members = client.call("GET", "/v1/members")["members"]
-        leaving = {one["name"] for one in members if one["invite"] == name} or leaving
-    asks = _tell_losses(options, client, leaving) and not yes and sys.stdin.isatty()
-    if asks and not click.confirm(f"Put {', '.join(sorted(leaving))} out all the same?", err=True):
-        raise Interrupted("nothing was revoked", "answer y, or add -y")
-    body = {"name": name, "with_nodes": with_nodes}
-    view = client.call("POST", "/v1/revocations", body=body)
-    options.print_result(
-        view,
-        lambda: [f"revoked {name}; `gossipcache cluster settings show` lists all that is revoked"],
+        leaving = {node["name"] for node in members if node["invite"] == name} or leaving
+    should_prompt = (
+        _warn_about_sole_copies(options, client, leaving) and not yes and sys.stdin.isatty()
     )
+    if should_prompt and not click.confirm(
+        f"Revoke {', '.join(sorted(leaving))} anyway?", err=True
+    ):
+        raise Interrupted("revocation cancelled", "pass --yes to skip the prompt")
+    body = {"name": name, "with_nodes": with_nodes}
+    result = client.call("POST", "/v1/revocations", body=body)
+    options.print_result(result, lambda: [f"revoked {name}"])
 
 
-def _is_selected(selectors: Iterable[str], node_id_hex: str, name: str) -> bool:
+def _matches_any_selector(selectors: Iterable[str], node_id_hex: str, name: str) -> bool:
     return any(matches_node(selector, node_id_hex, name) for selector in selectors)
 
 
-def _tell_losses(options: GlobalOptions, client: ControlClient, leaving: set[str]) -> bool:
-    """Warns of tasks that only the nodes `leaving` have, by name or id. Returns whether there are
-    any. What cannot be found out in time must not hold up a revocation."""
+def _warn_about_sole_copies(
+    options: GlobalOptions, client: ControlClient, leaving: set[str]
+) -> bool:
+    """Warn about tasks that only the nodes in `leaving` hold, and return whether any exist.
+
+    The search is best-effort, because an error or a slow listing must not delay a revocation.
+    """
     lost: list[dict[str, Any]] = []
-    deadline = time.monotonic() + LOOK_S
+    deadline = time.monotonic() + SOLE_COPY_SEARCH_TIMEOUT_S
     with suppress(GossipcacheError):
         for page in client.iter_cluster_pages():
             for task in page["tasks"]:
-                gone = [
-                    one
-                    for one in task["holders"]
-                    if _is_selected(leaving, one["node"], one["name"])
+                leaving_holders = [
+                    node
+                    for node in task["holders"]
+                    if _matches_any_selector(leaving, node["node"], node["name"])
                 ]
-                if gone and len(gone) == task["copies"]:
+                if leaving_holders and len(leaving_holders) == task["copies"]:
                     lost.append(task)
             if time.monotonic() > deadline:
                 break
     if lost:
         options.warn(
-            f"nobody but {', '.join(sorted(leaving))} has {task_names(lost)}; others get"
-            " nothing from a revoked node",
-            "first run `gossipcache node drain` there, or `gossipcache export` here.",
+            f"{format_task_names(lost)} will become unavailable: the only copies are on"
+            f" {', '.join(sorted(leaving))}",
+            "first run 'gossipcache node drain' on that machine, or 'gossipcache export NAME' here",
         )
     return bool(lost)
 
 
 @cluster_group.command("recover", epilog=format_examples("cluster recover recovery.key"))
 @click.argument("file")
-@click.option("--without", multiple=True, metavar="NODE", help="Put this node out; repeatable.")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask whether the schedulers are right.")
+@click.option("--without", multiple=True, metavar="NODE", help="Revoke NODE. Can be repeated.")
+@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
 @global_options
 @pass_options
 def recover_command(options: GlobalOptions, file: str, without: tuple[str, ...], yes: bool) -> None:
-    """Replace the key that signs certificates, by the recovery FILE. Do this when somebody may have
-    this key, as after a scheduler was stolen.
+    """Rotate the cluster's signing key using the recovery FILE.
 
-    Members that are online get new certificates at once, and go on working. Members that are
-    offline have to join again by a new code. All older codes are void.
+    Use this if the key may be compromised, for example after a scheduler was stolen. Online members
+    receive new certificates and keep working. Offline members must join again, and all existing
+    invite tokens become invalid.
 
-    This does not undo earlier use of the key: members that a thief admitted are renewed too, unless
-    you name them with --without.
+    Nodes that an attacker has already admitted also receive new certificates, unless you exclude
+    them with --without.
     """
     client = ControlClient(options.home)
     if without:
-        _tell_losses(options, client, set(without))
+        _warn_about_sole_copies(options, client, set(without))
     members = client.call("GET", "/v1/members")["members"]
-    kept = [one for one in members if not _is_selected(without, one["id"], one["name"])]
-    names = ", ".join(one["name"] for one in kept if "scheduler" in one["roles"])
-    offline = ", ".join(one["name"] for one in kept if one["state"] != "alive")
+    remaining = [
+        node for node in members if not _matches_any_selector(without, node["id"], node["name"])
+    ]
+    names = ", ".join(node["name"] for node in remaining if "scheduler" in node["roles"])
+    offline = ", ".join(node["name"] for node in remaining if node["state"] != "alive")
     if not yes and sys.stdin.isatty():
-        click.confirm(
-            f"these schedulers get the new key: {names}. Do you know them all", abort=True
-        )
+        click.confirm(f"These schedulers will receive the new key: {names}. Continue?", abort=True)
     body = {"root_key": read_seed(Path(file), _RECOVERY_HINT).hex(), "without": without}
-    view = client.call("POST", "/v1/recovery", body=body, timeout_s=RECOVERY_TIMEOUT_S)
+    result = client.call("POST", "/v1/recovery", body=body, timeout_s=RECOVERY_TIMEOUT_S)
     options.print_result(
-        view,
+        result,
         lambda: [
-            f"the signing key is replaced; new certificates: {view['renewed']} of {view['nodes']}",
-            "older codes are void: run `gossipcache cluster invite` for a new one",
-            *([f"offline, so to join again by a new code: {offline}"] if offline else []),
+            f"rotated the key and renewed {result['renewed']} of {result['nodes']} certificates",
+            "existing invite tokens are no longer valid",
+            *([f"offline members that must join again: {offline}"] if offline else []),
         ],
     )
+    if offline:
+        options.print_hint("run 'gossipcache cluster invite' to create a new token")
 
 
 @cluster_group.group("settings")
 def settings_group() -> None:
-    """What holds for the whole cluster."""
+    """Show and change cluster-wide settings."""
 
 
 @settings_group.command("show", epilog=format_examples("cluster settings show"))
 @global_options
 @pass_options
 def show_settings_command(options: GlobalOptions) -> None:
-    """Show the settings and what is revoked."""
-    view = ControlClient(options.home).call("GET", "/v1/cluster")
-    options.print_result(view, lambda: _settings_lines(view))
+    """Show cluster-wide settings and revocations."""
+    result = ControlClient(options.home).call("GET", "/v1/cluster")
+    options.print_result(result, lambda: _format_settings(result))
 
 
 @settings_group.command("set", epilog=format_examples("cluster settings set write=anyone"))
 @click.argument("changes", nargs=-1, required=True, metavar="NAME=VALUE...")
 @global_options
 @pass_options
-def set_command(options: GlobalOptions, changes: tuple[str, ...]) -> None:
-    """Change settings on all nodes.
+def set_settings_command(options: GlobalOptions, changes: tuple[str, ...]) -> None:
+    """Change cluster-wide settings.
 
-    write=publisher|anyone: who may delete a task. encryption=on|off: whether content is encrypted
-    on its way. admission=open|closed: whether codes admit new nodes.
+    write=publisher|anyone controls who may replace or delete a file.
+
+    encryption=on|off controls whether content is encrypted in transit.
+
+    admission=open|closed controls whether invite tokens admit new nodes.
     """
     for change in changes:
         if not all(change.partition("=")):
-            raise click.UsageError(f"{change!r} changes nothing: write NAME=VALUE.")
+            raise click.UsageError(f"invalid setting {change!r}: expected NAME=VALUE")
     body = dict(change.partition("=")[::2] for change in changes)
-    view = ControlClient(options.home).call("PUT", "/v1/cluster", body=body)
-    options.print_result(view, lambda: _settings_lines(view))
+    result = ControlClient(options.home).call("PUT", "/v1/cluster", body=body)
+    options.print_result(result, lambda: _format_settings(result))
 
 
-@click.command("join", epilog=format_examples("join gc1-…"))
-@click.argument("code")
+@click.command("join", epilog=format_examples("join gc1-..."))
+@click.argument("code", metavar="TOKEN")
 @listen_option
 @global_options
 @pass_options
 def join_command(options: GlobalOptions, code: str, listen: str | None) -> None:
-    """Join a cluster by CODE, and start this node in it.
+    """Join a cluster using an invite token.
 
-    CODE is what `gossipcache cluster init` or `cluster invite` printed, a file that holds it, or -
-    for stdin. Tasks of this node come along. Exit 4 if no scheduler answers, 10 if it refuses.
+    TOKEN is the output of 'gossipcache cluster init' or 'gossipcache cluster invite', a file that
+    contains it, or - for stdin. The command starts the node, and files that are already cached stay
+    available.
+
+    The exit code is 4 if no scheduler is reachable, and 10 if the token is rejected.
     """
     from gossipcache.auth.invites import parse_invite_token
     from gossipcache.client.enroll import (
@@ -370,130 +403,151 @@ def join_command(options: GlobalOptions, code: str, listen: str | None) -> None:
     from gossipcache.protocol.signing import Identity
 
     invite = parse_invite_token(read_token_argument(code))
-    home = _own_home(options, "join CODE")
-    read_credentials_for_invite(
-        home, invite
-    )  # Raises `Conflict` if the home is in another cluster.
-    check_may_restart(home)
+    home = _lock_home_for_enrollment(options, "join TOKEN")
+    # Fail early with `Conflict` if the home belongs to another cluster.
+    read_credentials_for_invite(home, invite)
+    check_restartable(home)
     credentials, seeds = request_admission(home, invite)
-    present, node = home.read_credentials(), Identity(home.ensure_node_seed()).node_id
-    if present is not None and can_keep_credentials(credentials, present, node):
-        credentials = present
-    new = None if credentials is present else credentials
+    current_credentials, node = home.read_credentials(), Identity(home.ensure_node_seed()).node_id
+    if current_credentials is not None and can_keep_credentials(
+        credentials, current_credentials, node
+    ):
+        credentials = current_credentials
+    new_credentials = None if credentials is current_credentials else credentials
     running = (
-        home.read_running_node() if new is None and listen is None and home.is_locked() else None
+        home.read_running_node()
+        if new_credentials is None and listen is None and home.is_locked()
+        else None
     )
-    if running is not None and _sees_members(home, running, seeds):
-        options.notify("this node is in the cluster already; run the command on other machines")
+    if running is not None and _is_connected_to_cluster(home, running, seeds):
+        options.notify("this node is already a member of the cluster")
         ready = parse_ready_line(running.ready)
-        view = ControlClient(home).call("GET", "/v1/members")
+        result = ControlClient(home).call("GET", "/v1/members")
     else:
-        ready = start_in_cluster(options, new, seeds, listen)
-        view = _joined(ControlClient(home))
-    count = _alive(view)
+        ready = _start_in_cluster(options, new_credentials, seeds, listen)
+        result = _wait_for_other_members(ControlClient(home))
+    count = _count_alive_members(result)
     options.print_result(
         {"members": count, "node": ready["node"], "listen": ready["listen"],
          "cluster_id": credentials.cluster_id.hex(), "roles": list(credentials.roles)},
-        lambda: [f"joined {format_count(count, 'member')}; this node serves at {ready['listen']}"],
+        lambda: [f"joined a cluster of {format_count(count, 'node')};"
+                 f" this node is listening on {ready['listen']}"],
     )  # fmt: skip
-    for problem in view["problems"]:
+    for problem in result["problems"]:
         options.warn(problem["message"], problem["hint"])
 
 
-def _own_home(options: GlobalOptions, command: str) -> Home:
+def _lock_home_for_enrollment(options: GlobalOptions, command: str) -> Home:
     """Return the home that `command` puts into a cluster, locked until the command exits.
 
-    Raises `NotPermitted` if this user's commands go to the system-wide node, which would not join,
-    and `HomeInUse` if another host runs a node on the home.
+    Raises:
+        NotPermitted: This user's commands go to the system-wide node, which would not join.
+        HomeInUse: Another host is running a node in the home.
     """
     home = options.home
     if home.is_default and not home.is_locked() and not home.cluster_path.exists():
         client = ControlClient(home)
         if client.is_listening() and client.uses_system_node:
             raise NotPermitted(
-                "you use the node of this machine, and it joins a cluster only while its service is"
-                " stopped",
-                "as its administrator see docs/how-to/system-wide-node.md; for a node of your own run `gossipcache"
-                f" --home DIR {command}`",
+                "cannot change the cluster of the system-wide node while its service is running",
+                "ask its administrator, or start your own node with"
+                f" 'gossipcache --home DIR {command}'",
             )
     return click.get_current_context().with_resource(options.lock_home(Home.lock_enrollment))
 
 
-def _sees_members(home: Home, running: RunningNode, seeds: list[str]) -> bool:
-    """Whether the node on `home` sees other members, or is the only one: `seeds` are the members
-    that a scheduler has named."""
-    is_only_one = seeds == [parse_ready_line(running.ready)["listen"]]
-    return is_only_one or _alive(ControlClient(home).call("GET", "/v1/members")) > 1
+def _is_connected_to_cluster(home: Home, running: RunningNode, seeds: list[str]) -> bool:
+    """Check whether the node sees other members, or is the only member listed in `seeds`."""
+    is_only_member = seeds == [parse_ready_line(running.ready)["listen"]]
+    return (
+        is_only_member or _count_alive_members(ControlClient(home).call("GET", "/v1/members")) > 1
+    )
 
 
-def _alive(view: dict[str, Any]) -> int:
-    return sum(member["state"] == "alive" for member in view["members"])
+def _count_alive_members(result: dict[str, Any]) -> int:
+    return sum(member["state"] == "alive" for member in result["members"])
 
 
-def _joined(client: ControlClient) -> dict[str, Any]:
-    """The members, as soon as there are others. Raises the reason if none answers."""
-    deadline = time.monotonic() + EXPECT_TIMEOUT_S
+def _wait_for_other_members(client: ControlClient) -> dict[str, Any]:
+    """Wait until another member is alive, and return the `/v1/members` response.
+
+    On timeout, raise the first problem that the node reports.
+    """
+    deadline = time.monotonic() + MEMBERS_TIMEOUT_S
     while True:
-        view = client.call("GET", "/v1/members")
-        if _alive(view) > 1:
-            return view
+        result = client.call("GET", "/v1/members")
+        if _count_alive_members(result) > 1:
+            return result
         if time.monotonic() >= deadline:
-            for problem in view["problems"]:
+            for problem in result["problems"]:
                 raise from_code(problem["code"], problem["message"], problem["hint"])
-            raise NodeUnreachable("no other member answers", "see the node's log")
+            raise NodeUnreachable(
+                "cannot reach any other member", "run 'gossipcache node logs' for details"
+            )
         time.sleep(0.05)
 
 
-def start_in_cluster(
+def _start_in_cluster(
     options: GlobalOptions, credentials: Credentials | None, seeds: list[str], listen: str | None
 ) -> dict[str, str]:
-    """Starts the node anew, with new `credentials` if there are any, on an address that other nodes
-    can reach. Returns the words of the ready line. If this fails, the node is as it was.
+    """Restart the node as a cluster member, and return the fields of its ready line.
 
-    Without an address in the configuration, the node listens on all addresses, unless all nodes to
-    join are on this machine."""
-    home, present = options.home, options.home.read_credentials()
-    usual: Address | None = None
-    """Set if this function chooses the address."""
+    If the start fails, the node is restored to its previous state.
+
+    Args:
+        options: Supplies the home directory and prints warnings.
+        credentials: New credentials to install, or None to keep the current ones.
+        seeds: Addresses of members to join.
+        listen: The address to listen on. If neither this nor the configuration sets one, use
+            `DEFAULT_PORT`, or any free port if that is taken.
+    """
+    home, current_credentials = options.home, options.home.read_credentials()
+    default_address: Address | None = None
     settings = read_settings(home, {})
     if listen is None and settings.origin("listen") == "default":
-        usual = Address(_host_for([parse_address(seed) for seed in seeds]), DEFAULT_PORT)
-        listen = str(usual)
+        default_address = Address(
+            _choose_listen_host([parse_address(seed) for seed in seeds]), DEFAULT_PORT
+        )
+        listen = str(default_address)
     changes: dict[str, object] = {} if listen is None else {"listen": listen}
     flags: dict[str, object] = {"join": seeds}
-    if present is None and settings.origin("join") == "file":
-        # Neighbours on loopback joined without a cluster, so they are not in the new one.
+    if current_credentials is None and settings.origin("join") == "file":
+        # Saved loopback seeds were joined without credentials, so they are not cluster members.
         remote = [str(seed) for seed in settings["join"] if not seed.is_loopback]
         changes["join"], flags["join"] = remote or None, ",".join(seeds or remote)
-    with ended_node(options), home.lock_startup():
+    with stop_for_restart(options), home.lock_startup():
         try:
             if credentials is not None:
                 home.write_credentials(credentials)
             home.write_seeds(seeds)
             try:
-                ready = start_and_save(options, flags | {"listen": listen}, changes)
+                ready = start_and_save_settings(options, flags | {"listen": listen}, changes)
             except UsageError:
-                if usual is None or _is_free(usual):
+                if default_address is None or _can_bind(default_address):
                     raise
-                any_port: dict[str, object] = {"listen": str(replace(usual, port=0))}
-                ready = start_and_save(options, flags | any_port, changes | any_port)
+                any_port: dict[str, object] = {"listen": str(replace(default_address, port=0))}
+                ready = start_and_save_settings(options, flags | any_port, changes | any_port)
         except (GossipcacheError, OSError):
-            if present is None and not home.is_locked():  # A slow start may still succeed.
+            if (
+                current_credentials is None and not home.is_locked()
+            ):  # A slow start may still succeed.
                 home.cluster_path.unlink(missing_ok=True)
             raise
-    words = parse_ready_line(ready)
-    port = words["listen"].rpartition(":")[2]
-    if usual is not None and port != str(DEFAULT_PORT):
+    ready_fields = parse_ready_line(ready)
+    port = ready_fields["listen"].rpartition(":")[2]
+    if default_address is not None and port != str(DEFAULT_PORT):
         options.warn(
-            f"port {DEFAULT_PORT} is in use, so this node took port {port}",
-            f"open port {port} in firewalls, or choose a port by --listen HOST:PORT.",
+            f"port {DEFAULT_PORT} is in use; listening on port {port} instead",
+            f"open port {port} in your firewall, or choose another with --listen HOST:PORT",
         )
-    return words
+    return ready_fields
 
 
-def _host_for(seeds: list[Address]) -> str:
-    """Where a node listens that is to join these nodes, or to begin a cluster. A node speaks either
-    IPv4 or IPv6."""
+def _choose_listen_host(seeds: list[Address]) -> str:
+    """Return the wildcard address of the right IP version, or loopback if all seeds are local.
+
+    A node uses either IPv4 or IPv6, never both.
+    """
     from gossipcache.system.sockets import find_external_ip
 
     if seeds:
@@ -505,7 +559,7 @@ def _host_for(seeds: list[Address]) -> str:
     return "::" if is_ipv6 else "0.0.0.0"
 
 
-def _is_free(address: Address) -> bool:
+def _can_bind(address: Address) -> bool:
     with socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -515,37 +569,43 @@ def _is_free(address: Address) -> bool:
         return True
 
 
-def _settings_lines(view: dict[str, Any]) -> list[str]:
-    lines = [
-        f"cluster     {view['cluster_id']}",
-        f"write       {view['write']}",
-        f"encryption  {view['encryption']}",
-        f"admission   {view['admission']}",
-    ]
-    lines += [f"revoked     node {node}" for node in view["revoked_nodes"]]
-    lines += [f"revoked     all nodes of invite {each}" for each in view["revoked_invites"]]
-    closed = set(view["closed_invites"]) - set(view["revoked_invites"])
-    return lines + [f"closed      invite {each}" for each in sorted(closed)]
+def _format_settings(result: dict[str, Any]) -> list[str]:
+    closed_invites = set(result["closed_invites"]) - set(result["revoked_invites"])
+    return format_fields(
+        [
+            ("cluster", result["cluster_id"]),
+            ("write", result["write"]),
+            ("encryption", result["encryption"]),
+            ("admission", result["admission"]),
+            *(("revoked", f"node {node}") for node in result["revoked_nodes"]),
+            *(
+                ("revoked", f"invite {invite} and its nodes")
+                for invite in result["revoked_invites"]
+            ),
+            *(("revoked", f"invite {invite}") for invite in sorted(closed_invites)),
+        ]
+    )
 
 
-def _member_row(member: dict[str, Any]) -> tuple[object, ...]:
+def _format_member_row(member: dict[str, Any]) -> tuple[object, ...]:
     return (
         member["name"],
         member["state"],
         format_address(member["address"]),
         ",".join(member["roles"]),
         member["zone"] or "-",
-        member["incarnation"],
         member["id"],
     )
 
 
-def _ring_lines(view: dict[str, Any], *, with_task: bool) -> list[str]:
-    lines = [f"epoch {view['epoch']}"]
-    rows = ((node["name"], f"{node['share']:.1%}", node["id"]) for node in view["schedulers"])
+def _format_ring(result: dict[str, Any], *, with_task: bool) -> list[str]:
+    lines = [f"epoch {result['epoch']}"]
+    rows = ((node["name"], f"{node['share']:.1%}", node["id"]) for node in result["schedulers"])
     lines += format_table(("NAME", "SHARE", "ID"), rows)
     if with_task:
-        names = {node["id"]: node["name"] for node in view["schedulers"]}
-        owner, *replicas = (names.get(node, node) for node in (view["owner"], *view["replicas"]))
-        lines.append(f"owner {owner}, replicas {', '.join(replicas) or 'none'}")
+        names = {node["id"]: node["name"] for node in result["schedulers"]}
+        owner, *replicas = (
+            names.get(node, node) for node in (result["owner"], *result["replicas"])
+        )
+        lines.append(f"owner {owner}, record replicas {', '.join(replicas) or 'none'}")
     return lines

@@ -1,4 +1,4 @@
-"""Show and change the settings of a home."""
+"""The `config` commands, which read and edit `config.toml`."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ APPLY_TIMEOUT_S = 5.0
 
 @click.group("config")
 def config_group() -> None:
-    """Show and change the settings in config.toml."""
+    """Show and change this node's settings."""
 
 
 @config_group.command("show", epilog=format_examples("config show"))
 @global_options
 @pass_options
 def show_command(options: GlobalOptions) -> None:
-    """Print each setting's value and origin: environment, file or default."""
+    """Show every setting and where its value comes from."""
     home = options.home
     settings = read_settings(home, {})
     if settings.warning:
@@ -59,16 +59,17 @@ def show_command(options: GlobalOptions) -> None:
 @global_options
 @pass_options
 def get_command(options: GlobalOptions, key: str) -> None:
-    """Print the value that the next start uses, or an empty line if there is none.
+    """Print the value of a setting.
 
-    Sizes are in bytes and durations in seconds. A note on stderr reports a running node that uses
-    another value.
+    This is the value that the next start will use, or an empty line if it is unset. Sizes are in
+    bytes and durations in seconds. If the running node uses a different value, a note is printed to
+    stderr.
     """
     setting = read_settings(options.home, {}).lookup(key)
     options.print_result(_to_row(setting), lambda: [_format_value(setting.json_value)])
     current = fetch_running_settings(options.home).get(key, setting.json_value)
     if current != setting.json_value:
-        options.notify(f"the running node uses another value: {_format_value(current) or 'none'}")
+        options.notify(f"note: the running node uses {_format_value(current) or 'none'}")
 
 
 @config_group.command("set", epilog=format_examples("config set transfer.upload_rate 100MiB/s"))
@@ -77,10 +78,10 @@ def get_command(options: GlobalOptions, key: str) -> None:
 @global_options
 @pass_options
 def set_command(options: GlobalOptions, key: str, value: str) -> None:
-    """Save a setting in config.toml. Separate the items of a list with commas.
+    """Save a setting in config.toml.
 
-    The rate limits and transfer.max_uploads apply to the running node immediately. Other settings
-    need `gossipcache node restart`.
+    Separate list items with commas. Bandwidth limits and transfer.max_uploads apply to the running
+    node immediately; other settings take effect after 'gossipcache node restart'.
     """
     if is_path_setting(key) and value:
         value = absolute_path(os.path.expanduser(value))
@@ -92,12 +93,12 @@ def set_command(options: GlobalOptions, key: str, value: str) -> None:
 @global_options
 @pass_options
 def unset_command(options: GlobalOptions, key: str) -> None:
-    """Remove a setting from config.toml, so that its default applies again."""
+    """Reset a setting to its default."""
     home = options.home
     saved = parse_config(read_config_text(home), str(home.config_path))
     if key in saved and key not in load_settings({}, {}, "", "").to_json():
         home.prepare()
-        update_config(home, {key: None})  # A misspelt key, which keeps the node from starting.
+        update_config(home, {key: None})  # An unknown key prevents the node from starting.
         options.print_result({"key": key}, lambda: [f"removed {key}"])
     else:
         _change_setting(options, key, None)
@@ -119,15 +120,15 @@ def _change_setting(options: GlobalOptions, key: str, value: str | None) -> None
     if needs_restart:
         running = home.read_running_node()
         if running is not None and running.mode in ("foreground", "embedded"):
-            options.notify(
+            options.print_hint(
                 f"restart process {running.pid} to apply this; its flags take precedence"
             )
         else:
-            options.notify("run `gossipcache node restart` to apply this to the running node")
+            options.print_hint("run 'gossipcache node restart' to apply this to the running node")
     elif client.is_listening() and client.uses_system_node:
         options.warn(
-            f"this changed {home.config_path}, but your commands use the system-wide node,"
-            " which has its own home; see docs/how-to/system-wide-node.md"
+            f"changed {home.config_path}, but your commands use the system-wide node, which has"
+            " its own configuration"
         )
 
 

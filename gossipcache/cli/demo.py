@@ -1,4 +1,4 @@
-"""gossipcache demo: three real nodes on this machine, and the death of the importing one."""
+"""The `demo` command, which shows a file surviving a node failure in a local cluster."""
 
 from __future__ import annotations
 
@@ -27,19 +27,24 @@ if TYPE_CHECKING:
     from gossipcache.model.results import Progress
     from gossipcache.testing import LocalNode
 
-WRITE_BYTES = 1024 * 1024
-CID = "demo"
+WRITE_CHUNK_BYTES = 1024 * 1024
+DEMO_CID = "demo"
 
 
 @click.command("demo", epilog=format_examples("demo"))
-@click.option("--size", type=SIZE, default="64MiB", help="Of the file that is passed on.")
+@click.option(
+    "--size", type=SIZE, default="64MiB", show_default=True, help="Size of the test file."
+)
 @global_options
 @pass_options
 def demo_command(options: GlobalOptions, size: int) -> None:
-    """Watch a file survive the death of its node. Three nodes run on this machine: one imports with
-    two copies and is killed, another one exports."""
+    """Demonstrate failover on a temporary three-node cluster.
+
+    Starts three nodes on this machine and imports a file with two copies. Then kills the node that
+    imported it, and exports the file from the node that has no copy.
+    """
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    # The help of all commands is quicker without these.
+    # Imported late, because `gossipcache --help` loads this module.
     from msgspec.structs import asdict
 
     from gossipcache.testing import cluster
@@ -48,49 +53,53 @@ def demo_command(options: GlobalOptions, size: int) -> None:
         options.create_progress_bar("demo") as bar,
         cluster(nodes=3) as nodes,
     ):
-        result = _run(nodes, size, options.notify, lambda event: bar(asdict(event)))
-    line = f"done: {format_size(size)} survived the death of the node that imported them"
+        result = _run_demo(nodes, size, options.notify, lambda event: bar(asdict(event)))
+    line = f"done: the {format_size(size)} file survived the loss of the node that imported it"
     options.print_result(result, lambda: [line])
 
 
-def _run(
+def _run_demo(
     nodes: list[LocalNode],
     size: int,
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
     progress: Callable[[Progress], None],
 ) -> dict[str, Any]:
-    """Imports `size` random bytes with two copies, kills the importing node with SIGKILL, exports
-    the bytes on a node that has no copy, and compares. Raises `IntegrityError` if they differ."""
+    """Import a random file, kill the importing node, and export the file on another node.
+
+    Raises:
+        IntegrityError: The exported file differs from the original.
+    """
     importer, _, exporter = nodes
-    folder = importer.home.parent
-    say(f"three nodes on 127.0.0.1, each with a home of its own in {folder}")
+    directory = importer.home.parent
+    notify(f"started three nodes in {directory}")
     names: dict[str, str] = {}
     for name, node in zip("abc", nodes, strict=True):
         status = node.client.call("GET", "/v1/status")
         names[status["id"]] = name
-        seen = f"sees all {status['members_alive']} alive"
-        say(f"node {name} {status['id'][:12]} at {status['listen']}: {seen}")
+        notify(f"  node {name} on {status['listen']}, {status['members_alive']} members alive")
 
-    source, target = folder / "testfile", folder / "testfile.export"
-    _write_random(source, size)
-    tag = _tag_for(importer, *names)
-    say(f"a file of {format_size(size)} random bytes: cid {CID!r}, tag {tag!r}")
+    source, target = directory / "testfile", directory / "testfile.export"
+    _write_random_file(source, size)
+    tag = _find_worst_case_tag(importer, *names)
+    notify(f"created a test file with {format_size(size)} of random data")
 
-    imported = importer.import_file(source, CID, tag, copies=2, progress=progress)
-    say(f"imported on a in {imported.seconds:.2f} s: {imported.digest}")
-    say("b has the second copy; c has nothing")
+    imported = importer.import_file(source, DEMO_CID, tag, copies=2, progress=progress)
+    notify(f"imported it on node a in {imported.seconds:.2f} s")
+    notify("node b has a second copy; node c has none")
 
     importer.kill()
-    say("killed a with SIGKILL: it had imported the file and owned its record")
+    notify("killed node a with SIGKILL")
 
-    exported = exporter.export(CID, target, tag, progress=progress)
-    say(f"exported on c in {exported.seconds:.2f} s")
+    exported = exporter.export(DEMO_CID, target, tag, progress=progress)
+    notify(f"exported the file on node c in {exported.seconds:.2f} s")
     for node_id, size_bytes in sorted(exported.bytes_by_source.items()):
         source_name = names.get(node_id, node_id)
-        say(f"{format_size(size_bytes)} came from {source_name}, each piece verified")
+        notify(f"  {format_size(size_bytes)} from node {source_name}")
     if not filecmp.cmp(source, target, shallow=False):
-        raise IntegrityError("the exported bytes are not the imported ones", "report this")
-    say("compared: the bytes are identical")
+        raise IntegrityError(
+            "the exported file differs from the original", "this is a bug; please report it"
+        )
+    notify("the exported file is identical to the original")
     return {
         "size": size,
         "identical": True,
@@ -101,25 +110,25 @@ def _run(
     }
 
 
-def _tag_for(node: LocalNode, importer: str, replica: str, exporter: str) -> str:
-    """A tag whose record `importer` owns, and whose second copy goes to `replica`. These are the
-    ids of the nodes.
+def _find_worst_case_tag(node: LocalNode, importer: str, replica: str, exporter: str) -> str:
+    """Find a tag whose record is owned by `importer` and whose second copy goes to `replica`.
 
-    So one death takes the importing node and the owner, and the export has to fetch everything.
+    This is the worst case: one failure takes out both the publisher and the record's owner, and
+    `exporter` has to download everything. The three arguments are node IDs in hex.
     """
     from gossipcache.node.content.replication import next_places
 
     others = {NodeId(bytes.fromhex(node_id)): "" for node_id in (replica, exporter)}
     for number in itertools.count(1):
         tag = f"try-{number}"
-        ring = node.client.call("GET", "/v1/ring", query={"cid": CID, "tag": tag})
-        place = next(next_places(derive_task_id(CID, tag), others, [""]))
-        if ring["owner"] == importer and place.hex() == replica:
+        ring = node.client.call("GET", "/v1/ring", query={"cid": DEMO_CID, "tag": tag})
+        second_holder = next(next_places(derive_task_id(DEMO_CID, tag), others, [""]))
+        if ring["owner"] == importer and second_holder.hex() == replica:
             return tag
     raise AssertionError("unreachable")
 
 
-def _write_random(path: Path, size: int) -> None:
+def _write_random_file(path: Path, size: int) -> None:
     with path.open("wb") as file:
         while size > 0:
-            size -= file.write(os.urandom(min(size, WRITE_BYTES)))
+            size -= file.write(os.urandom(min(size, WRITE_CHUNK_BYTES)))

@@ -1,10 +1,9 @@
-"""gossipcache send and get: from one machine to another, without a cluster."""
+"""Direct transfers between two machines, without a cluster: `send` and `get`."""
 
 from __future__ import annotations
 
 import json
 import os
-import shlex
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -18,104 +17,132 @@ from gossipcache.cli.options import (
     pass_options,
     read_token_argument,
 )
-from gossipcache.cli.output import print_stderr
-from gossipcache.errors import UsageError
+from gossipcache.cli.output import format_list, print_stderr
+from gossipcache.errors import Interrupted, UsageError
 from gossipcache.model.units import format_size
 
 if TYPE_CHECKING:
     from gossipcache.auth.invites import TransferCode
 
-listen_option = click.option(
-    "--listen",
-    metavar="HOST:PORT",
-    is_flag=False,
-    flag_value="",
-    help="Wait here and show a line for the sender, if only this machine can be reached.",
-)
+MAX_PATHS_IN_WARNING = 3
+
 ttl_option = click.option(
-    "--ttl", type=LIFETIME, default="1d", show_default=True, help="How long the code works."
+    "--ttl",
+    "ttl_s",
+    type=LIFETIME,
+    default="1d",
+    show_default=True,
+    help="Lifetime of the transfer code.",
 )
 
 
 @click.command("send", epilog=format_examples("send weights.bin", "send - < weights.bin"))
-@click.argument("paths", metavar="PATH", nargs=-1, required=True)
+@click.argument("path")
 @click.option(
     "--listen",
     metavar="HOST:PORT",
-    help="Where the other machine reaches this one. Default: port 7111 of all addresses.",
+    help="Address to listen on (default: port 7111 on all interfaces).",
 )
-@click.option("--to", "code", metavar="CODE", help="Send to a machine that runs `get --listen`.")
-@click.option("--follow-links", is_flag=True, help="Send what links in a folder point to.")
+@click.option(
+    "--to", "code", metavar="CODE", help="Connect to a receiver running 'gossipcache get --listen'."
+)
+@click.option("--follow-links", is_flag=True, help="Follow symbolic links inside a directory.")
 @ttl_option
 @global_options
 @pass_options
 def send_command(
     options: GlobalOptions,
-    paths: tuple[str, ...],
+    path: str,
     listen: str | None,
     code: str | None,
     follow_links: bool,
-    ttl: float,
-) -> None:
-    """Send a file, a folder or stdin (-) to another machine. No node and no cluster is needed.
+    ttl_s: float,
+) -> int:
+    """Send a file or directory directly to another machine.
 
-    Prints the line to run there, `gossipcache get CODE`, and waits until the other machine has
-    everything. The code works once, for the first receiver that uses it. Press Ctrl-C to cancel.
+    Prints a command to run on the other machine, then waits until the transfer is complete. No node
+    or cluster is needed. Use - as PATH to read from stdin.
 
-    All that travels is encrypted, and only who has the code can get it. If the connection breaks,
-    run the same line there again: it goes on where it stopped.
+    The transfer is encrypted, and the transfer code works only for the first receiver that uses it.
+    If the connection drops, the receiver can run the same command again to resume.
     """
+    try:
+        _send(options, path, listen=listen, code=code, follow_links=follow_links, ttl_s=ttl_s)
+    except KeyboardInterrupt:
+        options.notify("cancelled")
+        return Interrupted.exit_code
+    return 0
+
+
+def _send(
+    options: GlobalOptions,
+    path: str,
+    *,
+    listen: str | None,
+    code: str | None,
+    follow_links: bool,
+    ttl_s: float,
+) -> None:
     from gossipcache.direct.rendezvous import connect_and_run, listen_and_run
     from gossipcache.direct.sender import SendSource, run_sender, spool_stdin
 
-    path, *more = paths
-    if more:
-        raise UsageError(
-            f"{more[0]!r} is one word too many",
-            f"run `gossipcache send {shlex.quote(path)}` here, and on the other machine the line"
-            " that it shows; put several files into a folder",
-        )
     with options.create_progress_bar("send") as bar:
         stdin = spool_stdin(bar) if path == "-" else None
-        parcel = SendSource(path, follow_links=follow_links, stdin=stdin)
-        if parcel.skipped:
-            skipped = ", ".join(parcel.skipped[:3])
-            options.warn(f"not sent, since they are no files: {skipped}")
-        session = partial(run_sender, source=parcel, progress=bar)
+        source = SendSource(path, follow_links=follow_links, stdin=stdin)
+        if source.skipped:
+            skipped = format_list(source.skipped, MAX_PATHS_IN_WARNING)
+            options.warn(f"skipped {skipped}: only files, directories and symlinks can be sent")
+        session = partial(run_sender, source=source, progress=bar)
         if code is not None:
-            hint = "leave out --to, and run the line that this command then shows on the other one"
-            taker = connect_and_run(
-                _handover_code(code), session, options.notify, hint, home=str(options.home.path)
+            hint = "omit --to, so that the receiver connects to this machine instead"
+            receiver = connect_and_run(
+                _parse_code_argument(code),
+                session,
+                options.notify,
+                hint,
+                home=str(options.home.path),
             )
         else:
             if stdin is not None:
                 options.notify(
-                    "the other machine writes a file named stdin; `-O -` there writes to a pipe"
+                    "note: the receiver saves this as 'stdin', unless it passes -O PATH or -O -"
                 )
-            taker = listen_and_run(
-                listen, session, options.notify, partial(_show, options, "get {}"), ttl
+            receiver = listen_and_run(
+                listen,
+                session,
+                options.notify,
+                partial(_print_remote_command, options, "get {}"),
+                ttl_s,
             )
-    size, name = parcel.size, "stdin" if path == "-" else path
+    size, name = source.size, "stdin" if path == "-" else path
     options.print_result(
-        {"path": path if path == "-" else os.path.abspath(path), "size": size, "receiver": taker},
-        lambda: [f"{taker} has all of {name}: {format_size(size)}"],
+        {
+            "path": path if path == "-" else os.path.abspath(path),
+            "size": size,
+            "receiver": receiver,
+        },
+        lambda: [f"sent {name} ({format_size(size)}) to {receiver}"],
     )
 
 
-@click.command("get", epilog=format_examples("get gs1-…", "get gs1-… -O - | tar x"))
+@click.command("get", epilog=format_examples("get gs1-...", "get gs1-... -O - | tar x"))
 @click.argument("code", required=False)
 @click.option(
     "-O",
     "--output",
     metavar="PATH",
-    help="- for stdout. Default: the sender's name, in this folder.",
+    help="Output path, or - for stdout (default: the sender's file name).",
 )
-@click.option("--overwrite", is_flag=True, help="Replace files of the same name; all others stay.")
+@click.option("--overwrite", is_flag=True, help="Overwrite existing files.")
+@click.option("--merge", is_flag=True, help="Merge a directory into the existing directory PATH.")
+@click.option("--times", is_flag=True, help="Preserve modification times.")
 @click.option(
-    "--merge", is_flag=True, help="Write a directory's files into the existing directory PATH."
+    "--listen",
+    metavar="HOST:PORT",
+    is_flag=False,
+    flag_value="",
+    help="Wait for the sender to connect. Use this if the sender is unreachable.",
 )
-@click.option("--times", is_flag=True, help="Files keep their modification times.")
-@listen_option
 @ttl_option
 @global_options
 @pass_options
@@ -127,31 +154,33 @@ def get_command(
     merge: bool,
     times: bool,
     listen: str | None,
-    ttl: float,
+    ttl_s: float,
 ) -> None:
-    """Get what another machine sends by `gossipcache send`.
+    """Receive a file or directory from 'gossipcache send'.
 
-    CODE is what the other machine shows, a file that holds it, or - for stdin. If PATH is a
-    directory, the download is stored inside it. A directory is merged into an existing one only
-    with --merge -O PATH. A pipe or device receives a file as a stream, which is left incomplete if
-    the transfer fails.
+    CODE is the transfer code that the sender printed, a file that contains it, or - for stdin. If
+    PATH is a directory, the download is saved inside it, unless you pass --merge. A pipe or device
+    is written in place, so a failure can leave partial output.
 
-    If this is interrupted, run it again to resume, even with a new code. Exit 3 if the code was
-    used or has expired, 4 if the sender cannot be reached, 5 if it stops responding, 8 if the
-    output exists, 10 if another receiver is using the code.
+    To resume an interrupted transfer, run the command again, with the same code or a new one.
+
+    Exit codes: 3 if the code has expired or was used, 4 if the sender is unreachable, 5 if it stops
+    responding, 8 if the output exists, 10 if another receiver is using the code.
     """
     from gossipcache.client.exports import get_umask, is_stdout, open_output_stream
     from gossipcache.direct.receiver import StreamOutput, run_receiver, run_stream_receiver
     from gossipcache.direct.rendezvous import connect_and_run, listen_and_run
     from gossipcache.transfer.files.atomic_write import OutputOptions
 
-    if (code is None) == (listen is None):
+    if code is None and listen is None:
         raise UsageError(
-            "one code is needed",
-            "run `gossipcache send PATH` on the other machine, and here the line that it shows",
+            "missing argument 'CODE'",
+            "run 'gossipcache send PATH' on the other machine to get a transfer code",
         )
+    if code is not None and listen is not None:
+        raise click.UsageError("CODE and --listen are mutually exclusive")
     if merge and output is None:
-        raise UsageError("cannot merge: no directory is named", "add -O PATH")
+        raise click.UsageError("--merge requires -O PATH")
     output_options = OutputOptions(umask=get_umask(), overwrite=overwrite, times=times)
     stream = None if output is None else open_output_stream(output, overwrite=overwrite)
     with options.create_progress_bar("get") as bar:
@@ -163,48 +192,47 @@ def get_command(
             session = partial(run_stream_receiver, output=pipe, progress=bar)
         if code is not None:
             hint = (
-                "open its port in the firewall there, or run `gossipcache get --listen` here if the"
-                " other machine can reach this one"
+                "open the port in the sender's firewall, or run 'gossipcache get --listen' so that"
+                " the sender connects to this machine"
             )
             result = connect_and_run(
-                _handover_code(code), session, options.notify, hint, home=str(options.home.path)
+                _parse_code_argument(code),
+                session,
+                options.notify,
+                hint,
+                home=str(options.home.path),
             )
         else:
-            show = partial(_show, options, "send --to {} PATH")
-            result = listen_and_run(listen, session, options.notify, show, ttl, max_sessions=1)
+            print_command = partial(_print_remote_command, options, "send --to {} PATH")
+            result = listen_and_run(
+                listen, session, options.notify, print_command, ttl_s, max_sessions=1
+            )
     for warning in result["warnings"]:
         options.warn(warning)
     if output is None or not is_stdout(output):
-        options.print_result(result, lambda: [_line(result)])
+        options.print_result(result, lambda: [_format_download(result)])
     elif options.is_json:
         print_stderr(json.dumps(result))
 
 
-def _handover_code(text: str) -> TransferCode:
-    """Reads a code. Raises `UsageError` with a hint for codes of other commands."""
+def _parse_code_argument(text: str) -> TransferCode:
+    """Parse a transfer code, ignoring the `gossipcache get` command that may precede it."""
     from gossipcache.auth.invites import parse_transfer_code
 
-    code = read_token_argument(text).strip()
-    if code.startswith("gc1"):
-        raise UsageError("this code is for a cluster", f"`gossipcache join {code}`")
-    start = code.lower().find("gs1")  # The user may give the whole line.
-    if start < 0 and code == text:
-        raise UsageError(
-            f"{text!r} is no code of `gossipcache send`",
-            f"`gossipcache export {shlex.quote(text)} PATH` gets a task from the cache",
-        )
+    code = read_token_argument(text)
+    start = code.lower().find("gs1")
     return parse_transfer_code(code[max(start, 0) :])
 
 
-def _show(options: GlobalOptions, command: str, code: TransferCode) -> None:
-    """Prints the line for the other machine."""
+def _print_remote_command(options: GlobalOptions, command: str, code: TransferCode) -> None:
+    """Print the command that the user must run on the other machine."""
     line = f"gossipcache {command.format(code)}"
-    options.notify("run this on the other machine; Ctrl-C here ends the code:")
+    options.notify("run this command on the other machine (press Ctrl-C to cancel):")
     click.echo(json.dumps({"run": line, "code": str(code)}) if options.is_json else line)
 
 
-def _line(result: dict[str, Any]) -> str:
+def _format_download(result: dict[str, Any]) -> str:
     seconds, size = result["seconds"], result["size"]
     resumed = result["resumed_bytes"]
-    kept = f", {format_size(resumed)} were here already" if resumed else ""
-    return f"wrote {result['path']}: {format_size(size)} in {seconds:.2f} s{kept}"
+    suffix = f" (resumed at {format_size(resumed)})" if resumed else ""
+    return f"wrote {result['path']}: {format_size(size)} in {seconds:.2f} s{suffix}"

@@ -1,4 +1,4 @@
-"""gossipcache doctor: checks one node, from its key to a round trip of a small file."""
+"""The `doctor` command, which checks a node's configuration, disk and connectivity."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,40 +24,49 @@ from gossipcache.cli.options import (
     pass_options,
     tag_option,
 )
+from gossipcache.cli.output import add_home_option
 from gossipcache.client.api import ControlClient, task_path
 from gossipcache.client.autostart import read_settings
 from gossipcache.errors import GossipcacheError, IntegrityError, from_os_error
 from gossipcache.home.directory import Home
 from gossipcache.home.settings import check_exposure
 from gossipcache.model.ids import parse_address
-from gossipcache.model.units import format_count, format_size, format_time
+from gossipcache.model.units import format_size, format_time
 
-LOW_DISK_BYTES = 2**30
-DIAL_TIMEOUT_S = 3.0
-CALL_BACK_TIMEOUT_S = 15.0
-MAX_SKEW_S = 60.0
+MIN_FREE_DISK_BYTES = 2**30
+CHECK_TIMEOUT_S = 3.0
+INBOUND_CHECK_TIMEOUT_S = 15.0
+MAX_CLOCK_SKEW_S = 60.0
 """Well below the 5 minutes that the protocol allows."""
-MAX_FINE = 20
-"""If more nodes pass a check, they are not named."""
-TRIP_TIMEOUT_S = 15.0
-TRIP_BYTES = 64 * 1024
-TRIP_TTL_S = 60.0
+MAX_LISTED_PASSES = 20
+"""Above this many passing checks of one kind, the report shows only their count."""
+ROUND_TRIP_TIMEOUT_S = 15.0
+TEST_FILE_BYTES = 64 * 1024
+TEST_FILE_TTL_S = 60.0
 
 
 @click.command("doctor", epilog=format_examples("doctor"))
 @click.option(
-    "-i", "--cid", help="Also check this task: its copies, and the error of its last export."
+    "-i", "--cid", metavar="NAME", help="Also check this file's copies and its last failed export."
 )
 @tag_option
 @click.option("--bundle", metavar="FILE", type=click.Path(path_type=Path),
-              help="Also write an archive for a bug report, without secrets.")  # fmt: skip
+              help="Write a support bundle, with secrets removed, to FILE.")  # fmt: skip
 @global_options
 @pass_options
 def doctor_command(options: GlobalOptions, cid: str | None, tag: str, bundle: Path | None) -> int:
-    """Check the key, the disk, the other members and a round trip. Exit 1 on a failure."""
-    findings = list(examine(options.home))
+    """Diagnose problems with this node.
+
+    Checks the configuration, the disk, connectivity to other members and their clocks, then imports
+    and exports a test file. The exit code is 1 if any check fails.
+    """
+    findings = list(run_checks(options.home))
     if cid is not None:
-        findings += _task(ControlClient(options.home), cid, tag)
+        findings += _check_task(ControlClient(options.home), cid, tag)
+    findings = [
+        replace(finding, hint=add_home_option(finding.hint, options.home_path))
+        for finding in findings
+    ]
     ok = all(finding.ok for finding in findings)
     value = {"ok": ok, "checks": [asdict(finding) for finding in findings]}
     if bundle is not None:
@@ -64,15 +74,15 @@ def doctor_command(options: GlobalOptions, cid: str | None, tag: str, bundle: Pa
 
         write_bundle(options.home, bundle, value)
         options.notify(
-            f"wrote {bundle}. It names machines and tasks, and has no keys and no content"
+            f"wrote {bundle}; it includes host and file names, but no keys or file contents"
         )
-    options.print_result(value, lambda: report_lines(findings))
+    options.print_result(value, lambda: format_report(findings))
     return 0 if ok else 1
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
-    """The result of one check, and the next step after a failure."""
+class DoctorFinding:
+    """The outcome of one check, with a hint if it failed."""
 
     check: str
     ok: bool
@@ -80,219 +90,230 @@ class Finding:
     hint: str = ""
 
 
-def report_lines(findings: Sequence[Finding]) -> Iterator[str]:
-    """A line for each finding. In a large cluster, members without a failure are only counted."""
-    counted_kinds = set[str]()
-    fine = Counter(finding.check.split()[0] for finding in findings if finding.ok)
+def format_report(findings: Sequence[DoctorFinding]) -> Iterator[str]:
+    """Yield the lines of the report, summarizing the passing checks of a large cluster."""
+    summarized_kinds = set[str]()
+    passes_by_kind = Counter(finding.check.split()[0] for finding in findings if finding.ok)
     for finding in findings:
         kind = finding.check.split()[0]
         if not finding.ok:
-            yield f"FAIL {finding.check}: {finding.detail}."
+            yield f"FAIL {finding.check}: {finding.detail}"
             if finding.hint:
                 yield f"     hint: {finding.hint}"
-        elif fine[kind] <= MAX_FINE:
-            yield f"ok   {finding.check}: {finding.detail}."
-        elif kind not in counted_kinds:
-            counted_kinds.add(kind)
-            yield f"ok   {kind}: no failure with {fine[kind]} nodes."
+        elif passes_by_kind[kind] <= MAX_LISTED_PASSES:
+            yield f"ok   {finding.check}: {finding.detail}"
+        elif kind not in summarized_kinds:
+            summarized_kinds.add(kind)
+            yield f"ok   {kind}: {passes_by_kind[kind]} nodes passed"
 
 
-def examine(home: Home) -> Iterator[Finding]:
-    """Runs all checks that make sense, in order, also after a failure."""
+def run_checks(home: Home) -> Iterator[DoctorFinding]:
+    """Run every applicable check in order, continuing after failures."""
     client = ControlClient(home)
     if not (client.is_listening() and client.uses_system_node):
-        yield from _before_start(home)
-    node = _run("node", lambda: _node(client))
+        yield from _run_offline_checks(home)
+    node = _run_check("node", lambda: _check_node_running(client))
     yield node
     if node.ok:
-        yield _run("limits", lambda: _limits(client))
-        yield from _all_of("members", _members(client))
-        yield from _all_of("reach", _calls_back(client))
-        yield from _all_of("clocks", _clocks(client))
-        yield _run("round trip", lambda: _round_trip(client))
+        yield _run_check("limits", lambda: _check_resource_limits(client))
+        yield from _report_errors("members", _check_members(client))
+        yield from _report_errors("reach", _check_inbound_connectivity(client))
+        yield from _report_errors("clocks", _check_clocks(client))
+        yield _run_check("round trip", lambda: _check_round_trip(client))
 
 
-def _before_start(home: Home) -> Iterator[Finding]:
-    """What a node on `home` needs."""
-    for name, check in (
-        ("home", _home), ("settings", _settings), ("key", _key), ("disk", _disk),
-    ):  # fmt: skip
-        yield _run(name, lambda check=check: check(home))  # type: ignore[misc]
-    for seed in _seeds(home):
-        yield _run(f"seed {seed}", lambda seed=seed: _dial(seed))  # type: ignore[misc]
+def _run_offline_checks(home: Home) -> Iterator[DoctorFinding]:
+    """Run the checks that do not need a running node."""
+    yield _run_check("home", partial(_check_home, home))
+    yield _run_check("settings", partial(_check_settings, home))
+    yield _run_check("key", partial(_check_node_key, home))
+    yield _run_check("disk", partial(_check_disk, home))
+    for seed in _read_configured_seeds(home):
+        yield _run_check(f"seed {seed}", partial(_check_tcp_connection, seed))
 
 
-def _run(name: str, check: Callable[[], str]) -> Finding:
+def _run_check(name: str, check: Callable[[], str]) -> DoctorFinding:
     try:
-        return Finding(name, True, check())
+        return DoctorFinding(name, True, check())
     except GossipcacheError as error:
-        return Finding(name, False, error.message, error.hint)
+        return DoctorFinding(name, False, error.message, error.hint)
     except OSError as error:
         failure = from_os_error(error)
-        return Finding(name, False, failure.message, failure.hint or failure.default_hint)
+        return DoctorFinding(name, False, failure.message, failure.hint)
 
 
-def _all_of(name: str, findings: Iterator[Finding]) -> Iterator[Finding]:
-    """The same findings. If an error ends them, it is the last one."""
+def _report_errors(name: str, findings: Iterator[DoctorFinding]) -> Iterator[DoctorFinding]:
+    """Yield `findings`, converting an error into a final failed check."""
     try:
         yield from findings
     except GossipcacheError as error:
-        yield Finding(name, False, error.message, error.hint)
+        yield DoctorFinding(name, False, error.message, error.hint)
 
 
-def _home(home: Home) -> str:
+def _check_home(home: Home) -> str:
     home.prepare()
     return f"{home.path}, mode 0700"
 
 
-def _settings(home: Home) -> str:
+def _check_settings(home: Home) -> str:
     cluster = home.read_credentials()
     check_exposure(read_settings(home, {}), in_cluster=cluster is not None)
-    return f"cluster {cluster.cluster_id.hex()}" if cluster else "no cluster: loopback only"
+    return f"cluster {cluster.cluster_id.hex()}" if cluster else "no cluster, loopback only"
 
 
-def _key(home: Home) -> str:
+def _check_node_key(home: Home) -> str:
     home.ensure_node_seed()
     return f"{home.key_path}, mode 0600"
 
 
-def _disk(home: Home) -> str:
-    sample = secrets.token_bytes(TRIP_BYTES)
+def _check_disk(home: Home) -> str:
+    sample = secrets.token_bytes(TEST_FILE_BYTES)
     with tempfile.TemporaryFile(dir=home.path) as file:
         file.write(sample)
         file.flush()
         os.fsync(file.fileno())
         file.seek(0)
         if file.read() != sample:
-            raise IntegrityError("the disk does not give back what was written", "replace it")
+            raise IntegrityError("data read back differs from data written", "replace the disk")
     free = shutil.disk_usage(home.path).free
-    if free < LOW_DISK_BYTES:
+    if free < MIN_FREE_DISK_BYTES:
         raise GossipcacheError(
-            f"only {format_size(free)} free", "free space, or move the home to another disk"
+            f"only {format_size(free)} free",
+            "free up space, or move the home directory to another disk",
         )
-    return f"writes and reads back, {format_size(free)} free"
+    return f"writable, {format_size(free)} free"
 
 
-def _seeds(home: Home) -> list[str]:
-    """The seeds for the next start, besides the members of the last run."""
+def _read_configured_seeds(home: Home) -> list[str]:
     try:
         return [str(seed) for seed in read_settings(home, {})["join"]]
     except GossipcacheError:
-        return []  # the check of the settings names the mistake
+        return []  # The settings check reports this error.
 
 
-def _node(client: ControlClient) -> str:
-    status: dict[str, Any] = client.call("GET", "/v1/status", timeout_s=DIAL_TIMEOUT_S)
-    return f"{status['name']} {status['id']} serves, process {status['pid']}"
+def _check_node_running(client: ControlClient) -> str:
+    status: dict[str, Any] = client.call("GET", "/v1/status", timeout_s=CHECK_TIMEOUT_S)
+    return f"{status['name']} ({status['id']}) is running, pid {status['pid']}"
 
 
-def _limits(client: ControlClient) -> str:
-    low = client.call("GET", "/v1/status", timeout_s=DIAL_TIMEOUT_S)["low_limits"]
-    if low:
-        named = ", ".join(f"{name} {limit}" for name, limit in low.items())
+def _check_resource_limits(client: ControlClient) -> str:
+    low_limits = client.call("GET", "/v1/status", timeout_s=CHECK_TIMEOUT_S)["low_limits"]
+    if low_limits:
+        description = ", ".join(f"{name} {limit}" for name, limit in low_limits.items())
         raise GossipcacheError(
-            f"the program that started the node had lower limits than a node needs ({named})",
-            "start the node again from a shell without these limits",
+            f"the node inherited resource limits that are too low: {description}",
+            "run 'gossipcache node restart' from a shell without these limits",
         )
-    return "the node has none that hold it back"
+    return "resource limits are sufficient"
 
 
-def _members(client: ControlClient) -> Iterator[Finding]:
-    """Each other member: the state that SWIM shows, and a new connection. Probes go by TCP where
-    UDP does not get through, which `_calls_back` finds."""
-    own = client.call("GET", "/v1/status", timeout_s=DIAL_TIMEOUT_S)["id"]
-    view = client.call("GET", "/v1/members", timeout_s=DIAL_TIMEOUT_S)
+def _check_members(client: ControlClient) -> Iterator[DoctorFinding]:
+    """Check each other member's SWIM state, and open a TCP connection to it.
+
+    Probes fall back to TCP, so `alive` does not prove that UDP works.
+    `_check_inbound_connectivity` tests that.
+    """
+    local_id = client.call("GET", "/v1/status", timeout_s=CHECK_TIMEOUT_S)["id"]
+    view = client.call("GET", "/v1/members", timeout_s=CHECK_TIMEOUT_S)
     for problem in view["problems"]:
-        yield Finding("cluster", False, problem["message"], problem["hint"])
+        yield DoctorFinding("cluster", False, problem["message"], problem["hint"])
     for member in view["members"]:
-        if member["id"] == own or member["state"] == "left":
+        if member["id"] == local_id or member["state"] == "left":
             continue
-        who = f"{member['name']} {member['address']}"
+        label = f"{member['name']} {member['address']}"
         alive = member["state"] == "alive"
-        hint = f"is it down? else let UDP through to {member['address']} in both directions"
-        state = f"probes say: {member['state']}"
-        yield Finding(f"member {who}", alive, state, "" if alive else hint)
-        yield _run(f"tcp {who}", lambda address=member["address"]: _dial(address))  # type: ignore[misc]
+        hint = f"check that it is running, and allow UDP to and from {member['address']}"
+        yield DoctorFinding(f"member {label}", alive, member["state"], "" if alive else hint)
+        yield _run_check(f"tcp {label}", partial(_check_tcp_connection, member["address"]))
 
 
-def _calls_back(client: ControlClient) -> Iterator[Finding]:
-    """Whether other members can reach this node at the address that it gives them."""
-    own = client.call("GET", "/v1/status", timeout_s=DIAL_TIMEOUT_S)["listen"]
-    for view in client.call("GET", "/v1/reach", timeout_s=CALL_BACK_TIMEOUT_S)["reach"]:
-        hint = f"is {own} right (--advertise)? then let TCP and UDP through to it"
-        found = "connects" if not view["failure"] else f"cannot connect: {view['failure']}"
+def _check_inbound_connectivity(client: ControlClient) -> Iterator[DoctorFinding]:
+    """Check that other members can reach this node at its advertised address."""
+    local_address = client.call("GET", "/v1/status", timeout_s=CHECK_TIMEOUT_S)["listen"]
+    for view in client.call("GET", "/v1/reach", timeout_s=INBOUND_CHECK_TIMEOUT_S)["reach"]:
+        hint = f"allow TCP and UDP to {local_address}, or correct the address with --advertise"
+        detail = f"cannot connect: {view['failure']}" if view["failure"] else "connected"
         if not view["datagrams"]:
-            found += ", its UDP datagrams do not arrive"
+            detail += ", UDP is blocked"
         if view["on_request"]:
-            found += "; it still gets what this node holds, since this node connects to it"
+            detail += "; it can still download from this node over a reverse connection"
         ok = not view["failure"] and view["datagrams"]
-        yield Finding(f"reached by {view['name']}", ok, f"at {own}: {found}", "" if ok else hint)
+        yield DoctorFinding(
+            f"reached by {view['name']}", ok, f"at {local_address}: {detail}", "" if ok else hint
+        )
 
 
-def _clocks(client: ControlClient) -> Iterator[Finding]:
-    """The clock of each other member. The reader's clock decides what has expired."""
-    answer = client.call("GET", "/v1/clocks", timeout_s=DIAL_TIMEOUT_S)
-    for view in answer["clocks"]:
+def _check_clocks(client: ControlClient) -> Iterator[DoctorFinding]:
+    """Check the clock skew of each other member, because expiry depends on the reader's clock."""
+    response = client.call("GET", "/v1/clocks", timeout_s=CHECK_TIMEOUT_S)
+    for view in response["clocks"]:
         side = "ahead of" if view["skew_s"] > 0 else "behind"
-        ok = abs(view["skew_s"]) - view["within_s"] <= MAX_SKEW_S
-        detail = f"{abs(view['skew_s']):.1f} s {side} this one (± {view['within_s']:.1f} s)"
-        hint = "set both machines' clocks by NTP: a wrong clock ends tasks too early or too late"
-        yield Finding(f"clock {view['name']}", ok, detail, "" if ok else hint)
+        ok = abs(view["skew_s"]) - view["within_s"] <= MAX_CLOCK_SKEW_S
+        detail = f"{abs(view['skew_s']):.1f} s {side} this node (± {view['within_s']:.1f} s)"
+        hint = "synchronize both clocks with NTP, or files will expire too early or too late"
+        yield DoctorFinding(f"clock {view['name']}", ok, detail, "" if ok else hint)
 
 
-def _task(client: ControlClient, cid: str, tag: str) -> Iterator[Finding]:
-    """The record of a task, its holders, and what its last export met."""
+def _check_task(client: ControlClient, cid: str, tag: str) -> Iterator[DoctorFinding]:
+    """Check a task's record, its schedulers and holders, and its last export."""
     complete = set[str]()
 
     def stat() -> str:
-        found = client.call("GET", task_path(cid), query={"tag": tag}, timeout_s=TRIP_TIMEOUT_S)
+        found = client.call(
+            "GET", task_path(cid), query={"tag": tag}, timeout_s=ROUND_TRIP_TIMEOUT_S
+        )
         complete.update(holder["node"] for holder in found["holders"] if holder["complete"])
         return f"{format_size(found['size'])}, {found['digest']}"
 
-    yield _run(f"task {cid}", stat)
+    yield _run_check(f"task {cid}", stat)
     path = task_path(cid, "diagnosis")
     try:
-        found = client.call("GET", path, query={"tag": tag}, timeout_s=TRIP_TIMEOUT_S)
+        response = client.call("GET", path, query={"tag": tag}, timeout_s=ROUND_TRIP_TIMEOUT_S)
     except GossipcacheError as error:
-        yield Finding("diagnosis", False, error.message, error.hint)
+        yield DoctorFinding("diagnosis", False, error.message, error.hint)
         return
-    for node in found["schedulers"]:
-        yield _asked("scheduler", node, "answers")
-    for node in found["holders"]:
-        answer = "has all of it" if node["id"] in complete else "has a part of it"
-        yield _asked("content on", node, answer)
-    if (failed := found["failed_export"]) is not None:
+    for node in response["schedulers"]:
+        yield _build_reachability_finding("scheduler", node, "reachable")
+    for node in response["holders"]:
+        state = "complete copy" if node["id"] in complete else "partial copy"
+        yield _build_reachability_finding("content on", node, state)
+    if (failed := response["failed_export"]) is not None:
         detail = f"failed at {format_time(failed['at'], time.time())}: {failed['message']}"
-        yield Finding("last export", False, detail, failed["hint"])
+        yield DoctorFinding("last export", False, detail, failed["hint"])
 
 
-def _asked(what: str, node: dict[str, str], answer: str) -> Finding:
-    failure, hint = node["failure"], "start this node, or let TCP through to it"
-    name = f"{what} {node['name']} {node['address']}"
-    return Finding(name, not failure, failure or answer, hint if failure else "")
+def _build_reachability_finding(
+    role: str, node: dict[str, str], success_detail: str
+) -> DoctorFinding:
+    failure, hint = node["failure"], "start that node, or allow TCP connections to it"
+    name = f"{role} {node['name']} {node['address']}"
+    return DoctorFinding(name, not failure, failure or success_detail, hint if failure else "")
 
 
-def _dial(text: str) -> str:
+def _check_tcp_connection(text: str) -> str:
     address = parse_address(text)
     try:
-        socket.create_connection((address.host, address.port), DIAL_TIMEOUT_S).close()
+        socket.create_connection((address.host, address.port), CHECK_TIMEOUT_S).close()
     except OSError as error:
         raise GossipcacheError(
-            f"cannot connect ({error.strerror or error})", f"let TCP through to {text}"
+            f"cannot connect: {error.strerror or error}", f"allow TCP connections to {text}"
         ) from error
-    return "connects"
+    return "connected"
 
 
-def _round_trip(client: ControlClient) -> str:
-    sample = secrets.token_bytes(TRIP_BYTES)
+def _check_round_trip(client: ControlClient) -> str:
+    sample = secrets.token_bytes(TEST_FILE_BYTES)
     cid = f"gossipcache-doctor-{secrets.token_hex(8)}"
-    wanted: dict[str, object] = {"cid": cid, "ttl_s": TRIP_TTL_S, "timeout_s": TRIP_TIMEOUT_S}
-    imported = client.upload("/v1/tasks", query=wanted, parts=[sample])
+    query: dict[str, object] = {
+        "cid": cid,
+        "ttl_s": TEST_FILE_TTL_S,
+        "timeout_s": ROUND_TRIP_TIMEOUT_S,
+    }
+    client.upload("/v1/tasks", query=query, parts=[sample])
     try:
-        limits: dict[str, object] = {"timeout_s": TRIP_TIMEOUT_S}
+        limits: dict[str, object] = {"timeout_s": ROUND_TRIP_TIMEOUT_S}
         if b"".join(client.stream_content(task_path(cid, "content"), query=limits)) != sample:
-            raise IntegrityError("the cache gave back other bytes", "run `gossipcache verify`")
+            raise IntegrityError("the exported test file is corrupt", "run 'gossipcache verify'")
     finally:
-        client.call("DELETE", task_path(cid), timeout_s=TRIP_TIMEOUT_S)
-    replicas = format_count(imported["record_copies"], "replica")
-    return f"{format_size(TRIP_BYTES)} in and out, record on {replicas}"
+        client.call("DELETE", task_path(cid), timeout_s=ROUND_TRIP_TIMEOUT_S)
+    return f"imported and exported {format_size(TEST_FILE_BYTES)}"

@@ -1,4 +1,4 @@
-"""Forecast a broadcast from the closed-form lower bound and factors measured in the simulator.
+"""Estimate a broadcast's duration and traffic from a lower bound and measured overheads.
 
 The factors come from the scenarios `broadcast-zones` and `broadcast-zone-dies` with 30 nodes, and
 a soak test in `tests/cli/test_plan.py` compares them. With 1,000 nodes the times are about 8 %
@@ -13,14 +13,14 @@ from dataclasses import dataclass
 from gossipcache.errors import UsageError
 
 # Times, as multiples of the bound.
-FIRST_FACTOR = 1.19
-MEDIAN_FACTOR = 1.22
-LAST_FACTOR = 1.26
-LAST_WITHOUT_ZONE_FACTOR = 1.22
+FIRST_COPY_FACTOR = 1.19
+MEDIAN_COPY_FACTOR = 1.22
+LAST_COPY_FACTOR = 1.26
+ZONE_FAILURE_FACTOR = 1.22
 
 # Traffic, as multiples of the file's size.
-PUBLISHER_COPIES = 1.22
-COPIES_INTO_ZONE = 1.04
+PUBLISHER_TRAFFIC_FACTOR = 1.22
+ZONE_TRAFFIC_FACTOR = 1.04
 
 PIECE_BYTES = 4 * 2**20
 """The piece size of a large file."""
@@ -28,7 +28,7 @@ PIECE_BYTES = 4 * 2**20
 
 @dataclass(frozen=True, slots=True)
 class Broadcast:
-    """One file that a node publishes, and that all other nodes download concurrently."""
+    """A file that one node publishes and all other nodes download concurrently."""
 
     nodes: int
     size_bytes: int
@@ -38,49 +38,55 @@ class Broadcast:
 
     @property
     def bound_s(self) -> float:
-        """The shortest possible time: each node sends one piece while it receives another
-        (Mundinger, Weber and Weiss, 2008)."""
+        """The lower bound on the duration, from Mundinger, Weber and Weiss (2008).
+
+        It assumes that each node uploads one piece while it downloads another.
+        """
         pieces = math.ceil(self.size_bytes / PIECE_BYTES)
-        turns = 1 + (math.ceil(math.log2(self.nodes)) - 1) / pieces
-        return turns * self.size_bytes / self.rate_bytes_s
+        overhead = 1 + (math.ceil(math.log2(self.nodes)) - 1) / pieces
+        return overhead * self.size_bytes / self.rate_bytes_s
 
 
 @dataclass(frozen=True, slots=True)
-class Forecast:
+class BroadcastEstimate:
     """The estimated durations and traffic of a broadcast."""
 
     half_s: float
-    """Until half of the nodes have the file."""
+    """The time until half of the nodes have the file."""
     last_s: float
-    """Until all have it."""
+    """The time until all nodes have the file."""
     bound_s: float
-    """The shortest possible time."""
+    """The theoretical minimum of `last_s`."""
     sent_by_publisher_bytes: int
     into_a_zone_bytes: int
     """The maximum inbound traffic of one zone."""
     between_zones_bytes: int
     """The total cross-zone traffic."""
     safe_after_s: float
-    """Until another node has a complete copy, so that the publisher may fail."""
+    """The time until a second complete copy exists, after which the publisher may fail."""
     last_without_zone_s: float
-    """Until all others have it, if one zone fails halfway through."""
+    """The time until all surviving nodes have the file, if one zone fails halfway through."""
 
 
-def forecast(wanted: Broadcast) -> Forecast:
-    """Estimate the times and the traffic of a broadcast. Raise `UsageError` if it is invalid."""
-    if wanted.nodes < 2 or not 1 <= wanted.zones <= wanted.nodes or wanted.size_bytes < 1:
+def estimate_broadcast(broadcast: Broadcast) -> BroadcastEstimate:
+    """Estimate the duration and traffic of a broadcast. Raise `UsageError` if it is invalid."""
+    if (
+        broadcast.nodes < 2
+        or not 1 <= broadcast.zones <= broadcast.nodes
+        or broadcast.size_bytes < 1
+    ):
         hint = "specify a size, at least 2 nodes, and at most as many zones as nodes"
         raise UsageError(
             "invalid broadcast: the size or the number of nodes or zones is out of range", hint
         )
-    copies = COPIES_INTO_ZONE if wanted.zones > 1 else 0.0
-    return Forecast(
-        half_s=MEDIAN_FACTOR * wanted.bound_s,
-        last_s=LAST_FACTOR * wanted.bound_s,
-        bound_s=wanted.bound_s,
-        sent_by_publisher_bytes=round(PUBLISHER_COPIES * wanted.size_bytes),
-        into_a_zone_bytes=round(copies * wanted.size_bytes),
-        between_zones_bytes=round(wanted.zones * copies * wanted.size_bytes),
-        safe_after_s=FIRST_FACTOR * wanted.bound_s,
-        last_without_zone_s=LAST_WITHOUT_ZONE_FACTOR * wanted.bound_s,
+    copies = ZONE_TRAFFIC_FACTOR if broadcast.zones > 1 else 0.0
+    return BroadcastEstimate(
+        half_s=MEDIAN_COPY_FACTOR * broadcast.bound_s,
+        last_s=LAST_COPY_FACTOR * broadcast.bound_s,
+        bound_s=broadcast.bound_s,
+        sent_by_publisher_bytes=round(PUBLISHER_TRAFFIC_FACTOR * broadcast.size_bytes),
+        into_a_zone_bytes=round(copies * broadcast.size_bytes),
+        between_zones_bytes=round(broadcast.zones * copies * broadcast.size_bytes),
+        safe_after_s=FIRST_COPY_FACTOR * broadcast.bound_s,
+        last_without_zone_s=ZONE_FAILURE_FACTOR * broadcast.bound_s,
     )

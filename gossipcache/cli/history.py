@@ -1,4 +1,4 @@
-"""gossipcache history and watch: the versions of a task, earlier ones and later ones."""
+"""Commands that show past and future versions of a task: `history` and `watch`."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from typing import Any
 import click
 
 from gossipcache.cli.options import (
-    DURATION,
     GlobalOptions,
     format_examples,
     global_options,
     no_start_option,
     pass_options,
     task_argument,
+    timeout_option,
 )
 from gossipcache.client.api import ControlClient, task_path, task_query_fields
 from gossipcache.errors import GossipcacheError, Interrupted
@@ -27,19 +27,22 @@ from gossipcache.requests import TaskQuery
 
 @click.command("history", epilog=format_examples("history model"))
 @task_argument()
-@click.option("--timeout", type=DURATION, default=10.0, help="Give up after this long (0: never).")
+@timeout_option(default_s=10.0)
 @no_start_option
 @global_options
 @pass_options
 def history_command(
-    options: GlobalOptions, task: TaskQuery, timeout: float, no_start: bool
+    options: GlobalOptions, task: TaskQuery, timeout_s: float, no_start: bool
 ) -> None:
-    """Show the last eight versions of a task: when, who and what."""
-    query = {"tag": task.tag, "timeout_s": timeout}
+    """Show the recent versions of a file.
+
+    Prints the time, publisher and digest of up to eight versions.
+    """
+    query = {"tag": task.tag, "timeout_s": timeout_s}
     client = options.connect(autostart=not no_start)
     path = task_path(task.cid, "history")
-    found = client.call("GET", path, query=query, timeout_s=timeout or None)
-    options.print_result(found, lambda: map(_line, found["versions"]))
+    response = client.call("GET", path, query=query, timeout_s=timeout_s or None)
+    options.print_result(response, lambda: map(_format_version, response["versions"]))
 
 
 @click.command("watch", epilog=format_examples("watch model -t latest"))
@@ -48,7 +51,7 @@ def history_command(
     "--exec",
     "command",
     metavar="CMD",
-    help="Run this in a shell for each version. It has CID, TAG, VERSION and DIGEST.",
+    help="Shell command to run for each version, with $CID, $TAG, $VERSION and $DIGEST set.",
 )
 @no_start_option
 @global_options
@@ -56,30 +59,28 @@ def history_command(
 def watch_command(
     options: GlobalOptions, task: TaskQuery, command: str | None, no_start: bool
 ) -> int:
-    """Print a line for each new content of a task.
+    """Print a line whenever a file changes.
 
-    The first line is for the present content. Ctrl-C ends the command.
-
-    If the content changes quickly, some versions are left out. The last one always comes. The task
-    need not exist yet.
+    Starts with the current version and runs until Ctrl-C. NAME does not have to exist yet. Versions
+    that are replaced quickly may be skipped, but the latest is always reported.
     """
     client = options.connect(autostart=not no_start)
     warn_if_missing(options, client, task)
-    after = 0
-    with suppress(KeyboardInterrupt):  # That is how users end it.
+    last_version = 0
+    with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to stop, not an error.
         while True:
-            found = client.wait_for_version(task, after)
-            after = found["version"]
-            told = {"cid": task.cid, "tag": task.tag, **found}
-            options.print_result(told, partial(map, _line, [told]))
+            response = client.wait_for_version(task, last_version)
+            last_version = response["version"]
+            event = {"cid": task.cid, "tag": task.tag, **response}
+            options.print_result(event, partial(map, _format_version, [event]))
             if command is not None:
-                names = {"CID": task.cid, "TAG": task.tag}
-                names |= {"VERSION": str(after), "DIGEST": found["digest"]}
-                ended = subprocess.run(
-                    ["/bin/sh", "-c", command], env=os.environ | names, check=False
+                variables = {"CID": task.cid, "TAG": task.tag}
+                variables |= {"VERSION": str(last_version), "DIGEST": response["digest"]}
+                process = subprocess.run(
+                    ["/bin/sh", "-c", command], env=os.environ | variables, check=False
                 )
-                if ended.returncode:
-                    options.warn(f"the command ended with exit code {ended.returncode}")
+                if process.returncode:
+                    options.warn(f"--exec command exited with status {process.returncode}")
     return Interrupted.exit_code
 
 
@@ -92,5 +93,5 @@ def warn_if_missing(options: GlobalOptions, client: ControlClient, task: TaskQue
         options.print_hint(error.hint)
 
 
-def _line(version: dict[str, Any]) -> str:
+def _format_version(version: dict[str, Any]) -> str:
     return f"{format_utc(version['at'])}  {version['name']}  {version['digest'] or 'deleted'}"

@@ -1,12 +1,14 @@
-"""The node itself: node run, start, stop, status, logs."""
+"""The `node` commands, which start, stop and inspect the local node."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from typing import Any, TypeVar, cast
 
 import click
@@ -18,7 +20,7 @@ from gossipcache.cli.options import (
     pass_options,
     read_token_argument,
 )
-from gossipcache.cli.output import format_task_name
+from gossipcache.cli.output import format_fields, format_list, format_task_name
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import (
     GossipcacheError,
@@ -33,7 +35,7 @@ from gossipcache.model.units import format_count, format_size
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_KEYS = {
+_SETTING_KEYS = {
     "quota": "store.quota_bytes",
     "upload_rate": "transfer.upload_rate",
     "download_rate": "transfer.download_rate",
@@ -43,52 +45,60 @@ _KEYS = {
     "gateway_cert": "gateway.cert",
     "gateway_key": "gateway.key",
 }
-"""The settings whose flags have other names."""
-END_WITHIN_S = 6.0
-KILL_WITHIN_S = 2.0
-MAX_NAMED = 10
-"""Most tasks that a warning names."""
+"""Setting keys by flag name, for the flags whose name differs from the key."""
+STOP_TIMEOUT_S = 6.0
+KILL_TIMEOUT_S = 2.0
+MAX_NAMES_IN_WARNING = 10
 
 
-def _absolute(_context: click.Context, _option: click.Parameter, path: str | None) -> str | None:
-    """The node can have another working folder than the user."""
+def _resolve_path(
+    _context: click.Context, _option: click.Parameter, path: str | None
+) -> str | None:
+    """Resolve a path option now, because the node may have a different working directory."""
     return None if path is None else absolute_path(path)
 
 
-def _run_options(command: F) -> F:
-    """What `run` and `start` take; each value is checked by `gossipcache.home.settings`."""
+def _node_setting_options(command: F) -> F:
+    """Add the flags of `run`, `start` and `restart`, which `home.settings` validates."""
     for decorate in reversed((
-        click.option("--name", help="What members call this node; default: the machine's name."),
-        click.option("--listen", metavar="HOST:PORT", help="TCP and UDP; port 0 picks one."),
+        click.option("--name", metavar="NAME", help="Node name (default: the hostname)."),
+        click.option("--listen", metavar="HOST:PORT",
+                     help="Address for cluster traffic (TCP and UDP). Port 0 picks a free port."),
         click.option("--join", multiple=True, metavar="HOST:PORT",
-                     help="Any member, or dns:NAME:PORT for all nodes of a name; repeatable."),
-        click.option("--forget-members", is_flag=True,
-                     help="Forget the last run's members and a saved --join. Applies once."),
-        click.option("--advertise", metavar="HOST:PORT", help="What others dial, if it differs."),
+                     help="Address of a member to join, or dns:NAME:PORT. Can be repeated."),
+        click.option("--forget-members", is_flag=True, hidden=True,
+                     help="Discard the remembered members and any saved --join address."),
+        click.option("--advertise", metavar="HOST:PORT",
+                     help="Address that other nodes connect to, if different from --listen."),
         click.option("--role", "roles", multiple=True, type=click.Choice(("peer", "scheduler")),
-                     help="Default: both."),
-        click.option("--zone", help="Where it stands; nodes fetch within their zone if they can."),
-        click.option("--http", metavar="HOST:PORT", help="Control API on TCP; needs the token."),
+                     hidden=True, help="Role of this node (default: both). Can be repeated."),
+        click.option("--zone", metavar="ZONE",
+                     help="Rack or data center. Nodes prefer to download within their zone."),
+        click.option("--http", metavar="HOST:PORT",
+                     help="Serve the control API over TCP, with token authentication."),
         click.option("--gateway", metavar="HOST:PORT",
-                     help="Serve curl, docker and other tools there; see docs/how-to/gateways.md."),
-        click.option("--gateway-tokens", metavar="FILE", callback=_absolute,
-                     help="Who may use it: lines such as `write TOKEN`."),
-        click.option("--gateway-cert", metavar="FILE", callback=_absolute,
-                     help="Speak HTTPS with the certificate in this PEM file."),
-        click.option("--gateway-key", metavar="FILE", callback=_absolute,
-                     help="The private key of the certificate, in PEM."),
+                     help="Serve the HTTP, S3, OCI and Hugging Face gateway on this address."),
+        click.option("--gateway-tokens", metavar="FILE", callback=_resolve_path,
+                     help="File of gateway access tokens, with lines such as 'write TOKEN'."),
+        click.option("--gateway-cert", metavar="FILE", callback=_resolve_path, hidden=True,
+                     help="TLS certificate for the gateway (PEM)."),
+        click.option("--gateway-key", metavar="FILE", callback=_resolve_path, hidden=True,
+                     help="TLS private key for the gateway (PEM)."),
         click.option("--metrics", metavar="HOST:PORT",
-                     help="Serve metrics for Prometheus there; see docs/reference/metrics.md."),
-        click.option("--shared-socket", metavar="PATH", callback=_absolute,
-                     help="Also serve the group of this folder there; see docs/how-to/system-wide-node.md."),
-        click.option("--quota", metavar="SIZE", help="Limit of the store."),
-        click.option("--upload-rate", metavar="RATE", help="What is sent at most, as 100MiB/s."),
-        click.option("--download-rate", metavar="RATE", help="What is fetched at most."),
-        click.option("--max-uploads", metavar="N", help="Pieces sent at once; default 64."),
-        click.option("--insecure-plaintext", is_flag=True,
-                     help="Let --http or --gateway face a network though tokens travel in clear."),
-        click.option("--log-level", metavar="LEVEL", help="debug, info, warning or error."),
-        click.option("--log-format", metavar="FORMAT", help="human or json."),
+                     help="Serve Prometheus metrics on this address."),
+        click.option("--shared-socket", metavar="PATH", callback=_resolve_path, hidden=True,
+                     help="Additional control socket for users in its directory's group."),
+        click.option("--quota", metavar="SIZE", help="Maximum size of the cache, such as 100GiB."),
+        click.option("--upload-rate", metavar="RATE", help="Upload limit, such as 100MiB/s."),
+        click.option("--download-rate", metavar="RATE", help="Download limit, such as 100MiB/s."),
+        click.option("--max-uploads", metavar="N", hidden=True,
+                     help="Maximum number of concurrent piece uploads (default: 64)."),
+        click.option("--insecure-plaintext", is_flag=True, hidden=True,
+                     help="Allow --http and --gateway on a non-loopback address without TLS."),
+        click.option("--log-level", metavar="LEVEL",
+                     help="Log level: debug, info, warning or error."),
+        click.option("--log-format", metavar="FORMAT", hidden=True,
+                     help="Log format: human or json."),
     )):  # fmt: skip
         command = decorate(command)
     return command
@@ -96,106 +106,112 @@ def _run_options(command: F) -> F:
 
 @click.group("node")
 def node_group() -> None:
-    """Run, start, stop this home's node."""
+    """Start, stop and inspect the local node."""
 
 
 @node_group.command("run", epilog=format_examples("node run --listen 127.0.0.1:7101"))
-@_run_options
-@click.option("--invite", metavar="CODE",
-              help="Join by this code, or file with a code, unless this is a member.")  # fmt: skip
+@_node_setting_options
+@click.option("--invite", metavar="TOKEN",
+              help="Invite token or token file to join with, if needed.")  # fmt: skip
 @global_options
 @pass_options
 def run_command(options: GlobalOptions, /, invite: str | None, **flags: object) -> None:
-    """Run in the foreground until SIGINT or SIGTERM; a second signal forces an exit.
+    """Run the node in the foreground.
 
-    Flags apply to this run only, and are not saved in config.toml.
+    SIGINT or SIGTERM shuts the node down gracefully; a second signal forces it to exit. Flags apply
+    to this run only and are not saved in config.toml.
     """
     from gossipcache.client.autostart import freeze_gc_after_imports
 
     with freeze_gc_after_imports():
         from gossipcache.daemon.process import run_foreground
 
-    wanted = _by_key(flags)
+    overrides = _flags_to_settings(flags)
     if invite is not None:
         from gossipcache.auth.invites import parse_invite_token
         from gossipcache.client.enroll import join_before_start
 
         seeds = join_before_start(options.home, parse_invite_token(read_token_argument(invite)))
-        wanted["join"] = (*seeds, *cast("tuple[str, ...]", wanted.get("join", ())))
-    run_foreground(options.home, wanted)
+        overrides["join"] = (*seeds, *cast("tuple[str, ...]", overrides.get("join", ())))
+    run_foreground(options.home, overrides)
 
 
 @node_group.command("start", epilog=format_examples("node start --quota 100GiB"))
-@_run_options
+@_node_setting_options
 @global_options
 @pass_options
 def start_command(options: GlobalOptions, /, **flags: object) -> None:
-    """Run in the background; returns when the node serves.
+    """Start the node in the background.
 
-    Once the node has started, the flags are saved in config.toml and apply to every later start;
-    `gossipcache config unset` removes one. A node that already runs with these flags keeps running.
+    Returns once the node is ready, or immediately if it is already running with these flags. The
+    flags are saved in config.toml for later starts; remove one with 'gossipcache config unset KEY'.
 
-    A node that cannot join yet runs alone and keeps trying. The command then exits with 4, or with
-    0 and a warning if the node knows members of last time: these may be starting too. Exit 10 if
-    --join names a node of another cluster.
+    If no member is reachable, the node runs alone and keeps retrying. The exit code is then 4 on
+    the first join, and 0 with a warning on later starts. It is 10 if --join points to a different
+    cluster.
     """
-    _start(options, _by_key(flags))
+    _start_node(options, _flags_to_settings(flags))
 
 
 @node_group.command("restart", epilog=format_examples("node restart --quota 200GiB"))
-@_run_options
+@_node_setting_options
 @global_options
 @pass_options
 def restart_command(options: GlobalOptions, /, **flags: object) -> None:
-    """Stop the node and start it again. Flags are saved in config.toml, as by `node start`.
+    """Restart the node in the background.
 
-    A node that runs in the foreground has to be started again there, a service by its manager.
+    Flags are saved in config.toml. A node that runs in the foreground or as a service must be
+    restarted from its terminal or service manager instead.
     """
     from gossipcache.client.autostart import read_settings
 
-    home, wanted = options.home, _by_key(flags)
-    read_settings(home, wanted)  # Nothing ends for a wrong flag.
-    with ended_node(options):
-        _start(options, wanted)
+    home, overrides = options.home, _flags_to_settings(flags)
+    read_settings(home, overrides)  # Reject an invalid flag before stopping the node.
+    with stop_for_restart(options):
+        _start_node(options, overrides)
 
 
 @contextmanager
-def ended_node(options: GlobalOptions) -> Iterator[None]:
-    """Ends the node on `home` for a block that starts it in another way. If the block fails, the
-    node comes back as it was."""
+def stop_for_restart(options: GlobalOptions) -> Iterator[None]:
+    """Stop the node so that the block can start it with new settings.
+
+    If the block fails, a node that was running in the background is restarted as it was.
+    """
     from gossipcache.client.autostart import start_background_node
 
     home = options.home
-    check_may_restart(home)
-    before = home.read_running_node() if home.is_locked() else None
+    check_restartable(home)
+    previous = home.read_running_node() if home.is_locked() else None
     if home.is_locked():
-        end_node(home)
+        stop_node(home)
     try:
         yield
-    except (GossipcacheError, OSError):  # as for a wrong --listen or a full disk
-        if before is not None and before.mode == "background" and not home.is_locked():
+    except (GossipcacheError, OSError):
+        if previous is not None and previous.mode == "background" and not home.is_locked():
             try:
                 start_background_node(home, "background", {})
-            except (GossipcacheError, OSError):  # The first error says what is wrong.
+            except (GossipcacheError, OSError):  # The original error is the one to report.
                 options.warn(
-                    "the node is now stopped, because it cannot start with the settings"
-                    f" in {home.config_path}; fix the cause, or run `gossipcache config unset KEY`"
+                    f"the node is now stopped: it cannot start with the settings in"
+                    f" {home.config_path}",
+                    "fix the error below, or run 'gossipcache config unset KEY'",
                 )
         raise
 
 
-def check_may_restart(home: Home) -> None:
+def check_restartable(home: Home) -> None:
     """Raise `HomeInUse` if a terminal, a service, a program or another host runs the node."""
     home.check_node_can_be_stopped()
     running = home.read_running_node() if home.is_locked() else None
     if running is not None and running.mode == "foreground":
         raise HomeInUse(
-            f"process {running.pid} runs a node on {home.path} in the foreground",
-            "end it by Ctrl-C or systemctl stop, and run this command again",
+            f"cannot restart the node in {home.path}: it is running in the foreground"
+            f" (pid {running.pid})",
+            "stop it with Ctrl-C or its service manager, then try again",
         )
 
 
-def start_and_save(
+def start_and_save_settings(
     options: GlobalOptions, flags: dict[str, object], changes: dict[str, object]
 ) -> str:
     """Start the node with `flags`, write `changes` to `config.toml`, and return the ready line.
@@ -224,37 +240,39 @@ def _save_settings(options: GlobalOptions, changes: dict[str, object]) -> None:
         update_config(options.home, changes)
     except (GossipcacheError, OSError) as error:
         cause = normalize_error(error).message
-        options.warn(f"the next start will lose {', '.join(changes)}: {cause}")
+        options.warn(f"cannot save {', '.join(changes)} for the next start: {cause}")
     else:
         warn_if_overridden(options, changes)
 
 
-def _start(options: GlobalOptions, wanted: dict[str, object]) -> None:
+def _start_node(options: GlobalOptions, overrides: dict[str, object]) -> None:
     from gossipcache.client.autostart import find_matching_node, read_settings
 
-    changes = dict(wanted)
+    changes = dict(overrides)
     seeds = changes.pop("join", None)
     if changes.pop("forget_members", False) and seeds is None:
-        wanted, changes = wanted | {"join": ""}, changes | {"join": None}
-    read_settings(options.home, wanted)  # Reject an invalid flag before we create the home.
+        overrides, changes = overrides | {"join": ""}, changes | {"join": None}
+    read_settings(options.home, overrides)  # Reject an invalid flag before we create the home.
     with options.lock_home(Home.lock_startup) as home:  # Another command may start it concurrently.
-        settings = read_settings(home, wanted)
+        settings = read_settings(home, overrides)
         if settings.warning:
             options.notify(settings.warning)
-        is_newcomer = bool(wanted.get("join")) and not home.has_saved_members()
+        is_first_join = bool(overrides.get("join")) and not home.has_saved_members()
         running = find_matching_node(home, settings)
         if running is not None:
             _save_settings(options, changes)
-        ready = running or start_and_save(options, wanted, changes)
+        ready = running or start_and_save_settings(options, overrides, changes)
     options.print_result(parse_ready_line(ready), lambda: [ready])
     problems = ControlClient(home).call("GET", "/v1/members", timeout_s=5.0)["problems"]
     # A seed that is down may come back, but one that rejects us would fail every later start.
-    is_rejected = any(each["code"] not in (NodeUnreachable.code, "renamed") for each in problems)
+    is_rejected = any(
+        problem["code"] not in (NodeUnreachable.code, "renamed") for problem in problems
+    )
     if seeds is not None and not is_rejected:
         _save_settings(options, {"join": seeds})
     for problem in problems:
-        is_final = is_newcomer or problem["code"] != NodeUnreachable.code
-        if is_final and running is None:
+        is_fatal = is_first_join or problem["code"] != NodeUnreachable.code
+        if is_fatal and running is None:
             raise from_code(problem["code"], problem["message"], problem["hint"])
         options.warn(problem["message"], problem["hint"])
 
@@ -263,80 +281,79 @@ def _start(options: GlobalOptions, wanted: dict[str, object]) -> None:
 @global_options
 @pass_options
 def stop_command(options: GlobalOptions) -> None:
-    """End the node; it tells its members first.
+    """Stop the node.
 
-    Says which tasks no other node has. Others cannot get them until the node runs again; use
-    `gossipcache node drain` to give them away first.
+    Warns about files that exist only on this node, because they are unavailable until it starts
+    again. Use 'gossipcache node drain' to copy them to other nodes first.
     """
     home, client = options.home, ControlClient(options.home)
-    was_running, only_here = home.is_locked(), None
+    was_running, sole_copies = home.is_locked(), None
     if was_running:
-        only_here = end_node(home, look=True)
+        sole_copies = stop_node(home, report_sole_copies=True)
     elif client.is_listening() and client.uses_system_node:
-        was_running, only_here = True, _end_machine_node(client)
-    only_here = only_here or {"tasks": []}
-    _tell_only_here(options, only_here)
-    message = "stopped" if was_running else f"no node runs on the home {home.path}"
+        was_running, sole_copies = True, _stop_system_node(client)
+    sole_copies = sole_copies or {"tasks": []}
+    _warn_about_sole_copies(options, sole_copies)
+    message = "stopped" if was_running else f"no node is running in {home.path}"
     options.print_result(
-        {"stopped": was_running, "only_here": only_here["tasks"]}, lambda: [message]
+        {"stopped": was_running, "only_here": sole_copies["tasks"]}, lambda: [message]
     )
 
 
-def _end_machine_node(client: ControlClient) -> dict[str, Any] | None:
-    """`end_node` for the node of the machine. Raises `NotPermitted` for most users."""
-    answer = client.call("POST", "/v1/stop", body={"look": True}, timeout_s=END_WITHIN_S)
-    deadline = time.monotonic() + END_WITHIN_S
+def _stop_system_node(client: ControlClient) -> dict[str, Any] | None:
+    """Like `stop_node`, but for the system-wide node. Raise `NotPermitted` for ordinary users."""
+    response = client.call("POST", "/v1/stop", body={"look": True}, timeout_s=STOP_TIMEOUT_S)
+    deadline = time.monotonic() + STOP_TIMEOUT_S
     while client.is_listening() and client.uses_system_node:
         if time.monotonic() >= deadline:
             raise TimedOut(
-                "the node of this machine does not end", "run systemctl stop gossipcache"
+                "timed out waiting for the system-wide node to stop",
+                "run 'systemctl stop gossipcache'",
             )
         time.sleep(0.02)
-    return answer.get("only_here")
+    return response.get("only_here")
 
 
-def _tell_only_here(options: GlobalOptions, only_here: dict[str, Any]) -> None:
-    if tasks := only_here["tasks"]:
+def _warn_about_sole_copies(options: GlobalOptions, sole_copies: dict[str, Any]) -> None:
+    if tasks := sole_copies["tasks"]:
         options.warn(
-            f"only this node has {task_names(tasks)}; others cannot get this until"
-            " the node runs again",
-            "`gossipcache node start`, then `node drain`.",
+            f"only this node has {format_task_names(tasks)}; unavailable until it starts again",
+            "run 'gossipcache node start' and then 'gossipcache node drain' to move the files to"
+            " other nodes",
         )
-    if count := only_here.get("unchecked"):
+    if count := sole_copies.get("unchecked"):
         options.warn(
-            f"no scheduler said in time whether other nodes have {format_count(count, 'task')}"
-            " of this node"
+            f"timed out checking whether other nodes have copies of {format_count(count, 'file')}"
         )
 
 
-def task_names(tasks: list[dict[str, Any]]) -> str:
-    """The first ones by name, and how many more there are."""
-    more = f" and {len(tasks) - MAX_NAMED} more" if len(tasks) > MAX_NAMED else ""
-    return ", ".join(map(format_task_name, tasks[:MAX_NAMED])) + more
+def format_task_names(tasks: list[dict[str, Any]]) -> str:
+    """Return an abbreviated list of the names of `tasks`, for use in a warning."""
+    return format_list([format_task_name(task) for task in tasks], MAX_NAMES_IN_WARNING)
 
 
 @node_group.command("drain", epilog=format_examples("node drain"))
 @global_options
 @pass_options
 def drain_command(options: GlobalOptions) -> None:
-    """Give what only this node has to other nodes, then end the node.
+    """Copy files to other nodes, then stop the node.
 
-    Each task gets as many copies on other nodes as `import --copies` asked for, or as nodes are
-    alive. If other nodes cannot take all tasks, the node stays, and the command names these tasks
-    and exits with 9. Ctrl-C ends the work, and the node stays too.
+    Each file ends up with as many copies on other nodes as it was imported with, or one per live
+    node if there are fewer. If some files cannot be copied, the command lists them and exits with
+    code 9. The node keeps running in that case, and after Ctrl-C.
 
-    The last scheduler refuses with exit code 10 while other members depend on it.
+    The last scheduler cannot be drained while other members depend on it (exit code 10).
     """
     home = options.home
     home.check_node_can_be_stopped()
     with options.create_progress_bar("draining") as bar:
         result = ControlClient(home).run("/v1/drain", body={}, on_progress=bar)
-    _await_end(home)
-    options.print_result(result, lambda: _drain_lines(result))
+    _wait_for_exit(home)
+    options.print_result(result, lambda: _format_drain(result))
 
 
-def _drain_lines(result: dict[str, Any]) -> list[str]:
-    size, tasks = format_size(result["copied_bytes"]), format_count(result["tasks"], "task")
+def _format_drain(result: dict[str, Any]) -> list[str]:
+    size, tasks = format_size(result["copied_bytes"]), format_count(result["tasks"], "file")
     return [f"drained and stopped: copied {result['copied']} of {tasks} ({size})"]
 
 
@@ -344,7 +361,10 @@ def _drain_lines(result: dict[str, Any]) -> list[str]:
 @global_options
 @pass_options
 def status_command(options: GlobalOptions) -> None:
-    """Show how the node is, and why this one answers: exit 0 if it serves, 4 if not."""
+    """Show the node's status and disk usage.
+
+    The exit code is 4 if the node is not running.
+    """
     from gossipcache.client.arguments import find_checkout_root
     from gossipcache.client.checkout_cache import CheckoutCache
 
@@ -356,114 +376,141 @@ def status_command(options: GlobalOptions) -> None:
 
         message = f"{error.message}{explain_system_node_access(client.home)}"
         raise NodeUnreachable(message, error.hint) from error
-    status |= _answering(client)
-    outputs = CheckoutCache(find_checkout_root(options.home))
-    sizes = [output.size_bytes for output in outputs.scan() if output.is_complete]
+    status |= _describe_control_socket(client)
+    checkouts = CheckoutCache(find_checkout_root(options.home))
+    sizes = [checkout.size_bytes for checkout in checkouts.scan() if checkout.is_complete]
     status |= {
         "outputs": len(sizes),
         "outputs_bytes": sum(sizes),
-        "outputs_path": str(outputs.path),
+        "outputs_path": str(checkouts.path),
+        # The system-wide node's home directory is private, and may be outside our container.
+        "disk_free_bytes": None
+        if client.uses_system_node
+        else shutil.disk_usage(client.home.path).free,
     }
-    options.print_result(status, lambda: _status_lines(status))
+    options.print_result(status, lambda: _format_status(status))
 
 
 @node_group.command("logs", epilog=format_examples("node logs --follow"))
-@click.option("-n", "--lines", default=100, show_default=True, help="How many of the last lines.")
-@click.option("-f", "--follow", is_flag=True, help="Show new lines too, until Ctrl-C.")
+@click.option("-n", "--lines", default=100, show_default=True, help="Number of lines to show.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines.")
 @global_options
 @pass_options
 def logs_command(options: GlobalOptions, lines: int, follow: bool) -> None:
-    """Show the log of a node that runs in the background.
+    """Show the log of a background node.
 
-    A node in the foreground logs to its terminal, and a service to the log of the system.
+    A foreground node logs to its terminal, and a service logs to the system journal.
     """
     home = options.home
     running = home.read_running_node() if home.is_locked() else None
     if running is not None and running.mode == "foreground":
-        message = f"process {running.pid} runs in the foreground, and logs there"
-        raise GossipcacheError(message, "look at its terminal, or use journalctl for a service")
+        raise GossipcacheError(
+            f"cannot show the log: the node is running in the foreground (pid {running.pid})",
+            "check its terminal, or run 'journalctl --unit gossipcache' if it is a service",
+        )
     if not home.log_path.exists():
-        hint = "the node of this machine logs to the system: journalctl --unit gossipcache"
-        raise GossipcacheError(f"no node has run in the background on {home.path}", hint)
-    # `tail` also follows a log that is renamed and begun anew.
-    following = ["-F"] if follow else []
-    os.execvp("tail", ["tail", "-n", str(lines), *following, str(home.log_path)])
+        raise GossipcacheError(
+            f"cannot show the log: no background node has run in {home.path}",
+            "for the system-wide node, run 'journalctl --unit gossipcache'",
+        )
+    # Unlike -f, -F keeps following after the log is rotated.
+    follow_flags = ["-F"] if follow else []
+    os.execvp("tail", ["tail", "-n", str(lines), *follow_flags, str(home.log_path)])
 
 
-def _answering(client: ControlClient) -> dict[str, str]:
-    """The socket of the node that answers, and why it is this one."""
+def _describe_control_socket(client: ControlClient) -> dict[str, str]:
+    """Return the path of the control socket that `client` uses, and why it was selected."""
     home = client.home
     if client.uses_system_node:
         return {
             "control": str(SYSTEM_SOCKET),
             "chosen": "machine",
-            "reason": "it serves all users of this machine, and you run no node of your own",
+            "reason": "system-wide node",
         }
     chosen = "user" if home.is_default else "home"
-    reason = "it is your own" if home.is_default else "--home or GOSSIPCACHE_HOME names it"
+    reason = "default home" if home.is_default else "set by --home or GOSSIPCACHE_HOME"
     return {"control": str(home.control_path), "chosen": chosen, "reason": reason}
 
 
-def _by_key(flags: dict[str, object]) -> dict[str, object]:
-    """Return the flags that were given, by the keys of their settings."""
+def _flags_to_settings(flags: dict[str, object]) -> dict[str, object]:
+    """Return the flags that the user passed, keyed by setting."""
     absent = (None, (), False)
-    return {_KEYS.get(name, name): value for name, value in flags.items() if value not in absent}
+    return {
+        _SETTING_KEYS.get(name, name): value for name, value in flags.items() if value not in absent
+    }
 
 
-def end_node(home: Home, *, look: bool = False) -> dict[str, Any] | None:
-    """Ends the node on `home` in order. With `look` returns which tasks no other node has, if the
-    node can tell. Raises `HomeInUse` if it runs inside a program."""
+def stop_node(home: Home, *, report_sole_copies: bool = False) -> dict[str, Any] | None:
+    """Stop the node in `home` gracefully, falling back to signals.
+
+    Returns:
+        With `look`, the node's report of the tasks that no other node has, if it sent one.
+
+    Raises:
+        HomeInUse: The node is embedded in another program.
+    """
     from gossipcache.client.autostart import wait_for_starting_node
 
     home.check_node_can_be_stopped()
-    answer: dict[str, Any] = {}
-    client = ControlClient(Home(home.path))  # never the node of the machine
+    response: dict[str, Any] = {}
+    client = ControlClient(Home(home.path))  # An explicit path excludes the system-wide node.
     wait_for_starting_node(client)  # A node that is just starting would be killed below.
     try:
-        body = {"look": look}
-        answer = client.call("POST", "/v1/stop", body=body, timeout_s=END_WITHIN_S)
+        body = {"look": report_sole_copies}
+        response = client.call("POST", "/v1/stop", body=body, timeout_s=STOP_TIMEOUT_S)
     except (NodeUnreachable, TimedOut):
-        _signal(home, signal.SIGTERM)
-    _await_end(home)
-    return answer.get("only_here")
+        _signal_node(home, signal.SIGTERM)
+    _wait_for_exit(home)
+    return response.get("only_here")
 
 
-def _await_end(home: Home) -> None:
-    """Waits until a stopping node has ended. Kills a node that hangs."""
-    if home.wait_until_unlocked(END_WITHIN_S):
+def _wait_for_exit(home: Home) -> None:
+    """Wait for a stopping node to exit, and kill it if it takes too long."""
+    if home.wait_until_unlocked(STOP_TIMEOUT_S):
         return
-    _signal(home, signal.SIGKILL)
-    if not home.wait_until_unlocked(KILL_WITHIN_S):
+    _signal_node(home, signal.SIGKILL)
+    if not home.wait_until_unlocked(KILL_TIMEOUT_S):
         raise GossipcacheError(
-            f"the node on {home.path} was killed and does not end",
-            "its disk may hang: see the log of the system",
+            f"cannot stop the node in {home.path}: it is still running after SIGKILL",
+            "check the system log for a hung disk",
         )
 
 
-def _signal(home: Home, number: signal.Signals) -> None:
-    """Signal the node on `home`. Raise `HomeInUse` if its pid may mean another process here."""
+def _signal_node(home: Home, signum: signal.Signals) -> None:
+    """Signal the node in `home`. Raise `HomeInUse` if it is on another host or in a container."""
     holder = home.find_lock_holder()
     if holder is not None and holder.is_alive_here():
         with suppress(ProcessLookupError):
-            os.kill(holder.pid, number)
-    elif not home.wait_until_unlocked(KILL_WITHIN_S):
+            os.kill(holder.pid, signum)
+    elif not home.wait_until_unlocked(KILL_TIMEOUT_S):
         raise HomeInUse(
-            f"cannot stop the node on {home.path}: its process is not visible from here",
+            f"cannot stop the node in {home.path}: its process is not visible from here",
             "stop it on the host or in the container that started it",
         )
 
 
-def _status_lines(status: dict[str, Any]) -> list[str]:
-    since = time.strftime("%H:%M:%S", time.gmtime(status["uptime_s"] % 86400))
-    return [
-        f"node     {status['name']} {status['id']}",
-        f"version  {status['version']}, process {status['pid']}",
-        f"answers  at {status['control']}: {status['reason']}",
-        f"listens  {status['listen'] or 'on no network port'} ({', '.join(status['roles'])})",
-        f"members  {status['members_alive']} alive",
-        f"store    {format_count(status['tasks'], 'task')}, {format_size(status['store_bytes'])}",
-        f"outputs  {status['outputs']} of Cache.get, {format_size(status['outputs_bytes'])}"
-        f" in {status['outputs_path']}",
-        f"keeps    {format_count(status['records'], 'record')} of tasks",
-        f"up       {int(status['uptime_s'] // 86400)} d {since}",
+def _format_status(status: dict[str, Any]) -> list[str]:
+    used_bytes = status["store_bytes"]
+    usage = f"{format_count(status['tasks'], 'file')}, {format_size(used_bytes)} used"
+    fields = [
+        ("name", status["name"]),
+        ("id", status["id"]),
+        ("version", status["version"]),
+        ("pid", str(status["pid"])),
+        ("uptime", str(timedelta(seconds=int(status["uptime_s"])))),
+        ("socket", f"{status['control']} ({status['reason']})"),
+        ("address", status["listen"] or "none (standalone)"),
+        ("roles", ", ".join(status["roles"])),
+        ("members", f"{status['members_alive']} alive"),
+        ("cache", usage),
     ]
+    if "quota_bytes" in status:  # A node that is still running an older version omits it.
+        free_bytes = max(0, status["quota_bytes"] - used_bytes)
+        quota = f"{format_size(status['quota_bytes'])}, {format_size(free_bytes)} free"
+        fields.append(("quota", quota))
+    if status["disk_free_bytes"] is not None:
+        fields.append(("disk", f"{format_size(status['disk_free_bytes'])} free"))
+    if status["outputs"]:
+        size = format_size(status["outputs_bytes"])
+        fields.append(("checkouts", f"{status['outputs']}, {size} in {status['outputs_path']}"))
+    return format_fields(fields)

@@ -1,4 +1,4 @@
-"""The four verbs: import, stat, export, delete."""
+"""The core file commands: `import`, `export`, `stat` and `delete`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from typing import Any
 import click
 
 from gossipcache.cli.options import (
-    DURATION,
     LIFETIME,
     GlobalOptions,
     check_digest,
@@ -30,11 +29,14 @@ from gossipcache.cli.options import (
     pass_options,
     tag_option,
     task_argument,
+    timeout_option,
 )
 from gossipcache.cli.output import (
     ProgressBar,
     escape_control_chars,
     format_address,
+    format_fields,
+    format_list,
     format_task_name,
     print_error,
     print_stderr,
@@ -56,37 +58,47 @@ from gossipcache.model.ids import encode_task_name
 from gossipcache.model.units import format_count, format_size, format_utc
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, ImportRequest, TaskQuery
 
-STDIN_BYTES = 1024 * 1024
-PAUSE_MS = 500
-MAX_BATCH = 1000
-MAX_TOLD = 3
-"""Paths that one warning names."""
+STDIN_CHUNK_BYTES = 1024 * 1024
+STDIN_POLL_INTERVAL_MS = 500
+MAX_BATCH_FILES = 1000
+MAX_PATHS_IN_WARNING = 3
 
 
-@click.command("import", epilog=format_examples("import -i model -t v2 weights.bin"))
-@click.option("-i", "--cid", help="Content id; default: made from the content.")
+@click.command(
+    "import",
+    epilog=format_examples(
+        "import -i model -t v2 weights.bin",
+        "import -i dataset --copies 3 data/",
+        "import -i model --replace - < weights.bin",
+    ),
+)
+@click.option("-i", "--cid", metavar="NAME", help="Name to store it under (default: its digest).")
 @tag_option
-@click.option("-I", "--input", "source", metavar="PATH", help="File, folder, or - for stdin.")
-@click.option("--ttl", "ttl_s", type=LIFETIME, help="Drop it everywhere after this long.")
+@click.option("-I", "--input", "source", metavar="PATH", hidden=True, help="Same as PATH.")
+@click.option("--ttl", "ttl_s", type=LIFETIME, help="Delete it from all nodes after this long.")
 @click.option(
     "--copies",
     "--replicas",
     type=click.IntRange(1, 1000),
     default=1,
-    help="Wait until this many nodes have it.",
+    metavar="N",
+    help="Number of nodes that keep a copy (default: 1).",
 )
-@click.option("--no-wait", is_flag=True, help="Do not wait for the --copies on other nodes.")
-@click.option("--pin", is_flag=True, help="Never evict this node's copy.")
-@click.option("--link", is_flag=True, help="Hard link the file into the store, do not copy it.")
-@click.option("--follow-links", is_flag=True, help="Store what links in a folder point to.")
-@click.option("--replace", is_flag=True, help="Take the place of other content of this name.")
-@click.option("--if-digest", metavar="DIGEST|none", help="Replace only content with this digest.")
+@click.option("--no-wait", is_flag=True, help="Return before the other copies are complete.")
+@click.option("--pin", is_flag=True, help="Protect this node's copy from eviction.")
+@click.option("--link", is_flag=True, help="Hard-link the file instead of copying it.")
+@click.option("--follow-links", is_flag=True, help="Follow symbolic links inside a directory.")
+@click.option("--replace", is_flag=True, help="Replace the content if the name already exists.")
 @click.option(
-    "--timeout", "timeout_s", type=DURATION, default=0.0, help="Give up after this long (0: never)."
+    "--if-digest",
+    metavar="DIGEST|none",
+    hidden=True,
+    help="Replace only if the current content has this digest; 'none' requires an unused name.",
 )
+@timeout_option(default_s=0.0)
 @no_start_option
 @global_options
-@click.argument("path", nargs=-1)
+@click.argument("path", nargs=-1, metavar="PATH...")
 @pass_options
 def import_command(
     options: GlobalOptions,
@@ -96,159 +108,151 @@ def import_command(
     no_start: bool,
     **flags: Any,
 ) -> None:
-    """Put a file, a folder or stdin into the cache.
+    """Add a file or directory to the cache.
 
-    Several paths make several tasks, each with a line of its own, in JSON too. If some fail, the
-    others are imported, and the command exits with 7.
+    Use - as PATH to read from stdin. Without -i, the name is the content's digest: sha256:HEX for a
+    file, tree:HEX for a directory. A colon in a name does not start a tag; use -t for that.
 
-    Without -i the cid is sha256:HEX of the content (of a folder: tree:HEX of its listing). A colon
-    is part of the cid: -i model:v1 has no tag, and -i model -t v1 has one.
+    Each PATH becomes a separate entry with its own line of output. If only some of them fail, the
+    exit code is 7.
 
-    With --copies N the command returns when N nodes have all of the content. If fewer nodes can
-    take it, the command does not wait for them, and a warning names the cause. The cluster keeps N
-    copies from then on: it replaces those on nodes that die.
+    With --copies N, the command returns once N nodes have a complete copy, or warns if too few
+    nodes are available. The cluster then replaces any copy that is lost.
 
-    If the task has this content already, the import succeeds and mends a damaged copy on this
-    node. The task lives as long as the longest --ttl of all its imports, without end if one has
-    none, and gets the most --copies. --link decides about this node's copy anew; --pin stays.
+    Importing identical content again repairs the local copy and applies --link to it. The entry
+    keeps the longest --ttl, the highest --copies and any --pin.
 
-    If the task has other content, the import fails with exit 8. With --replace it succeeds: after
-    that every reader gets the new content. Readers that have begun finish with the old one.
-    --if-digest replaces only content with this digest, or with `none` only a name that is free;
-    otherwise the exit code is 8.
+    Importing different content under an existing name fails with exit code 8 unless you pass
+    --replace. Downloads that are already running finish with the old content.
     """
-    wanted = ImportRequest(None, **flags)
+    request = ImportRequest(None, **flags)
     paths = path if source is None else (source, *path)
-    for given in paths or (None,):
-        if not given:
-            raise click.UsageError("missing argument 'PATH'")
-        _check_is_local(given)
+    if not paths or "" in paths:
+        raise click.UsageError("missing argument 'PATH'")
     if len(paths) > 1:
-        _check_several(paths, wanted.cid)
-    if wanted.cid is not None:
-        encode_task_name(wanted.cid, wanted.tag)
-    if wanted.if_digest not in (None, "none"):
-        check_digest(wanted.if_digest)
+        _check_multiple_paths(paths, request.cid)
+    if request.cid is not None:
+        encode_task_name(request.cid, request.tag)
+    if request.if_digest not in (None, "none"):
+        check_digest(request.if_digest)
     if paths == ("-",):
         check_stdin_position()
     elif len(paths) == 1:
-        ImportSource.from_path(absolute_path(paths[0]))  # A wrong path needs no node.
+        # Reject an invalid path before starting a node.
+        ImportSource.from_path(absolute_path(paths[0]))
     client = options.connect(autostart=not no_start)
     if len(paths) > 1:
-        _import_several(options, client, paths, wanted)
+        _import_multiple(options, client, paths, request)
         return
     (source,) = paths
     with options.create_progress_bar("import") as bar:
         if source == "-":
-            parts = _stdin_parts(bar)
-            query = request_fields(wanted)
+            parts = _iter_stdin_chunks(bar)
+            query = request_fields(request)
             result = client.upload("/v1/tasks", query=query, parts=parts, on_progress=bar)
         else:
-            named = wanted._replace(path=PurePath(absolute_path(source)))
-            result = client.import_path(named, bar)
-    _tell_notes(options, result, wanted.ttl_s)
-    options.print_result(result, lambda: _import_lines(source, wanted.cid, result))
+            request = request._replace(path=PurePath(absolute_path(source)))
+            result = client.import_path(request, bar)
+    _print_import_warnings(options, result, request.ttl_s)
+    options.print_result(result, lambda: _format_import(source, result))
 
 
 @click.command("stat", epilog=format_examples("stat model -t v2"))
 @task_argument(verifiable=True)
-@click.option("-l", "--local", is_flag=True, help="Ask this node's store only.")
-@click.option("--timeout", type=DURATION, default=10.0, help="Give up after this long (0: never).")
+@click.option("-l", "--local", is_flag=True, help="Check only this node's cache.")
+@timeout_option(default_s=10.0)
 @no_start_option
 @global_options
 @pass_options
 def stat_command(
-    options: GlobalOptions, task: TaskQuery, local: bool, timeout: float, no_start: bool
+    options: GlobalOptions, task: TaskQuery, local: bool, timeout_s: float, no_start: bool
 ) -> None:
-    """Show a task, and which nodes have it.
+    """Show a file's details and the nodes that have it.
 
-    Exit 0 if it can be had, 3 if there is none, 4 if no holder can be reached.
-
-    The node connects to the first eight holders. In JSON, `reachable` says whether a holder
-    answered; the text says "cannot be reached" if it did not.
+    Checks that the first eight nodes with a copy are reachable. The exit code is 3 if NAME does not
+    exist, and 4 if no copy is reachable.
     """
-    query = task_query_fields(task) | {"local": local, "timeout_s": timeout}
+    query = task_query_fields(task) | {"local": local, "timeout_s": timeout_s}
     client = options.connect(autostart=not no_start)
-    found = client.call("GET", task_path(task.cid), query=query, timeout_s=timeout or None)
-    if local and not found["local"]["complete"]:
+    info = client.call("GET", task_path(task.cid), query=query, timeout_s=timeout_s or None)
+    if local and not info["local"]["complete"]:
         raise TaskNotFound(
-            f"{task.cid} is not complete on this node", "leave out --local, or export it"
+            f"{task.cid!r} is not fully cached on this node",
+            "omit --local to search the cluster",
         )
-    for warning in found["warnings"]:
+    for warning in info["warnings"]:
         options.warn(warning)
-    options.print_result(found, lambda: _stat_lines(found))
+    options.print_result(info, lambda: _format_stat(info))
 
 
-@click.command("export", epilog=format_examples("export model -t v2 weights.bin"))
+@click.command(
+    "export",
+    epilog=format_examples(
+        "export models/weights.bin",
+        "export model -t v2 weights.bin",
+        "export dataset - | tar x",
+    ),
+)
 @task_argument(verifiable=True, path_option="target")
-@click.option("-O", "--output", "target", metavar="PATH", help="Where to write; - for stdout.")
-@click.option("-l", "--local", is_flag=True, help="Use this node's store only.")
-@click.option("--overwrite", is_flag=True, help="Replace files of the same name; all others stay.")
-@click.option(
-    "--link",
-    is_flag=True,
-    help="Hard link the cache's read-only file, or copy it where that is not possible.",
-)
-@click.option("--times", is_flag=True, help="Files keep their modification times.")
-@click.option("--sync", is_flag=True, help="Wait until the output would survive a power cut.")
-@click.option(
-    "--timeout", "timeout_s", type=DURATION, default=0.0, help="Give up after this long (0: never)."
-)
+@click.option("-O", "--output", "target", metavar="PATH", help="Same as PATH; - for stdout.")
+@click.option("-l", "--local", is_flag=True, help="Use only this node's cache.")
+@click.option("--overwrite", is_flag=True, help="Overwrite existing files.")
+@click.option("--link", is_flag=True, help="Hard-link the read-only cached file if possible.")
+@click.option("--times", is_flag=True, help="Preserve modification times.")
+@click.option("--sync", is_flag=True, hidden=True, help="Flush the output to disk before exiting.")
+@timeout_option(default_s=0.0)
 @no_start_option
 @global_options
 @pass_options
 def export_command(
     options: GlobalOptions, /, task: TaskQuery, target: str | None, no_start: bool, **flags: Any
 ) -> None:
-    """Write a task to a file or folder.
+    """Download a file or directory from the cache.
 
-    The output is whole and verified, or not there at all.
+    PATH defaults to the last component of NAME, in the current directory. If PATH ends with a
+    slash, a file is saved in that directory under the same default name.
 
-    A folder is written into the folder at PATH if there is one. Files of the same name need
-    --overwrite; all others stay untouched.
+    The output is verified and appears atomically. If a directory is exported to an existing
+    directory, its files are added one by one, each atomically; other files are left untouched.
 
-    If the cache has no room for the content, the content goes to the output alone, and a warning
-    says so. A stream then passes through $TMPDIR, or else /var/tmp. If such an export fails, the
-    next one begins anew.
+    Stdout (-), pipes, devices and bind-mounted files are written in place, so a failure can leave
+    partial output. A directory is streamed as a tar archive.
 
-    A pipe, a device or an open descriptor such as /dev/stdout gets the content as a stream, a
-    folder as a tar archive. After a failure a part of the content can be there. The same holds
-    for a file that is a mount point, since no other file can take its place.
-
-    If the machine stops while a folder is put into an existing one, some of its files can be there
-    and others not. Each file is whole.
+    Content that does not fit in the cache is downloaded without caching, and cannot be resumed. A
+    stream is then buffered in $TMPDIR (default: /var/tmp).
     """
-    if not target:
-        tag = ("-t", task.tag) if task.tag else ()
-        words = ("gossipcache", "export", "-i", task.cid, *tag, "-O", "FILE")
-        raise UsageError("the output is missing", f"name it: `{shlex.join(words)}`")
-    _check_is_local(target)
+    if target == "":
+        raise click.UsageError("invalid output path: ''")
     if flags["link"] and flags["times"]:
-        raise UsageError(
-            "--link and --times exclude each other, since a linked file has the time of the cache's"
-            " own copy",
-            "leave out one of the two",
-        )
+        # A hard link shares its modification time with the cached file.
+        raise click.UsageError("--link and --times are mutually exclusive")
+    if target is None:
+        target = os.path.join(os.curdir, _derive_file_name(task.cid))
     client = options.connect(autostart=not no_start)
-    for_folder, umask = target.endswith("/"), get_umask()
-    path = PurePath(target if target == "-" else absolute_path(target))  # `./-` is a file.
-    wanted = ExportRequest(task, path, requires_directory=for_folder, umask=umask, **flags)
+    if target.endswith("/") and os.path.isdir(target):
+        query = task_query_fields(task) | {"local": flags["local"], "timeout_s": flags["timeout_s"]}
+        if client.call("GET", task_path(task.cid), query=query)["kind"] == "file":
+            target += _derive_file_name(task.cid)
+    requires_directory, umask = target.endswith("/"), get_umask()
+    # Compare before normalizing, because `./-` is an ordinary file.
+    path = PurePath(target if target == "-" else absolute_path(target))
+    request = ExportRequest(task, path, requires_directory=requires_directory, umask=umask, **flags)
     with options.create_progress_bar("export") as bar:
-        result = export(client, wanted, bar)
+        result = export(client, request, bar)
     for warning in result["warnings"]:
         options.warn(warning)
     if not is_stdout(target):
-        options.print_result(result, lambda: _export_lines(result))
+        options.print_result(result, lambda: _format_export(result))
     elif options.is_json:
         print_stderr(json.dumps(result))
 
 
 @click.command("delete", epilog=format_examples("delete model -t v2"))
 @task_argument(verifiable=True)
-@click.option("-l", "--local", is_flag=True, help="Drop this node's copy only.")
-@click.option("--force", is_flag=True, help="With --local: even the cluster's last copy.")
-@click.option("-y", "--yes", is_flag=True, help="Ask no question.")
-@click.option("--timeout", type=DURATION, default=10.0, help="How long holders may take.")
+@click.option("-l", "--local", is_flag=True, help="Delete only this node's copy.")
+@click.option("--force", is_flag=True, help="With --local, delete even the last copy.")
+@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+@timeout_option(default_s=10.0)
 @no_start_option
 @global_options
 @pass_options
@@ -258,126 +262,115 @@ def delete_command(
     local: bool,
     force: bool,
     yes: bool,
-    timeout: float,
+    timeout_s: float,
     no_start: bool,
 ) -> None:
-    """Delete a task everywhere; it does not come back by itself.
+    """Delete a file or directory from all nodes.
 
-    Says which nodes have dropped their copy. Exit 7 if a node did not confirm this in time, or is
-    offline. The task is deleted all the same, and the node drops its copy when it is back.
+    If a node does not confirm the deletion in time, the exit code is 7. The entry is deleted
+    regardless, and that node removes its copy when it reconnects.
 
-    The files that `Cache.get` returned for the task are removed too. Exported files stay.
-
-    On a terminal the command asks first if another node published the task.
+    Checkouts returned by Cache.get() are removed too; exported files are not. On a terminal, the
+    command prompts before deleting an entry that another node published.
     """
     from gossipcache.client.arguments import find_checkout_root
     from gossipcache.client.checkout_cache import CheckoutCache
 
-    query = task_query_fields(task) | {"local": local, "force": force, "timeout_s": timeout}
+    query = task_query_fields(task) | {"local": local, "force": force, "timeout_s": timeout_s}
     client = options.connect(autostart=not no_start)
     if not (yes or local) and sys.stdin.isatty():
-        _ask_about_others(client, task)
+        _confirm_delete(client, task)
     name = format_task_name({"cid": task.cid, "tag": task.tag})
-    wait_s = timeout + timeout if timeout else None
-    result = client.call("DELETE", task_path(task.cid), query=query, timeout_s=wait_s)
+    # Leave the node time to report the holders that timed out.
+    response_timeout_s = 2 * timeout_s or None
+    result = client.call("DELETE", task_path(task.cid), query=query, timeout_s=response_timeout_s)
     CheckoutCache(find_checkout_root(options.home)).remove_task(task)
-    options.print_result(result, lambda: _delete_lines(name, result["copies"], local=local))
+    options.print_result(result, lambda: _format_delete(name, result["copies"], local=local))
     if pending := [copy for copy in result["copies"] if not copy["dropped"]]:
-        nodes = "; ".join(f"{_node(copy)}: {copy['cause']}" for copy in pending)
+        nodes = "; ".join(f"{_format_node(copy)}: {copy['cause']}" for copy in pending)
         raise PartialFailure(
-            f"{name} is deleted, but not all nodes confirmed that they dropped their copy"
-            f" ({nodes})",
-            "wait for these nodes: the deletion is remembered, and they drop their copy when they "
-            "are back",
+            f"deleted {name}, but some nodes did not confirm: {nodes}",
+            "no action is needed; they will remove their copies when they reconnect",
         )
 
 
-def _check_is_local(path: str) -> None:
-    """Raises `UsageError` for a URL, and for a path on another machine as scp(1) takes it."""
-    if os.path.lexists(path):
-        return
-    if "://" in path:
+def _derive_file_name(cid: str) -> str:
+    """Return the last component of `cid`, or raise `UsageError` if it is not a valid file name."""
+    name = cid.rpartition("/")[2]
+    if name in ("", os.curdir, os.pardir):
         raise UsageError(
-            f"{path} is a URL, and not a file",
-            f"`curl -fL {shlex.quote(path)} | gossipcache import -i NAME -` puts it into the cache",
+            f"cannot derive a file name from {cid!r}", "specify the output with -O PATH"
         )
-    host, _, rest = path.partition(":")
-    if rest and "/" not in host and ("@" in host or rest.startswith("/")):
-        raise UsageError(
-            f"{path} is on another machine", f"run this command on {host.rpartition('@')[2]}"
-        )
+    return name
 
 
-def _ask_about_others(client: ControlClient, task: TaskQuery) -> None:
-    """Raises `Interrupted` if the user does not want to delete what another node published."""
+def _confirm_delete(client: ControlClient, task: TaskQuery) -> None:
+    """Prompt if another node published `task`, and raise `Interrupted` if the user declines."""
     path = task_path(task.cid, "history")
     versions = client.call("GET", path, query={"tag": task.tag})["versions"]
     if not versions or not versions[-1]["digest"]:
-        return  # It was deleted already.
-    last = versions[-1]
-    if last["publisher"] == client.call("GET", "/v1/status")["id"]:
+        return  # Already deleted.
+    latest = versions[-1]
+    if latest["publisher"] == client.call("GET", "/v1/status")["id"]:
         return
-    question = f"{escape_control_chars(last['name'])} published {escape_control_chars(task.cid)}. Delete it everywhere?"
-    if not click.confirm(question, err=True):
-        raise Interrupted("nothing was deleted", "answer y, or add -y")
+    prompt = f"{task.cid!r} was published by {latest['name']}. Delete it from all nodes?"
+    if not click.confirm(escape_control_chars(prompt), err=True):
+        raise Interrupted("deletion cancelled", "pass --yes to skip the prompt")
 
 
-def _check_several(paths: tuple[str, ...], cid: str | None) -> None:
-    """Raises `UsageError` if these paths cannot become several tasks."""
+def _check_multiple_paths(paths: tuple[str, ...], cid: str | None) -> None:
     if cid is not None:
         raise UsageError(
-            f"-i {cid} names one task, but there are {len(paths)} paths",
-            "leave out -i, or put the files into a folder and import the folder",
+            f"cannot import {len(paths)} paths under one name",
+            "omit -i, or import a directory that contains the files",
         )
     if "-" in paths:
         raise UsageError(
-            "stdin cannot be imported together with other paths",
-            "import `-` by a command of its own",
-        )
-    names = [path for path in paths if not os.path.lexists(path)]
-    if len(paths) <= 3 and len(names) == len(paths) - 1:
-        (file,) = set(paths) - set(names)
-        tag = ["-t", *names[1:]] if names[1:] else []
-        command = shlex.join(("gossipcache", "import", "-i", names[0], *tag, file))
-        raise UsageError(
-            f"there is no file {names[0]}",
-            f"if {names[0]} is the name of the task, run `{command}`",
+            "cannot import stdin together with other paths", "import stdin in a separate command"
         )
 
 
-def _import_several(
-    options: GlobalOptions, client: ControlClient, paths: tuple[str, ...], wanted: ImportRequest
+def _import_multiple(
+    options: GlobalOptions, client: ControlClient, paths: tuple[str, ...], request: ImportRequest
 ) -> None:
-    """Imports each path as a task. Raises `PartialFailure` if some fail."""
+    """Import each path as a separate task, continuing after failures.
+
+    Raises:
+        PartialFailure: Some paths failed. If all did, their common error class is raised instead.
+    """
     errors: list[GossipcacheError] = []
-    for batch in _batches(paths):
+    for batch in _split_into_batches(paths):
         with options.create_progress_bar("import") as bar:
-            ended = _import_batch(client, batch, wanted, bar)
-        for path, result in zip(batch, ended, strict=True):
+            results = _import_batch(client, batch, request, bar)
+        for path, result in zip(batch, results, strict=True):
             if isinstance(result, GossipcacheError):
-                message = f"{path} was not imported ({result.message})"
+                message = f"skipped {path}: {result.message}"
                 error = from_code(result.code, message, result.hint)
                 print_error(error, home=options.home_path, as_json=options.is_json)
                 errors.append(result)
             else:
-                _tell_notes(options, result, wanted.ttl_s)
-                options.print_result({"path": path} | result, partial(_import_line, path, result))
-    hint = "mend what the errors above say, and import these paths again"
+                _print_import_warnings(options, result, request.ttl_s)
+                options.print_result(
+                    {"path": path} | result, partial(_format_batch_import, path, result)
+                )
+    hint = "fix the errors above and import those paths again"
     if len(errors) == len(paths):
         codes = {error.code for error in errors}
         code = codes.pop() if len(codes) == 1 else GossipcacheError.code
-        raise from_code(code, f"none of the {len(paths)} paths could be imported", hint)
+        raise from_code(code, f"all {len(paths)} imports failed", hint)
     if errors:
-        raise PartialFailure(f"{len(errors)} of {len(paths)} paths could not be imported", hint)
+        raise PartialFailure(f"{len(errors)} of {len(paths)} imports failed", hint)
 
 
-def _batches(paths: tuple[str, ...]) -> Iterator[list[str]]:
-    """Groups neighbouring small files, since one request for many is faster. Everything else is
-    alone, so that the user sees the progress."""
+def _split_into_batches(paths: tuple[str, ...]) -> Iterator[list[str]]:
+    """Group consecutive small files to save round trips.
+
+    Any other path forms a batch of its own, so that it gets a progress bar.
+    """
     batch: list[str] = []
     for path in paths:
         is_small = os.path.isfile(path) and os.path.getsize(path) <= MAX_BATCHED_FILE_BYTES
-        if batch and (not is_small or len(batch) == MAX_BATCH):
+        if batch and (not is_small or len(batch) == MAX_BATCH_FILES):
             yield batch
             batch = []
         if is_small:
@@ -389,146 +382,141 @@ def _batches(paths: tuple[str, ...]) -> Iterator[list[str]]:
 
 
 def _import_batch(
-    client: ControlClient, paths: list[str], wanted: ImportRequest, bar: ProgressBar
+    client: ControlClient, paths: list[str], request: ImportRequest, bar: ProgressBar
 ) -> list[dict[str, Any] | GossipcacheError]:
-    """The result or error of each path."""
-    requests = [wanted._replace(path=PurePath(absolute_path(path))) for path in paths]
+    """Import `paths` in one request, and return a result or an error for each."""
+    requests = [request._replace(path=PurePath(absolute_path(path))) for path in paths]
     if len(requests) == 1:
         try:
             return [client.import_path(requests[0], bar)]
         except GossipcacheError as error:
             return [error]
-    # Only this needs the modules of the library, which take time to load.
+    # Imported late, because msgspec is slow to load and single imports do not need it.
     from msgspec.structs import asdict
 
     from gossipcache.client.batches import import_files
 
-    ended = import_files(client, requests)
-    return [asdict(one.get()) if one.error is None else one.error for one in ended]
+    results = import_files(client, requests)
+    return [asdict(result.get()) if result.error is None else result.error for result in results]
 
 
-def _tell_notes(options: GlobalOptions, result: dict[str, Any], ttl_s: float | None) -> None:
-    """Prints warnings about a successful import."""
+def _print_import_warnings(
+    options: GlobalOptions, result: dict[str, Any], ttl_s: float | None
+) -> None:
     if ttl_s is not None and result["already_present"]:
-        _tell_longer_life(options, result.get("expires_at"), time.time() + ttl_s)
+        expires_at = result.get("expires_at")
+        if expires_at is None:
+            options.notify("note: the entry does not expire because an earlier import had no --ttl")
+        elif expires_at > time.time() + ttl_s + 1:
+            options.notify(f"note: keeping the later expiry time, {format_utc(expires_at)}")
     if skipped := result.get("skipped"):
-        more = f" and {len(skipped) - MAX_TOLD} more" if len(skipped) > MAX_TOLD else ""
         options.warn(
-            f"left out {', '.join(skipped[:MAX_TOLD])}{more}, since the cache takes no"
-            " sockets, pipes and devices, no unfinished output, and no home of a node"
+            f"skipped {format_list(skipped, MAX_PATHS_IN_WARNING)}: special files, partial"
+            " downloads and node home directories cannot be imported"
         )
     for warning in result["warnings"]:
         options.warn(warning)
 
 
-def _tell_longer_life(options: GlobalOptions, expires_at: int | None, asked: float) -> None:
-    """Says that an earlier import needs the task for longer than this one."""
-    if expires_at is None:
-        options.notify("note: the task does not expire, since an earlier import has no --ttl")
-    elif expires_at > asked + 1:
-        options.notify(
-            f"note: the task expires later, at {format_utc(expires_at)}, for an earlier import"
-        )
+def _iter_stdin_chunks(bar: ProgressBar) -> Iterator[bytes | PipeChunk]:
+    """Yield stdin in chunks.
 
-
-def _stdin_parts(bar: ProgressBar) -> Iterator[bytes | PipeChunk]:
-    """What comes from stdin. During a pause, empty parts let the sender look whether the node has
-    ended the import."""
-    done = 0
-    waiting = select.poll()
-    waiting.register(0, select.POLLIN)
+    While no input arrives, empty chunks let the uploader notice that the node has aborted.
+    """
+    sent_bytes = 0
+    poller = select.poll()
+    poller.register(0, select.POLLIN)
     try:
         is_pipe = stat.S_ISFIFO(os.fstat(0).st_mode)
         if is_pipe:
-            with suppress(OSError):  # The system allows no larger pipe.
-                fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, STDIN_BYTES)
+            with suppress(OSError):  # Linux caps the size at /proc/sys/fs/pipe-max-size.
+                fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, STDIN_CHUNK_BYTES)
         while True:
-            if not waiting.poll(PAUSE_MS):
+            if not poller.poll(STDIN_POLL_INTERVAL_MS):
                 yield b""
                 continue
-            part = _piped() if is_pipe else os.read(0, STDIN_BYTES)
-            size = part.size_bytes if isinstance(part, PipeChunk) else len(part)
+            chunk = _peek_stdin_pipe() if is_pipe else os.read(0, STDIN_CHUNK_BYTES)
+            size = chunk.size_bytes if isinstance(chunk, PipeChunk) else len(chunk)
             if not size:
                 return
-            yield part
-            done += size
-            bar({"phase": "sending", "done_bytes": done, "total_bytes": None})
+            yield chunk
+            sent_bytes += size
+            bar({"phase": "sending", "done_bytes": sent_bytes, "total_bytes": None})
     except OSError as error:
         raise UsageError(
-            f"stdin cannot be read ({error.strerror})", "name a file, or send the content to stdin"
+            f"cannot read stdin: {error.strerror}", "pipe data to stdin, or specify a file"
         ) from error
 
 
-def _piped() -> PipeChunk:
-    """The bytes that wait in the pipe on stdin: none once all writers have closed the pipe."""
+def _peek_stdin_pipe() -> PipeChunk:
+    """Describe the bytes buffered in the stdin pipe without reading them; empty at EOF."""
     size_bytes = fcntl.ioctl(0, termios.FIONREAD, bytes(4))
     return PipeChunk(0, int.from_bytes(size_bytes, sys.byteorder))
 
 
-def _import_line(path: str, result: dict[str, Any]) -> list[str]:
-    there = ", was already there" if result["already_present"] else ""
-    return [f"imported {path}: {format_task_name(result)} ({format_size(result['size'])}{there})"]
+def _format_batch_import(path: str, result: dict[str, Any]) -> list[str]:
+    suffix = ", already cached" if result["already_present"] else ""
+    return [f"imported {path} as {format_task_name(result)}: {format_size(result['size'])}{suffix}"]
 
 
-def _import_lines(source: str, cid: str | None, result: dict[str, Any]) -> Iterator[str]:
-    """`source` and `cid`: as the user gave them."""
+def _format_import(source: str, result: dict[str, Any]) -> Iterator[str]:
+    name, size = format_task_name(result), format_size(result["size"])
+    # Without --copies the node does not count other holders, so 1 is only a lower bound.
+    copies = f", {result['copies']} copies" if result["copies"] > 1 else ""
     if result["already_present"]:
-        yield f"was already there: {format_task_name(result)}; this node has a whole copy now"
+        yield f"{name} is already cached: {size}{copies}"
     else:
-        yield f"imported: {format_task_name(result)}"
-    digest = "" if result["digest"] == result["cid"] else f", {result['digest']}"
-    yield f"size {format_size(result['size'])}, {format_count(result['pieces'], 'piece')}{digest}"
-    copies = f"content on {format_count(result['copies'], 'node')}, "
-    if result["already_present"] and result["copies"] == 1:
-        copies = ""  # Others can have it too: without --copies, an import does not look.
-    records = format_count(result["record_copies"], "scheduler")
-    yield f"{copies}record on {records}, {result['seconds']:.2f} s"
-    is_named = source != "-" and not source.startswith("/dev/fd/")  # that is `<(command)`
-    output = os.path.basename(absolute_path(source)) or "FOLDER" if is_named else "FILE"
-    tag = ("-t", result["tag"]) if result["tag"] else ()
-    exporting = ("gossipcache", "export", "-i", result["cid"], *tag, "-O", output)
-    yield f"to get it: {shlex.join(exporting)}"
-    if cid is None:
-        naming = ("gossipcache", "import", "-i", "NAME", *tag, source)
-        yield f"to name it: {shlex.join(naming)}"
+        yield f"imported {name}: {size} in {result['seconds']:.2f} s{copies}"
+    if result["digest"] != result["cid"]:
+        yield f"digest: {result['digest']}"
+    command = ["gossipcache", "export", "-i", result["cid"]]
+    if result["tag"]:
+        command += ["-t", result["tag"]]
+    # Stdin and process substitution, `<(command)`, have no file name to suggest.
+    if source != "-" and not source.startswith("/dev/fd/"):
+        command += ["-O", os.path.basename(absolute_path(source)) or "root"]
+    yield f"to download it on another machine: {shlex.join(command)}"
 
 
-def _stat_lines(found: dict[str, Any]) -> Iterator[str]:
-    yield format_task_name(found)
-    pieces = format_count(found["pieces"], "piece")
-    yield f"size       {found['size']} ({format_size(found['size'])}), {pieces}"
-    yield f"digest     {found['digest']}"
-    names, publisher = found["names"], found["publisher"]
-    name = f"{names[publisher]} " if publisher in names else ""
-    yield f"publisher  {name}{publisher}"  # The option --publisher takes the id.
-    replicas = [found["owner"] or "unknown", *found["replicas"]]
-    yield f"replicas   {', '.join(names.get(node, node) for node in replicas)}"
-    if found["expires_at"] is not None:
-        yield f"expires    {format_utc(found['expires_at'])}"
-    for holder in found["holders"]:
-        part = "complete" if holder["complete"] else format_count(holder["pieces"], "piece")
-        lost = "" if holder["reachable"] else ", cannot be reached"
-        yield f"holder     {_node(holder)} {part}{lost}"
+def _format_stat(info: dict[str, Any]) -> list[str]:
+    publisher_id = info["publisher"]  # Shown in full, because --publisher takes it.
+    publisher_name = info["names"].get(publisher_id)
+    fields = [
+        ("name", format_task_name(info)),
+        ("size", f"{format_size(info['size'])} ({format_count(info['size'], 'byte')})"),
+        ("digest", info["digest"]),
+        ("publisher", f"{publisher_name} ({publisher_id})" if publisher_name else publisher_id),
+    ]
+    if info["expires_at"] is not None:
+        fields.append(("expires", format_utc(info["expires_at"])))
+    for holder in info["holders"]:
+        state = "complete"
+        if not holder["complete"]:
+            state = f"{100 * holder['pieces'] // max(info['pieces'], 1)}% downloaded"
+        if not holder["reachable"]:
+            state += ", unreachable"
+        fields.append(("copy", f"{_format_node(holder)}, {state}"))
+    return format_fields(fields)
 
 
-def _delete_lines(name: str, copies: list[dict[str, Any]], *, local: bool) -> Iterator[str]:
-    yield f"deleted the copy of {name} on this node" if local else f"deleted {name}"
+def _format_delete(name: str, copies: list[dict[str, Any]], *, local: bool) -> Iterator[str]:
+    yield f"deleted the local copy of {name}" if local else f"deleted {name}"
     for copy in copies:
         if not copy["dropped"]:
-            yield f"not confirmed by {_node(copy)} ({copy['cause']})"
+            yield f"  pending on {_format_node(copy)}: {copy['cause']}"
         elif not local:
-            yield f"dropped by {_node(copy)}"
+            yield f"  removed from {_format_node(copy)}"
 
 
-def _node(node: dict[str, Any]) -> str:
-    return f"{node['name']} {format_address(node['address'])}"
+def _format_node(node: dict[str, Any]) -> str:
+    return f"{node['name']} ({format_address(node['address'])})"
 
 
-def _export_lines(result: dict[str, Any]) -> Iterator[str]:
+def _format_export(result: dict[str, Any]) -> Iterator[str]:
     seconds = result["seconds"]
     rate = f", {format_size(result['size'] / seconds)}/s" if seconds > 0 else ""
     yield f"wrote {result['path']}: {format_size(result['size'])} in {seconds:.2f} s{rate}"
     for source in sorted(result["sources"], key=lambda source: str(source["name"])):
-        yield f"{format_size(source['size_bytes'])} from {source['name']}"
+        yield f"  {format_size(source['size_bytes'])} from {source['name']}"
     if result["resumed_bytes"]:
-        yield f"{format_size(result['resumed_bytes'])} were on this machine already"
+        yield f"  {format_size(result['resumed_bytes'])} already cached"

@@ -1,4 +1,4 @@
-"""What a broadcast to many machines will take: plan."""
+"""The `plan` command, which estimates the time and traffic of a broadcast."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import asdict
 
 import click
 
-from gossipcache.cli.forecast import Broadcast, Forecast, forecast
+from gossipcache.cli.forecast import Broadcast, BroadcastEstimate, estimate_broadcast
 from gossipcache.cli.options import (
     RATE,
     SIZE,
@@ -16,66 +16,71 @@ from gossipcache.cli.options import (
     global_options,
     pass_options,
 )
+from gossipcache.cli.output import format_fields
 from gossipcache.model.units import format_size
 
-NODE_RATE_BYTES_S = 500 * 2**20
-"""What a node received, decrypted and verified on two processors (`bench/RESULTS.md`)."""
+DEFAULT_NODE_RATE_BYTES_S = 500 * 2**20
+"""The measured rate at which two CPU cores receive, decrypt and verify (`bench/RESULTS.md`)."""
 
 
-@click.command("plan", epilog=format_examples("plan --nodes 800 --size 140GB --link 25Gbit"))
-@click.option("--nodes", type=click.IntRange(2), required=True, help="Machines that want the file.")
+@click.command(
+    "plan", hidden=True, epilog=format_examples("plan --nodes 800 --size 140GB --link 25Gbit")
+)
+@click.option("--nodes", type=click.IntRange(2), required=True, help="Number of machines.")
 @click.option("--size", type=SIZE, required=True, help="Size of the file.")
-@click.option("--link", type=RATE, required=True, help="Of each machine, as 25Gbit or 1GiB/s.")
+@click.option("--link", type=RATE, required=True,
+              help="Bandwidth of each machine, such as 25Gbit or 1GiB/s.")  # fmt: skip
 @click.option("--zones", type=click.IntRange(1),
-              help="Racks or data centres. Default: 3, but at most --nodes.")  # fmt: skip
-@click.option("--node-rate", type=RATE, default=NODE_RATE_BYTES_S,
-              help="What a machine's processors manage. With two: 500MiB/s.")  # fmt: skip
+              help="Number of racks or data centers (default: 3, at most --nodes).")  # fmt: skip
+@click.option("--node-rate", type=RATE, default=DEFAULT_NODE_RATE_BYTES_S,
+              help="CPU-bound throughput per machine (default: 500MiB/s, two cores).")  # fmt: skip
 @global_options
 @pass_options
 def plan_command(
     options: GlobalOptions, /, nodes: int, size: int, link: int, zones: int | None, node_rate: int
 ) -> None:
-    """Forecast how long a file takes to reach all machines.
+    """Estimate how long a file takes to reach all machines.
 
-    Also estimates cross-zone traffic and the effect of losing a zone. The command scales the
-    theoretical minimum by factors measured in simulated broadcasts. It needs no cluster.
+    Also estimates cross-zone traffic and the effect of losing a zone, by scaling the theoretical
+    minimum with factors measured in simulation. No cluster is needed.
     """
     if not link or not node_rate:
-        raise click.UsageError("A forecast needs rates; none is no rate.")
+        raise click.UsageError("--link and --node-rate cannot be 'none'")
     zones = zones or min(3, nodes)
     broadcast = Broadcast(nodes, size, min(link, node_rate), zones)
-    found = forecast(broadcast)
+    estimate = estimate_broadcast(broadcast)
     one_server_s = nodes * size / link
 
     def lines() -> Iterator[str]:
         if node_rate < link:
             rate = format_size(node_rate)
-            yield f"The processors are the limit, not the link: {rate}/s (--node-rate)."
-        rows = _rows(found, zones) | {"one server with such a link needs": _time(one_server_s)}
-        width = max(map(len, rows))
-        yield from (f"{what:{width}}  {value}" for what, value in rows.items())
+            yield f"limited by CPU rather than bandwidth: {rate}/s (see --node-rate)"
+        rows = _format_rows(estimate, zones) | {
+            "time from a single server": _format_duration(one_server_s)
+        }
+        yield from format_fields(list(rows.items()))
 
-    options.print_result(asdict(found) | {"one_server_s": one_server_s}, lines)
+    options.print_result(asdict(estimate) | {"one_server_s": one_server_s}, lines)
 
 
-def _rows(found: Forecast, zones: int) -> dict[str, str]:
+def _format_rows(estimate: BroadcastEstimate, zones: int) -> dict[str, str]:
     rows = {
-        "half of the machines have the file after": _time(found.half_s),
-        "all machines have it after": _time(found.last_s),
-        "the shortest possible time is": _time(found.bound_s),
-        "the publisher may die after": _time(found.safe_after_s),
-        "the publisher sends": format_size(found.sent_by_publisher_bytes),
+        "time to reach half of the machines": _format_duration(estimate.half_s),
+        "time to reach all machines": _format_duration(estimate.last_s),
+        "theoretical minimum": _format_duration(estimate.bound_s),
+        "time until a second copy exists": _format_duration(estimate.safe_after_s),
+        "uploaded by the publisher": format_size(estimate.sent_by_publisher_bytes),
     }
     if zones > 1:
         rows |= {
-            "from other zones, each zone receives": format_size(found.into_a_zone_bytes),
-            "between all zones go": format_size(found.between_zones_bytes),
-            "if a zone dies half-way, the others are done after": _time(found.last_without_zone_s),
+            "inbound traffic per zone": format_size(estimate.into_a_zone_bytes),
+            "total cross-zone traffic": format_size(estimate.between_zones_bytes),
+            "time if a zone fails halfway": _format_duration(estimate.last_without_zone_s),
         }
     return rows
 
 
-def _time(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     for unit, length_s in (("h", 3600), ("min", 60)):
         if seconds >= 2 * length_s:
             return f"{seconds / length_s:.1f} {unit}"

@@ -1,4 +1,4 @@
-"""gossipcache push, follow and unfollow: content is on a node before somebody asks for it."""
+"""Commands that copy content to nodes ahead of demand: `push`, `follow` and `unfollow`."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import click
 
 from gossipcache.cli.history import warn_if_missing
 from gossipcache.cli.options import (
-    DURATION,
     GlobalOptions,
     format_examples,
     global_options,
     no_start_option,
     pass_options,
     task_argument,
+    timeout_option,
 )
 from gossipcache.cli.output import format_table, format_task_name
 from gossipcache.client.api import task_path, task_query_fields
@@ -29,74 +29,76 @@ from gossipcache.requests import TaskQuery
 @task_argument(verifiable=True)
 @click.option(
     "--to",
-    "chosen",
-    metavar="all|NODE|zone=Z",
+    "targets",
+    metavar="all|NODE|zone=ZONE",
     multiple=True,
-    help="All nodes, one by its name, address or id, or those of a zone. May be repeated.",
+    help="All nodes, one node (name, address or ID), or a zone. Can be repeated.",
 )
-@click.option("--no-wait", is_flag=True, help="Do not wait until the copies are complete.")
-@click.option(
-    "--timeout", type=DURATION, default=0.0, help="Wait no longer than this (0: no limit)."
-)
+@click.option("--no-wait", is_flag=True, help="Return before the copies are complete.")
+@timeout_option(default_s=0.0)
 @global_options
 @pass_options
 def push_command(
-    options: GlobalOptions, task: TaskQuery, chosen: tuple[str, ...], no_wait: bool, timeout: float
+    options: GlobalOptions,
+    task: TaskQuery,
+    targets: tuple[str, ...],
+    no_wait: bool,
+    timeout_s: float,
 ) -> None:
-    """Copy a task to chosen nodes. Users there then have it at once.
+    """Copy a file to other nodes ahead of time.
 
-    Prints a line for each node. Exit 7 if some of them lack the content at the end.
+    Prints the outcome for each node. The exit code is 7 if any of them did not get a copy.
 
-    Nodes of one zone share what they fetch, so the content crosses into the zone about once. The
-    copies go when their nodes need room. `import --copies` asks for copies that stay.
+    Nodes in the same zone download from each other, so the content enters each zone about once.
+    Pushed copies can be evicted; use 'gossipcache import --copies N' for permanent ones.
     """
-    if not chosen:
-        raise UsageError(
-            "no node is named", "add --to all, --to NODE or --to zone=Z; see `gossipcache members`"
-        )
-    wanted = task_query_fields(task) | {"to": chosen, "no_wait": no_wait, "timeout_s": timeout}
+    if not targets:
+        raise UsageError("missing option '--to'", "add --to all, --to NODE or --to zone=ZONE")
+    body = task_query_fields(task) | {"to": targets, "no_wait": no_wait, "timeout_s": timeout_s}
     with options.create_progress_bar("copying") as bar:
-        result = options.connect().run(task_path(task.cid, "push"), body=wanted, on_progress=bar)
-    options.print_result(result, lambda: map(_push_line, result["copies"]))
+        result = options.connect().run(task_path(task.cid, "push"), body=body, on_progress=bar)
+    options.print_result(result, lambda: map(_format_copy_state, result["copies"]))
     if missing := [copy for copy in result["copies"] if copy["state"] == "missing"]:
         raise PartialFailure(
-            f"{format_task_name(result)} is missing on {len(missing)} of the"
-            f" {format_count(len(result['copies']), 'chosen node')}",
-            "the lines above say why; push again when that is mended",
+            f"cannot push {format_task_name(result)} to {len(missing)} of"
+            f" {format_count(len(result['copies']), 'node')}",
+            "fix the problems listed above and push again",
         )
 
 
 @click.command("follow", epilog=format_examples("follow policy -t latest", "follow --list"))
 @task_argument(optional=True)
-@click.option("--list", "shows_all", is_flag=True, help="Show the followed tasks.")
+@click.option(
+    "--list", "list_followed", is_flag=True, help="List the names that this node follows."
+)
 @no_start_option
 @global_options
 @pass_options
 def follow_command(
-    options: GlobalOptions, task: TaskQuery | None, shows_all: bool, no_start: bool
+    options: GlobalOptions, task: TaskQuery | None, list_followed: bool, no_start: bool
 ) -> None:
-    """Have this node always keep the newest content of a task.
+    """Keep the latest version of a file on this node.
 
-    The node fetches new content as soon as there is any, also after a restart, until `unfollow`.
-    So each `import --replace` reaches all followers at once. The task need not exist yet.
+    The node downloads each new version as soon as it is imported, until you unfollow NAME. This
+    persists across restarts, and NAME does not have to exist yet.
 
-    The newest content is never evicted. Until it is complete here, `export --local` gives the
-    content before it.
+    The latest version is never evicted. While it is downloading, 'gossipcache export NAME --local'
+    returns the previous one.
     """
-    if shows_all:
+    if list_followed:
         if task is not None:
-            raise UsageError("--list shows all followed tasks", "leave out the name of the task")
-        found = options.connect(autostart=not no_start).call("GET", "/v1/followed")
-        header = ("CID", "TAG", "STATE", "DIGEST")
+            raise click.UsageError("--list does not take a name")
+        listing = options.connect(autostart=not no_start).call("GET", "/v1/followed")
+        header = ("NAME", "TAG", "STATE", "DIGEST")
         options.print_result(
-            found, lambda: format_table(header, map(_followed_row, found["tasks"]))
+            listing, lambda: format_table(header, map(_format_followed_row, listing["tasks"]))
         )
         return
     if task is None:
-        raise click.UsageError("Missing the task: give -i CID.")
+        raise click.UsageError("missing argument 'NAME'")
     client = options.connect(autostart=not no_start)
     followed = client.call("PUT", task_path(task.cid, "follow"), query={"tag": task.tag})
-    options.print_result(followed, lambda: [f"{format_task_name(followed)}: followed by this node"])
+    options.print_result(followed, lambda: [f"following {format_task_name(followed)}"])
     warn_if_missing(options, client, task)
 
 
@@ -105,16 +107,19 @@ def follow_command(
 @global_options
 @pass_options
 def unfollow_command(options: GlobalOptions, task: TaskQuery) -> None:
-    """End `follow`. The content stays until its room is needed."""
+    """Stop following a file.
+
+    The local copy stays in the cache until it is evicted.
+    """
     path = task_path(task.cid, "follow")
-    ended = options.connect().call("DELETE", path, query={"tag": task.tag})
-    options.print_result(ended, lambda: [f"{format_task_name(ended)}: not followed any more"])
+    result = options.connect().call("DELETE", path, query={"tag": task.tag})
+    options.print_result(result, lambda: [f"stopped following {format_task_name(result)}"])
 
 
-def _followed_row(task: dict[str, Any]) -> tuple[object, ...]:
+def _format_followed_row(task: dict[str, Any]) -> tuple[object, ...]:
     state = f"{task['state']} ({task['cause']})" if task["cause"] else task["state"]
     return task["cid"], task["tag"] or "-", state, task["digest"] or "-"
 
 
-def _push_line(copy: dict[str, Any]) -> str:
+def _format_copy_state(copy: dict[str, Any]) -> str:
     return f"{copy['name']}: {copy['state']}" + (f" ({copy['cause']})" if copy["cause"] else "")

@@ -1,4 +1,4 @@
-"""Housekeeping of this node's store: ls, pin, unpin, gc, verify."""
+"""Commands that list and maintain the cache: `ls`, `pin`, `unpin`, `gc` and `verify`."""
 
 from __future__ import annotations
 
@@ -16,52 +16,56 @@ from gossipcache.cli.options import (
     pass_options,
     task_argument,
 )
-from gossipcache.cli.output import format_table, format_task_name
+from gossipcache.cli.output import format_list, format_table, format_task_name
 from gossipcache.client.api import task_path, task_query_fields
 from gossipcache.errors import IntegrityError, NotPermitted, PartialFailure, from_code
 from gossipcache.model.units import format_age, format_count, format_size, format_utc
 from gossipcache.requests import TaskQuery
 
+MAX_NAMES_IN_HINT = 3
 
-@click.command("ls", epilog=format_examples("ls --all mod"))
-@click.option("-a", "--all", "of_all", is_flag=True, help="The tasks of the whole cluster.")
+
+@click.command("ls", epilog=format_examples("ls", "ls --all models/"))
+@click.option(
+    "-a", "--all", "whole_cluster", is_flag=True, help="List the files of the whole cluster."
+)
 @no_start_option
 @global_options
 @click.argument("prefix", default="")
 @pass_options
-def ls_command(options: GlobalOptions, of_all: bool, no_start: bool, prefix: str) -> None:
-    """List the tasks of this node, or with --all of the whole cluster.
+def ls_command(options: GlobalOptions, whole_cluster: bool, no_start: bool, prefix: str) -> None:
+    """List the files on this node or in the cluster.
 
-    With PREFIX, only tasks whose cid begins with it. Exit 7 if so many schedulers are silent that
-    tasks can be missing.
+    With PREFIX, list only the names that start with it. The exit code is 7 if the listing may be
+    incomplete because too many schedulers are unreachable.
     """
     client = options.connect(autostart=not no_start)
-    if of_all:
-        _show_all(options, client.list_cluster(prefix))
+    if whole_cluster:
+        _print_cluster_listing(options, client.list_cluster(prefix))
         return
-    listed = client.call("GET", "/v1/tasks", query={"prefix": prefix})
-    header = ("CID", "TAG", "SIZE", "COMPLETE", "PINNED", "LAST USE", "EXPIRES")
-    options.print_result(listed, lambda: format_table(header, map(_row, listed["tasks"])))
-    if not listed["tasks"]:
-        which = f" whose name begins with {prefix}" if prefix else ""
-        options.notify(f"this node has no task{which}; --all looks in the whole cluster")
-
-
-def _show_all(options: GlobalOptions, listed: dict[str, Any]) -> None:
-    header = ("CID", "TAG", "SIZE", "COPIES", "HOLDERS", "AGE", "PUBLISHER")
-    now = time.time()
-    if not listed["tasks"]:
-        options.notify(
-            "no node has such a task; `gossipcache members` shows the nodes of the cluster"
-        )
+    listing = client.call("GET", "/v1/tasks", query={"prefix": prefix})
+    header = ("NAME", "TAG", "SIZE", "CACHED", "PINNED", "LAST USED", "EXPIRES")
     options.print_result(
-        listed, lambda: format_table(header, (_row_of_all(one, now) for one in listed["tasks"]))
+        listing, lambda: format_table(header, map(_format_local_row, listing["tasks"]))
     )
-    if silent := [node["name"] for node in listed["silent"]]:
+    if not listing["tasks"]:
+        matching = f" starting with {prefix!r}" if prefix else ""
+        options.notify(f"no files{matching} on this node; use --all to list the whole cluster")
+
+
+def _print_cluster_listing(options: GlobalOptions, listing: dict[str, Any]) -> None:
+    header = ("NAME", "TAG", "SIZE", "COPIES", "NODES", "AGE", "PUBLISHER")
+    now = time.time()
+    if not listing["tasks"]:
+        options.notify("no matching files in the cluster")
+    options.print_result(
+        listing,
+        lambda: format_table(header, (_format_cluster_row(task, now) for task in listing["tasks"])),
+    )
+    if unreachable := [node["name"] for node in listing["silent"]]:
         raise PartialFailure(
-            f"tasks can be missing, since {len(silent)} schedulers do not answer:"
-            f" {', '.join(silent)}",
-            "see `gossipcache members`, and run this again when they are back",
+            f"the listing may be incomplete: no response from schedulers {', '.join(unreachable)}",
+            "run 'gossipcache members' to check their state, then try again",
         )
 
 
@@ -70,7 +74,7 @@ def _show_all(options: GlobalOptions, listed: dict[str, Any]) -> None:
 @global_options
 @pass_options
 def pin_command(options: GlobalOptions, task: TaskQuery) -> None:
-    """Never evict this node's copy of a task."""
+    """Protect this node's copy of a file from eviction."""
     _set_pin(options, "PUT", task)
 
 
@@ -79,52 +83,50 @@ def pin_command(options: GlobalOptions, task: TaskQuery) -> None:
 @global_options
 @pass_options
 def unpin_command(options: GlobalOptions, task: TaskQuery) -> None:
-    """Let this node's copy of a task be evicted again."""
+    """Allow this node's copy of a file to be evicted."""
     _set_pin(options, "DELETE", task)
 
 
 @click.command("gc", epilog=format_examples("gc --dry-run"))
-@click.option("--dry-run", is_flag=True, help="Show what would go.")
+@click.option("--dry-run", is_flag=True, help="Show what would be removed without removing it.")
 @global_options
 @pass_options
 def gc_command(options: GlobalOptions, dry_run: bool) -> None:
-    """Remove unused files to free disk space. The last copy in the cluster is kept.
+    """Remove unused files to free disk space.
 
-    Also removes your outputs of `Cache.get` whose content is no longer in the store, even if a
-    program is using them. On a system-wide node, users other than root can do only this (exit 10).
+    The last copy of a file in the cluster is never removed. Checkouts returned by Cache.get() are
+    removed once their content has left the cache, even if a program is using them.
+
+    On a system-wide node, users other than root can remove only their own checkouts (exit code 10).
     """
     from gossipcache.client.arguments import find_checkout_root
     from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
 
     client, verb = options.connect(), "would remove" if dry_run else "removed"
-    outputs, look_up = (
-        CheckoutCache(find_checkout_root(options.home)),
-        partial(look_up_tasks, client),
-    )
+    checkouts = CheckoutCache(find_checkout_root(options.home))
+    look_up = partial(look_up_tasks, client)
 
-    def remove_outputs() -> tuple[dict[str, int], str]:
-        sizes = [output.size_bytes for output in outputs.remove_orphans(look_up, dry_run=dry_run)]
-        line = (
-            f"{verb} {format_count(len(sizes), 'output')} of Cache.get, {format_size(sum(sizes))}"
-        )
+    def remove_checkouts() -> tuple[dict[str, int], str]:
+        sizes = [
+            checkout.size_bytes for checkout in checkouts.remove_orphans(look_up, dry_run=dry_run)
+        ]
+        line = f"{verb} {format_count(len(sizes), 'checkout')} ({format_size(sum(sizes))})"
         return {"removed_outputs": len(sizes), "removed_outputs_bytes": sum(sizes)}, line
 
     try:
         result = client.call("POST", "/v1/gc", body={"dry_run": dry_run})
     except NotPermitted:
-        options.notify(remove_outputs()[1])
+        options.notify(remove_checkouts()[1])
         raise
-    totals, outputs_line = remove_outputs()
+    totals, checkouts_line = remove_checkouts()
     result |= totals
-    removed = format_count(len(result["removed"]), "task")
-    options.print_result(
-        result,
-        lambda: [
-            f"{verb} {removed}, {format_size(result['freed_bytes'])}",
-            f"kept {format_count(result['kept_last_copies'], 'last copy', 'last copies')}",
-            outputs_line,
-        ],
-    )
+    removed = format_count(len(result["removed"]), "file")
+    lines = [f"{verb} {removed} ({format_size(result['freed_bytes'])})"]
+    if kept := result["kept_last_copies"]:
+        lines.append(f"kept {format_count(kept, 'file')} that no other node has")
+    if totals["removed_outputs"]:
+        lines.append(checkouts_line)
+    options.print_result(result, lambda: lines)
 
 
 @click.command("verify", epilog=format_examples("verify model -t v2"))
@@ -132,26 +134,31 @@ def gc_command(options: GlobalOptions, dry_run: bool) -> None:
 @global_options
 @pass_options
 def verify_command(options: GlobalOptions, task: TaskQuery | None) -> None:
-    """Hash one task or all again. Bad pieces are fetched again from other nodes (exit 6)."""
+    """Check stored files for corruption.
+
+    Checks NAME, or every file on this node. Corrupt data is downloaded again from other nodes where
+    possible. The exit code is 6 if any corruption was found, even if it was repaired.
+    """
     body = None if task is None else task._asdict()
     result = options.connect().call("POST", "/v1/verify", body=body)
-    options.print_result(result, lambda: _verify_lines(result))
+    options.print_result(result, lambda: _format_verify(result))
     if result["bad"]:
-        rotten = sum(len(task["bad"]) for task in result["rotten"])
-        repaired = sum(len(task["bad"]) for task in result["rotten"] if task["repaired"])
+        repaired = sum(bool(task["repaired"]) for task in result["rotten"])
         lost = [format_task_name(task) for task in result["rotten"] if task["lost"]]
-        hint = f"import the right file of {', '.join(lost[:3])} again" if lost else "check the disk"
+        hint = "check the disk for errors"
+        if lost:
+            hint = f"import {format_list(lost, MAX_NAMES_IN_HINT)} again"
         raise IntegrityError(
-            f"{format_count(rotten, 'piece')} on this node's disk changed after being stored"
-            f" ({repaired} repaired from peers, {format_count(len(lost), 'task')} lost)",
+            f"found {format_count(len(result['rotten']), 'corrupt file')} on this node:"
+            f" {repaired} repaired, {len(lost)} lost",
             hint,
         )
     if result["unchecked"]:
         first = result["unchecked"][0]
         raise from_code(
             first["code"],
-            f"{format_count(len(result['unchecked']), 'task')} could not be checked: {first['cause']}",
-            "mend that, then run `gossipcache verify` again",
+            f"cannot check {format_count(len(result['unchecked']), 'file')}: {first['cause']}",
+            "fix the problem, then run 'gossipcache verify' again",
         )
 
 
@@ -159,51 +166,49 @@ def _set_pin(options: GlobalOptions, method: str, task: TaskQuery) -> None:
     result = options.connect().call(
         method, task_path(task.cid, "pin"), query=task_query_fields(task)
     )
-    state = "pinned" if result["pinned"] else "not pinned"
-    options.print_result(result, lambda: [f"{result['cid']}: {state}"])
+    verb = "pinned" if result["pinned"] else "unpinned"
+    name = format_task_name({"cid": task.cid, "tag": task.tag})
+    options.print_result(result, lambda: [f"{verb} {name}"])
 
 
-def _row(task: dict[str, Any]) -> tuple[object, ...]:
-    complete = "yes" if task["complete"] else f"{task['pieces_present']}/{task['pieces']}"
+def _format_local_row(task: dict[str, Any]) -> tuple[object, ...]:
+    percent = 100 if task["complete"] else 100 * task["pieces_present"] // max(task["pieces"], 1)
     return (
         task["cid"],
         task["tag"] or "-",
         format_size(task["size"]),
-        complete,
+        f"{percent}%",
         "yes" if task["pinned"] else "no",
-        _time(task["last_use"]),
-        _time(task["expires_at"]),
+        _format_optional_time(task["last_use"]),
+        _format_optional_time(task["expires_at"]),
     )
 
 
-def _row_of_all(task: dict[str, Any], now: float) -> tuple[object, ...]:
-    named = [node["name"] for node in task["holders"]]
-    more = task["copies"] - len(named)
+def _format_cluster_row(task: dict[str, Any], now: float) -> tuple[object, ...]:
+    names = [node["name"] for node in task["holders"]]
+    more = task["copies"] - len(names)
     return (
         task["cid"],
         task["tag"] or "-",
         format_size(task["size"]),
         task["copies"],
-        (", ".join(named) or "-") + (f" +{more}" if more else ""),
+        (", ".join(names) or "-") + (f" +{more}" if more else ""),
         format_age(now - task["created_at"]),
         task["publisher"]["name"],
     )
 
 
-def _time(seconds: float | None) -> str:
+def _format_optional_time(seconds: float | None) -> str:
     return "-" if seconds is None else format_utc(seconds)
 
 
-def _verify_lines(result: dict[str, Any]) -> list[str]:
-    lines = [
-        f"checked {format_count(result['checked'], 'task')}, {len(result['rotten'])} with bad pieces"
-    ]
+def _format_verify(result: dict[str, Any]) -> list[str]:
+    lines = [f"checked {format_count(result['checked'], 'file')}, {len(result['rotten'])} corrupt"]
     for task in result["rotten"]:
-        bad = len(task["bad"])
-        end = f", lost: {task['cause']}" if task["lost"] else ""
-        lines.append(
-            f"{format_task_name(task)}: {bad} bad, {bad if task['repaired'] else 0} repaired{end}"
-        )
+        outcome = "repaired" if task["repaired"] else "not repaired"
+        if task["lost"]:
+            outcome = f"lost ({task['cause']})"
+        lines.append(f"{format_task_name(task)}: corrupt, {outcome}")
     lines += [
         f"{format_task_name(task)}: not checked: {task['cause']}" for task in result["unchecked"]
     ]

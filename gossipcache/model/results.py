@@ -526,6 +526,8 @@ class NodeStatus(Struct, frozen=True):
     low_limits: dict[str, int] = field(default_factory=dict)
     """The limits of the process that are too low, and that only root can raise. A negative
     `PRIORITY` is lower than the priority of other programs."""
+    quota_bytes: int = 0
+    """The limit on `store_bytes`."""
 
 
 class DrainResult(Struct, frozen=True):

@@ -577,6 +577,7 @@ class Node:
             members_alive=self._alive_count(),
             tasks=len(services.store.tasks()),
             store_bytes=services.store.used_bytes,
+            quota_bytes=services.store.quota_bytes,
             uptime_s=trio.current_time() - self._started_at,
             pid=0,
             metrics=self.metrics.snapshot(),

@@ -1,10 +1,11 @@
-"""Commands run in this process against a served fake node, and what they printed."""
+"""Fixtures that run commands in-process against a fake node."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from io import StringIO
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +17,8 @@ from tests.fakes.served import Served, served
 
 
 @dataclass(frozen=True)
-class Outcome:
-    """What a command left behind."""
+class CliResult:
+    """The exit code and captured output of a command."""
 
     code: int
     out: str
@@ -25,7 +26,7 @@ class Outcome:
 
     @property
     def json(self) -> Any:
-        assert self.out.count("\n") == 1, "one JSON object and nothing else on stdout"
+        assert self.out.count("\n") == 1, "expected exactly one line of JSON on stdout"
         return json.loads(self.out)
 
     @property
@@ -33,7 +34,7 @@ class Outcome:
         return json.loads(self.err.splitlines()[-1])["error"]
 
 
-Run = Callable[..., Outcome]
+RunCli = Callable[..., CliResult]
 
 
 @pytest.fixture
@@ -42,20 +43,27 @@ def home(tmp_path: Path) -> Home:
 
 
 @pytest.fixture
-def run(home: Home, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
-    """Runs `gossipcache --home HOME …`."""
+def run(home: Home, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> RunCli:
+    """Return a function that runs `gossipcache --home HOME ARGS...`."""
     monkeypatch.delenv("GOSSIPCACHE_HOME", raising=False)
 
-    def run(*arguments: str) -> Outcome:
+    def run(*arguments: str) -> CliResult:
         capfd.readouterr()
         code = main(["--home", str(home.path), *arguments])
         out, err = capfd.readouterr()
-        return Outcome(code, out, err)
+        return CliResult(code, out, err)
 
     return run
 
 
 @pytest.fixture
-def fake(home: Home) -> Iterator[Served]:
+def daemon(home: Home) -> Iterator[Served]:
     with served(home) as running:
         yield running
+
+
+class FakeTerminal(StringIO):
+    """A replacement for stdin that claims to be a terminal."""
+
+    def isatty(self) -> bool:
+        return True

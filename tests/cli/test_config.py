@@ -1,4 +1,4 @@
-"""`config get`, `config set` and `config unset`."""
+"""Tests for the `config` commands."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from gossipcache.client.autostart import read_settings
 from gossipcache.home.config_file import update_config
 from gossipcache.home.directory import Home
 from gossipcache.requests import LimitsChange
-from tests.cli.conftest import Run
+from tests.cli.conftest import RunCli
 from tests.fakes.served import Served
 
-COMMENTED = """\
+COMMENTED_CONFIG = """\
 # Managed by hand.
 name = "a"  # as on the label
 
@@ -28,13 +28,13 @@ quota_bytes = "1GiB"  # for now
 @pytest.fixture
 def config(home: Home) -> Path:
     home.prepare()
-    home.config_path.write_text(COMMENTED)
+    home.config_path.write_text(COMMENTED_CONFIG)
     return home.config_path
 
 
-def test_set_preserves_comments(run: Run, config: Path) -> None:
+def test_set_preserves_comments(run: RunCli, config: Path) -> None:
     assert run("config", "set", "store.quota_bytes", "2GiB").code == 0
-    assert config.read_text() == COMMENTED.replace("1GiB", "2GiB")
+    assert config.read_text() == COMMENTED_CONFIG.replace("1GiB", "2GiB")
     assert run("config", "get", "store.quota_bytes").out == f"{2 * 2**30}\n"
 
 
@@ -42,14 +42,14 @@ def test_set_preserves_comments(run: Run, config: Path) -> None:
     "text",
     [
         "",
-        COMMENTED,
+        COMMENTED_CONFIG,
         'store.quota_bytes = "1GiB"\nlog_level = "info"',
         '"store.quota_bytes" = "1GiB"',
         'store = { quota_bytes = "1GiB" }',
         'store.quota_bytes = 1\nlog_level = "info"\nstore.gc_interval_s = 5\n[swim]\n',
     ],
 )
-def test_set_and_unset_round_trip_in_any_layout(run: Run, config: Path, text: str) -> None:
+def test_set_and_unset_round_trip_in_any_layout(run: RunCli, config: Path, text: str) -> None:
     config.write_text(text)
     values = {
         "store.idle_ttl_s": ("1h", 3600),
@@ -78,26 +78,28 @@ def test_set_and_unset_round_trip_in_any_layout(run: Run, config: Path, text: st
     ],
 )
 def test_config_is_unchanged_when_input_is_invalid(
-    run: Run, config: Path, command: str, code: str
+    run: RunCli, config: Path, command: str, code: str
 ) -> None:
     assert run("--json", "config", *command.split()).error["code"] == code
-    assert config.read_text() == COMMENTED
+    assert config.read_text() == COMMENTED_CONFIG
 
 
 @pytest.mark.parametrize("key", ["nmae", "listen"])
-def test_unset_repairs_invalid_file(run: Run, config: Path, key: str) -> None:
-    config.write_text(f"{key} = 1\n{COMMENTED}")
+def test_unset_repairs_invalid_file(run: RunCli, config: Path, key: str) -> None:
+    config.write_text(f"{key} = 1\n{COMMENTED_CONFIG}")
     assert run("config", "unset", key).code == 0
-    assert config.read_text() == COMMENTED
+    assert config.read_text() == COMMENTED_CONFIG
 
 
-def test_set_makes_path_absolute(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_set_makes_path_absolute(
+    run: RunCli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     run("config", "set", "gateway.tokens", "tokens")
     assert run("config", "get", "gateway.tokens").out == f"{tmp_path}/tokens\n"
 
 
-def test_set_preserves_symlink_and_mode(run: Run, config: Path, tmp_path: Path) -> None:
+def test_set_preserves_symlink_and_mode(run: RunCli, config: Path, tmp_path: Path) -> None:
     target = config.rename(tmp_path / "dotfile")
     target.chmod(0o640)
     config.symlink_to(target)
@@ -106,23 +108,23 @@ def test_set_preserves_symlink_and_mode(run: Run, config: Path, tmp_path: Path) 
     assert stat.S_IMODE(target.stat().st_mode) == 0o640
 
 
-def test_set_is_refused_when_file_is_read_only(run: Run, config: Path) -> None:
+def test_set_is_refused_when_file_is_read_only(run: RunCli, config: Path) -> None:
     config.chmod(0o444)
     assert run("--json", "config", "set", "zone", "attic").error["code"] == "not_permitted"
 
 
-def test_set_warns_when_environment_overrides(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_set_warns_when_environment_overrides(run: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIPCACHE_ZONE", "cellar")
     assert "GOSSIPCACHE_ZONE" in run("config", "set", "zone", "attic").err
     assert run("config", "get", "zone").out == "cellar\n"
 
 
-def test_limit_applies_to_running_node(run: Run, fake: Served) -> None:
+def test_limit_applies_to_running_node(run: RunCli, daemon: Served) -> None:
     changed = run("--json", "config", "set", "transfer.upload_rate", "1MiB/s")
     assert not changed.json["restart_needed"]
-    assert fake.node.requests[-1] == LimitsChange(upload_rate=2**20)
+    assert daemon.node.requests[-1] == LimitsChange(upload_rate=2**20)
     run("config", "unset", "transfer.upload_rate")
-    assert fake.node.requests[-1] == LimitsChange(upload_rate=0)
+    assert daemon.node.requests[-1] == LimitsChange(upload_rate=0)
     assert run("--json", "config", "set", "zone", "attic").json["restart_needed"]
 
 
@@ -137,13 +139,36 @@ def test_update_keeps_all_changes_when_concurrent(home: Home) -> None:
     ("text", "words", "hint"),
     [
         ("", "unset gateway.listn", "gateway.listen"),
-        ("qouta = 1", "show", "gossipcache config unset qouta"),
+        ("qouta = 1", "show", "config unset qouta"),
     ],
 )
 def test_hint_names_working_key_when_setting_is_invalid(
-    run: Run, config: Path, text: str, words: str, hint: str
+    run: RunCli, config: Path, text: str, words: str, hint: str
 ) -> None:
     config.write_text(text)
     result = run("config", *words.split())
     assert result.code == 2
     assert hint in result.err
+
+
+def test_show_reports_origin_of_each_value(
+    run: RunCli, home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home.prepare()
+    home.config_path.write_text('name = "n"\n[store]\nquota_bytes = "1GiB"')
+    monkeypatch.setenv("GOSSIPCACHE_LOG_LEVEL", "debug")
+    settings = run("--format", "json", "config", "show").json["settings"]
+    values = {row["key"]: (row["value"], row["origin"]) for row in settings}
+    assert values["name"] == ("n", "file")
+    assert values["store.quota_bytes"] == (2**30, "file")
+    assert values["log_level"] == ("debug", "environment")
+    assert values["listen"] == ("127.0.0.1:0", "default")
+
+
+def test_show_exits_2_when_key_is_misspelled(run: RunCli, home: Home) -> None:
+    home.prepare()
+    home.config_path.write_text("nmae = 1")
+    result = run("config", "show")
+    assert result.code == 2
+    assert "nmae" in result.err
+    assert "name" in result.err.splitlines()[-1]

@@ -1,37 +1,63 @@
-"""What users mean who give `send` and `get` something else."""
+"""Tests for argument handling and cancellation in `send` and `get`."""
 
 from __future__ import annotations
 
+import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from tests.cli.conftest import Run
+from gossipcache.auth.invites import TRANSFER_SECRET_BYTES, TransferCode
+from gossipcache.model.ids import Address
+from tests.cli.conftest import RunCli
 
 
 @pytest.mark.parametrize(
-    ("arguments", "hint"),
+    ("arguments", "fragment"),
     [
-        (("get", "model"), "`gossipcache export model PATH`"),
-        (("get", "gc1-abc"), "`gossipcache join gc1-abc`"),
-        (("get", "gs1-abc"), "copy the whole line"),
-        (("get",), "`gossipcache send PATH` on the other machine"),
-        (("get", "gs1-abc", "--listen"), "`gossipcache send PATH` on the other machine"),
+        (("get", "model"), "gs1-"),
+        (("get", "gc1-abc"), "gs1-"),
+        (("get", "gs1-abc"), "gs1-"),
+        (("get",), "gossipcache send PATH"),
+        (("get", "gs1-abc", "--listen"), "--listen"),
         (("get", "gs1-abc", "--merge"), "-O PATH"),
-        (("send", "missing"), "check the path"),
-        (("send", "/etc/passwd", "me@build-7:"), "`gossipcache send /etc/passwd`"),
-        (("send", "/dev/null"), "name a file or folder"),
-        (("send", "/etc/passwd", "--listen", "host.invalid:1"), "an address of this machine"),
+        (("send", "missing"), "missing"),
+        (("send", "/etc/passwd", "me@build-7:"), "me@build-7:"),
+        (("send", "/dev/null"), "/dev/null"),
+        (("send", "/etc/passwd", "--listen", "host.invalid:1"), "host.invalid"),
     ],
 )
-def test_a_mistake_is_answered_with_the_next_step(
-    run: Run, arguments: tuple[str, ...], hint: str
+def test_invalid_argument_is_usage_error(
+    run: RunCli, arguments: tuple[str, ...], fragment: str
 ) -> None:
-    done = run(*arguments)
-    assert (done.code, done.out) == (2, "")
-    assert hint in done.err
+    result = run(*arguments)
+    assert (result.code, result.out) == (2, "")
+    assert fragment in result.err
 
 
-def test_a_code_can_stand_in_a_file(run: Run, tmp_path: Path) -> None:
-    (tmp_path / "code").write_text("gossipcache get gs1-abc\n")
-    assert "typing error" in run("get", str(tmp_path / "code")).err
+def test_get_reads_command_line_from_file(run: RunCli, tmp_path: Path) -> None:
+    code = TransferCode(bytes(TRANSFER_SECRET_BYTES), (Address("127.0.0.1", 1),))
+    (tmp_path / "code").write_text(f"gossipcache get {code}\n")
+    result = run("get", str(tmp_path / "code"))
+    assert result.code == 3
+    assert "127.0.0.1:1" in result.err
+
+
+def test_send_reports_cancellation_without_error_when_interrupted(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "gossipcache", "--home", str(tmp_path), "send", __file__]
+    with subprocess.Popen(
+        [*command, "--listen", "127.0.0.1:0"],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        # SIGINT is ignored if pytest itself runs as a background job.
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+    ) as sender:
+        assert sender.stdout is not None
+        assert sender.stdout.readline().startswith("gossipcache get gs1-")
+        sender.send_signal(signal.SIGINT)
+        _, stderr = sender.communicate(timeout=30)
+    assert sender.returncode == 130
+    assert stderr.splitlines()[1:] == ["cancelled"]

@@ -1,4 +1,4 @@
-"""import, stat, export, delete: flags, spellings, output and exit codes."""
+"""Tests for `import`, `export`, `stat` and `delete`."""
 
 from __future__ import annotations
 
@@ -6,34 +6,39 @@ import errno
 import hashlib
 import json
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from io import StringIO
 from pathlib import Path
 from threading import Thread
 
 import pytest
 
 from gossipcache.home.directory import Home
-from gossipcache.requests import DeleteRequest, FetchRequest, ImportRequest, TaskQuery
+from gossipcache.requests import (
+    DeleteRequest,
+    FetchRequest,
+    ImportRequest,
+    TaskQuery,
+)
 from gossipcache.transfer.files.mtimes import pack_mtimes
-from tests.cli.conftest import Run
+from tests.cli.conftest import FakeTerminal, RunCli
 from tests.fakes.node import NODE_ID
 from tests.fakes.served import Served
 
 
 @contextmanager
-def stdin_of(data: bytes) -> Iterator[None]:
-    """Makes `data` what the process reads on descriptor 0, from a pipe."""
-    reading, writing = os.pipe()
+def pipe_to_stdin(data: bytes) -> Iterator[None]:
+    """Replace descriptor 0 with a pipe that yields `data`."""
+    read_fd, write_fd = os.pipe()
 
     def write() -> None:
-        with open(writing, "wb") as pipe:
+        with open(write_fd, "wb") as pipe:
             pipe.write(data)
 
     saved = os.dup(0)
-    os.dup2(reading, 0)
-    os.close(reading)
+    os.dup2(read_fd, 0)
+    os.close(read_fd)
     writer = Thread(target=write)
     writer.start()
     try:
@@ -51,61 +56,67 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.fixture
+def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Change to a directory with two small files and one that is too large to batch."""
+    directory = tmp_path / "files"
+    directory.mkdir()
+    for name, size in (("a", 1), ("b", 2), ("large", 2_000_000)):
+        (directory / name).write_bytes(name[:1].encode() * size)
+    monkeypatch.chdir(directory)
+    return directory
+
+
 @pytest.mark.parametrize("spelling", [["-I"], ["--input"], []])
-def test_import_by_flag_or_positional(
-    run: Run, fake: Served, file: Path, spelling: list[str]
+def test_import_accepts_path_as_flag_or_argument(
+    run: RunCli, daemon: Served, file: Path, spelling: list[str]
 ) -> None:
-    done = run("--format", "json", "import", "-i", "testid", "-t", "testtag", *spelling, str(file))
-    assert (done.code, done.err) == (0, "")
-    assert done.json["record_copies"] == 3
-    assert fake.node.tasks == {("testid", "testtag"): b"content"}
+    result = run(
+        "--format", "json", "import", "-i", "testid", "-t", "testtag", *spelling, str(file)
+    )
+    assert (result.code, result.err) == (0, "")
+    assert result.json["record_copies"] == 3
+    assert daemon.node.tasks == {("testid", "testtag"): b"content"}
 
 
-def test_import_says_how_to_get_the_file_and_how_to_name_it(
-    run: Run, fake: Served, file: Path
-) -> None:
+def test_import_prints_export_command(run: RunCli, daemon: Served, file: Path) -> None:
     cid = f"sha256:{hashlib.sha256(b'content').hexdigest()}"
-    assert run("import", str(file)).out.splitlines()[-2:] == [
-        f"to get it: gossipcache export -i {cid} -O 'name with spaces'",
-        f"to name it: gossipcache import -i NAME '{file}'",
-    ]
-    last = run("import", "-i", "model", "-t", "v1", str(file)).out.splitlines()[-1]
-    assert last == "to get it: gossipcache export -i model -t v1 -O 'name with spaces'"
-    with stdin_of(b"piped"):
-        assert run("import", "-").out.endswith(
-            "-O FILE\nto name it: gossipcache import -i NAME -\n"
-        )
-    with file.open("rb") as opened:  # as by `<(command)`
-        path = f"/dev/fd/{opened.fileno()}"
-        assert "-O FILE" in run("import", "-i", "opened", path).out
+    output = run("import", str(file)).out
+    assert output.endswith(f": gossipcache export -i {cid} -O 'name with spaces'\n")
+    output = run("import", "-i", "model", "-t", "v1", str(file)).out
+    assert output.endswith(": gossipcache export -i model -t v1 -O 'name with spaces'\n")
+    with pipe_to_stdin(b"piped"):
+        assert run("import", "-i", "piped", "-").out.endswith(": gossipcache export -i piped\n")
+    with file.open("rb") as opened:  # Like process substitution, `<(command)`.
+        output = run("import", "-i", "opened", f"/dev/fd/{opened.fileno()}").out
+    assert output.endswith(": gossipcache export -i opened\n")
 
 
-def test_a_second_import_does_not_guess_how_many_nodes_have_the_content(
-    run: Run, fake: Served, file: Path
-) -> None:
-    first, again = [run("import", "-i", "x", str(file)).out for _ in range(2)]
-    assert "\ncontent on 1 node, record on 3 schedulers, " in first
-    assert "\nrecord on 3 schedulers, " in again
+def test_import_summary_omits_internals(run: RunCli, daemon: Served, file: Path) -> None:
+    first, second = [run("import", "-i", "x", str(file)).out for _ in range(2)]
+    assert first.startswith("imported x: 7 B in ")
+    assert second.startswith("x is already cached: 7 B\n")
+    assert not re.search("piece|record|scheduler", first + second)
 
 
-def test_a_missing_file_is_noticed_before_a_node_starts(run: Run, home: Home) -> None:
-    done = run("import", "missing")
-    assert (done.code, done.out) == (2, "")
-    assert "missing does not exist" in done.err
+def test_import_rejects_missing_file_before_starting_node(run: RunCli, home: Home) -> None:
+    result = run("import", "missing")
+    assert (result.code, result.out) == (2, "")
+    assert "missing" in result.err
     assert not home.path.exists()
 
 
-def test_import_passes_every_option(
-    run: Run, fake: Served, file: Path, monkeypatch: pytest.MonkeyPatch
+def test_import_forwards_all_options(
+    run: RunCli, daemon: Served, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(file.parent)
     file.chmod(0o755)
-    done = run(
+    result = run(
         "import", "--cid=x", "--tag=t", "--ttl", "7d", "--copies", "2", "--pin", "--link",
         "--timeout", "30s", file.name,
     )  # fmt: skip
-    assert done.code == 0
-    assert fake.node.requests == [
+    assert result.code == 0
+    assert daemon.node.requests == [
         ImportRequest(
             path=file, cid="x", tag="t", ttl_s=604800, copies=2, pin=True, link=True, timeout_s=30,
             executable=True, times=pack_mtimes([file.stat().st_mtime_ns]),
@@ -113,17 +124,17 @@ def test_import_passes_every_option(
     ]  # fmt: skip
 
 
-def test_import_of_stdin(run: Run, fake: Served) -> None:
-    with stdin_of(b"piped"):
-        done = run("--format", "json", "import", "-")
+def test_import_names_stdin_by_digest(run: RunCli, daemon: Served) -> None:
+    with pipe_to_stdin(b"piped"):
+        result = run("--format", "json", "import", "-")
     cid = f"sha256:{hashlib.sha256(b'piped').hexdigest()}"
-    assert done.json["cid"] == cid
-    assert fake.node.tasks[cid, ""] == b"piped"
+    assert result.json["cid"] == cid
+    assert daemon.node.tasks[cid, ""] == b"piped"
 
 
 @pytest.mark.parametrize("can_splice", [True, False])
-def test_import_of_a_long_pipe(
-    run: Run, fake: Served, monkeypatch: pytest.MonkeyPatch, can_splice: bool
+def test_import_reads_large_pipe_with_and_without_splice(
+    run: RunCli, daemon: Served, monkeypatch: pytest.MonkeyPatch, can_splice: bool
 ) -> None:
     def refuse(*_args: object) -> int:
         raise OSError(errno.EINVAL, "not on this kernel")
@@ -131,12 +142,12 @@ def test_import_of_a_long_pipe(
     if not can_splice:
         monkeypatch.setattr(os, "splice", refuse)
     data = os.urandom(3_000_001)
-    with stdin_of(data):
+    with pipe_to_stdin(data):
         assert run("import", "-i", "x", "-").code == 0
-    assert fake.node.tasks["x", ""] == data
+    assert daemon.node.tasks["x", ""] == data
 
 
-def test_import_of_a_file_on_stdin(run: Run, fake: Served, file: Path) -> None:
+def test_import_reads_file_redirected_to_stdin(run: RunCli, daemon: Served, file: Path) -> None:
     saved = os.dup(0)
     with file.open("rb") as opened:
         os.dup2(opened.fileno(), 0)
@@ -145,140 +156,106 @@ def test_import_of_a_file_on_stdin(run: Run, fake: Served, file: Path) -> None:
     finally:
         os.dup2(saved, 0)
         os.close(saved)
-    assert fake.node.tasks["x", ""] == b"content"
+    assert daemon.node.tasks["x", ""] == b"content"
 
 
-@pytest.fixture
-def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The working folder with two small files, and a file that is imported alone."""
-    folder = tmp_path / "files"
-    folder.mkdir()
-    for name, size in (("a", 1), ("b", 2), ("large", 2_000_000)):
-        (folder / name).write_bytes(name[:1].encode() * size)
-    monkeypatch.chdir(folder)
-    return folder
-
-
-def test_several_paths_make_several_tasks(run: Run, fake: Served, files: Path) -> None:
-    done = run("--format", "json", "import", "-t", "v1", "a", "b", "large")
-    assert (done.code, done.err) == (0, "")
-    lines = [json.loads(line) for line in done.out.splitlines()]
+def test_import_creates_one_task_per_path(run: RunCli, daemon: Served, files: Path) -> None:
+    result = run("--format", "json", "import", "-t", "v1", "a", "b", "large")
+    assert (result.code, result.err) == (0, "")
+    lines = [json.loads(line) for line in result.out.splitlines()]
     assert [(line["path"], line["size"]) for line in lines] == [
         ("a", 1), ("b", 2), ("large", 2_000_000),
     ]  # fmt: skip
-    assert {(line["cid"], "v1") for line in lines} == set(fake.node.tasks)
+    assert {(line["cid"], "v1") for line in lines} == set(daemon.node.tasks)
     text = run("--format", "human", "import", "-I", "a", "b").out.splitlines()
     assert text == [
-        f"imported {line['path']}: {line['cid']} ({line['size']} B)" for line in lines[:2]
+        f"imported {line['path']} as {line['cid']}: {line['size']} B" for line in lines[:2]
     ]
 
 
-def test_a_path_that_fails_does_not_stop_the_others(run: Run, fake: Served, files: Path) -> None:
-    done = run("--format", "json", "import", "a", "missing", "b")
-    assert done.code == 7
-    assert [json.loads(line)["path"] for line in done.out.splitlines()] == ["a", "b"]
-    first = done.err.splitlines()[0]
-    assert first.startswith("error: missing was not imported (")
-    assert "does not exist" in first
-    assert done.error["message"] == "1 of 3 paths could not be imported"
+def test_import_continues_after_failed_path(run: RunCli, daemon: Served, files: Path) -> None:
+    result = run("--format", "json", "import", "a", "missing", "b")
+    assert result.code == 7
+    assert [json.loads(line)["path"] for line in result.out.splitlines()] == ["a", "b"]
+    first = result.err.splitlines()[0]
+    assert first.startswith("error: skipped missing: ")
+    assert result.error["message"].startswith("1 of 3 ")
 
 
-def test_the_exit_code_names_the_cause_if_all_paths_fail(run: Run, fake: Served) -> None:
-    done = run("import", "missing", "gone", "lost")
-    assert (done.code, done.out, done.err.count("error: ")) == (2, "", 4)
+def test_import_exits_with_common_code_when_all_paths_fail(run: RunCli, daemon: Served) -> None:
+    result = run("import", "missing", "gone", "lost")
+    assert (result.code, result.out, result.err.count("error: ")) == (2, "", 4)
 
 
 @pytest.mark.parametrize(
     ("arguments", "hint"),
     [
-        (["-i", "x", "a", "b"], "leave out -i"),
-        (["-i", "x", "-I", "a", "b"], "leave out -i"),
-        (["a", "-"], "by a command of its own"),
-        (["my model", "a"], "run `gossipcache import -i 'my model' a`"),
-        (["a", "model", "v1"], "run `gossipcache import -i model -t v1 a`"),
+        (["-i", "x", "a", "b"], "omit -i"),
+        (["-i", "x", "-I", "a", "b"], "omit -i"),
+        (["a", "-"], "separate command"),
     ],
 )
-def test_paths_that_cannot_become_several_tasks(
-    run: Run, fake: Served, files: Path, arguments: list[str], hint: str
+def test_import_rejects_multiple_paths_with_name_or_stdin(
+    run: RunCli, daemon: Served, files: Path, arguments: list[str], hint: str
 ) -> None:
-    done = run("import", *arguments)
-    assert (done.code, done.out) == (2, "")
-    assert hint in done.err
-    assert fake.node.tasks == {}
+    result = run("import", *arguments)
+    assert (result.code, result.out) == (2, "")
+    assert hint in result.err
+    assert daemon.node.tasks == {}
 
 
-def test_import_of_other_content_is_a_conflict(run: Run, fake: Served, file: Path) -> None:
-    fake.node.tasks["x", ""] = b"other"
-    done = run("--format", "json", "import", "-i", "x", str(file))
-    assert (done.code, done.out) == (8, "")
-    assert done.err.startswith(
-        "error: other content stands under this cid and tag (conflict). TRY: "
-    )
-    assert done.error["code"] == "conflict"
+def test_import_conflicts_when_name_has_different_content(
+    run: RunCli, daemon: Served, file: Path
+) -> None:
+    daemon.node.tasks["x", ""] = b"other"
+    result = run("--format", "json", "import", "-i", "x", str(file))
+    assert (result.code, result.out) == (8, "")
+    assert result.err.startswith("error: ")
+    assert result.error["code"] == "conflict"
 
 
 @pytest.mark.parametrize("spelling", [["-i"], ["--cid"], []])
-def test_stat(run: Run, fake: Served, spelling: list[str]) -> None:
-    fake.node.tasks["ünï", "t"] = b"12345"
-    done = run("--format", "json", "stat", *spelling, "ünï", "-t", "t")
-    assert done.code == 0
+def test_stat_json_has_documented_keys(run: RunCli, daemon: Served, spelling: list[str]) -> None:
+    daemon.node.tasks["ünï", "t"] = b"12345"
+    result = run("--format", "json", "stat", *spelling, "ünï", "-t", "t")
+    assert result.code == 0
     fields = (
         "cid tag task_id size digest generation piece_size pieces publisher owner replicas holders"
         " local expires_at"
     )
-    assert set(fields.split()) <= set(done.json)
+    assert set(fields.split()) <= set(result.json)
     holder_fields = {"node", "name", "address", "pieces", "complete", "reachable"}
-    assert set(done.json["holders"][0]) == holder_fields
-    assert done.err == "warning: only one holder\n"
+    assert set(result.json["holders"][0]) == holder_fields
+    assert result.err == "warning: only one holder\n"
 
 
-def test_stat_says_which_holder_cannot_be_reached(run: Run, fake: Served) -> None:
-    fake.node.tasks["x", ""] = b"12345"
-    fake.node.holder_answers = False
-    done = run("--format", "human", "stat", "x")
-    assert done.out.splitlines()[-1] == "holder     fake 127.0.0.1:1 complete, cannot be reached"
+def test_stat_text_lists_copies_but_not_schedulers(run: RunCli, daemon: Served) -> None:
+    daemon.node.tasks["x", ""] = b"12345"
+    labels = [line.partition(":")[0] for line in run("stat", "x").out.splitlines()]
+    assert labels == ["name", "size", "digest", "publisher", "copy"]
 
 
-def test_stat_of_nothing_exits_3(run: Run, fake: Served) -> None:
-    done = run("stat", "-i", "testid")
-    assert (done.code, done.out) == (3, "")
-    assert done.err == (
-        "error: no task testid (not found)."
-        " TRY: `gossipcache ls --all` shows all names, or import the file first.\n"
-    )
+def test_stat_marks_unreachable_holder(run: RunCli, daemon: Served) -> None:
+    daemon.node.tasks["x", ""] = b"12345"
+    daemon.node.holder_answers = False
+    result = run("--format", "human", "stat", "x")
+    assert result.out.splitlines()[-1].endswith(" fake (127.0.0.1:1), complete, unreachable")
 
 
-def test_stat_passes_every_option(run: Run, fake: Served) -> None:
-    fake.node.tasks["x", ""] = b""
+def test_stat_exits_3_when_name_is_unknown(run: RunCli, daemon: Served) -> None:
+    result = run("stat", "-i", "testid")
+    assert (result.code, result.out) == (3, "")
+    assert re.fullmatch(r"error: .*testid.*\nhint: .+\n", result.err)
+
+
+def test_stat_forwards_all_options(run: RunCli, daemon: Served) -> None:
+    daemon.node.tasks["x", ""] = b""
     run("stat", "x", "-l", "--digest", "blake3:00", "--publisher", "ab", "--timeout", "3s")
-    assert fake.node.requests == [(TaskQuery("x", "", "blake3:00", "ab"), True, 3.0)]
+    assert daemon.node.requests == [(TaskQuery("x", "", "blake3:00", "ab"), True, 3.0)]
 
 
-def test_ls_lists_the_tasks_of_this_node_or_of_all(run: Run, fake: Served) -> None:
-    fake.node.tasks |= {("b/1", "v1"): b"12345", ("a", ""): b"", ("b/2", ""): b"1"}
-    assert [task["cid"] for task in run("--format", "json", "ls", "b/").json["tasks"]] == [
-        "b/1",
-        "b/2",
-    ]
-    done = run("--format", "human", "ls", "--all", "b/")
-    assert done.code == 0
-    header, first, second = done.out.splitlines()
-    assert header.split() == ["CID", "TAG", "SIZE", "COPIES", "HOLDERS", "AGE", "PUBLISHER"]
-    assert first.split()[:6] == ["b/1", "v1", "5", "B", "1", "fake"]
-    assert second.startswith("b/2")
-
-
-def test_ls_names_silent_schedulers_and_shows_what_is_known(run: Run, fake: Served) -> None:
-    fake.node.tasks["a", ""] = b"content"
-    fake.node.pending = ("c", "d")
-    done = run("--format", "json", "ls", "--all")
-    assert done.code == 7
-    assert [task["cid"] for task in done.json["tasks"]] == ["a"]
-    assert "2 schedulers do not answer: c, d" in done.error["message"]
-
-
-def test_export_by_flags_or_positionals(run: Run, fake: Served, tmp_path: Path) -> None:
-    fake.node.tasks["x", ""] = b"data"
+def test_export_accepts_flags_or_arguments(run: RunCli, daemon: Served, tmp_path: Path) -> None:
+    daemon.node.tasks["x", ""] = b"data"
     assert run("export", "-i", "x", "-O", str(tmp_path / "one")).code == 0
     assert run("export", "x", str(tmp_path / "two")).code == 0
     assert run("export", "-i", "x", str(tmp_path / "three")).code == 0
@@ -287,32 +264,72 @@ def test_export_by_flags_or_positionals(run: Run, fake: Served, tmp_path: Path) 
     }
 
 
-def test_export_asks_for_the_content_with_its_umask(
-    run: Run, fake: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_export_forwards_options_and_umask(
+    run: RunCli, daemon: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fake.node.tasks["x", ""] = b"data"
+    daemon.node.tasks["x", ""] = b"data"
     monkeypatch.chdir(tmp_path)
     previous = os.umask(0o027)
     try:
-        done = run(
+        result = run(
             "--format", "json", "export", "-i", "x", "-O", "out", "--overwrite", "--link", "-l",
             "--timeout", "0",
         )  # fmt: skip
     finally:
         os.umask(previous)
-    assert set(done.json) >= {"path", "size", "seconds", "bytes_by_source", "resumed_bytes"}
-    assert fake.node.requests == [FetchRequest(TaskQuery("x"), local=True, link=True, umask=0o027)]
+    assert set(result.json) >= {"path", "size", "seconds", "bytes_by_source", "resumed_bytes"}
+    assert daemon.node.requests == [
+        FetchRequest(TaskQuery("x"), local=True, link=True, umask=0o027)
+    ]
 
 
-def test_export_does_not_replace_a_file(run: Run, fake: Served, tmp_path: Path) -> None:
-    fake.node.tasks["x", ""] = b"data"
+def test_export_does_not_overwrite_by_default(run: RunCli, daemon: Served, tmp_path: Path) -> None:
+    daemon.node.tasks["x", ""] = b"data"
     (tmp_path / "out").write_bytes(b"mine")
     assert run("export", "-i", "x", "-O", str(tmp_path / "out")).code == 8
     assert (tmp_path / "out").read_bytes() == b"mine"
 
 
-def test_paths_lead_where_the_system_says(
-    run: Run, fake: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("name", "target", "expected"),
+    [
+        ("models/weights.bin", [], "weights.bin"),
+        ("models/weights.bin", ["out/"], "out/weights.bin"),
+        ("../escape", [], "escape"),
+        ("models/-", [], "-"),
+    ],
+)
+def test_export_defaults_to_last_component_of_name(
+    run: RunCli, daemon: Served, files: Path, name: str, target: list[str], expected: str
+) -> None:
+    daemon.node.tasks[name, ""] = b"data"
+    (files / "out").mkdir()
+    assert run("--json", "export", name, *target).json["path"] == str(files / expected)
+    assert (files / expected).read_bytes() == b"data"
+
+
+@pytest.mark.parametrize("target", [[], ["./"]])
+@pytest.mark.parametrize("name", ["models/", "models/.", "models/..", ".."])
+def test_export_rejects_name_without_valid_last_component(
+    run: RunCli, daemon: Served, files: Path, name: str, target: list[str]
+) -> None:
+    daemon.node.tasks[name, ""] = b"data"
+    assert run("--json", "export", name, *target).error["code"] == "usage"
+
+
+@pytest.mark.parametrize("target", [[], ["./"]])
+def test_export_to_default_name_requires_overwrite_when_file_exists(
+    run: RunCli, daemon: Served, files: Path, target: list[str]
+) -> None:
+    daemon.node.tasks["models/a", ""] = b"data"
+    assert run("export", "models/a", *target).code == 8
+    assert (files / "a").read_bytes() == b"a"
+    assert run("export", "models/a", *target, "--overwrite").code == 0
+    assert (files / "a").read_bytes() == b"data"
+
+
+def test_paths_resolve_symlinks_before_dot_dot(
+    run: RunCli, daemon: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "v1" / "data").mkdir(parents=True)
     (tmp_path / "present").symlink_to("v1/data")
@@ -320,150 +337,91 @@ def test_paths_lead_where_the_system_says(
     (tmp_path / "v1" / "file").write_bytes(b"content")
     monkeypatch.chdir(tmp_path)
     assert run("import", "-i", "x", "present/../file").code == 0
-    assert fake.node.tasks["x", ""] == b"content"
+    assert daemon.node.tasks["x", ""] == b"content"
     assert run("export", "x", "present/../out").code == 0
     assert (tmp_path / "v1" / "out").read_bytes() == b"content"
     assert run("export", "x", "./-").out.startswith("wrote ")
     assert (tmp_path / "-").read_bytes() == b"content"
 
 
-def test_export_to_stdout_prints_the_content_and_nothing_else(run: Run, fake: Served) -> None:
-    fake.node.tasks["x", ""] = b"0123456789" * 500
-    done = run("--format", "json", "export", "-i", "x", "-O", "-")
-    assert done.out == "0123456789" * 500
-    told = json.loads(done.err)
-    assert (told["path"], told["size"]) == ("-", 5000)
+def test_export_to_stdout_prints_json_summary_on_stderr(run: RunCli, daemon: Served) -> None:
+    daemon.node.tasks["x", ""] = b"0123456789" * 500
+    result = run("--format", "json", "export", "-i", "x", "-O", "-")
+    assert result.out == "0123456789" * 500
+    summary = json.loads(result.err)
+    assert (summary["path"], summary["size"]) == ("-", 5000)
 
 
-def test_stdout_by_its_path_is_stdout(run: Run, fake: Served) -> None:
-    fake.node.tasks["x", ""] = b"0123456789"
+def test_export_treats_dev_stdout_as_stdout(run: RunCli, daemon: Served) -> None:
+    daemon.node.tasks["x", ""] = b"0123456789"
     for path in ("/dev/stdout", "/dev/fd/1"):
-        done = run("export", "x", path, "--overwrite")
-        assert (done.code, done.out, done.err) == (0, "0123456789", "")
+        result = run("export", "x", path, "--overwrite")
+        assert (result.code, result.out, result.err) == (0, "0123456789", "")
 
 
-def test_export_to_stdout_that_meets_a_bad_piece_exits_6(run: Run, fake: Served) -> None:
-    fake.node.tasks["x", ""] = b"0" * 5000
-    fake.node.fail_after = 2000
-    done = run("export", "-i", "x", "-O", "-")
-    assert (done.code, len(done.out)) == (6, 2000)
+def test_export_to_stdout_exits_6_when_piece_is_corrupt(run: RunCli, daemon: Served) -> None:
+    daemon.node.tasks["x", ""] = b"0" * 5000
+    daemon.node.fail_after = 2000
+    result = run("export", "-i", "x", "-O", "-")
+    assert (result.code, len(result.out)) == (6, 2000)
 
 
-def test_interrupted_export_exits_130_and_is_cancelled(
-    run: Run, fake: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_export_cancels_download_and_exits_130_when_interrupted(
+    run: RunCli, daemon: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def press_ctrl_c(_bar: object, _event: object) -> None:
         raise KeyboardInterrupt
 
     monkeypatch.setattr("gossipcache.cli.output.ProgressBar.__call__", press_ctrl_c)
-    fake.node.tasks["x", ""] = b"data"
-    fake.node.hang = True
-    done = run("export", "-i", "x", "-O", str(tmp_path / "out"))
-    assert done.code == 130
-    assert done.err.startswith("error: the command was broken off (interrupted). TRY: ")
-    assert done.err.count("\n") == 1
-    fake.wait_for(fake.node.cancelled)
+    daemon.node.tasks["x", ""] = b"data"
+    daemon.node.hang = True
+    result = run("export", "-i", "x", "-O", str(tmp_path / "out"))
+    assert result.code == 130
+    assert re.fullmatch(r"error: interrupted\nhint: .+\n", result.err)
+    daemon.wait_for(daemon.node.cancelled)
 
 
-def test_delete(run: Run, fake: Served) -> None:
-    fake.node.tasks["x", "t"] = b"data"
-    done = run("--format", "json", "delete", "-i", "x", "-t", "t", "--local", "--force")
-    assert (done.code, done.json["pending"]) == (0, [])
-    assert len(done.json["confirmed"]) == 1
-    assert fake.node.requests == [DeleteRequest(TaskQuery("x", "t"), local=True, force=True)]
+def test_delete_forwards_local_and_force(run: RunCli, daemon: Served) -> None:
+    daemon.node.tasks["x", "t"] = b"data"
+    result = run("--format", "json", "delete", "-i", "x", "-t", "t", "--local", "--force")
+    assert (result.code, result.json["pending"]) == (0, [])
+    assert len(result.json["confirmed"]) == 1
+    assert daemon.node.requests == [DeleteRequest(TaskQuery("x", "t"), local=True, force=True)]
     assert run("delete", "-i", "x", "-t", "t").code == 3
 
 
-def test_delete_that_an_alive_holder_did_not_confirm_exits_7(run: Run, fake: Served) -> None:
-    fake.node.tasks["x", ""] = b"data"
-    fake.node.pending = ("cd" * 16,)
-    done = run("--format", "json", "delete", "-i", "x")
-    assert done.code == 7
-    assert done.json["pending"] == ["cd" * 16]
-    assert done.error["code"] == "partial"
-    assert "c 127.0.0.1:3: silent" in done.error["message"]
-    assert "the deletion is remembered" in done.error["hint"]
+def test_delete_exits_7_when_holder_does_not_confirm(run: RunCli, daemon: Served) -> None:
+    daemon.node.tasks["x", ""] = b"data"
+    daemon.node.pending = ("cd" * 16,)
+    result = run("--format", "json", "delete", "-i", "x")
+    assert result.code == 7
+    assert result.json["pending"] == ["cd" * 16]
+    assert result.error["code"] == "partial"
+    assert "c (127.0.0.1:3): silent" in result.error["message"]
+    assert "reconnect" in result.error["hint"]
 
 
-def test_delete_asks_on_a_terminal_before_it_deletes_what_another_node_published(
-    run: Run, fake: Served, monkeypatch: pytest.MonkeyPatch
+def test_delete_prompts_when_other_node_is_publisher(
+    run: RunCli, daemon: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class Terminal(StringIO):
-        def isatty(self) -> bool:
-            return True
-
-    fake.node.publisher = "cd" * 16
+    daemon.node.publisher = "cd" * 16
     for answer, option, code in (("n", "", 130), ("y", "", 0), ("", "--yes", 0)):
-        fake.node.tasks["x", ""] = b"data"
-        monkeypatch.setattr("sys.stdin", Terminal(f"{answer}\n"))
-        done = run("delete", "x", *option.split())
-        assert (done.code, ("x", "") in fake.node.tasks) == (code, code != 0)
-        assert ("c published x. Delete it everywhere?" in done.err) == bool(answer)
-    fake.node.publisher = NODE_ID
-    fake.node.tasks["x", ""] = b"data"
+        daemon.node.tasks["x", ""] = b"data"
+        monkeypatch.setattr("sys.stdin", FakeTerminal(f"{answer}\n"))
+        result = run("delete", "x", *option.split())
+        assert (result.code, ("x", "") in daemon.node.tasks) == (code, code != 0)
+        assert ("'x' was published by c." in result.err) == bool(answer)
+    daemon.node.publisher = NODE_ID
+    daemon.node.tasks["x", ""] = b"data"
     assert run("delete", "x").code == 0
 
 
-def test_delete_says_which_copies_went(run: Run, fake: Served) -> None:
-    fake.node.tasks["x", "v1"] = b"data"
-    fake.node.pending = ("cd" * 16,)
-    done = run("--format", "human", "delete", "-i", "x", "-t", "v1")
-    assert done.out.splitlines() == [
-        "deleted x tag v1",
-        "dropped by fake 127.0.0.1:1",
-        "not confirmed by c 127.0.0.1:3 (silent)",
+def test_delete_lists_removed_and_pending_copies(run: RunCli, daemon: Served) -> None:
+    daemon.node.tasks["x", "v1"] = b"data"
+    daemon.node.pending = ("cd" * 16,)
+    result = run("--format", "human", "delete", "-i", "x", "-t", "v1")
+    assert result.out.splitlines() == [
+        "deleted x (tag v1)",
+        "  removed from fake (127.0.0.1:1)",
+        "  pending on c (127.0.0.1:3): silent",
     ]
-
-
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        ["stat"],
-        ["stat", "a", "b"],
-        ["stat", "-i", "a", "b"],
-        ["stat", "-i", ""],
-        ["stat", "-i", "x" * 2000],
-        ["stat", "--no-such-option", "x"],
-        ["export", "x"],
-        ["import"],
-        ["import", ""],
-        ["import", "file", ""],
-        ["export", "x", "-O", ""],
-        ["import", "-i", "", "file"],
-        ["import", "--copies", "0", "file"],
-        ["import", "--ttl", "soon", "file"],
-        ["cluster", "settings", "set", "admission", "closed"],
-        ["cluster", "settings", "set", "admission="],
-        ["no-such-command"],
-        ["--format", "xml", "ls"],
-    ],
-)
-def test_usage_errors_exit_2_on_one_line(run: Run, fake: Served, arguments: list[str]) -> None:
-    done = run(*arguments)
-    assert (done.code, done.out) == (2, "")
-    assert done.err.startswith("error: ")
-    assert ". TRY: " in done.err
-    assert done.err.count("\n") == 1
-    assert not fake.node.requests
-
-
-@pytest.mark.parametrize("at", [0, 3])
-def test_the_json_error_is_the_last_line_wherever_format_stands(
-    run: Run, fake: Served, at: int
-) -> None:
-    arguments = ["stat", "-i", "x"]
-    arguments[at:at] = ["--format", "json"]
-    done = run(*arguments)
-    assert done.code == 3
-    assert done.error == {
-        "code": "not_found",
-        "message": "no task x",
-        "hint": "`gossipcache ls --all` shows all names, or import the file first",
-    }
-
-
-def test_a_pending_cid_cannot_steer_the_terminal(run: Run, fake: Served) -> None:
-    fake.node.tasks["\x1b[2Jevil", ""] = b"data"
-    done = run("--format", "human", "ls")
-    assert "\x1b" not in done.out
-    assert "\\x1b[2Jevil" in done.out

@@ -1,19 +1,30 @@
-"""What a running command says on stderr."""
+"""Tests for terminal output."""
 
 from __future__ import annotations
 
 from gossipcache.cli.output import ProgressBar
+from tests.cli.conftest import RunCli
+from tests.fakes.served import Served
 
 
-def test_each_new_reason_to_wait_is_said_once_without_a_terminal_too() -> None:
-    said: list[str] = []
-    with ProgressBar("export", enabled=False, notify=said.append) as bar:
+def test_control_characters_in_names_are_escaped(run: RunCli, daemon: Served) -> None:
+    daemon.node.tasks["\x1b[2Jevil", ""] = b"data"
+    result = run("--format", "human", "ls")
+    assert "\x1b" not in result.out
+    assert "\\x1b[2Jevil" in result.out
+
+
+def test_progress_bar_reports_each_wait_once_when_disabled() -> None:
+    messages: list[str] = []
+    with ProgressBar("export", enabled=False, notify=messages.append) as bar:
         for waits_for in ("", "n0 (offline)", "n0 (offline)", "n1 (busy)", "", "n1 (busy)"):
             bar({"phase": "export", "done_bytes": 0, "total_bytes": 1, "waits_for": waits_for})
-    assert said == [f"waiting for {one}" for one in ("n0 (offline)", "n1 (busy)", "n1 (busy)")]
+    assert messages == [
+        f"waiting for {item}" for item in ("n0 (offline)", "n1 (busy)", "n1 (busy)")
+    ]
 
 
-def test_the_time_that_is_left_is_that_of_the_phase() -> None:
+def test_progress_bar_resets_when_phase_changes() -> None:
     with ProgressBar("import", enabled=True, notify=print) as bar:
         bar({"phase": "import", "done_bytes": 9, "total_bytes": 9})
         bar({"phase": "copying", "done_bytes": 0, "total_bytes": 9})

@@ -1,19 +1,19 @@
-"""The forecast of `gossipcache plan`, and its agreement with the simulator."""
+"""Tests for `plan`, including a comparison of its estimates with the simulator."""
 
 from __future__ import annotations
 
 import pytest
 
-from gossipcache.cli.forecast import Broadcast, forecast
+from gossipcache.cli.forecast import Broadcast, estimate_broadcast
 from gossipcache.errors import UsageError
 from sim.scenarios.broadcast import RATE_BYTES_S, ZONES
-from tests.cli.conftest import Run
+from tests.cli.conftest import RunCli
 from tests.sim.scenarios.test_broadcast import run_checked
 
 GIB = 2**30
 
 
-def test_plan_scales_bound_by_measured_factors(run: Run) -> None:
+def test_plan_scales_bound_by_measured_factors(run: RunCli) -> None:
     options = "--nodes 800 --size 100GiB --link 1GiB/s --node-rate 1GiB/s --zones 4"
     assert run("--json", "plan", *options.split()).json == pytest.approx(
         {
@@ -31,14 +31,14 @@ def test_plan_scales_bound_by_measured_factors(run: Run) -> None:
     )
 
 
-def test_plan_succeeds_when_nodes_are_fewer_than_default_zones(run: Run) -> None:
+def test_plan_succeeds_when_nodes_are_fewer_than_default_zones(run: RunCli) -> None:
     assert run("plan", "--nodes", "2", "--size", "1GiB", "--link", "1Gbit").code == 0
 
 
 @pytest.mark.soak
 def test_forecast_matches_simulator() -> None:
     nodes = 30
-    expected = forecast(Broadcast(nodes, GIB, RATE_BYTES_S, len(ZONES)))
+    expected = estimate_broadcast(Broadcast(nodes, GIB, RATE_BYTES_S, len(ZONES)))
     healthy = run_checked("broadcast-zones", nodes, 1).metrics
     degraded = run_checked("broadcast-zone-dies", nodes, 1).metrics
     assert healthy["bound s"] == pytest.approx(expected.bound_s, rel=0.001)
@@ -54,7 +54,7 @@ def test_forecast_matches_simulator() -> None:
 
 
 def test_forecast_has_no_cross_zone_traffic_when_single_zone() -> None:
-    assert forecast(Broadcast(800, GIB, GIB, zones=1)).between_zones_bytes == 0
+    assert estimate_broadcast(Broadcast(800, GIB, GIB, zones=1)).between_zones_bytes == 0
 
 
 def test_bound_counts_rounds_when_file_is_one_piece() -> None:
@@ -67,4 +67,4 @@ def test_bound_counts_rounds_when_file_is_one_piece() -> None:
 )
 def test_forecast_is_refused_when_broadcast_is_invalid(broadcast: Broadcast) -> None:
     with pytest.raises(UsageError):
-        forecast(broadcast)
+        estimate_broadcast(broadcast)

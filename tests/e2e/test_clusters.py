@@ -129,7 +129,7 @@ def test_init_says_so_if_it_takes_another_port(tmp_path: Path) -> None:
         assert taker.stdout.readline() == "taken\n"
         done = machine.gossipcache("cluster", "init")
         (port,) = re.findall(r"serves at [0-9.]+:(\d+)", done.stdout)
-        assert f"port 7101 is in use, so this node took port {port}." in done.stderr
+        assert f"port 7101 is in use; listening on port {port} " in done.stderr
 
 
 def test_init_takes_another_port_if_a_program_has_the_usual_one(
@@ -139,7 +139,7 @@ def test_init_takes_another_port_if_a_program_has_the_usual_one(
         node = cluster.make()
         monkeypatch.setattr("gossipcache.cli.cluster.DEFAULT_PORT", taker.getsockname()[1])
         assert main(["--home", str(node.home.path), "cluster", "init"]) == 0
-        assert "is in use, so this node took port" in capsys.readouterr().err
+        assert "is in use; listening on port" in capsys.readouterr().err
         call(node, "node", "stop")
 
 

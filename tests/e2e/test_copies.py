@@ -57,7 +57,7 @@ def test_a_push_says_for_each_node_whether_it_has_the_content(tmp_path: Path) ->
         assert [copy.state for copy in pushed.copies] == ["complete", "missing"]
         done = run(here, "--json", "push", "model", "-t", "v1", "--to", there.name)
         assert (done.returncode, json.loads(done.stdout)["copies"][0]["state"]) == (7, "missing")
-        assert "model tag v1 is missing on 1 of the 1 chosen node" in done.stderr
+        assert "model (tag v1) to 1 of 1 node" in done.stderr
         assert run(here, "push", "model", "--to", "nobody").returncode == 2
 
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from gossipcache.cli.node import end_node
+from gossipcache.cli.node import stop_node
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import wait_until_listening
 from gossipcache.home.directory import Home, parse_ready_line
@@ -115,7 +115,7 @@ def test_a_second_node_on_one_home_is_refused(foreground: subprocess.Popen[str],
 def test_logs_shows_the_last_lines_of_a_node_in_the_background(run: Run) -> None:
     refused = run("node", "logs")
     assert refused.returncode == 1
-    assert "no node has run in the background" in refused.stderr
+    assert "no background node" in refused.stderr
     run("node", "start")
     shown = run("node", "logs", "--lines", "1")
     assert "ready node=" in shown.stdout
@@ -126,7 +126,7 @@ def test_a_node_in_the_foreground_has_its_log_there(
     foreground: subprocess.Popen[str], run: Run
 ) -> None:
     ready_line(foreground)
-    assert "runs in the foreground, and logs there" in run("node", "logs").stderr
+    assert "foreground" in run("node", "logs").stderr
 
 
 def test_start_status_stop(run: Run, home: Home) -> None:
@@ -281,7 +281,7 @@ def test_a_node_names_the_limits_that_it_cannot_raise(run: Run, home: Home) -> N
         "RLIMIT_FSIZE": 2**30
     }
     assert "had lower limits than a node needs" in home.log_path.read_text()
-    assert "lower limits than a node needs (RLIMIT_FSIZE 1073741824)" in run("doctor").stdout
+    assert "RLIMIT_FSIZE 1073741824" in run("doctor").stdout
 
 
 @pytest.mark.parametrize("others", [["ls"], ["node", "start"]])
@@ -299,7 +299,7 @@ def test_a_node_that_is_just_starting_ends_in_order(home: Home) -> None:
     with subprocess.Popen(command(home, "node", "start"), stdout=subprocess.DEVNULL) as starting:
         while not home.is_locked():
             assert starting.poll() is None
-        end_node(home)
+        stop_node(home)
     assert "daemon: stopping" in home.log_path.read_text()
 
 

@@ -18,5 +18,5 @@ def test_demo(tmp_path: Path) -> None:
     result = json.loads(done.stdout)
     assert result["identical"] is True
     assert result["size"] == 9 * 2**20
-    assert "killed a with SIGKILL" in done.stderr
+    assert "SIGKILL" in done.stderr
     assert list(tmp_path.iterdir()) == [], "nothing is left behind"

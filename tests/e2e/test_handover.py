@@ -36,7 +36,7 @@ def test_a_file_goes_to_another_machine_and_nothing_else_stays(tmp_path: Path) -
         assert wrote.startswith(f"wrote {two.directory}/weights: 9.8 MiB in ")
         assert sender.wait(COMMAND_TIMEOUT_S) == 0
         assert sender.stdout is not None
-        assert sender.stdout.read() == f"{two.address} has all of weights: 9.8 MiB\n"
+        assert sender.stdout.read() == f"sent weights (9.8 MiB) to {two.address}\n"
         assert (two.directory / "weights").read_bytes() == (one.directory / "weights").read_bytes()
         assert files(one) == files(two) == ["weights"]
 
@@ -75,7 +75,7 @@ def test_a_killed_get_goes_on_also_in_the_other_direction(tmp_path: Path) -> Non
         )
         assert receiver.wait(COMMAND_TIMEOUT_S) == 0
         assert receiver.stdout is not None
-        assert "MiB were here already" in receiver.stdout.read()
+        assert "(resumed at " in receiver.stdout.read()
         assert (two.directory / "weights").read_bytes() == (one.directory / "weights").read_bytes()
         assert files(two) == ["weights"]
 

@@ -190,7 +190,7 @@ def test_status_says_which_node_answers_and_why(shared: Shared) -> None:
         return str(json.loads(told)["chosen"])
 
     assert chosen(ALICE) == chosen(0) == "machine"
-    assert "it serves all users" in shared.gossipcache(ALICE, "node", "status").stdout
+    assert "system-wide node" in shared.gossipcache(ALICE, "node", "status").stdout
     shared.gossipcache(ALICE, "node", "start")
     assert chosen(ALICE) == "user"
     assert chosen(ALICE, "--home", f"/home/{ALICE}/.local/share/gossipcache") == "home"

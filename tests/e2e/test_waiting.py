@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from bench.netns import GOSSIPCACHE
-from gossipcache.cli.doctor import examine
+from gossipcache.cli.doctor import run_checks
 from gossipcache.errors import NodeUnreachable, TimedOut
 from tests.e2e.cluster import Cluster, Node, cluster_in, random_file
 
@@ -54,7 +54,9 @@ def test_an_address_that_nobody_can_dial(cluster: Cluster, tmp_path: Path) -> No
     assert "no other node can connect to this one at 127.0.0.1:9" in imported["warnings"][0]
     with pytest.raises(NodeUnreachable, match=f"{holder.name} 127.0.0.1:9 cannot be reached"):
         reader.export("hidden", tmp_path / "out")
-    found = [finding for finding in examine(holder.home) if finding.check.startswith("reached by")]
+    found = [
+        finding for finding in run_checks(holder.home) if finding.check.startswith("reached by")
+    ]
     assert found
     assert not any(finding.ok for finding in found)
 

@@ -80,7 +80,7 @@ def test_a_follower_has_the_newest_content_also_after_it_was_killed(tmp_path: Pa
         here, there = cluster.start(2)
         cache = Cache(there.home.path)
         out = follow("follow", "model", "-t", "latest")
-        assert out.startswith("model tag latest: followed by this node\nwaiting for content: ")
+        assert out.startswith("following model (tag latest)\nwaiting for content: ")
         digest = publish("one")
         assert "-t latest" in follow("follow", "model")
         follow("unfollow", "model")

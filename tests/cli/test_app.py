@@ -1,0 +1,166 @@
+"""Tests for help, error reporting and start-up, which all commands share."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from gossipcache import __version__
+from gossipcache.cli.reference import render_reference
+from gossipcache.home.directory import Home
+from tests.cli.conftest import RunCli
+from tests.fakes.served import Served
+
+
+@pytest.mark.parametrize("command", ["pin x", "gc", "verify", "limits", "members", "ring"])
+def test_maintenance_command_does_not_start_node(run: RunCli, home: Home, command: str) -> None:
+    assert run(*command.split()).code == 4
+    assert not home.is_locked()
+
+
+def test_no_start_prevents_autostart(run: RunCli, home: Home) -> None:
+    for command in ("stat x", "ls", "delete x", "export x y", "import README.md"):
+        assert run(*command.split(), "--no-start").code == 4
+    assert not home.is_locked()
+
+
+def test_autostart_is_skipped_when_join_is_configured(run: RunCli, home: Home) -> None:
+    home.prepare()
+    home.config_path.write_text('join = ["127.0.0.1:1"]')
+    assert run("ls").code == 4
+
+
+def test_version_and_help_commands_match_flags(run: RunCli) -> None:
+    version = f"gossipcache, version {__version__}\n"
+    assert (run("--version").out, run("version").out) == (version, version)
+    assert "import" in run("--help").out
+    assert run("help").out == run("--help").out
+    assert run("help", "node", "run").out == run("node", "run", "-h").out
+
+
+def test_output_is_text_unless_json_is_requested(run: RunCli, daemon: Served) -> None:
+    assert run("ls").out.startswith("NAME  TAG")
+    for asked in (("--json", "ls"), ("ls", "--json"), ("ls", "--format", "json")):
+        assert run(*asked).json == {"tasks": []}
+    assert run("--json", "stat", "x").error["code"] == "not_found"
+
+
+@pytest.mark.parametrize(
+    ("line", "suggestion"),
+    [
+        ("exprot x", "export"),
+        ("node strat", "start"),
+        ("ls --al", "--all"),
+        ("export x -o y", "-O"),
+    ],
+)
+def test_misspelled_command_or_option_gets_suggestion(
+    run: RunCli, line: str, suggestion: str
+) -> None:
+    result = run(*line.split())
+    assert result.code == 2
+    assert result.err.endswith(f"hint: did you mean {suggestion!r}?\n")
+
+
+def test_stat_does_not_import_slow_modules(daemon: Served) -> None:
+    code = (
+        "import sys; from gossipcache.cli.app import main;"
+        f"code = main(['--home', {str(daemon.home.path)!r}, '--format', 'json', 'stat', 'x']);"
+        "print(code, *sys.modules)"
+    )
+    daemon.node.tasks["x", ""] = b"data"
+    result = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    )
+    answer, modules = result.stdout.splitlines()
+    assert json.loads(answer)["cid"] == "x"
+    heavy = {"trio", "msgspec", "nacl", "cbor2", "h11", "rich", "asyncio", "platformdirs", "blake3"}
+    assert not heavy & set(modules.split())
+
+
+def test_reference_is_up_to_date() -> None:
+    path = Path(__file__).parents[2] / "docs/reference/cli.md"
+    assert path.read_text() == render_reference(), (
+        "run: python -m gossipcache.cli.reference > docs/reference/cli.md"
+    )
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["stat"],
+        ["stat", "a", "b"],
+        ["stat", "-i", "a", "b"],
+        ["stat", "-i", ""],
+        ["stat", "-i", "x" * 2000],
+        ["stat", "--no-such-option", "x"],
+        ["export", "x", "y", "z"],
+        ["import"],
+        ["import", ""],
+        ["import", "file", ""],
+        ["export", "x", "-O", ""],
+        ["import", "-i", "", "file"],
+        ["import", "--copies", "0", "file"],
+        ["import", "--ttl", "soon", "file"],
+        ["cluster", "settings", "set", "admission", "closed"],
+        ["cluster", "settings", "set", "admission="],
+        ["no-such-command"],
+        ["--format", "xml", "ls"],
+    ],
+)
+def test_usage_error_prints_error_and_hint_and_exits_2(
+    run: RunCli, daemon: Served, arguments: list[str]
+) -> None:
+    result = run(*arguments)
+    assert (result.code, result.out) == (2, "")
+    assert re.fullmatch(r"error: .+\nhint: .+\n", result.err)
+    assert not daemon.node.requests
+
+
+@pytest.mark.parametrize("at", [0, 3])
+def test_json_error_is_last_line_regardless_of_flag_position(
+    run: RunCli, daemon: Served, at: int
+) -> None:
+    arguments = ["stat", "-i", "x"]
+    arguments[at:at] = ["--format", "json"]
+    result = run(*arguments)
+    assert result.code == 3
+    assert set(result.error) == {"code", "message", "hint"}
+    assert result.error["code"] == "not_found"
+    assert result.err.splitlines()[:2] == [
+        f"error: {result.error['message']}",
+        f"hint: {result.error['hint']}",
+    ]
+
+
+def test_help_groups_commands_into_sections(run: RunCli) -> None:
+    sections = re.findall(r"^(\w+):$", run("--help").out, re.MULTILINE)
+    assert sections == ["Files", "Sharing", "Cluster", "Node", "Other", "Options"]
+
+
+@pytest.mark.parametrize(
+    ("command", "hidden"),
+    [("", "ring"), ("", "plan"), ("export", "--digest"), ("ls", "--no-start")],
+)
+def test_hidden_item_is_in_reference_but_not_in_help(
+    run: RunCli, command: str, hidden: str
+) -> None:
+    assert hidden not in run(*command.split(), "--help").out.split()
+    assert re.search(f"^(## gossipcache |- `){hidden}", render_reference(), re.MULTILINE)
+
+
+@pytest.mark.parametrize(
+    "setup", ["sys.platform = 'darwin'", "sys.modules['fcntl'] = None", "del os.O_PATH"]
+)
+def test_unsupported_platform_prints_one_line(setup: str) -> None:
+    code = f"import os, sys; from gossipcache.__main__ import main; {setup}; sys.exit(main())"
+    process = subprocess.run(
+        [sys.executable, "-c", code, "--help"], capture_output=True, text=True, check=False
+    )
+    assert (process.returncode, process.stdout) == (1, "")
+    assert re.fullmatch(r"error: .*Linux\n", process.stderr)

@@ -1,0 +1,119 @@
+"""Tests for `cluster`, `join`, `members` and `ring`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from gossipcache.auth.invites import format_invite_token
+from gossipcache.cli.options import read_token_argument
+from gossipcache.home.directory import Home
+from gossipcache.model.ids import Address
+from tests.cli.conftest import FakeTerminal, RunCli
+from tests.fakes.node import NODE_ID
+from tests.fakes.served import Served
+
+
+def test_members_lists_nodes_and_times_out_on_unmet_expect(run: RunCli, daemon: Served) -> None:
+    result = run("--format", "json", "members", "--expect", "1", "--timeout", "10s")
+    (member,) = result.json["members"]
+    assert {"id", "name", "address", "state", "roles", "incarnation", "zone"} <= set(member)
+    assert run("members", "--expect", "3", "--timeout", "1s").code == 5
+
+
+def test_members_table_omits_incarnation(run: RunCli, daemon: Served) -> None:
+    header = run("members").out.splitlines()[0]
+    assert header.split() == ["NAME", "STATE", "ADDRESS", "ROLES", "ZONE", "ID"]
+
+
+def test_members_exits_4_when_node_never_starts(run: RunCli) -> None:
+    assert run("members", "--expect", "1", "--timeout", "100ms").code == 4
+    assert run("members").code == 4
+
+
+def test_ring_shows_record_owner(run: RunCli, daemon: Served) -> None:
+    result = run("--format", "json", "ring")
+    assert set(result.json) == {"epoch", "schedulers", "owner", "replicas"}
+    assert run("--format", "json", "ring", "-i", "x", "-t", "t").json["owner"] == NODE_ID
+    assert "owner fake" in run("--format", "human", "ring", "x").out
+
+
+def test_join_rejects_mistyped_token_before_connecting(run: RunCli, home: Home) -> None:
+    code = format_invite_token(bytes(32), bytes(26), [Address("127.0.0.1", 1)])
+    result = run("join", code[:20] + ("b" if code[20] != "b" else "c") + code[21:])
+    assert result.code == 2
+    assert "invite" in result.err
+    assert home.read_credentials() is None
+
+
+def test_join_exits_4_when_scheduler_is_unreachable(run: RunCli, home: Home) -> None:
+    result = run("join", format_invite_token(bytes(32), bytes(26), [Address("127.0.0.1", 1)]))
+    assert result.code == 4
+    assert "127.0.0.1:1" in result.err
+    assert home.read_credentials() is None
+
+
+def test_invite_output_is_accepted_by_join(run: RunCli, daemon: Served, tmp_path: Path) -> None:
+    result = run("cluster", "invite")
+    assert result.out == "gossipcache join gc1-code\n"
+    assert "cluster revoke" in result.err
+    (tmp_path / "file").write_text(f"run this command:\n  {result.out}")
+    assert read_token_argument(str(tmp_path / "file")).strip() == "gc1-code"
+    path = tmp_path / "my code"
+    assert run("cluster", "invite", "-O", str(path)).out == f"gossipcache join '{path}'\n"
+
+
+def test_invite_warns_when_cluster_has_few_schedulers(
+    run: RunCli, daemon: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (item,) = daemon.node.members()
+    scheduler = replace(item, roles=("peer", "scheduler"))
+    for count, role, is_warned in ((1, "peer", True), (1, "auto", False), (3, "peer", False)):
+        monkeypatch.setattr(daemon.node, "members", lambda count=count: (scheduler,) * count)
+        result = run("cluster", "invite", "--role", role)
+        assert ("only 1 live scheduler" in result.err) == is_warned
+
+
+def test_revoke_prints_revoked_name(run: RunCli, daemon: Served) -> None:
+    result = run("cluster", "revoke", "build-7")
+    assert (result.code, daemon.node.decided) == (0, [("build-7", False)])
+    assert result.out == "revoked build-7\n"
+
+
+def test_revoke_prompts_when_node_has_sole_copies(
+    run: RunCli, daemon: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    daemon.node.tasks = {("model", "v1"): b"data", ("model", "v2"): b"data"}
+    for name, answer, option, code in (
+        ("build-7", "", "", 0), ("fake", "n", "", 130), ("fake", "y", "", 0), ("fake", "", "-y", 0)
+    ):  # fmt: skip
+        daemon.node.decided.clear()
+        monkeypatch.setattr("sys.stdin", FakeTerminal(f"{answer}\n"))
+        result = run("cluster", "revoke", name, *option.split())
+        assert (result.code, bool(daemon.node.decided)) == (code, code == 0)
+        assert ("model (tag v1), model (tag v2) will" in result.err) == (name == "fake")
+        assert ("Revoke fake anyway?" in result.err) == bool(answer)
+
+
+def test_revoke_with_nodes_warns_about_sole_copies(
+    run: RunCli, daemon: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    daemon.node.tasks = {("model", "v1"): b"data"}
+    invited = [replace(member, invite="0123456789") for member in daemon.node.members()]
+    monkeypatch.setattr(daemon.node, "members", lambda: tuple(invited))
+    assert "model" not in run("cluster", "revoke", "0123456789").err
+    result = run("cluster", "revoke", "0123456789", "--with-nodes")
+    assert "model (tag v1) will become unavailable" in result.err
+
+
+def test_recover_lists_offline_members(
+    run: RunCli, daemon: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    online = daemon.node.members()
+    offline = [replace(online[0], id=name, name=name, state="dead") for name in ("a", "b")]
+    monkeypatch.setattr(daemon.node, "members", lambda: (*online, *offline))
+    (tmp_path / "recovery.key").write_text("ab" * 32)
+    result = run("cluster", "recover", str(tmp_path / "recovery.key"), "--without", "a")
+    assert result.out.splitlines()[-1] == "offline members that must join again: b"

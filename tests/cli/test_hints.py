@@ -1,0 +1,135 @@
+"""Check that the commands suggested in messages and help texts work as printed."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import pytest
+
+import gossipcache
+from gossipcache.cli.app import COMMANDS, cli
+from gossipcache.cli.output import add_home_option
+from gossipcache.home.directory import Home
+from tests.cli.conftest import RunCli
+from tests.fakes.served import Served
+
+PACKAGE_DIR = Path(gossipcache.__file__).parent
+# Either a quoted command, or an unquoted one that starts with a real command name. Anything else
+# is prose about the project, such as "gossipcache requires Linux".
+COMMAND_PATTERN = re.compile(
+    rf"(?<=['`])gossipcache ([^'`]+)|(?<![\w'`./-])gossipcache ((?:{'|'.join(COMMANDS)}) [^,;:]*)"
+)
+PLACEHOLDER = "VALUE"
+
+
+def iter_strings(node: ast.AST) -> Iterator[str]:
+    """Yield the string literals under `node`, with `PLACEHOLDER` for f-string expressions."""
+    if isinstance(node, ast.JoinedStr):
+        yield "".join(
+            str(part.value) if isinstance(part, ast.Constant) else PLACEHOLDER
+            for part in node.values
+        )
+    elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+        yield node.value
+    else:
+        for child in ast.iter_child_nodes(node):
+            yield from iter_strings(child)
+
+
+def iter_commands(command: click.Command) -> Iterator[click.Command]:
+    """Yield `command` and all of its subcommands."""
+    yield command
+    if isinstance(command, click.Group):
+        ctx = click.Context(command)
+        for name in command.list_commands(ctx):
+            subcommand = command.get_command(ctx, name)
+            assert subcommand is not None
+            yield from iter_commands(subcommand)
+
+
+def find_unknown_word(arguments: str) -> str | None:
+    """Return the first command name or flag in `arguments` that click would reject."""
+    command: click.Command = cli
+    words = iter(arguments.partition(" | ")[0].split())
+    for word in words:
+        ctx = click.Context(command)
+        if re.match("--?[a-zA-Z]", word):
+            options = {flag: param for param in command.get_params(ctx) for flag in param.opts}
+            option = options.get(word.partition("=")[0])
+            if not isinstance(option, click.Option):
+                return word
+            if not option.is_flag and "=" not in word:
+                next(words, None)
+        elif isinstance(command, click.Group):
+            if word.isupper():
+                return None  # A placeholder hides the rest of the command.
+            subcommand = command.get_command(ctx, word)
+            if subcommand is None:
+                return word
+            command = subcommand
+    return None
+
+
+def test_commands_in_string_literals_exist() -> None:
+    commands = {
+        (str(path.relative_to(PACKAGE_DIR)), quoted or unquoted)
+        for path in PACKAGE_DIR.rglob("*.py")
+        for text in iter_strings(ast.parse(path.read_text()))
+        for quoted, unquoted in COMMAND_PATTERN.findall(text)
+    }
+    assert "node start" in {arguments for _, arguments in commands}
+    assert {
+        (path, arguments) for path, arguments in commands if find_unknown_word(arguments)
+    } == set()
+
+
+def test_commands_in_help_examples_exist() -> None:
+    epilogs = "\n".join(command.epilog or "" for command in iter_commands(cli))
+    examples = re.findall(r"^  gossipcache (.+)$", epilogs, re.MULTILINE)
+    assert examples
+    assert [example for example in examples if find_unknown_word(example)] == []
+
+
+@pytest.mark.parametrize(
+    ("arguments", "unknown"),
+    [
+        ("--home DIR node start --quota 1GiB", None),
+        ("start", "start"),
+        ("node begin", "begin"),
+        ("export NAME --replace", "--replace"),
+    ],
+)
+def test_checker_detects_unknown_command_or_flag(arguments: str, unknown: str | None) -> None:
+    assert find_unknown_word(arguments) == unknown
+
+
+def test_error_hint_repeats_home_option(run: RunCli, home: Home) -> None:
+    result = run("--json", "node", "status")
+    command = f"gossipcache --home {home.path} node start"
+    assert command in result.err.splitlines()[1]
+    assert command in result.error["hint"]
+
+
+def test_warning_hint_repeats_home_option(run: RunCli, home: Home, daemon: Served) -> None:
+    assert f"gossipcache --home {home.path} cluster revoke" in run("cluster", "invite").err
+
+
+def test_home_option_is_quoted_for_shell() -> None:
+    assert add_home_option("run 'gossipcache gc'", "a b") == "run 'gossipcache --home 'a b' gc'"
+
+
+@pytest.mark.parametrize(
+    "hint",
+    [
+        "run 'gossipcache cluster invite' on a scheduler",
+        "run 'gossipcache node start' there",
+        "run 'gossipcache --home DIR node start'",
+        "upgrade gossipcache to a newer version",
+    ],
+)
+def test_home_option_is_not_added_to_remote_command_or_prose(hint: str) -> None:
+    assert add_home_option(hint, "/data") == hint
