@@ -242,7 +242,7 @@ class HttpConnection:
         while True:
             response = HttpResponse(self._reader)
             if response.status >= 200:
-                self.reusable = not response.closes and not expect_continue
+                self.reusable = not response.will_close and not expect_continue
                 return response
             if expect_continue and response.status == CONTINUE:
                 return response
