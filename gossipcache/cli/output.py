@@ -18,8 +18,8 @@ from gossipcache.model.units import format_size
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
 
-# A quoted command, unless the text goes on to say that it is to be run on another machine.
-_LOCAL_COMMAND = r"(['`])gossipcache (?!--home)(?![^'`]*\1 (?:there\b|on (?!this\b)))"
+# A quoted command, unless the text goes on to place it on another machine or to cite its output.
+_LOCAL_COMMAND = r"(['`])gossipcache (?!--home)(?![^'`]*\1 (?:there\b|print|on (?!this\b)))"
 
 
 def print_stderr(line: str) -> None:

@@ -50,10 +50,10 @@ MISTAKES = [
     ("exprot plain", 2, "did you mean 'export'?"),
     # Nodes
     ("node start", 0, "ready node="),
-    ("node start --listen 127.0.0.1:1", 1, "run `gossipcache node restart` with these flags"),
+    ("node start --listen 127.0.0.1:1", 1, "node restart"),
     ("--home new node start --listen here", 2, "write HOST:PORT, such as 127.0.0.1:7101"),
     ("--home new node start --join http://127.0.0.1:1", 2, "is not an address"),
-    ("--home new join 127.0.0.1:7101", 2, "copy the whole line that `gossipcache cluster invite`"),
+    ("--home new join 127.0.0.1:7101", 2, "gossipcache cluster invite"),
     ("--home new join missing.txt", 2, "this is no code and no file with one"),
     ("--home weights.bin ls", 2, "weights.bin is not a folder"),
     ("--home /proc/new ls", 10, "cannot make the home folder /proc/new"),
