@@ -387,7 +387,7 @@ class _ApiResponse:
 
     def take_fd(self) -> int | None:
         """The descriptor that came with the answer, for the caller to close."""
-        return self._connection.files.pop(0) if self._connection.files else None
+        return self._connection.received_fds.pop(0) if self._connection.received_fds else None
 
     def read(self, count: int | None = None) -> bytes:
         with _map_connection_errors():
