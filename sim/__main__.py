@@ -1,5 +1,4 @@
-"""`python -m sim`: runs scenarios, many at once, again from a file, makes a failing run
-smaller, checks that a seed is one run, and that planted bugs are found."""
+"""Entry point of `python -m sim`."""
 
 from __future__ import annotations
 
@@ -29,7 +28,10 @@ COMMANDS = (
 
 @click.group()
 def main() -> None:
-    """Runs clusters of real nodes on virtual time, from a seed; see docs/how-to/simulator.md."""
+    """Run deterministic simulations of gossipcache clusters.
+
+    See docs/how-to/simulator.md for an introduction.
+    """
 
 
 for command in COMMANDS:

@@ -1,1 +1,1 @@
-"""The commands of `python -m sim`, one module each."""
+"""The commands of `python -m sim`. Start with `run`; `options` and `output` are shared helpers."""

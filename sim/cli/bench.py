@@ -1,4 +1,4 @@
-"""`bench`: how fast the simulator is."""
+"""The `bench` command."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from sim.cli.options import json_option
 @json_option
 @click.option("--case", "case_filter", help="Only the cases in whose name this is.")
 def bench(as_json: bool, case_filter: str | None) -> None:
-    """Measures virtual seconds a second of processor time, on one core."""
+    """Measure simulator speed in virtual seconds per CPU second."""
     speeds: list[SpeedResult] = []
     for case, nodes, benchmark in CASES:
         if case_filter and case_filter not in f"{nodes} {case}":

@@ -1,4 +1,4 @@
-"""`check-determinism`: one seed is one run, whatever the hash seed."""
+"""The `check-determinism` command."""
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ _HASH_SEEDS = ("0", "4242")
 @scenarios_option
 @nodes_option
 def check_determinism(seeds: str, names: tuple[str, ...], nodes: int | None) -> None:
-    """Runs each seed in processes of different hash seeds; where digests differ, says at which
-    event the runs part, and exits with 1."""
+    """Check that runs are reproducible.
+
+    Runs each seed under different values of PYTHONHASHSEED. If the digests differ, prints the first
+    diverging event and exits with status 1.
+    """
     runs = plan_runs(names, seeds, nodes)
     with tempfile.TemporaryDirectory() as directory:
         started = [
@@ -43,8 +46,7 @@ def check_determinism(seeds: str, names: tuple[str, ...], nodes: int | None) -> 
 
 
 def find_first_difference(left: Iterable[str], right: Iterable[str]) -> str | None:
-    """Where two traces part: the number of the event and what it was in each; None if they
-    are equal."""
+    """Describe the first event at which two traces differ, or return None if they are equal."""
     for number, (line, opposite) in enumerate(zip_longest(left, right), start=1):
         if line != opposite:
             return f"  event {number} is\n    {_format_event(line)}\n  or\n    {_format_event(opposite)}"
@@ -62,7 +64,7 @@ def _format_event(line: str | None) -> str:
 
 
 def _explain_divergence(run: RunSpec, directory: Path) -> str:
-    """Plays a run again under each hash seed, traced."""
+    """Repeat a run with tracing under each hash seed, and describe where the traces diverge."""
     traces = [directory / f"trace-{hash_seed}" for hash_seed in _HASH_SEEDS]
     for hash_seed, trace in zip(_HASH_SEEDS, traces, strict=True):
         args = ["--scenario", run.scenario, "--seed", str(run.seed), "--trace", str(trace)]

@@ -1,4 +1,4 @@
-"""Options that several commands share, and how what they are given is read."""
+"""Options and argument parsing shared by the commands."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ failures_option = click.option(
 
 
 def seeds_option(default: str) -> Callable[[Command], Command]:
-    """`--seeds A..B`."""
+    """Return a `--seeds A..B` option with the given default."""
     return click.option(
         "--seeds", default=default, show_default=True, help="A..B, both included; or one."
     )
@@ -49,7 +49,7 @@ def seeds_option(default: str) -> Callable[[Command], Command]:
 
 @contextmanager
 def exit_on_usage_error() -> Iterator[None]:
-    """Ends with the usual line, and 2, where the user asked for what is not there."""
+    """Print a `UsageError` with its hint and exit with status 2."""
     try:
         yield
     except UsageError as error:
@@ -58,14 +58,14 @@ def exit_on_usage_error() -> Iterator[None]:
 
 
 def plan_runs(names: tuple[str, ...], seeds: str, nodes: int | None) -> list[RunSpec]:
-    """Every named scenario (none named: all) with every seed."""
+    """Return a run for each combination of scenario and seed. No names means all scenarios."""
     with exit_on_usage_error():
         chosen = [find_scenario(name).name for name in names] or list(load_scenarios())
         return [RunSpec(name, seed, nodes) for name in chosen for seed in parse_seed_range(seeds)]
 
 
 def parse_seed_range(text: str) -> range:
-    """The seeds in `A..B`, or the one in `A`. Raises `UsageError`."""
+    """Parse `A..B` (inclusive) or a single seed. Raises `UsageError`."""
     first, separator, last = text.partition("..")
     try:
         return range(int(first), int(last if separator else first) + 1)

@@ -1,4 +1,4 @@
-"""How runs are shown and kept."""
+"""Print run reports and save failing runs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sim.runner.recording import record_run, replay_command, report_command, shr
 
 
 def save_failure(report: RunReport, directory: Path) -> None:
-    """Records a run that failed, and says how to play it again and how to look into it."""
+    """Record a failing run, and print the commands to replay, shrink and render it."""
     if report.violations:
         path = record_run(report, directory)
         click.echo(f"run it again: {replay_command(path)}", err=True)
@@ -22,7 +22,7 @@ def save_failure(report: RunReport, directory: Path) -> None:
 
 
 def print_report(report: RunReport, as_json: bool) -> None:
-    """Shows a run; with `as_json` as one JSON object."""
+    """Print a run report as text or as a JSON object."""
     if as_json:
         click.echo(json.dumps(asdict(report)))
         return

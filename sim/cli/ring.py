@@ -1,4 +1,4 @@
-"""`ring`: how evenly the ring spreads tasks, and what a change of members moves and costs."""
+"""The `ring` command."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from sim.cli.options import json_option
 @click.option("--seed", default=1, show_default=True, help="What node ids are drawn from.")
 @json_option
 def ring(rings: int, seed: int, as_json: bool) -> None:
-    """Measures rings of 10, 100 and 500 schedulers; exit 1 if a bound does not hold."""
+    """Measure hash ring balance for 10, 100 and 500 schedulers.
+
+    Exits with status 1 if a bound is exceeded.
+    """
     measured = [measure_balance(schedulers, rings, seed) for schedulers in MAX_PEAK_TO_MEAN]
     for balance in measured:
         if not as_json:

@@ -1,4 +1,4 @@
-"""`list`, `run` and `replay`: single runs."""
+"""The `list`, `run` and `replay` commands."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ from sim.runner.recording import replay as replay_recording
 @click.argument("words", nargs=-1, metavar="[WORD]...")
 @json_option
 def list_scenarios(words: tuple[str, ...], as_json: bool) -> None:
-    """Lists the scenarios by theme: name, number of nodes, story. With WORDs, only those whose
-    name, story or theme has all of them."""
+    """List scenarios by topic.
+
+    With WORDs, list only the scenarios whose name, summary or topic contains all of them.
+    """
     matching = [
         scenario for scenario in load_scenarios().values() if _matches_words(scenario, words)
     ]
@@ -71,7 +73,10 @@ def run(
     trace: TextIO | None,
     verbose: bool,
 ) -> None:
-    """Runs one scenario; exit 1 if an invariant was violated."""
+    """Run one scenario.
+
+    Exits with status 1 if an invariant is violated.
+    """
     logging.basicConfig(level=logging.INFO if verbose else logging.CRITICAL)
     with exit_on_usage_error():
         report = run_scenario(find_scenario(name), seed, nodes, trace)
@@ -84,7 +89,10 @@ def run(
 @click.argument("file", type=click.Path(path_type=Path))
 @json_option
 def replay(file: Path, as_json: bool) -> None:
-    """Plays a recorded run again, on the faults in its FILE; exit 1 on a violation."""
+    """Replay the run recorded in FILE.
+
+    Exits with status 1 if an invariant is violated.
+    """
     logging.basicConfig(level=logging.CRITICAL)
     with exit_on_usage_error():
         recording = read_recording(file)

@@ -1,4 +1,4 @@
-"""`shrink` and `report`: a failing run made smaller, and drawn."""
+"""The `shrink` and `report` commands."""
 
 from __future__ import annotations
 
@@ -39,11 +39,12 @@ from sim.runner.shrinking.search import ShrinkBudget, ShrinkResult, shrink_recor
 )
 @json_option
 def shrink(file: Path, seconds: float, runs: int, any_of: int, as_json: bool) -> None:
-    """Finds a smaller schedule that breaks the same invariant as the recorded run in FILE, and
-    writes it beside it; exit 1 if that run does not fail any more.
+    """Minimize the failing run recorded in FILE.
 
-    --seconds ends the search when it is over, and with it the result depends on the machine;
-    --runs alone gives the same result everywhere.
+    Searches for a smaller fault schedule that violates the same invariant, and writes it next to
+    FILE. Exits with status 1 if the recorded run no longer fails.
+
+    The result is reproducible unless --seconds cuts the search short.
     """
     logging.basicConfig(level=logging.CRITICAL)
     with exit_on_usage_error():
@@ -71,8 +72,7 @@ def shrink(file: Path, seconds: float, runs: int, any_of: int, as_json: bool) ->
     help="Default: FILE with .html at its end.",
 )
 def report(file: Path, output: Path | None) -> None:
-    """Plays a recorded run again and draws it on one HTML page: nodes, messages, faults, views,
-    and the invariant that broke."""
+    """Replay the run recorded in FILE and render it as an HTML timeline."""
     logging.basicConfig(level=logging.CRITICAL)
     with exit_on_usage_error():
         recording = read_recording(file)

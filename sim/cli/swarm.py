@@ -1,4 +1,4 @@
-"""`swarm`: many runs in several processes."""
+"""The `swarm` command."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from sim.cli.output import save_failure
 from sim.runner.swarm import ScenarioSummary, run_in_parallel
 
 PROGRESS_INTERVAL_S = 10.0
-"""How often progress is told where stderr is no terminal."""
+"""Interval between progress lines when stderr is not a terminal."""
 
 
 @click.command()
@@ -42,7 +42,10 @@ def swarm(
     as_json: bool,
     failures: Path,
 ) -> None:
-    """Runs scenarios × seeds; exit 1 if an invariant was violated in one of the runs."""
+    """Run many scenarios and seeds in parallel.
+
+    Exits with status 1 if any run violates an invariant.
+    """
     runs = plan_runs(names, seeds, nodes)
     summaries: dict[str, ScenarioSummary] = {}
     digests = []
@@ -76,8 +79,7 @@ def swarm(
 
 
 class ProgressLine:
-    """A line on stderr: runs done, failures, time left. On a terminal the line is always there,
-    elsewhere a new one comes every ten seconds."""
+    """A progress line on stderr, updated in place on a terminal and repeated otherwise."""
 
     def __init__(self, total: int) -> None:
         self._total = total
@@ -86,13 +88,12 @@ class ProgressLine:
         self._is_terminal = sys.stderr.isatty()
 
     def record_run(self, *, is_failed: bool) -> None:
-        """A run has ended. Takes the line away, so that others can be printed."""
+        """Count a finished run, and clear the line so that other output can be printed."""
         self._done += 1
         self._failed += is_failed
         self.clear()
 
     def show(self) -> None:
-        """Shows the line."""
         now = time.monotonic()
         if self._is_terminal:
             click.echo(self.format(now - self._started_at), err=True, nl=False)
@@ -101,12 +102,10 @@ class ProgressLine:
             click.echo(self.format(now - self._started_at), err=True)
 
     def clear(self) -> None:
-        """Takes the line away."""
         if self._is_terminal:
             click.echo("\r\x1b[K", err=True, nl=False)
 
     def format(self, elapsed_s: float) -> str:
-        """The text after so many seconds."""
         text = f"{self._done}/{self._total} runs, {self._failed} failed"
         if not self._done:
             return text

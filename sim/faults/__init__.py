@@ -1,7 +1,7 @@
-"""The fault catalogue, as data: a schedule is a list of these, in JSON, and replays a run.
+"""Fault definitions: plain data that serializes to JSON, so that a schedule can be replayed.
 
-A kind is a class here, in the module of its theme, and a function in the module of the same
-name in `sim.faults.injection`, which applies it and tells whether it bit.
+Start with `base`. Each fault type is a class in one of the modules here, and has a handler in
+`sim.faults.injection`.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ AnyFault = NodeFault | NetworkFault | ClockFault | DiskFault | ByzantineFault
 FAULT_TYPES: dict[str, type[Fault]] = {
     str(each.__struct_config__.tag): each for each in get_args(AnyFault)
 }
-"""Every kind by its name in JSON."""
+"""All fault types, by their JSON tag."""
 
 __all__ = [
     "FAULT_TYPES",

@@ -1,4 +1,4 @@
-"""What all faults have in common."""
+"""The base class of all faults."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ import msgspec
 
 
 class Fault(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind"):
-    """Base of all faults. `at_s` is the virtual instant at which it strikes; `for_s`, where a
-    fault has it, is how long it lasts. Nodes are named (`n0`, `n1`, …)."""
+    """A fault to inject.
+
+    `at_s` is the virtual time of the injection. In subclasses, `for_s` is the duration and nodes
+    are identified by name (`n0`, `n1`, ...).
+    """
 
     at_s: float = 0.0
 
 
 def fault_kind(fault: Fault) -> str:
-    """The fault's name in reports."""
+    """Return the fault's JSON tag."""
     return str(fault.__struct_config__.tag)

@@ -1,5 +1,7 @@
-"""What admitted nodes do that lie. A liar is otherwise a correct node, and is one again after
-`for_s` or a restart."""
+"""Byzantine faults: misbehavior by authenticated cluster members.
+
+The node is otherwise correct, and recovers after `for_s` seconds or a restart.
+"""
 
 from __future__ import annotations
 
@@ -7,81 +9,77 @@ from sim.faults.base import Fault
 
 
 class LyingParent(Fault, frozen=True, kw_only=True, tag="lying-parent"):
-    """A node serves wrong bytes: in every piece it sends, one byte is not the content's."""
+    """A node corrupts one byte of every piece it serves."""
 
     node: str
     for_s: float
 
 
 class TruncatedPiece(Fault, frozen=True, kw_only=True, tag="truncated-piece"):
-    """A node sends the first half of each piece and hangs up."""
+    """A node sends half of each piece, then closes the connection."""
 
     node: str
     for_s: float
 
 
 class WrongLength(Fault, frozen=True, kw_only=True, tag="wrong-length"):
-    """A node sends each piece a byte too short, in a frame that says so."""
+    """A node sends each piece one byte short, in a well-formed frame."""
 
     node: str
     for_s: float
 
 
 class LyingHave(Fault, frozen=True, kw_only=True, tag="lying-have"):
-    """A node says that it has every piece of what it is asked for, and refuses every other one."""
+    """A node claims to have every piece, then refuses every second request."""
 
     node: str
     for_s: float
 
 
 class MutePeer(Fault, frozen=True, kw_only=True, tag="mute-peer"):
-    """A node accepts piece channels and says nothing on them."""
+    """A node accepts piece channels but never responds."""
 
     node: str
     for_s: float
 
 
 class EndlessPromise(Fault, frozen=True, kw_only=True, tag="endless-promise"):
-    """A node takes requests for pieces, and says again and again that others come first."""
+    """A node reports every piece request as queued and never serves it."""
 
     node: str
     for_s: float
 
 
 class GarbageFrames(Fault, frozen=True, kw_only=True, tag="garbage-frames"):
-    """A node sends bytes that are no websocket frames to `victim`, on a connection that it had
-    opened in order."""
+    """A node completes a handshake with `victim`, then sends invalid WebSocket frames."""
 
     node: str
     victim: str
 
 
 class CborBomb(Fault, frozen=True, kw_only=True, tag="cbor-bomb"):
-    """A node sends `victim` messages that unfold: deep nesting, huge promised lengths, tags,
-    repeated keys."""
+    """A node sends `victim` malicious CBOR: deep nesting, huge lengths, tags, duplicate keys."""
 
     node: str
     victim: str
 
 
 class OversizedMessage(Fault, frozen=True, kw_only=True, tag="oversized-message"):
-    """A node sends `victim` a message above the limit of its channel."""
+    """A node sends `victim` a message that exceeds the size limit."""
 
     node: str
     victim: str
 
 
 class BadSignature(Fault, frozen=True, kw_only=True, tag="bad-signature"):
-    """A node gossips a record of `victim` with another address, under the old signature, and an
-    accusation in the name of a third node."""
+    """A node gossips a tampered record of `victim` and an accusation forged for a third node."""
 
     node: str
     victim: str
 
 
 class ForgedSuspicion(Fault, frozen=True, kw_only=True, tag="forged-suspicion"):
-    """A node tells everybody, under its own signature, that `victim` is dead; `times` times, a
-    second apart."""
+    """A node falsely declares `victim` dead, once a second, `times` times."""
 
     node: str
     victim: str
@@ -89,24 +87,21 @@ class ForgedSuspicion(Fault, frozen=True, kw_only=True, tag="forged-suspicion"):
 
 
 class ForgedIncarnation(Fault, frozen=True, kw_only=True, tag="forged-incarnation"):
-    """A node accuses `victim` at an incarnation that it never had, and takes itself one of the
-    far future."""
+    """A node uses far-future incarnation numbers, to accuse `victim` and in its own record."""
 
     node: str
     victim: str
 
 
 class FalseWitnesses(Fault, frozen=True, kw_only=True, tag="false-witnesses"):
-    """A node calls two others as witnesses that `victim` is dead: it signs for them itself, and
-    then repeats what they truly said of an earlier incarnation."""
+    """A node forges two other nodes' accusations of `victim`, then replays stale genuine ones."""
 
     node: str
     victim: str
 
 
 class MintedKeys(Fault, frozen=True, kw_only=True, tag="minted-keys"):
-    """A node makes `keys` new keys, brings their records to everybody, and has all of them swear
-    that `victim` is dead."""
+    """A Sybil attack: a node generates `keys` identities that all declare `victim` dead."""
 
     node: str
     victim: str
@@ -114,30 +109,34 @@ class MintedKeys(Fault, frozen=True, kw_only=True, tag="minted-keys"):
 
 
 class RivalManifest(Fault, frozen=True, kw_only=True, tag="rival-manifest"):
-    """A node publishes other content under another's `cid`, in its generation and in the next
-    one, as a writer and as if it were a replica."""
+    """A node publishes a competing manifest for `cid`, in the current and the next generation."""
 
     node: str
     cid: str
 
 
 class ForgedDeletion(Fault, frozen=True, kw_only=True, tag="forged-deletion"):
-    """A node deletes another's task, as it stands and as if it were its own, under the present
-    policy, an old one and one that there is not. In a cluster where only publishers delete."""
+    """A node deletes another publisher's task, in a cluster where only publishers may delete.
+
+    It tries both the genuine and a re-signed manifest, under the current, an old and a nonexistent
+    policy.
+    """
 
     node: str
     cid: str
 
 
 class ForgedPolicy(Fault, frozen=True, kw_only=True, tag="forged-policy"):
-    """A node gives everybody a policy that it signed itself."""
+    """A node distributes a cluster policy signed with its own key."""
 
     node: str
 
 
 class ExtremeValues(Fault, frozen=True, kw_only=True, tag="extreme-values"):
-    """An attacker brings `keys` nodes, each admitted as a peer under a key of its own. In `share`
-    of what they send, one value is extreme: zero, negative, huge, not a number, empty, too long."""
+    """An attacker joins `keys` peers that fuzz a fraction (`share`) of their messages.
+
+    One field of such a message becomes zero, negative, huge, NaN, empty or too long.
+    """
 
     keys: int
     share: float

@@ -1,4 +1,4 @@
-"""What befalls wall clocks. Timers are not touched: monotonic time is the cluster's."""
+"""Wall clock faults. The monotonic clock, and therefore every timer, is unaffected."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ from sim.faults.base import Fault
 
 
 class ClockSkew(Fault, frozen=True, kw_only=True, tag="clock-skew"):
-    """A machine boots with a clock that is wrong by `by_s` (ahead if positive): its node is
-    killed and starts again so. Set right after `for_s`."""
+    """A node restarts with its clock off by `by_s` (positive is ahead) for `for_s` seconds."""
 
     node: str
     by_s: float
@@ -15,7 +14,7 @@ class ClockSkew(Fault, frozen=True, kw_only=True, tag="clock-skew"):
 
 
 class ClockDrift(Fault, frozen=True, kw_only=True, tag="clock-drift"):
-    """A clock runs fast (slow if negative) by `rate` seconds a second. Set right after `for_s`."""
+    """A clock gains `rate` seconds per second until it is corrected after `for_s` seconds."""
 
     node: str
     rate: float
@@ -23,7 +22,7 @@ class ClockDrift(Fault, frozen=True, kw_only=True, tag="clock-drift"):
 
 
 class ClockStepBack(Fault, frozen=True, kw_only=True, tag="clock-step-back"):
-    """A running node's clock jumps back by `by_s`. Set right after `for_s`."""
+    """A running node's clock jumps back by `by_s` for `for_s` seconds."""
 
     node: str
     by_s: float
@@ -31,8 +30,7 @@ class ClockStepBack(Fault, frozen=True, kw_only=True, tag="clock-step-back"):
 
 
 class ClockStepForward(Fault, frozen=True, kw_only=True, tag="clock-step-forward"):
-    """A running node's clock jumps ahead by `by_s`, past the expiry of announcements and
-    leases. Set right after `for_s`."""
+    """A running node's clock jumps forward by `by_s` for `for_s` seconds."""
 
     node: str
     by_s: float

@@ -1,4 +1,4 @@
-"""What befalls disks."""
+"""Disk faults."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from sim.faults.base import Fault
 
 
 class DiskFull(Fault, frozen=True, kw_only=True, tag="disk-full"):
-    """A node's disk has only so much room left."""
+    """A node's free disk space drops to `free_bytes`."""
 
     node: str
     free_bytes: int = 0
@@ -14,7 +14,7 @@ class DiskFull(Fault, frozen=True, kw_only=True, tag="disk-full"):
 
 
 class ReadError(Fault, frozen=True, kw_only=True, tag="read-error"):
-    """The next `count` reads of a node's disk fail (EIO)."""
+    """The next `count` disk reads fail with EIO."""
 
     node: str
     count: int = 1
@@ -22,7 +22,7 @@ class ReadError(Fault, frozen=True, kw_only=True, tag="read-error"):
 
 
 class WriteError(Fault, frozen=True, kw_only=True, tag="write-error"):
-    """The next `count` writes to a node's disk fail (EIO)."""
+    """The next `count` disk writes fail with EIO."""
 
     node: str
     count: int = 1
@@ -30,9 +30,10 @@ class WriteError(Fault, frozen=True, kw_only=True, tag="write-error"):
 
 
 class SyncError(Fault, frozen=True, kw_only=True, tag="sync-error"):
-    """The next `count` syncs fail (EIO), and what they should have made durable is never: a
-    later sync does not write it again (Rebello et al., "Can Applications Recover from fsync
-    Failures?", 2020)."""
+    """The next `count` syncs fail with EIO, and the affected writes never become durable.
+
+    See Rebello et al., "Can Applications Recover from fsync Failures?", 2020.
+    """
 
     node: str
     count: int = 1
@@ -40,15 +41,14 @@ class SyncError(Fault, frozen=True, kw_only=True, tag="sync-error"):
 
 
 class TornWrite(Fault, frozen=True, kw_only=True, tag="torn-write"):
-    """A machine loses power in the midst of its next write of more than a sector: the sectors
-    of its first half are there."""
+    """Power fails halfway through the next write that spans more than one sector."""
 
     node: str
     for_s: float
 
 
 class LostWrite(Fault, frozen=True, kw_only=True, tag="lost-write"):
-    """The next write of at least `min_bytes` is acknowledged and never happens."""
+    """The next write of at least `min_bytes` is acknowledged but never reaches the disk."""
 
     node: str
     min_bytes: int = 1
@@ -56,8 +56,7 @@ class LostWrite(Fault, frozen=True, kw_only=True, tag="lost-write"):
 
 
 class MisdirectedWrite(Fault, frozen=True, kw_only=True, tag="misdirected-write"):
-    """The next write of at least `min_bytes` lands at another place of the disk: elsewhere in
-    the same file, or in the file that was made before it."""
+    """The next write of at least `min_bytes` lands at the wrong offset or in an older file."""
 
     node: str
     min_bytes: int = 1
@@ -65,7 +64,7 @@ class MisdirectedWrite(Fault, frozen=True, kw_only=True, tag="misdirected-write"
 
 
 class BitRot(Fault, frozen=True, kw_only=True, tag="bit-rot"):
-    """One byte of a node's copy of a file decays on the disk."""
+    """One bit of a stored file flips."""
 
     node: str
     path: str
@@ -73,7 +72,7 @@ class BitRot(Fault, frozen=True, kw_only=True, tag="bit-rot"):
 
 
 class SlowSync(Fault, frozen=True, kw_only=True, tag="slow-sync"):
-    """Each sync of a node's disk takes `seconds` longer."""
+    """Every sync takes `seconds` longer."""
 
     node: str
     seconds: float
@@ -81,14 +80,14 @@ class SlowSync(Fault, frozen=True, kw_only=True, tag="slow-sync"):
 
 
 class ReadOnlyDisk(Fault, frozen=True, kw_only=True, tag="read-only-disk"):
-    """A node's disk was remounted read-only (EROFS)."""
+    """A node's disk is remounted read-only (EROFS)."""
 
     node: str
     for_s: float
 
 
 class VanishedFile(Fault, frozen=True, kw_only=True, tag="vanished-file"):
-    """A file is gone from a node's disk; who has it open still reads it."""
+    """A file is unlinked without the node's knowledge. Open handles remain valid."""
 
     node: str
     path: str

@@ -1,4 +1,4 @@
-"""What befalls packets and connections."""
+"""Network faults."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from sim.network.impairment import Carrier
 
 
 class Partition(Fault, frozen=True, kw_only=True, tag="partition"):
-    """Nothing passes between `island` and all others; `one_way` only cuts what leaves it."""
+    """`island` is cut off from all other nodes. `one_way` drops only its outbound traffic."""
 
     island: tuple[str, ...]
     for_s: float
@@ -15,7 +15,7 @@ class Partition(Fault, frozen=True, kw_only=True, tag="partition"):
 
 
 class PartialPartition(Fault, frozen=True, kw_only=True, tag="partial-partition"):
-    """Nothing passes between `one` and `other`; everybody else sees both."""
+    """Two nodes cannot reach each other, but all other nodes can reach both."""
 
     one: str
     other: str
@@ -23,8 +23,7 @@ class PartialPartition(Fault, frozen=True, kw_only=True, tag="partial-partition"
 
 
 class FlappingPartition(Fault, frozen=True, kw_only=True, tag="flapping-partition"):
-    """`island` is cut off for the first half of every `every_s`; `one_way` only cuts what leaves
-    it."""
+    """A `Partition` that is active during the first half of every `every_s` seconds."""
 
     island: tuple[str, ...]
     every_s: float
@@ -33,29 +32,28 @@ class FlappingPartition(Fault, frozen=True, kw_only=True, tag="flapping-partitio
 
 
 class Isolation(Fault, frozen=True, kw_only=True, tag="isolation"):
-    """One node is cut off from everybody."""
+    """One node is cut off from all others."""
 
     node: str
     for_s: float
 
 
 class DatagramsBlocked(Fault, frozen=True, kw_only=True, tag="datagrams-blocked"):
-    """A firewall drops the datagrams to and from a node; streams pass."""
+    """A firewall drops a node's UDP traffic in both directions."""
 
     node: str
     for_s: float
 
 
 class StreamsBlocked(Fault, frozen=True, kw_only=True, tag="streams-blocked"):
-    """A firewall drops the streams to and from a node; datagrams pass."""
+    """A firewall drops a node's TCP traffic in both directions."""
 
     node: str
     for_s: float
 
 
 class Loss(Fault, frozen=True, kw_only=True, tag="loss"):
-    """Every link loses this share of its packets; if `nodes` are named, only their links do, if
-    a `carrier` is, only its packets are lost."""
+    """Random packet loss, optionally restricted to some `nodes` or to one `carrier`."""
 
     probability: float
     for_s: float
@@ -64,9 +62,7 @@ class Loss(Fault, frozen=True, kw_only=True, tag="loss"):
 
 
 class BurstyLoss(Fault, frozen=True, kw_only=True, tag="bursty-loss"):
-    """Every link is good or bad (Gilbert 1960, Elliott 1963): packets are lost only while it is
-    bad, `loss` of them. A packet makes a good link bad with `enter`, a bad one good with `exit`.
-    """
+    """Packet loss in bursts on every link. See `BurstLossModel` for the parameters."""
 
     enter: float
     exit: float
@@ -75,14 +71,14 @@ class BurstyLoss(Fault, frozen=True, kw_only=True, tag="bursty-loss"):
 
 
 class Duplication(Fault, frozen=True, kw_only=True, tag="duplication"):
-    """Every link delivers this share of its datagrams twice."""
+    """Every link duplicates datagrams with the given probability."""
 
     probability: float
     for_s: float
 
 
 class Reordering(Fault, frozen=True, kw_only=True, tag="reordering"):
-    """Every link holds this share of its datagrams back by up to `seconds`; later ones overtake."""
+    """Every link delays some datagrams by up to `seconds`, so that they arrive out of order."""
 
     probability: float
     seconds: float
@@ -90,7 +86,7 @@ class Reordering(Fault, frozen=True, kw_only=True, tag="reordering"):
 
 
 class Replay(Fault, frozen=True, kw_only=True, tag="replay"):
-    """Somebody on the path catches datagrams of `node` and sends them again `after_s` later."""
+    """An on-path attacker captures datagrams from `node` and resends them after `after_s`."""
 
     node: str
     probability: float
@@ -99,14 +95,14 @@ class Replay(Fault, frozen=True, kw_only=True, tag="replay"):
 
 
 class Corruption(Fault, frozen=True, kw_only=True, tag="corruption"):
-    """Every link flips a bit in this share of its datagrams."""
+    """Every link flips one bit of a datagram with the given probability."""
 
     probability: float
     for_s: float
 
 
 class Delay(Fault, frozen=True, kw_only=True, tag="delay"):
-    """A latency spike: everything to and from a node takes longer."""
+    """A node's traffic is delayed by `seconds` in both directions."""
 
     node: str
     seconds: float
@@ -114,7 +110,7 @@ class Delay(Fault, frozen=True, kw_only=True, tag="delay"):
 
 
 class Jitter(Fault, frozen=True, kw_only=True, tag="jitter"):
-    """Everything to and from a node takes longer by a random time of up to `seconds`."""
+    """A node's traffic is delayed by a random time of up to `seconds` in both directions."""
 
     node: str
     seconds: float
@@ -122,8 +118,7 @@ class Jitter(Fault, frozen=True, kw_only=True, tag="jitter"):
 
 
 class BandwidthCap(Fault, frozen=True, kw_only=True, tag="bandwidth-cap"):
-    """What a node sends is shaped to `bytes_per_s` with a short queue: datagrams that find it
-    full are lost, streams slow down."""
+    """A node's uplink is rate-limited with a short queue, which drops excess datagrams."""
 
     node: str
     bytes_per_s: float
@@ -131,7 +126,7 @@ class BandwidthCap(Fault, frozen=True, kw_only=True, tag="bandwidth-cap"):
 
 
 class Bufferbloat(Fault, frozen=True, kw_only=True, tag="bufferbloat"):
-    """The same with a queue that never drops: bulk makes everything behind it late."""
+    """A node's uplink is rate-limited with an unbounded queue, so bulk data delays everything."""
 
     node: str
     bytes_per_s: float
@@ -139,8 +134,7 @@ class Bufferbloat(Fault, frozen=True, kw_only=True, tag="bufferbloat"):
 
 
 class MtuBlackHole(Fault, frozen=True, kw_only=True, tag="mtu-black-hole"):
-    """Packets to and from a node that are larger than `mtu_bytes` vanish without a word:
-    handshakes pass, full segments do not."""
+    """A node's packets larger than `mtu_bytes` are silently dropped in both directions."""
 
     node: str
     mtu_bytes: int
@@ -148,15 +142,13 @@ class MtuBlackHole(Fault, frozen=True, kw_only=True, tag="mtu-black-hole"):
 
 
 class HalfOpen(Fault, frozen=True, kw_only=True, tag="half-open"):
-    """A firewall forgets the connections that a node has: they carry nothing any more and
-    neither end is told. New ones work."""
+    """A firewall silently drops a node's established connections. New connections work."""
 
     node: str
 
 
 class Reset(Fault, frozen=True, kw_only=True, tag="reset"):
-    """The next `count` connections on which a node sends a message are reset in the midst of
-    it."""
+    """The next `count` connections on which a node sends are reset mid-message."""
 
     node: str
     count: int = 1
@@ -164,7 +156,7 @@ class Reset(Fault, frozen=True, kw_only=True, tag="reset"):
 
 
 class SlowLoris(Fault, frozen=True, kw_only=True, tag="slow-loris"):
-    """A stranger opens `connections` to a node, and sends a byte a second on each."""
+    """An outsider opens `connections` to a node and sends one byte per second on each."""
 
     node: str
     connections: int
@@ -172,14 +164,14 @@ class SlowLoris(Fault, frozen=True, kw_only=True, tag="slow-loris"):
 
 
 class FullBacklog(Fault, frozen=True, kw_only=True, tag="full-backlog"):
-    """A node's accept backlog is full: dials to it are not answered."""
+    """A node's accept backlog is full, so connection attempts time out."""
 
     node: str
     for_s: float
 
 
 class AddressChange(Fault, frozen=True, kw_only=True, tag="address-change"):
-    """A node is killed and comes back at an address that nobody knows."""
+    """A node is killed and restarts with a new IP address."""
 
     node: str
 

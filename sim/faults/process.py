@@ -1,4 +1,4 @@
-"""What befalls processes and their machines."""
+"""Process and machine faults."""
 
 from __future__ import annotations
 
@@ -8,49 +8,47 @@ from sim.faults.base import Fault
 
 
 class Kill(Fault, frozen=True, kw_only=True, tag="kill"):
-    """SIGKILL of a node: nothing it holds in memory survives, its disk does."""
+    """A node receives SIGKILL. Its disk, including unsynced writes, survives."""
 
     node: str
 
 
 class PowerLoss(Fault, frozen=True, kw_only=True, tag="power-loss"):
-    """The machine goes off: no goodbye from its kernel; of its unsynced writes some are lost,
-    the last perhaps torn, or all of them."""
+    """A machine loses power. Connections go silent, and some or all unsynced writes are lost."""
 
     node: str
     lost: Literal["some", "all"] = "some"
 
 
 class Restart(Fault, frozen=True, kw_only=True, tag="restart"):
-    """A dead node starts again, on its disk or (`wiped`) on an empty one with the same key."""
+    """A stopped node restarts. With `wiped`, it keeps its key but has an empty disk."""
 
     node: str
     wiped: bool = False
 
 
 class OldSnapshot(Fault, frozen=True, kw_only=True, tag="old-snapshot"):
-    """A node's disk is imaged; `after_s` later the node is killed and starts again on the
-    image, as after a restore of its machine."""
+    """A node's disk is snapshotted; after `after_s` the node restarts from that snapshot."""
 
     node: str
     after_s: float
 
 
 class Leave(Fault, frozen=True, kw_only=True, tag="leave"):
-    """A node leaves in order and ends."""
+    """A node leaves the cluster gracefully and exits."""
 
     node: str
 
 
 class Pause(Fault, frozen=True, kw_only=True, tag="pause"):
-    """SIGSTOP for a while: its kernel answers, the node does not."""
+    """A node receives SIGSTOP for `for_s` seconds. Its kernel keeps accepting traffic."""
 
     node: str
     for_s: float
 
 
 class Stall(Fault, frozen=True, kw_only=True, tag="stall"):
-    """A node's event loop is blocked again and again: for `stall_s` out of every `every_s`."""
+    """A node's event loop blocks for `stall_s` out of every `every_s` seconds."""
 
     node: str
     stall_s: float
@@ -59,8 +57,7 @@ class Stall(Fault, frozen=True, kw_only=True, tag="stall"):
 
 
 class SlowCpu(Fault, frozen=True, kw_only=True, tag="slow-cpu"):
-    """A node's processor is slow or stolen: each step of its tasks takes `step_s` seconds, one
-    after the other."""
+    """A node's CPU is starved: each task step takes `step_s` seconds."""
 
     node: str
     step_s: float
@@ -68,7 +65,7 @@ class SlowCpu(Fault, frozen=True, kw_only=True, tag="slow-cpu"):
 
 
 class RollingRestart(Fault, frozen=True, kw_only=True, tag="rolling-restart"):
-    """The nodes are killed and started again one after the other, each down for `down_s`."""
+    """Nodes are killed and restarted one at a time, each staying down for `down_s`."""
 
     nodes: tuple[str, ...]
     down_s: float
@@ -76,14 +73,13 @@ class RollingRestart(Fault, frozen=True, kw_only=True, tag="rolling-restart"):
 
 
 class SchedulerDeath(Fault, frozen=True, kw_only=True, tag="scheduler-death"):
-    """All nodes with the role scheduler are killed at once, and are back after `down_s`."""
+    """All schedulers are killed simultaneously and restart after `down_s`."""
 
     down_s: float
 
 
 class CrashLoop(Fault, frozen=True, kw_only=True, tag="crash-loop"):
-    """A node is killed, comes back, and is killed `up_s` after that, `times` times; then it
-    stays up."""
+    """A node is killed and restarted `times` times, running for `up_s` in between."""
 
     node: str
     times: int
@@ -92,14 +88,14 @@ class CrashLoop(Fault, frozen=True, kw_only=True, tag="crash-loop"):
 
 
 class FlashJoin(Fault, frozen=True, kw_only=True, tag="flash-join"):
-    """`count` machines that nobody has seen join at once, stay for a while and are killed."""
+    """`count` new nodes join simultaneously and are killed after `for_s` seconds."""
 
     count: int
     for_s: float
 
 
 class ClonedKey(Fault, frozen=True, kw_only=True, tag="cloned-key"):
-    """A second machine starts with the key and the disk of `node`, and is killed later."""
+    """A second machine runs for `for_s` seconds with a copy of the key and disk of `node`."""
 
     node: str
     for_s: float

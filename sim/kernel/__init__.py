@@ -1,1 +1,4 @@
-"""Virtual time, seeded chance, simulated processes: what makes a run repeatable."""
+"""The deterministic core: virtual time, seeded randomness and simulated processes.
+
+Start with `engine`, which combines the other modules into a reproducible `trio.run`.
+"""

@@ -1,8 +1,7 @@
-"""Runs an async function in a world of its own, repeatably.
+"""Run an async function deterministically on virtual time.
 
-A few private names of Trio are used (`TRIO_INTERNALS`): the switch and the generator of the
-scheduling order, and the run queue, which `ProcessRunQueue` replaces to stop and kill simulated
-processes. Each run asserts that they are there, so that another version of Trio fails loudly.
+This depends on Trio internals (`TRIO_INTERNALS`) to seed the scheduling order and replace the run
+queue. Every run checks for them, so an incompatible Trio fails with a clear error.
 """
 
 from __future__ import annotations
@@ -30,15 +29,15 @@ TRIO_INTERNALS: tuple[tuple[Any, tuple[str, ...]], ...] = (
     (trio_run.Runner, ("runq", "entry_queue", "waiting_for_idle", "main_task")),
     (trio_run.Task, ("_counter", "context")),
 )
-"""What the simulator uses of Trio beyond its public interface."""
+"""The private Trio attributes that the simulator depends on."""
 
 
 class UnsupportedTrioVersion(AssertionError):
-    """This version of Trio is not the one that the simulator was made for."""
+    """The installed Trio lacks internals that the simulator depends on."""
 
 
 def check_trio_internals() -> None:
-    """Raises `UnsupportedTrioVersion` if a private name of Trio is gone."""
+    """Raise `UnsupportedTrioVersion` if a required private attribute is missing."""
     missing = [
         f"{getattr(owner, '__qualname__', owner.__name__)}.{name}"
         for owner, names in TRIO_INTERNALS
@@ -54,7 +53,7 @@ def check_trio_internals() -> None:
 
 
 class SimulationAborted(Exception):
-    """The run was cut short: a deadlock, or the limit of virtual time."""
+    """The run deadlocked or reached its virtual time limit."""
 
 
 def run(
@@ -64,10 +63,9 @@ def run(
     limit_s: float = math.inf,
     guard: LeakGuard | None = None,
 ) -> R:
-    """Runs `main(clock, streams)` on virtual time. The same seed gives the same run; `guard`
-    hears of what project code in simulated nodes reaches for past its seams.
+    """Run `main(clock, streams)` on virtual time. The same seed gives the same run.
 
-    Raises `SimulationAborted` at a deadlock or after `limit_s` virtual seconds.
+    Raises `SimulationAborted` on a deadlock or after `limit_s` virtual seconds.
     """
     check_trio_internals()
     clock, streams, guard = SimClock(limit_s), RandomStreams(seed), guard or LeakGuard()
@@ -101,7 +99,7 @@ def run(
 
 
 def _describe_waiting_tasks() -> list[str]:
-    """Each task and the innermost lines of the project's that it waits in."""
+    """Return each task's process name and innermost stack frames."""
     found: list[str] = []
     nurseries = [current_runner().main_task] if current_runner().main_task else []
     for task in nurseries:  # grows while it is walked

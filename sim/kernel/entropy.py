@@ -1,9 +1,7 @@
-"""Everything random, drawn from one seed by named streams.
+"""Derive all randomness from one seed.
 
-A stream is named by what draws from it (`node/n1`, `link/10.0.0.1/10.0.0.2`, `workload`), so
-that one more draw in one place changes nothing in another. `controlled()` also takes over what
-libraries reach for behind our back: `os.urandom` (websocket masks and keys, `uuid4`,
-`secrets`), the global `random`, the wall clock and threads. `sim.kernel.leak_guard` refuses the rest.
+Each consumer has its own named stream (`node/n1`, `workload`), so an extra draw in one place does
+not affect any other. `patch_nondeterminism` covers the sources that libraries use directly.
 """
 
 from __future__ import annotations
@@ -31,34 +29,33 @@ WALL_EPOCH_S = 1_800_000_000.0
 
 
 class RandomStreams:
-    """The named random streams of one seed."""
+    """Independent random number generators derived from one seed."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
         self._streams: dict[str, random.Random] = {}
 
     def get(self, name: str) -> random.Random:
-        """The stream `name`; the same object at each call."""
+        """Return the shared generator for `name`, creating it on first use."""
         if name not in self._streams:
             self._streams[name] = self.create(name)
         return self._streams[name]
 
     def create(self, name: str) -> random.Random:
-        """The stream `name` from its beginning."""
+        """Return a new generator for `name` in its initial state."""
         digest = hashlib.blake2b(f"{self.seed}/{name}".encode(), digest_size=32).digest()
         return random.Random(int.from_bytes(digest, "big"))
 
 
 CURRENT_STREAM: ContextVar[random.Random | None] = ContextVar("current_stream", default=None)
-"""Where the running task's `os.urandom` comes from; set at the root task of each process."""
+"""The source of `os.urandom` for the current task, set for each simulated process."""
 
 
 @contextmanager
 def patch_nondeterminism(
     streams: RandomStreams, clock: SimClock, guard: LeakGuard
 ) -> Iterator[None]:
-    """Replaces the sources of nondeterminism while the world runs; project code in a node may
-    not even ask for them."""
+    """Replace `os.urandom`, `random`, the wall clock and threads with deterministic versions."""
     fallback = streams.get("world/urandom")
 
     def urandom(count: int) -> bytes:

@@ -1,4 +1,4 @@
-"""The heap of events: what happens next in a simulated world, and when."""
+"""The priority queue of scheduled events."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any
 
 Callback = Callable[..., None]
 _SLOTS_PER_S = 128.0
-"""A power of two, so that slots begin at exact instants."""
+"""A power of two, so that slot boundaries are exact in floating point."""
 
 
 class Timer:
-    """An event that can be called off."""
+    """A cancellable event."""
 
     __slots__ = ("_args", "_callback", "when")
 
@@ -23,38 +23,35 @@ class Timer:
 
     @property
     def is_pending(self) -> bool:
-        """Whether the event is still to happen."""
         return self._callback is not None
 
     def cancel(self) -> None:
-        """The event will not happen."""
         self._callback = None
 
     def fire(self) -> None:
-        """Lets the event happen, unless it was cancelled."""
+        """Run the callback unless the timer was cancelled."""
         callback, self._callback = self._callback, None
         if callback is not None:
             callback(*self._args)
 
 
 class EventHeap:
-    """Events by their instant; those of one instant in the order in which they were made.
+    """Events ordered by time, then by insertion.
 
-    A calendar queue (Brown, 1988) of two levels: what happens within the present slot of time is
-    on a heap, what comes later lies unsorted in the list of its slot. The heap stays small, and
-    most events are made for later.
+    A two-level calendar queue (Brown, 1988): only the current time slot is kept as a heap, and
+    later slots are unsorted lists. Most events are far in the future, so the heap stays small.
     """
 
     def __init__(self) -> None:
         self.events: list[tuple[float, int, Callback, tuple[Any, ...]]] = []
-        """The heap of the present slot, by (instant, order)."""
+        """The heap of the current slot, keyed by (time, sequence number)."""
         self._sequence = 0
         self._slot_end = 0.0
         self._future_slots: dict[int, list[tuple[float, int, Callback, tuple[Any, ...]]]] = {}
         self._slots: list[int] = []
 
     def push(self, when: float, callback: Callback, *args: Any) -> None:
-        """`work(*args)` happens at `when`."""
+        """Schedule `callback(*args)` at `when`."""
         self._sequence = sequence = self._sequence + 1
         if when < self._slot_end:
             heapq.heappush(self.events, (when, sequence, callback, args))
@@ -67,30 +64,29 @@ class EventHeap:
         later.append((when, sequence, callback, args))
 
     def push_timer(self, when: float, callback: Callback, *args: Any) -> Timer:
-        """The same, but it can be cancelled."""
+        """Schedule `callback(*args)` at `when` and return a cancellable timer."""
         timer = Timer(when, callback, args)
         self.push(when, timer.fire)
         return timer
 
     def has_event(self, until: float) -> bool:
-        """Whether something happens up to `until`; if so, it is first on `events`."""
+        """Return whether an event is due by `until`, loading the next slot if necessary."""
         while not self.events:
             if not self._slots or self._slots[0] > until * _SLOTS_PER_S:
                 return False
             slot = heapq.heappop(self._slots)
-            # In place, so that whoever looks at the list sees the next slot in it.
+            # Extend in place, because callers may hold a reference to the list.
             self.events.extend(self._future_slots.pop(slot))
             heapq.heapify(self.events)
             self._slot_end = (slot + 1) / _SLOTS_PER_S
         return self.events[0][0] <= until
 
     def pop(self) -> tuple[float, Callback, tuple[Any, ...]]:
-        """Takes the next event off: its instant, the work and its arguments."""
+        """Remove the next event and return its time, callback and arguments."""
         when, _, callback, args = heapq.heappop(self.events)
         return when, callback, args
 
     def clear(self) -> None:
-        """Nothing happens any more."""
         self.events.clear()
         self._future_slots.clear()
         self._slots.clear()

@@ -1,14 +1,11 @@
-"""The leak guard: project code inside a simulated node may not reach the real world.
+"""Detect production code that bypasses `Env` inside a simulated node.
 
-Real time, chance, threads, sockets and files, reached past the seams of
-`gossipcache/system/env.py`,
-are an error where it happens, and a violation of the run even if that error is swallowed.
-Libraries are served instead, from the seed and from virtual time: the websocket library draws
-its masks, nacl its keys, logging reads the clock. Who asked is told by the stack: the first
+Using real time, randomness, threads, sockets or files raises an error, and is also recorded in case
+the error is swallowed. Third-party libraries are exempt. A call is attributed to the first stack
 frame outside the standard library and Trio.
 
-What C code or a name imported earlier reaches (`from time import monotonic`) is not seen here;
-`tests/test_layers.py` forbids those imports.
+Calls from C code or through `from time import monotonic` cannot be intercepted;
+`tests/test_layers.py` forbids such imports.
 """
 
 from __future__ import annotations
@@ -33,7 +30,7 @@ from sim.kernel.process import CURRENT_PROCESS
 
 PROJECT = "gossipcache"
 _EXEMPT_MODULES = frozenset({"logging"})
-"""Modules of the standard library that work on their own account, whoever calls them."""
+"""Standard library modules that are exempt even when production code calls them."""
 _WRAPPER_MODULES = frozenset({"sim.kernel.leak_guard", "sim.kernel.entropy"})
 _FORBIDDEN_CALLS: tuple[tuple[Any, str, str], ...] = (
     *((time, name, f"time.{name}") for name in ("monotonic", "monotonic_ns", "perf_counter")),
@@ -47,22 +44,22 @@ _FORBIDDEN_CALLS: tuple[tuple[Any, str, str], ...] = (
     (io, "open", "a real file"),
     (os, "open", "a real file"),
 )
-"""What is forbidden to project code and left as it is for all others."""
+"""Calls that production code must not make: (owner, attribute, description)."""
 
 
 class NondeterminismLeak(AssertionError):
-    """Simulated code reached for the real world."""
+    """Simulated code used a real, nondeterministic resource."""
 
 
 class LeakGuard:
-    """Counts what project code in simulated nodes reached for."""
+    """A recorder of forbidden calls made by production code in simulated nodes."""
 
     def __init__(self) -> None:
         self.leaks: list[str] = []
         self.on_leak: Callable[[str], None] = lambda leak: None
 
     def check(self, resource: str) -> None:
-        """Raises `NondeterminismLeak` if project code in a simulated node wants `what`."""
+        """Raise `NondeterminismLeak` if the caller is production code in a simulated node."""
         process = CURRENT_PROCESS.get()
         caller = None if process is None else _find_project_caller()
         if process is not None and caller is not None:
@@ -73,7 +70,7 @@ class LeakGuard:
 
     @contextmanager
     def patch_forbidden_calls(self) -> Iterator[None]:
-        """While inside, what is refused is checked; `entropy` asks for what it serves."""
+        """Wrap each forbidden call with `check` for the duration of the context."""
         with ExitStack() as stack:
             for owner, name, resource in _FORBIDDEN_CALLS:
                 checked = self._wrap(getattr(owner, name), resource)
@@ -89,7 +86,7 @@ class LeakGuard:
 
 
 def _find_project_caller() -> str | None:
-    """The module and line of project code that asks; None if somebody else does."""
+    """Return `module:line` of the calling production code, or None for any other caller."""
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
         module = str(frame.f_globals.get("__name__", ""))
@@ -106,12 +103,11 @@ def _find_project_caller() -> str | None:
 
 
 class ForbiddenSocketFactory(trio.abc.SocketFactory):
-    """Refuses to make a socket, whoever asks."""
+    """A socket factory that rejects every caller."""
 
     def __init__(self, guard: LeakGuard) -> None:
         self._guard = guard
 
     def socket(self, *_: object, **__: object) -> trio.socket.SocketType:
-        """Raises `NondeterminismLeak`."""
         self._guard.check("a real socket")
         raise NondeterminismLeak("simulated code opened a real socket")

@@ -1,4 +1,4 @@
-"""The processes of simulated nodes, as Trio's scheduler sees them: stopped, killed, slow."""
+"""Suspend, kill and slow down groups of Trio tasks as if they were OS processes."""
 
 from __future__ import annotations
 
@@ -17,16 +17,14 @@ from sim.kernel.event_heap import Timer
 
 
 class SimProcess:
-    """The tasks of one incarnation of a simulated node, as the scheduler sees them."""
+    """The tasks of one simulated node process."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.entropy: random.Random | None = None
-        """What `os.urandom` draws from in its tasks."""
+        """The source of `os.urandom` for this process."""
         self.deferred_wakeups = 0
-        """How many wake-ups were ever kept back."""
         self.delayed_steps = 0
-        """How many steps ever waited for a slow processor."""
         self._suspend_count = 0
         self._suspended_tasks: list[trio.lowlevel.Task] = []
         self._clock: SimClock | None = None
@@ -36,10 +34,9 @@ class SimProcess:
         self._step_timer: Timer | None = None
 
     def suspend(self) -> None:
-        """SIGSTOP: none of its tasks runs from now on, wake-ups and timers pile up.
+        """Stop scheduling the process's tasks, like SIGSTOP. Calls nest.
 
-        Held for ever it is SIGKILL: not even a `finally` block runs. Held twice it has to be
-        released twice.
+        Never resuming is equivalent to SIGKILL: not even `finally` blocks run.
         """
         queue = current_runner().runq
         self._suspend_count += 1
@@ -49,7 +46,7 @@ class SimProcess:
             self._suspended_tasks.append(task)
 
     def resume(self) -> None:
-        """SIGCONT: all that has piled up runs, unless something else holds it too."""
+        """Undo one `suspend`, like SIGCONT."""
         self._suspend_count = max(0, self._suspend_count - 1)
         if not self._suspend_count:
             held, self._suspended_tasks = self._suspended_tasks, []
@@ -58,25 +55,24 @@ class SimProcess:
 
     @property
     def is_suspended(self) -> bool:
-        """Whether its tasks stand still."""
         return self._suspend_count > 0
 
     def force_resume(self) -> None:
-        """Whatever held its tasks or slowed them down, they run."""
+        """Clear all suspensions and slowdowns."""
         self._step_s, self._suspend_count = 0.0, 0
         self._suspended_tasks += self._drain_cpu_queue()
         self.resume()
 
     def slow_down(self, clock: SimClock, step_s: float) -> None:
-        """From now on each step of a task occupies the process's one core for `step_s` virtual
-        seconds; tasks that could run meanwhile wait their turn. 0 ends it."""
+        """Make each task step occupy the process's single core for `step_s` seconds (0
+        disables)."""
         self._clock, self._step_s = clock, step_s
         if not step_s:
             for task in self._drain_cpu_queue():
                 current_runner().runq.append(task)
 
     def defer_task(self, task: trio.lowlevel.Task) -> bool:
-        """Whether `task`, now runnable, is kept back."""
+        """Hold back a runnable task if the process is suspended or busy; return whether it was."""
         if self._suspend_count:
             self.deferred_wakeups += 1
             self._suspended_tasks.append(task)
@@ -88,7 +84,7 @@ class SimProcess:
         )
 
     def _queue_for_cpu(self, clock: SimClock, task: trio.lowlevel.Task) -> bool:
-        """Books the core for one step of `task`, or queues it while the core is occupied."""
+        """Reserve the CPU for one step, or queue `task` and return True if the CPU is busy."""
         if not self._waiting and clock.now >= self._free_at:
             self._free_at = clock.now + self._step_s
             return False
@@ -115,23 +111,21 @@ class SimProcess:
 
 
 CURRENT_PROCESS: ContextVar[SimProcess | None] = ContextVar("process", default=None)
-"""The process a task belongs to; its children inherit it."""
+"""The process of the current task, inherited by child tasks."""
 
 
 class ProcessRunQueue(deque[trio.lowlevel.Task]):
-    """Trio's run queue, which leaves out the tasks of held processes."""
+    """A replacement for Trio's run queue that holds back the tasks of suspended processes."""
 
     def append(self, task: trio.lowlevel.Task) -> None:
-        """Called by Trio when `task` becomes runnable."""
         process = task.context.get(CURRENT_PROCESS)
         if process is None or not process.defer_task(task):
             self.force_append(task)
 
     def force_append(self, task: trio.lowlevel.Task) -> None:
-        """Lets `task` run in the next pass of the loop."""
+        """Queue `task` regardless of the state of its process."""
         super().append(task)
 
 
 def current_runner() -> Any:
-    """Trio's run loop."""
     return trio_run.GLOBAL_RUN_CONTEXT.runner

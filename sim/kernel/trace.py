@@ -1,5 +1,4 @@
-"""The witness of a run: a rolling digest over every byte on every wire and disk, each with
-its virtual instant. Two runs of a seed are the same run exactly if their digests are equal."""
+"""A rolling digest of all network and disk activity. Equal digests mean identical runs."""
 
 from __future__ import annotations
 
@@ -12,15 +11,14 @@ from sim.kernel.clock import SimClock
 
 
 class TrafficObserver(Protocol):
-    """Somebody who listens on the wires; no run depends on it."""
+    """A passive observer of network traffic."""
 
     def on_delivery(self, kind: str, where: str, data: bytes, sent_s: float, now: float) -> None:
-        """`data` arrived, which left at `sent_s`; `where` is `source>target`."""
+        """Observe delivered data. `where` has the form `source>target`."""
 
 
 class Trace:
-    """Folds events into a digest; with `log`, also writes each as a JSON line, so that two
-    runs that differ can be compared to their first different line."""
+    """The digest of a run, with an optional JSON Lines log for finding where two runs diverge."""
 
     def __init__(self, clock: SimClock, log: TextIO | None = None) -> None:
         self._clock = clock
@@ -31,13 +29,13 @@ class Trace:
         self.events = 0
 
     def record_delivery(self, kind: str, where: str, data: bytes, sent_s: float) -> None:
-        """Adds the arrival of `data`, which left at `sent_s`."""
+        """Record the delivery of `data` and notify the traffic observer."""
         self.record(kind, where, data)
         if self.tap is not None and not self._closed:
             self.tap.on_delivery(kind, where, data, sent_s, self._clock.now)
 
     def record(self, kind: str, where: str, data: bytes = b"") -> None:
-        """Adds one event: what happened, where, and the bytes."""
+        """Add an event to the digest."""
         if self._closed:
             return
         self.events += 1
@@ -55,6 +53,6 @@ class Trace:
             self._log.write(json.dumps(line) + "\n")
 
     def close(self) -> str:
-        """The digest in hex; what comes later (the tearing down) is not part of the run."""
+        """Return the hex digest and ignore later events, which belong to teardown."""
         self._closed = True
         return self._state.hexdigest()

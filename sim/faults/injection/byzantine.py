@@ -1,4 +1,4 @@
-"""Applies the lies of admitted nodes."""
+"""Handlers for the faults in `sim.faults.byzantine`."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ from sim.network.stream import SimStream
 
 ANSWER_TIMEOUT_S = 5.0
 _DISCONNECT_TIMEOUT_S = 20.0
-"""How long a victim may take to hang up."""
+"""Time within which a victim must disconnect an attacker."""
 _CBOR_BOMBS = (
     b"\x81" * 60_000 + b"\x00",  # an array in an array in an array …
     b"\x9b\x7f" + b"\xff" * 7,  # an array of 2^63 items
@@ -78,7 +78,7 @@ async def _inject_lying_parent(injection: Injection, fault: LyingParent) -> HitC
     async def handle_inline_request(
         peer: Peer, request: InlineContentRequest
     ) -> InlineContentResponse:
-        """Content also travels in replies."""
+        """Corrupt inline content too, because it bypasses the piece channel."""
         response: InlineContentResponse = await honest(peer, request)
         if tamper not in tamperers:
             return response
@@ -173,8 +173,7 @@ async def _expect_disconnects(
     victim: str,
     *attacks: Callable[[NodeConnection], Awaitable[None]],
 ) -> HitCounter:
-    """Opens a connection for each of `provocations`; bites those on which the victim hung up.
-    A victim that does not is a violation."""
+    """Run each attack on a new connection, and report a violation unless the victim closes it."""
     if injection.running_instance(attacker) is None or injection.running_instance(victim) is None:
         return no_hits
     disconnects = 0
@@ -224,7 +223,7 @@ async def _is_disconnected_after(
         return True
 
     async def enforce_timeout() -> None:
-        """Time in which the victim stands still or is cut off does not count."""
+        """Enforce the timeout, excluding time in which the victim is paused or unreachable."""
         left_s = _DISCONNECT_TIMEOUT_S
         while left_s > 0:
             await trio.sleep(1.0)
@@ -236,7 +235,7 @@ async def _is_disconnected_after(
 
     with trio.CancelScope() as timeout_scope:
         return await run_with_background(enforce_timeout, attack_victim)
-    # A firewall may have forgotten the connection. Then nobody hears that the victim hung up.
+    # On a blackholed connection we cannot observe the victim's disconnect.
     return any(stream.is_blackholed for stream in opened)
 
 
@@ -314,14 +313,14 @@ async def _inject_forged_incarnation(injection: Injection, fault: ForgedIncarnat
 
 
 def _lookup_victim(injection: Injection, attacker: str, victim: str) -> Member | None:
-    """What the liar knows of its victim; None if one of them is not there."""
+    """Return the attacker's view of the victim, or None if either is unavailable."""
     if injection.running_instance(attacker) is None or victim not in injection.cluster.machines:
         return None
     return forged_gossip.lookup_member(injection.cluster, attacker, victim)
 
 
 def _sum_metric(injection: Injection, metric: str, name: str | None = None) -> int:
-    """A counter of one running node, or of all together."""
+    """Return a counter's value on one node, or its sum over all running nodes."""
     names = injection.cluster.running_names() if name is None else [name]
     instances = [injection.running_instance(node_name) for node_name in names]
     return sum(
@@ -330,24 +329,23 @@ def _sum_metric(injection: Injection, metric: str, name: str | None = None) -> i
 
 
 class _ByzantineChannel:
-    """A `PieceChannel` that is honest; liars override what they lie about."""
+    """A transparent `PieceChannel` proxy. Subclasses override methods to misbehave."""
 
     def __init__(self, inner: Any, misbehaviors: list[str]) -> None:
         self.inner = inner
         self.misbehaviors = misbehaviors
-        """What was ever said that is not so."""
+        """One entry per misbehavior, used to count the fault's hits."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.inner, name)
 
 
 class _TruncatingChannel(_ByzantineChannel):
-    """Sends the first half of each piece and hangs up."""
+    """A channel that closes halfway through each piece."""
 
     async def send_piece(
         self, request_id: int, file: DiskFile, offset: int, count: int, *_pay: Any
     ) -> None:
-        """Sends what a parent that dies in the midst of a piece does."""
         self.misbehaviors.append(f"half of the piece at {offset}")
         prefix = encode_piece_prefix(request_id, count)
         half = file.read_at(offset, count // 2)
@@ -358,21 +356,19 @@ class _TruncatingChannel(_ByzantineChannel):
 
 
 class _ShortPieceChannel(_ByzantineChannel):
-    """Sends each piece a byte too short."""
+    """A channel that sends each piece one byte short."""
 
     async def send_piece(
         self, request_id: int, file: DiskFile, offset: int, count: int, *pay: Any
     ) -> None:
-        """Sends a frame that is whole, of a piece that is not."""
         self.misbehaviors.append(f"a short piece at {offset}")
         await self.inner.send_piece(request_id, file, offset, count - 1, *pay)
 
 
 class _FalseHaveChannel(_ByzantineChannel):
-    """Says that it has every piece, and refuses every other one that it is asked for."""
+    """A channel that advertises every piece and refuses every second request."""
 
     async def send(self, message: Message) -> None:
-        """Turns "I have some pieces" into "I have all"."""
         if isinstance(message, OpenTaskResponse) and not message.complete:
             message = OpenTaskResponse(complete=True)
         await self.inner.send(message)
@@ -380,7 +376,6 @@ class _FalseHaveChannel(_ByzantineChannel):
     async def send_piece(
         self, request_id: int, file: DiskFile, offset: int, count: int, *pay: Any
     ) -> None:
-        """Sends a piece, or says that it is not there."""
         if request_id % 2:
             self.misbehaviors.append(f"no piece at {offset}")
             await self.inner.send(PieceRefused(request_id=request_id))
@@ -389,27 +384,24 @@ class _FalseHaveChannel(_ByzantineChannel):
 
 
 class _MuteChannel(_ByzantineChannel):
-    """Accepts, and never says a word."""
+    """A channel that never responds."""
 
     async def send(self, message: Message) -> None:
-        """Says nothing, for as long as the child has patience."""
         self.misbehaviors.append(type(message).__name__)
         await trio.sleep_forever()
 
     async def send_piece(self, *_: Any) -> None:
-        """Sends nothing either."""
         await trio.sleep_forever()
 
 
 class _EndlessQueueChannel(_ByzantineChannel):
-    """Says of each piece that it still waits in the queue, for ever."""
+    """A channel that reports every request as queued, every two seconds, forever."""
 
     def __init__(self, inner: Any, misbehaviors: list[str]) -> None:
         super().__init__(inner, misbehaviors)
         self._request_id: int | None = None
 
     async def receive(self) -> Message:
-        """Keeps requests to itself, and answers each two seconds."""
         while True:
             with trio.move_on_after(2.0):
                 message: Message = await self.inner.receive()
@@ -422,6 +414,6 @@ class _EndlessQueueChannel(_ByzantineChannel):
 
 
 def _get_connection_manager(node: SimNode) -> Any:
-    """The connections of a node. Liars reach into them."""
+    """Return the node's private connection manager, so that its handlers can be replaced."""
     links: Any = node.services.transport
     return links._transport

@@ -1,4 +1,4 @@
-"""Applies what befalls wall clocks. They bite whoever reads the clock meanwhile."""
+"""Handlers for the faults in `sim.faults.clock`. Each read of a wrong clock counts as a hit."""
 
 from __future__ import annotations
 

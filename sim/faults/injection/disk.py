@@ -1,4 +1,4 @@
-"""Applies what befalls disks."""
+"""Handlers for the faults in `sim.faults.disk`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from sim.storage.inodes import Defect
 
 
 def _add_defect(injection: Injection, name: str, for_s: float, defect: Defect) -> HitCounter:
-    """A machine's disk has a `defect` for a while."""
+    """Add `defect` to a machine's disk for `for_s` seconds."""
     disk = _find_disk(injection, name)
     if disk is None:
         return no_hits
@@ -36,7 +36,7 @@ def _add_defect(injection: Injection, name: str, for_s: float, defect: Defect) -
 def _add_cache_masked_defect(
     injection: Injection, name: str, for_s: float, defect: Defect
 ) -> HitCounter:
-    """A write of a machine goes astray. The page cache hides that for a while."""
+    """Add a write defect that the page cache hides until it is dropped after `for_s` seconds."""
     disk = _find_disk(injection, name)
     if disk is not None:
         injection.schedule_undo(for_s, disk.medium.drop_cache)
@@ -128,7 +128,7 @@ async def _inject_vanished_file(injection: Injection, fault: VanishedFile) -> Hi
 
 
 def _make_hit_counter(disk: SimDisk, kind: str) -> HitCounter:
-    """How often a fault of `kind` took effect from now on."""
+    """Return a counter of the disk's hits of `kind` from now on."""
     before = disk.fault_hits.get(kind, 0)
     return lambda: disk.fault_hits.get(kind, 0) - before
 

@@ -1,8 +1,7 @@
-"""How a kind of fault says what it does: a function under `@applies(Kind)`.
+"""Register and call fault handlers.
 
-It gets the strike (the world, and when what it did is to end) and the fault, and returns how to
-count that it *bit*. A schedule may be changed by hand or shrunk: a fault whose node is dead, or
-not there, does nothing and bites nobody.
+A handler applies a fault and returns a counter of its hits. Schedules can be shrunk or edited by
+hand, so a handler must do nothing if its target is stopped or does not exist.
 """
 
 from __future__ import annotations
@@ -19,14 +18,14 @@ from sim.kernel.event_heap import Timer
 C = TypeVar("C")
 F = TypeVar("F", bound=Fault)
 HitCounter = Callable[[], int]
-"""How often a fault took effect so far."""
+"""Returns the number of times a fault has taken effect so far."""
 FaultHandler = Callable[["Injection", F], Awaitable[HitCounter]]
 
 _HANDLERS: dict[type[Fault], FaultHandler[Any]] = {}
 
 
 class Injection:
-    """One fault as it is applied."""
+    """One injected fault, with the timers that will undo it."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
@@ -40,9 +39,11 @@ class Injection:
         for_s: float,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        """Makes `condition` one of the `conditions` of a machine for `for_s` seconds. What holds
-        at an instant follows from all that stand then. So no fault ends another. `changed` is
-        called after each change."""
+        """Add `condition` to `conditions` for `for_s` seconds, calling `on_change` both times.
+
+        A machine's behavior derives from all its active conditions, so overlapping faults expire
+        independently.
+        """
         conditions.append(condition)
         on_change()
 
@@ -53,15 +54,15 @@ class Injection:
         self.schedule_undo(for_s, end)
 
     def schedule_undo(self, after_s: float, undo: Callable[[], None]) -> None:
-        """Calls `undo` in `after_s` seconds, or when all is healed if that is earlier."""
+        """Call `undo` after `after_s` seconds or on `heal`, whichever comes first."""
         self._undo_timers.append((self.cluster.clock.call_later(after_s, undo), undo))
 
     def schedule_action(self, after_s: float, action: Callable[[], None]) -> None:
-        """Calls `work` in `after_s` seconds, unless all is healed before."""
+        """Call `action` after `after_s` seconds, unless `heal` is called first."""
         self._action_timers.append(self.cluster.clock.call_later(after_s, action))
 
     def heal(self) -> None:
-        """Ends what has not ended yet."""
+        """Cancel pending actions and undo the fault immediately."""
         for timer in self._action_timers:
             timer.cancel()
         for timer, undo in self._undo_timers:
@@ -70,19 +71,19 @@ class Injection:
                 undo()
 
     def running_instance(self, name: str) -> NodeInstance | None:
-        """The process of a machine's node that runs and serves; None if there is none."""
+        """Return the named node's process if it has started and is running."""
         machine = self.cluster.machines.get(name)
         instance = machine.instance if machine is not None and machine.is_up else None
         return instance if instance is not None and instance.started.is_set() else None
 
     def addresses_of(self, *names: str) -> frozenset[str]:
-        """The addresses of machines."""
+        """Return the IP addresses of the named machines, ignoring unknown names."""
         machines = self.cluster.machines
         return frozenset(machines[name].ip for name in names if name in machines)
 
 
 def fault_handler(kind: type[F]) -> Callable[[FaultHandler[F]], FaultHandler[F]]:
-    """Registers the function below it for faults of `kind`."""
+    """Register the decorated function as the handler for faults of type `kind`."""
 
     def register(function: FaultHandler[F]) -> FaultHandler[F]:
         _HANDLERS[kind] = function
@@ -92,12 +93,12 @@ def fault_handler(kind: type[F]) -> Callable[[FaultHandler[F]], FaultHandler[F]]
 
 
 def handled_fault_types() -> set[type[Fault]]:
-    """The kinds for which there is a function."""
+    """Return the fault types that have a handler."""
     return set(_HANDLERS)
 
 
 async def apply_fault(injection: Injection, fault: Fault) -> HitCounter:
-    """Applies `fault`; returns when it stands, or is over where it takes its time."""
+    """Call the handler for `fault` and return its hit counter."""
     try:
         return await _HANDLERS[type(fault)](injection, fault)
     except (NodeKilled, GossipcacheError):
@@ -105,5 +106,5 @@ async def apply_fault(injection: Injection, fault: Fault) -> HitCounter:
 
 
 def no_hits() -> int:
-    """A fault that bites nobody."""
+    """Return 0: the hit counter of a fault that had no target."""
     return 0

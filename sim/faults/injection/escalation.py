@@ -1,4 +1,4 @@
-"""Applies what an admitted node does that wants more than it may: votes, tasks, the cluster."""
+"""Handlers for byzantine faults in which a member tries to exceed its permissions."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from sim.faults.injection.dispatch import HitCounter, Injection, fault_handler, 
 
 REQUEST_TIMEOUT_S = 5.0
 FUTURE_POLICY_NUMBER = 1 << 40
-"""Of a charter that nobody has."""
+"""A policy number that no cluster has reached."""
 
 Request = tuple[Message, type[Message]]
 
@@ -132,7 +132,7 @@ def _sum_metric(injection: Injection, metric: str) -> int:
 async def _request_all(
     injection: Injection, attacker: SimMachine, requests: list[Request]
 ) -> HitCounter:
-    """Sends them to all others; bites those that were turned down."""
+    """Send the requests to every other node. Each rejection counts as a hit."""
     refused = 0
     for target in _other_node_ids(injection, attacker):
         for message, response_type in requests:
@@ -168,7 +168,6 @@ async def _notify(target: NodeId, message: Message, node: SimNode) -> None:
 async def _is_request_accepted(
     target: NodeId, message: Message, response_type: type[Message], node: SimNode
 ) -> bool:
-    """Whether the target does what it is asked."""
     try:
         response = await node.services.transport.request(
             target, message, response_type, REQUEST_TIMEOUT_S

@@ -1,4 +1,4 @@
-"""Nodes of an attacker that put extreme values into what they send, whatever field it is."""
+"""Attacker nodes that replace random fields of their messages with extreme values."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ _ASSORTED_VALUES: tuple[object, ...] = (
 @fault_handler(ExtremeValues)
 async def _inject_extreme_values(injection: Injection, fault: ExtremeValues) -> HitCounter:
     cluster, counts = injection.cluster, list[int]()
-    # They ask for all roles, and are admitted as peers.
+    # The attackers request all roles but are admitted only as peers.
     nodes = [cluster.add_machine(admitted=("peer",)) for _ in range(fault.keys)]
     for machine in nodes:
         machine.is_temporary = True
@@ -74,7 +74,7 @@ async def _inject_extreme_values(injection: Injection, fault: ExtremeValues) -> 
 
 
 async def _run_attacker(cluster: SimCluster, machine: SimMachine) -> None:
-    """Uses a node in every way, so that it sends messages of all kinds."""
+    """Run every operation in a loop, so that the node sends every type of message."""
     with suppress(NodeKilled):
         await cluster.start(machine.name)
         number = 0
@@ -107,7 +107,7 @@ async def _exercise_node(cluster: SimCluster, machine: SimMachine, cid: str, nod
 
 
 class _FuzzingSecurity(PlainSecurity):
-    """Encrypts as others do, after it has changed the message."""
+    """A security layer that fuzzes outgoing messages."""
 
     def __init__(
         self,
@@ -132,7 +132,6 @@ class _FuzzingSecurity(PlainSecurity):
         self.stream_class = type("FuzzingStream", (_FuzzingStream,), {"fuzz": staticmethod(fuzz)})
 
     def encrypt_datagram(self, data: bytes, receiver: PublicKey) -> bytes:
-        """Changes datagrams."""
         return super().encrypt_datagram(self._fuzz(data), receiver)
 
 
@@ -140,17 +139,17 @@ class _FuzzingStream(WebSocketStream):
     fuzz: Callable[[bytes], bytes]
 
     async def send_messages(self, messages: Sequence[bytes], masks: Sequence[bytes]) -> None:
-        """Changes messages."""
         await super().send_messages([self.fuzz(message) for message in messages], masks)
 
     def send_nowait(self, messages: Sequence[bytes], masks: Sequence[bytes]) -> bool:
-        """Changes messages."""
         return super().send_nowait([self.fuzz(message) for message in messages], masks)
 
 
 def fuzz_message(message: bytes, identity: Identity, rng: Random) -> bytes:
-    """The CBOR `message` with an extreme value at one place, also within a statement that
-    `identity` has signed: it signs what it says then."""
+    """Replace one value in a CBOR message with an extreme one.
+
+    If the value is inside a statement signed by `identity`, the statement is signed again.
+    """
     return cbor2.dumps(_fuzz_value(cbor2.loads(message), identity, rng), canonical=True)
 
 
@@ -167,7 +166,7 @@ def _fuzz_value(value: Any, identity: Identity, rng: Random) -> Any:
 
 
 def _fuzz_and_resign(value: list[Any], identity: Identity, rng: Random) -> list[bytes] | None:
-    """A changed statement, if `value` is one that `identity` has signed."""
+    """Fuzz and re-sign `value`, or return None unless it is a statement signed by `identity`."""
     if len(value) != 3 or value[1] != identity.public_key or len(value[2]) != SIGNATURE_BYTES:
         return None
     for domain in _SIGNATURE_DOMAINS:
@@ -178,7 +177,7 @@ def _fuzz_and_resign(value: list[Any], identity: Identity, rng: Random) -> list[
 
 
 def choose_extreme_value(value: object, rng: Random) -> object:
-    """Something at or beyond the edge of what may stand in the place of `value`."""
+    """Return a boundary value of the same type as `value`, or occasionally of another type."""
     if rng.random() < 0.1:
         return rng.choice(_ASSORTED_VALUES)
     match value:

@@ -1,4 +1,4 @@
-"""Gossip of admitted nodes that lie: in order but untrue."""
+"""Build and send well-formed but false gossip."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sim.cluster.cluster import SimCluster
 from sim.cluster.machine import SimMachine
 
 INCARNATION_JUMP = 1000 << COUNTER_BITS
-"""So many incarnations are 1,000 seconds of boot epochs."""
+"""An incarnation offset equivalent to 1,000 seconds of boot epochs."""
 
 
 async def broadcast(
@@ -22,7 +22,7 @@ async def broadcast(
     records: tuple[Signed, ...] = (),
     accusations: tuple[Accusation, ...] = (),
 ) -> int:
-    """Sends `records` and `accusations` from `liar` to every other node; how many were sent."""
+    """Send gossip from `attacker` to every other machine and return the number of recipients."""
     instance, listen = attacker.instance, attacker.config.listen
     assert instance is not None
     assert listen is not None
@@ -46,7 +46,7 @@ async def broadcast(
 
 
 def lookup_member(cluster: SimCluster, viewer: str, subject: str) -> Member | None:
-    """What a node knows of another one."""
+    """Return `viewer`'s membership entry for `subject`."""
     membership = cluster.node(viewer).services.membership
     return membership.get_member(cluster.machines[subject].identity.node_id)
 
@@ -54,8 +54,7 @@ def lookup_member(cluster: SimCluster, viewer: str, subject: str) -> Member | No
 def accuse_dead(
     attacker: SimMachine, victim: Member, *, ahead: bool = False, before: bool = False
 ) -> Accusation:
-    """`liar` swears that `victim` is dead: at the incarnation it has, at one far ahead, or at
-    the one `before`."""
+    """Sign a claim that `victim` is dead, at its current, a future or its previous incarnation."""
     incarnation = victim.incarnation + (INCARNATION_JUMP if ahead else 0) - before
     return sign_accusation(
         attacker.identity, attacker.cluster.cluster_id, victim.node_id, incarnation, "dead"
@@ -63,7 +62,7 @@ def accuse_dead(
 
 
 def impersonate(accuser: SimMachine, accusation: Accusation) -> Accusation:
-    """The same words under the same signature, in the mouth of another."""
+    """Attribute an accusation to `accuser`, keeping the original signature."""
     return Accusation(
         accusation.subject,
         accusation.incarnation,
@@ -74,14 +73,14 @@ def impersonate(accuser: SimMachine, accusation: Accusation) -> Accusation:
 
 
 def forge_address(victim: Member) -> Signed:
-    """A newer record of `victim` with another address, under the signature of the old one."""
+    """Return a newer record of `victim` with a different address and the old signature."""
     payload = decode(victim.record.payload, MemberRecord)
     payload = msgspec.structs.replace(payload, incarnation=payload.incarnation + 1, host="10.7.7.7")
     return Signed(encode(payload), victim.record.key, victim.record.signature)
 
 
 def sign_future_record(identity: Identity, me: Member) -> Signed:
-    """A liar's own record, at an incarnation far ahead."""
+    """Sign the attacker's own record with a far-future incarnation."""
     payload = decode(me.record.payload, MemberRecord)
     payload = msgspec.structs.replace(payload, incarnation=payload.incarnation + INCARNATION_JUMP)
     return identity.sign(MEMBER_DOMAIN, encode(payload))

@@ -1,8 +1,7 @@
-"""Injects the faults of a run into a world of whole nodes, and counts those that took effect.
+"""Inject faults into a cluster and count those that take effect.
 
-A fault is *armed* when it is applied, and has *bit* when something met it: a packet fell into
-the partition, someone called the dead node, a write found the disk full. A run with an armed
-fault that never bit proves nothing about it and is reported as vacuous.
+A fault is *armed* when it is applied, and scores a *hit* when it affects something, such as a
+packet or a write. A run in which some fault has no hit is reported as vacuous.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from sim.faults.injection.dispatch import HitCounter, Injection, apply_fault, no
 
 @dataclass(slots=True)
 class FaultCount:
-    """How many faults of a kind were applied, and how many of them took effect."""
+    """The number of faults of one kind that were applied (`armed`) and took effect (`bit`)."""
 
     armed: int = 0
     bit: int = 0
@@ -40,7 +39,7 @@ class FaultCount:
 
 @dataclass(slots=True, eq=False)
 class _ArmedFault:
-    """A fault that was asked for; None: it was left out, or waits for its instant."""
+    """A requested fault. `fault` is None while it is waiting, or if the plan omits it."""
 
     injection: Injection
     fault: AnyFault | None = None
@@ -48,11 +47,10 @@ class _ArmedFault:
 
 
 class FaultInjector:
-    """All the faults of one run.
+    """The fault injector of one run.
 
-    With a `plan` (the faults of an earlier run, in the order in which they were asked for; None
-    for one that is left out, as are all beyond the last) each fault that a scenario asks for is
-    replaced by the next of the plan, and waits for its instant.
+    With a `plan`, each fault that the scenario requests is replaced by the next entry of the plan
+    and injected at that entry's time. It is skipped if the entry is None or the plan is exhausted.
     """
 
     def __init__(self, cluster: SimCluster, plan: Iterable[AnyFault | None] | None = None) -> None:
@@ -61,8 +59,7 @@ class FaultInjector:
         self._armed: list[_ArmedFault] = []
 
     async def inject(self, fault: AnyFault) -> float:
-        """Applies `fault` now, or what the plan says at its instant; returns when it stands, with
-        the instant at which it struck. What it undoes after a while, it undoes by itself."""
+        """Apply `fault`, or its replacement from the plan, and return the time of injection."""
         armed = _ArmedFault(Injection(self._cluster))
         self._armed.append(armed)
         planned: AnyFault | None = fault
@@ -77,16 +74,15 @@ class FaultInjector:
         return applied.at_s
 
     def heal(self) -> None:
-        """Ends, at once, all that would end by itself later."""
+        """Undo all temporary faults immediately."""
         for armed in self._armed:
             armed.injection.heal()
 
     def schedule(self) -> list[AnyFault | None]:
-        """What was applied and when, so that it can be played again."""
+        """Return the injected faults with their times, for use as a replay plan."""
         return [armed.fault for armed in self._armed]
 
     def count_by_kind(self) -> dict[str, FaultCount]:
-        """Armed and bit, by kind of fault."""
         counts: dict[str, FaultCount] = {}
         for armed in self._armed:
             if armed.fault is not None:

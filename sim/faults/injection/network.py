@@ -1,4 +1,4 @@
-"""Applies what befalls packets and connections."""
+"""Handlers for the faults in `sim.faults.network`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _SLOW_REQUEST = b"GET /gossipcache HTTP/1.1\r\nX-Slowly: " + b"a" * 4096
 
 
 def _impair(injection: Injection, for_s: float, *impairments: Impairment) -> HitCounter:
-    """Links are worse for a while; bites the packets that the impairments changed."""
+    """Apply impairments for `for_s` seconds. Each affected packet counts as a hit."""
     fabric = injection.cluster.fabric
     for impairment in impairments:
         fabric.add_impairment(impairment)
@@ -31,7 +31,7 @@ def _impair(injection: Injection, for_s: float, *impairments: Impairment) -> Hit
 def _both_ways(
     injection: Injection, name: str, impairment: Impairment
 ) -> tuple[Impairment, Impairment]:
-    """`there` on all that a node sends, and the same on all that is sent to it."""
+    """Return copies of `impairment` for a node's outbound and inbound traffic."""
     ips = injection.addresses_of(name)
     return replace(impairment, sources=ips), replace(impairment, targets=ips)
 
@@ -201,7 +201,7 @@ async def _inject_slow_loris(injection: Injection, fault: faults.SlowLoris) -> H
 async def _send_slowly(
     injection: Injection, fault: faults.SlowLoris, outsider: SimHost, disconnects: list[int]
 ) -> None:
-    """One connection of a stranger; `ended` grows when the node has had enough of it."""
+    """Send one byte per second, and record it in `disconnects` if the node closes the stream."""
     address = injection.cluster.machines[fault.node].config.listen
     assert address is not None
     with trio.move_on_after(fault.for_s), suppress(OSError):

@@ -1,4 +1,4 @@
-"""Applies what befalls processes and their machines."""
+"""Handlers for the faults in `sim.faults.process`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def _inject_power_loss(injection: Injection, fault: PowerLoss) -> HitCount
 
 
 async def kill_node(cluster: SimCluster, name: str, *, power_loss: str = "") -> HitCounter:
-    """Ends a node's process; bites whoever was connected, or calls it in vain."""
+    """Kill a node. Its open streams, and packets sent to it afterwards, count as hits."""
     machine = cluster.machines.get(name)
     instance = machine.instance if machine is not None else None
     if instance is None:
@@ -50,13 +50,13 @@ async def kill_node(cluster: SimCluster, name: str, *, power_loss: str = "") -> 
 
 
 async def start_node(cluster: SimCluster, name: str) -> None:
-    """Starts a dead node. If another fault keeps it down, that fault starts it when it ends."""
+    """Start a node, unless another fault is keeping it down and will start it later."""
     if not cluster.machines[name].outages:
         await cluster.start(name)
 
 
 async def _run_outage(cluster: SimCluster, name: str, down_s: float) -> HitCounter:
-    """Kills a node, and starts it again when no fault keeps it down any more."""
+    """Kill a node and restart it once all overlapping outages have ended."""
     machine = cluster.machines[name]
     machine.outages += 1
     hits = await kill_node(cluster, name)
@@ -197,7 +197,7 @@ async def _inject_cloned_key(injection: Injection, fault: ClonedKey) -> HitCount
     original = cluster.machines[fault.node]
     clone = cluster.add_machine(join=(Address(original.ip, 7100), *original.config.join))
     clone.identity, clone.credentials = original.identity, original.credentials
-    # What is wrong with the disk of the original is not copied, and neither is what comes later.
+    # The clone does not share the original's current or future disk defects.
     clone.disk = SimDisk(medium=replace(original.disk.medium.snapshot(), defects=[]))
     clone.is_temporary = True
     await cluster.start(clone.name)
