@@ -49,7 +49,8 @@ def find_first_difference(left: Iterable[str], right: Iterable[str]) -> str | No
     """Describe the first event at which two traces differ, or return None if they are equal."""
     for number, (line, opposite) in enumerate(zip_longest(left, right), start=1):
         if line != opposite:
-            return f"  event {number} is\n    {_format_event(line)}\n  or\n    {_format_event(opposite)}"
+            event = _format_event(line)
+            return f"  event {number} is\n    {event}\n  or\n    {_format_event(opposite)}"
     return None
 
 

@@ -26,7 +26,8 @@ def ring(rings: int, seed: int, as_json: bool) -> None:
         if not as_json:
             click.echo(
                 f"{balance.schedulers:4} schedulers, {balance.rings} rings: "
-                f"peak/mean {balance.peak_over_mean:.3f} (bound {MAX_PEAK_TO_MEAN[balance.schedulers]}), "
+                f"peak/mean {balance.peak_over_mean:.3f} "
+                f"(bound {MAX_PEAK_TO_MEAN[balance.schedulers]}), "
                 f"{balance.strayed} strayed, lookup {balance.lookup_us:.2f} µs, "
                 f"change {balance.change_ms:.2f} ms"
             )

@@ -116,6 +116,7 @@ class ProgressLine:
 def _print_summary(summary: ScenarioSummary) -> None:
     verdict = f"{len(summary.failed)} FAILED" if summary.failed else "all held"
     click.echo(
-        f"{summary.scenario:27} {summary.runs:4} runs  {verdict:10} {len(summary.vacuous):3} vacuous  "
+        f"{summary.scenario:27} {summary.runs:4} runs  {verdict:10} "
+        f"{len(summary.vacuous):3} vacuous  "
         f"{summary.virtual_s:8.0f} s virtual in {summary.wall_s:6.1f} s"
     )

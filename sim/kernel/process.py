@@ -64,8 +64,7 @@ class SimProcess:
         self.resume()
 
     def slow_down(self, clock: SimClock, step_s: float) -> None:
-        """Make each task step occupy the process's single core for `step_s` seconds (0
-        disables)."""
+        """Make each task step occupy the CPU for `step_s` seconds. 0 disables the slowdown."""
         self._clock, self._step_s = clock, step_s
         if not step_s:
             for task in self._drain_cpu_queue():
