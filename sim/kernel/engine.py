@@ -104,7 +104,7 @@ def _describe_waiting_tasks() -> list[str]:
     nurseries = [current_runner().main_task] if current_runner().main_task else []
     for task in nurseries:  # grows while it is walked
         frames = [f"{f.f_code.co_name}:{n}" for f, n in task.iter_await_frames()]
-        process = task.process_context.get(CURRENT_PROCESS)
+        process = task.context.get(CURRENT_PROCESS)
         found.append(f"{process.name if process else '-'} {'>'.join(frames[-9:])}")
         for nursery in task.child_nurseries:
             nurseries.extend(sorted(nursery.child_tasks, key=lambda child: child._counter))

@@ -41,7 +41,7 @@ class SimProcess:
         queue = current_runner().runq
         self._suspend_count += 1
         self._suspended_tasks += self._drain_cpu_queue()
-        for task in [task for task in queue if task.process_context.get(CURRENT_PROCESS) is self]:
+        for task in [task for task in queue if task.context.get(CURRENT_PROCESS) is self]:
             queue.remove(task)
             self._suspended_tasks.append(task)
 
