@@ -1,4 +1,4 @@
-"""`python -m gossipcache.daemon ORDER`: the node that `gossipcache.client.autostart` starts."""
+"""The entry point of the background node that `gossipcache.client.autostart` launches."""
 
 import sys
 

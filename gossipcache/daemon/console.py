@@ -1,10 +1,10 @@
-"""The console: a page for people, at `/ui/` of the gateway's port.
+"""The web console, served under `/ui/` on the gateway's port.
 
-The page itself is in `daemon/page/`, and holds no data. It asks `/ui/api/…` for these. That is the
-control API (`/v1/…`) without what changes the node or the cluster.
+The static files in `page/` contain no data. They load it from `/ui/api/`, which exposes the part of
+the control API that cannot reconfigure the node or the cluster.
 
-The page sends the token as all tools do. A browser that saves a file cannot do that, so the page
-sends a form to `/ui/save` for it.
+The page sends its token in the Authorization header. A browser download cannot set headers, so
+downloads submit a form to `/ui/save` instead.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from gossipcache.gateway.frontend import Dialect, Shared
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 
 ALLOWED_PATHS = frozenset(("changes", "members", "ring", "status", "tasks", "transfers"))
-"""The paths of the control API that the page may use."""
+"""The control API paths under `/v1/` that the console exposes."""
 ALLOWED_TASK_PATHS = frozenset(((), ("history",), ("pin",), ("push",)))
-"""The same for the paths behind that of a task."""
+"""The paths under `/v1/tasks/{cid}/` that the console exposes."""
 
 _CONTENT_TYPES = {
     "html": "text/html; charset=utf-8",
@@ -40,18 +40,17 @@ _CONTENT_SECURITY_POLICY = (
 _HEADERS = [
     ("cache-control", "no-cache"),
     ("content-security-policy", _CONTENT_SECURITY_POLICY),
-    ("referrer-policy", "same-origin"),  # "no-referrer" would hide the origin of forms.
+    ("referrer-policy", "same-origin"),  # With "no-referrer", forms would send `Origin: null`.
     ("x-content-type-options", "nosniff"),
 ]
 
 
 class Console(Dialect):
-    """`/ui/`."""
+    """The gateway front end for `/ui/`."""
 
     allows_links = True
 
     def __init__(self, api: ControlApi, is_multi_user: bool, shared: Shared) -> None:
-        """`is_shared`: whether several users have rights of their own on this node."""
         super().__init__(shared)
         self._api = api
         self._is_multi_user = is_multi_user
@@ -61,23 +60,24 @@ class Console(Dialect):
         }
 
     async def authenticate(self, exchange: Exchange) -> Right:
-        """Everybody may load the page. The token of a form is in its body. Raises `NotPermitted`
-        if the node has several users and no tokens: it cannot know who calls."""
+        """Authenticate API requests. Static files are public, and `_download` checks its own token.
+
+        Raises `NotPermitted` on a multi-user node without tokens, which cannot identify the caller.
+        """
         if self._is_multi_user and self.access.tokens is None:
             raise NotPermitted(
-                "the console of a node that serves several users needs tokens",
-                "start the node with --gateway-tokens FILE",
+                "cannot serve the console: a node with several users requires gateway tokens",
+                "restart the node with --gateway-tokens FILE",
             )
         if self.access.tokens is None or exchange.request.path[1:2] == ("api",):
             return await super().authenticate(exchange)
         return "read"
 
     def needed_right(self, request: HttpRequest) -> Right:
-        """Saving a file is a POST that reads."""
+        """Return the permission that `request` needs. A download is a POST, but only reads."""
         return "read" if request.path[1:] == ("save",) else super().needed_right(request)
 
     async def answer(self, exchange: Exchange) -> None:
-        """Answers a request."""
         request = exchange.request
         match request.path[1:]:
             case ("api", "right"):
@@ -94,25 +94,24 @@ class Console(Dialect):
             case () | (_,) if request.method in ("GET", "HEAD"):
                 await self._send_asset(exchange, request.path[-1])
             case _:
-                raise TaskNotFound(f"there is no /{'/'.join(request.path)}", "open /ui/")
+                raise TaskNotFound(f"no such path: /{'/'.join(request.path)}", "open /ui/")
 
     async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
-        """Answers like the control API. A browser would ask for a password itself if it were asked
-        for a token."""
+        """Report `error` without WWW-Authenticate, which would open the browser's login dialog."""
         await self._api.send_error(exchange, error)
 
     async def _send_asset(self, exchange: Exchange, name: str) -> None:
         content_type, data = self._assets.get("index.html" if name == "ui" else name, ("", b""))
         if not content_type:
-            raise TaskNotFound(f"the console has no {name}", "open /ui/")
+            raise TaskNotFound(f"no such path: /ui/{name}", "open /ui/")
         await exchange.respond(200, data, [("content-type", content_type), *_HEADERS])
 
     async def _download(self, exchange: Exchange) -> None:
-        """Sends the content of a task, which the browser saves."""
+        """Respond to the download form with the content of the task that it names."""
         try:
             fields = dict(parse_qsl((await exchange.read_body()).decode(), max_num_fields=3))
         except ValueError as error:
-            raise UsageError("this is no form of the console") from error
+            raise UsageError("invalid download form") from error
         if self.access.tokens is not None:
             token = fields.get("token", "")
             await exchange.authenticate(lambda: require_token(self.access.right_of_token(token)))
@@ -122,10 +121,10 @@ class Console(Dialect):
         )
 
     async def _forward_to_api(self, exchange: Exchange, **changes: Any) -> None:
-        """Has the control API answer the request with these changes."""
+        """Pass the request to the control API, with the fields in `changes` replaced."""
         request = exchange.request
         exchange.request = replace(request, **changes)
         try:
             await self._api.handle(exchange)
         finally:
-            exchange.request = request  # by which its errors find `fail`
+            exchange.request = request  # The gateway routes errors by the original path.

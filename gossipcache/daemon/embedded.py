@@ -1,6 +1,7 @@
-"""Runs a node on this machine: opens and locks the home, and reads the key and the credentials.
+"""Run a node on the real operating system, with the key and credentials in its home directory.
 
-`running_node` serves the node process (`gossipcache.daemon.process`) and programs (`open_node`).
+`running_node` is shared by the daemon (`process`) and by applications that embed a node
+(`open_node`).
 """
 
 from __future__ import annotations
@@ -43,11 +44,11 @@ _ADDRESS_ERRORS = frozenset((errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EAFNOS
 LAG_SAMPLE_INTERVAL_S = 0.5
 PRUNE_CHECKOUTS_INTERVAL_S = 60.0
 LEAVE_TIMEOUT_S = 2.0
-"""How long an ending node tries to say goodbye to its members."""
+"""Time allowed at shutdown for notifying the other members."""
 
 
 def prepare_home(home: Home, settings: Settings) -> Credentials | None:
-    """Makes or checks the home, and checks the settings. Returns the cluster of the home."""
+    """Create or validate the home directory, check the settings, and return any credentials."""
     home.prepare()
     home.warn_if_store_is_remote()
     cluster = home.read_credentials()
@@ -59,26 +60,27 @@ def prepare_home(home: Home, settings: Settings) -> Credentials | None:
 async def running_node(
     home: Home, settings: Settings, *, networked: bool = True
 ) -> AsyncIterator[Node]:
-    """Runs a node inside the block. At the end the node leaves its cluster in order.
+    """Run a node for the duration of the block, and leave the cluster gracefully on exit.
 
-    `networked=False`: without a network port. The caller must hold the lock of the home. The home
-    keeps a port that the system picked for the next start.
+    The caller must hold the home directory's lock. With `networked=False` the node opens no port. A
+    port assigned by the OS is saved and reused at the next start.
     """
     credentials, identity = prepare_home(home, settings), Identity(home.ensure_node_seed())
     if credentials is not None:
         admission = decode_unverified_admission(credentials.admission)
         if admission is None or admission.node_id != identity.node_id:
             raise NotPermitted(
-                f"{home.cluster_path} admits another key than {home.key_path}",
-                "run `gossipcache join CODE` with a new code of `gossipcache cluster invite`",
+                f"invalid credentials: {home.cluster_path} was not issued for {home.key_path}",
+                "run 'gossipcache cluster invite' on a member, then the command it prints here",
             )
     config = settings.to_node_config(home.path, host_name=platform.node(), networked=networked)
     if credentials is not None:
         if not config.roles & set(credentials.roles):
             requested, granted = ",".join(config.roles), ",".join(credentials.roles)
             raise NotPermitted(
-                f"the cluster has admitted this node as {granted} only, not as {requested}",
-                f"give --role {granted}, or join again by a code of `cluster invite --role {requested}`",
+                f"cannot start as {requested}: the cluster admitted this node only as {granted}",
+                f"pass --role {granted}, or join again with a token from"
+                f" 'gossipcache cluster invite --role {requested}'",
             )
         config = replace(config, roles=config.roles & set(credentials.roles))
     if config.listen is not None:
@@ -98,7 +100,7 @@ async def running_node(
             try:
                 home.write_port(node.port)
             except OSError as error:
-                _log.warning("cannot record the port for the next start: %s", error)
+                _log.warning("cannot save the port for the next start: %s", error)
         nursery.start_soon(_measure_event_loop_lag, node)
         prune = partial(_prune_checkouts, home, node)
         nursery.start_soon(supervise, node.metrics, "pruning the outputs of get", prune)
@@ -111,7 +113,7 @@ async def running_node(
 
 
 async def _measure_event_loop_lag(node: Node) -> None:
-    """Measures how late the event loop wakes up."""
+    """Record how late timers fire, as a measure of event loop congestion."""
     while True:
         due_at = trio.current_time() + LAG_SAMPLE_INTERVAL_S
         await trio.sleep_until(due_at)
@@ -119,7 +121,7 @@ async def _measure_event_loop_lag(node: Node) -> None:
 
 
 async def _prune_checkouts(home: Home, node: Node) -> None:
-    """Prune the `Cache.get` outputs of the node's own user, who may never call again."""
+    """Prune the `Cache.get` checkouts of the node's own user, who may never call it again."""
     while True:
         await trio.sleep(PRUNE_CHECKOUTS_INTERVAL_S)
         for path in (home.checkouts_path, home.checkouts_link_path):
@@ -134,13 +136,12 @@ async def _reuse_port(home: Home, listen: Address) -> Address:
     if listen.port or not (port := home.read_port()):
         return listen
     if await _is_address_in_use(replace(listen, port=port)):
-        _log.warning("port %d is in use by another program, so picking a new one", port)
+        _log.warning("previous port %d is in use, picking a new one", port)
         return listen
     return replace(listen, port=port)
 
 
 async def _is_address_in_use(address: Address) -> bool:
-    """Whether another program listens on `address`."""
     try:
         port = await TrioNetwork().bind(address)
     except OSError as error:
@@ -151,16 +152,18 @@ async def _is_address_in_use(address: Address) -> bool:
 
 def _translate_start_error(listen: Address | None, error: OSError) -> GossipcacheError:
     if isinstance(error, PermissionError) and not error.filename:
-        return NotPermitted(f"may not listen on {listen}", "use a port from 1024")
+        return NotPermitted(
+            f"cannot listen on {listen}: permission denied", "use port 1024 or higher"
+        )
     if error.errno == errno.EADDRNOTAVAIL:
         return UsageError(
-            f"cannot listen on {listen} (this machine does not have the address)",
-            "give --listen with an address of this machine",
+            f"cannot listen on {listen}: not an address of this machine",
+            "pass --listen with one of this machine's addresses",
         )
     if error.errno in _ADDRESS_ERRORS or isinstance(error, trio.socket.gaierror):
         return UsageError(
-            f"cannot listen on {listen} ({error.strerror or error})",
-            "give another --listen; port 0 picks a free one",
+            f"cannot listen on {listen}: {error.strerror or error}",
+            "pass a different --listen address, or use port 0 to pick a free port",
         )
     return from_os_error(error)
 
@@ -174,21 +177,27 @@ async def open_node(
     name: str | None = None,
     settings: Mapping[str, object] | None = None,
 ) -> AsyncIterator[AsyncCache]:
-    """Runs a node inside this program, and gives the cache of this node. The program must run on
-    Trio. At the end of the block the node leaves its cluster in order.
+    """Run a node inside the current Trio program, and yield a cache connected to it.
 
-    home      The folder of the node. A missing folder is made.
-    listen    The address for other nodes, as "10.0.0.1:7101". Without `listen` and `join`, here or
-              in `config.toml`, the node opens no port.
-    join      Addresses of nodes that know the cluster.
-    name      What other nodes call this node. Without it: the name of the machine.
-    settings  Keys as in `config.toml`, as {"store.quota_bytes": "10GiB"}. These come before the
-              file and the environment.
+    The node leaves its cluster gracefully when the block exits. Other programs of the same user can
+    use the node in the meantime, but cannot stop it.
 
-    Other programs of this user can use the node meanwhile, but not end it. Raises `HomeInUse`,
-    `NotPermitted` and `UsageError` as `gossipcache node run` does.
+    Args:
+        home: The node's home directory. It is created if it does not exist.
+        listen: The address for other nodes, such as "10.0.0.1:7101". The node opens no port unless
+            `listen` or `join` is set, here or in `config.toml`.
+        join: Addresses of existing cluster members.
+        name: The node's name. Defaults to the host name.
+        settings: Keys from `config.toml`, such as `{"store.quota_bytes": "10GiB"}`. They take
+            precedence over the file and the environment.
+
+    Raises:
+        HomeInUse: Another node is running in `home`.
+        NotPermitted: The credentials do not match the node's key or roles, or the port is
+            privileged.
+        UsageError: A setting is invalid, or the address is unavailable.
     """
-    from gossipcache.client.async_cache import AsyncCache  # the node process needs no client
+    from gossipcache.client.async_cache import AsyncCache  # The daemon does not need this import.
 
     node_home = home_of(home)
     flags = {"listen": listen, "join": join, "name": name, **(settings or {})}
@@ -196,7 +205,7 @@ async def open_node(
     node_home.prepare()
     try:
         with node_home.lock_node():
-            with suppress(OSError):  # on a full disk
+            with suppress(OSError):  # The disk may be full.
                 node_home.write_running_node(
                     RunningNode(os.getpid(), "embedded", "", resolved.to_json())
                 )
@@ -215,4 +224,4 @@ async def open_node(
 
 
 def _ignore_stop_request() -> None:
-    _log.warning("this node ends with the program that runs it")
+    _log.warning("stop request ignored: an embedded node stops with its application")

@@ -1,5 +1,4 @@
-"""Serves the control API on the Unix socket of the home, and on a TCP address if the user asks for
-it. Serves the gateway and the metrics on other ones."""
+"""The daemon's HTTP listeners: the control API (Unix sockets and TCP), the gateway and metrics."""
 
 from __future__ import annotations
 
@@ -35,26 +34,26 @@ PRIVATE_SOCKET_MODE = 0o600
 SHARED_SOCKET_MODE = 0o660
 MAX_LOCAL_CONNECTIONS = 1024
 SHARED_SOCKET_LIMIT_DIVISOR = 4
-"""Each user of the shared socket may have this part of `MAX_LOCAL_CONNECTIONS`."""
+"""Each user of the shared socket gets the local connection limit divided by this."""
 PUBLIC_PATHS = {("metrics",), ("health",)}
-"""What `--metrics` serves."""
+"""The paths served on the `--metrics` address."""
 FIRST_REQUEST_WAIT_S = 30.0
-"""A lone node waits at least this long for its first request."""
+"""An auto-started node waits at least this long for its first request before it counts as idle."""
 PROBE_TIMEOUT_S = 1.0
 LATE_REQUEST_GRACE_S = 0.5
-"""How long a command may take from its connection to its request."""
+"""How long a client may take between connecting and sending its request."""
 
 
 @dataclass(frozen=True, slots=True)
 class TcpEndpoint:
-    """The TCP address of the control API, and its token."""
+    """The control API's TCP address and bearer token."""
 
     address: Address
     token: str
 
 
 class ControlServer:
-    """Serves a node's control API until cancelled. `low_limits`: see `NodeStatus`."""
+    """The listeners of a node's control API. For `low_limits`, see `NodeStatus`."""
 
     def __init__(
         self,
@@ -74,8 +73,11 @@ class ControlServer:
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Listens; the node must hold the home's lock. `shared`: a second socket, for the users in
-        the group of its folder. Raises `UsageError` if `http` or `shared` cannot be had."""
+        """Serve the control API until cancelled. The caller must hold the home directory's lock.
+
+        `shared` is the path of a second socket, open to the group that owns its directory. Raises
+        `UsageError` if `http` or `shared` cannot be bound.
+        """
         try:
             async with trio.open_nursery() as nursery:
                 if http is not None:
@@ -88,19 +90,19 @@ class ControlServer:
                 await self._start_unix(nursery, private, max_connections)
                 task_status.started()
         finally:
-            # The shared socket stays, so that clients wait for the next start (`launch`).
-            with suppress(OSError):  # the disk may be read-only by now
+            # Leave the shared socket in place, so that `autostart` waits for the node to restart.
+            with suppress(OSError):  # The disk may have become read-only.
                 self._home.control_path.unlink(missing_ok=True)
 
     async def _start_unix(
         self, nursery: trio.Nursery, listener: trio.SocketListener, max_connections: int
     ) -> None:
-        """Serves a socket. `max_connections`: for each user."""
+        """Start serving a Unix socket, with `max_connections` per user."""
         server = HttpServer(self.api.handle, self.api.send_error, max_connections)
         await nursery.start(partial(server.serve, listener, is_unix_socket=True))
 
     async def wait_idle(self, idle_s: float) -> None:
-        """Returns when no request has run for `idle_s` seconds."""
+        """Wait until no request has been active for `idle_s` seconds."""
         with trio.move_on_after(FIRST_REQUEST_WAIT_S):
             await self.api.request_received.wait()
         while True:
@@ -112,8 +114,12 @@ class ControlServer:
             await trio.sleep_until(deadline)
 
     async def try_retire_socket(self) -> bool:
-        """Hides the socket, so that new commands start another node. Waits for commands that had
-        found the socket before: if one of them calls, shows the socket again and returns False."""
+        """Remove the control socket, and return True unless a late request arrives.
+
+        Once the socket is hidden, new commands start another node. A client that has already
+        connected gets `LATE_REQUEST_GRACE_S` to send its request, in which case the socket is
+        restored.
+        """
         path, request_received = self._home.control_path, trio.Event()
         hidden = path.with_name(f"{path.name}.old")
         self.api.request_received = request_received
@@ -133,8 +139,10 @@ class ControlServer:
     async def serve_metrics(
         self, address: Address, *, task_status: trio.TaskStatus[Address]
     ) -> None:
-        """Serves the metrics and `/health` until cancelled, to everybody who can reach `address`.
-        Started with the address. Raises `UsageError` if `address` cannot be had."""
+        """Serve `/metrics` and `/health` without authentication until cancelled.
+
+        Reports the bound address through `task_status`. Raises `UsageError` if it cannot listen.
+        """
         listener, address = await _listen_tcp(address, "--metrics")
 
         async def handle(exchange: Exchange) -> None:
@@ -143,7 +151,7 @@ class ControlServer:
             check_same_origin(exchange.request, allow_links=True)
             if exchange.request.path not in PUBLIC_PATHS:
                 raise TaskNotFound(
-                    "only /metrics and /health are here", "see docs/reference/metrics.md"
+                    "no such path on the metrics port", "use /reference/metrics or /health"
                 )
             await self.api.handle(exchange)
 
@@ -174,7 +182,7 @@ class ControlServer:
 
 
 def _max_local_connections() -> int:
-    """Leaves most descriptors for files and other nodes."""
+    """Return a connection limit that leaves most descriptors for files and peers."""
     open_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if open_files == resource.RLIM_INFINITY:
         return MAX_LOCAL_CONNECTIONS
@@ -182,26 +190,25 @@ def _max_local_connections() -> int:
 
 
 def _listen_shared(path: Path) -> trio.SocketListener:
-    """Listens for the users in the group of the folder of `path`. Replaces the socket that an
-    earlier node has left."""
+    """Listen on a socket open to the group of its directory, replacing a stale socket if any."""
     try:
         if path.is_socket():
             with suppress(ConnectionRefusedError), socket.socket(socket.AF_UNIX) as probe:
-                probe.settimeout(PROBE_TIMEOUT_S)  # That node may hang.
+                probe.settimeout(PROBE_TIMEOUT_S)  # The other node may be hung.
                 with short_socket_path(path) as name:
                     probe.connect(name)
                 raise UsageError(
-                    f"another node serves its users at {path}",
-                    "end that node first, or give another --shared-socket",
+                    f"cannot listen on {path}: another node is using it",
+                    "stop that node, or pass a different --shared-socket",
                 )
             path.unlink()
         listener = _listen_unix(path, SHARED_SOCKET_MODE)
-        with suppress(PermissionError):  # This user is not in the group.
+        with suppress(PermissionError):  # The node's user is not in that group.
             os.chown(path, -1, path.parent.stat().st_gid)
     except OSError as error:
         raise UsageError(
-            f"cannot listen on {path} ({error.strerror})",
-            "make its folder first, for the node's user and the group that may use the node",
+            f"cannot listen on {path}: {error.strerror}",
+            f"create {path.parent}, owned by the node's user and the group that may use the node",
         ) from error
     return listener
 
@@ -227,8 +234,10 @@ async def serve_gateway(
     *,
     task_status: trio.TaskStatus[Address],
 ) -> None:
-    """Serves foreign tools and the console until cancelled. Started with the address. `is_shared`:
-    see `Console`. Raises `UsageError` if the address, the tokens or the certificate are not right.
+    """Serve the gateway and the web console until cancelled.
+
+    Reports the bound address through `task_status`. Raises `UsageError` if the address, the token
+    file or the certificate is unusable.
     """
     # Most nodes have no gateway, and start faster without these modules.
     from gossipcache.daemon.console import Console
@@ -253,44 +262,43 @@ def _load_tokens(path: str) -> tuple[tuple[Right, str], ...]:
         with open(path) as file:
             mode, text = os.fstat(file.fileno()).st_mode, file.read()
     except (OSError, UnicodeDecodeError) as error:
-        cause = error.strerror if isinstance(error, OSError) else "it is no text"
+        cause = error.strerror if isinstance(error, OSError) else "not a text file"
         raise UsageError(
-            f"cannot read the tokens in {path} ({cause})",
-            "write lines such as `write TOKEN` into it",
+            f"cannot read the tokens in {path}: {cause}",
+            "create the file with one token per line, in the form 'write TOKEN'",
         ) from error
     # The group may have access, because Kubernetes shares a secret with a pod through its fsGroup.
     if mode & (stat.S_IROTH | stat.S_IWOTH):
         raise UsageError(
             f"cannot use the tokens in {path}: every user has access to the file"
             f" (mode {stat.S_IMODE(mode):o})",
-            f"run `chmod 600 {path}`; a Kubernetes secret needs defaultMode 0440",
+            f"run 'chmod 600 {path}'; a Kubernetes secret needs defaultMode 0440",
         )
     return read_tokens(text, path)
 
 
 def load_tls_context(cert: str | None, key: str | None) -> ssl.SSLContext | None:
-    """What TLS needs to serve with the certificate in these files. None: there is none. Raises
-    `UsageError`."""
+    """Build a server TLS context, or return None if no certificate is set. Raises `UsageError`."""
     if cert is None:
         if key is not None:
-            raise UsageError("--gateway-key needs the certificate too", "give --gateway-cert FILE")
+            raise UsageError("--gateway-key requires a certificate", "pass --gateway-cert FILE")
         return None
     for path in (cert, key or cert):
         try:
             Path(path).read_bytes()  # The errors of `load_cert_chain` do not name the file.
         except OSError as error:
             raise UsageError(
-                f"cannot read {path} ({error.strerror})",
-                "check the path; the node's user must be allowed to read the file",
+                f"cannot read {path}: {error.strerror}",
+                "check that the file exists and that the node's user can read it",
             ) from error
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
-        context.load_cert_chain(cert, key, password="")  # "": never ask at the terminal
+        context.load_cert_chain(cert, key, password="")  # Never prompt for a password.
     except ssl.SSLError as error:
-        cause = (error.reason or "cannot be read").lower().replace("_", " ")
+        cause = (error.reason or "unreadable").lower().replace("_", " ")
         raise UsageError(
-            f"{cert} and {key or cert} are not a certificate and its private key ({cause})",
-            "give both in PEM, and the key without a password",
+            f"cannot load certificate {cert} with private key {key or cert}: {cause}",
+            "use PEM files, and a key without a password",
         ) from error
     return context
 
@@ -300,7 +308,8 @@ async def _listen_tcp(address: Address, flag: str) -> tuple[trio.SocketListener,
         listener, *others = await trio.open_tcp_listeners(address.port, host=address.host)
     except OSError as error:
         raise UsageError(
-            f"cannot listen on {address} for HTTP ({error.strerror})", f"give another {flag}"
+            f"cannot listen on {address} for HTTP: {error.strerror}",
+            f"pass a different {flag} address",
         ) from error
     for other in others:
         await other.aclose()
@@ -308,21 +317,20 @@ async def _listen_tcp(address: Address, flag: str) -> tuple[trio.SocketListener,
 
 
 class TcpRequestGuard:
-    """Checks requests that came over TCP at `address`: their token, Host and Origin (against DNS
-    rebinding)."""
+    """Access checks for the control API over TCP: the bearer token, Host and Origin."""
 
     def __init__(self, token: str, address: Address) -> None:
         self._token = token.encode()
         self._address = address
 
     def check(self, request: HttpRequest) -> None:
-        """Raises `NotPermitted` unless the request may be served."""
+        """Raise `NotPermitted` unless the request passes all checks."""
         check_host(request, self._address)
         check_same_origin(request)
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
         token_matches = hmac.compare_digest(token.strip().encode(), self._token)
         if request.path != ("health",) and not (scheme.lower() == "bearer" and token_matches):
             raise NotPermitted(
-                "the request carries no valid token",
-                "send `Authorization: Bearer TOKEN`; the token is in HOME/http.token",
+                "missing or invalid token",
+                "send 'Authorization: Bearer TOKEN' with the token in the node's http.token file",
             )

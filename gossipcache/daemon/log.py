@@ -1,13 +1,13 @@
-"""Structured logs of one node process: one event a line, for people or as JSON.
+"""Structured logging for the daemon: one event per line, as text or JSON.
 
-Modules log through `logging.getLogger("gossipcache.…")`; values go into
-`extra={"fields": {...}}`. Keys, secrets and tokens are never passed to a logger.
+Modules log through `logging.getLogger("gossipcache...")` and pass values in `extra={"fields":
+{...}}`. Never log keys, secrets or tokens.
 
-A thread writes the lines, since a pipe that nobody reads, a full disk or a terminal that went away
-must not stop the node. The thread also begins a new file when the old one is long.
+A background thread writes and rotates the log, so that a blocked pipe, a full disk or a closed
+terminal cannot stall the node.
 
-An event that comes again and again is written once a minute, with the number of its repetitions.
-What users did (`gossipcache.audit`) is always written.
+Identical events are collapsed into one line per minute with a repeat count. Audit events
+(`gossipcache.audit`) are exempt.
 """
 
 from __future__ import annotations
@@ -33,28 +33,28 @@ LogFormat = Literal["human", "json"]
 
 STDOUT, STDERR = 1, 2
 MAX_QUEUED_BYTES = 2**20
-"""If more bytes wait to be written, further lines are dropped."""
+"""Lines are dropped while this much is waiting to be written."""
 MAX_EVENTS_PER_CALL_SITE = 1000
-"""Most events from one line of the program within an hour. Otherwise another node could fill the
-disk, for example by joining and leaving again and again."""
+"""Limit per `RATE_LIMIT_WINDOW_S`, so that a peer cannot fill the disk, say by rejoining in a loop.
+"""
 RATE_LIMIT_WINDOW_S = 3600.0
 DEDUP_WINDOW_S = 60.0
-"""An event that comes again within this time is only counted."""
+"""Repeats of an event within this window are counted instead of written."""
 MAX_FILE_BYTES = 16 * 2**20
 BACKUP_COUNT = 4
-"""The old files `node.log.1` to `node.log.4` are kept."""
+"""The number of rotated files to keep, as `node.log.1`, `node.log.2` and so on."""
 AUDIT_LOGGER = "gossipcache.audit"
 _WITHOUT_EXCEPTION = {"args": None, "exc_info": None, "exc_text": None}
 WRITE_RETRY_INTERVAL_S = 1.0
 FLUSH_TIMEOUT_S = 1.0
-"""How long an ending process waits for its last lines."""
+"""How long an exiting process waits for queued lines to be written."""
 
 
 class HumanFormatter(logging.Formatter):
-    """`2026-01-31T12:00:00.123Z info    audit: import node=a user=1000 cid="my model" …`."""
+    """A formatter for lines like `2026-01-31T12:00:00.123Z info audit: import cid="my model"`."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """One event; an exception's traceback follows on indented lines."""
+        """Format an event as one line, followed by its indented traceback if it has one."""
         fields = "".join(
             f" {name}={quote_logfmt(value)}" for name, value in _fields(record).items()
         )
@@ -67,10 +67,10 @@ class HumanFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line: time, level, module, event, and the event's own fields."""
+    """A formatter for JSON lines with `time`, `level`, `module`, `event` and any extra fields."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """One event; the event's fields never replace the fixed ones."""
+        """Format an event. Its extra fields cannot override the standard ones."""
         fixed = {
             "time": _timestamp(record),
             "level": record.levelname.lower(),
@@ -83,10 +83,11 @@ class JsonFormatter(logging.Formatter):
 
 
 class LineWriter:
-    """Writes lines in a separate thread, so that no caller waits.
+    """A queue of lines that a background thread writes, so that callers never block.
 
-    The flags of the descriptor do not change, since other processes such as the user's shell may
-    share it.
+    We cannot set O_NONBLOCK instead, because other processes, such as the user's shell, may share
+    the descriptor. `format_dropped` builds the line that reports dropped lines. Pass the
+    descriptor's `path` to enable rotation.
     """
 
     def __init__(
@@ -95,8 +96,6 @@ class LineWriter:
         format_dropped: Callable[[int], str] = "{} lines were lost".format,
         path: Path | None = None,
     ) -> None:
-        """`lost` makes the line that reports dropped lines. `path`: the file behind `descriptor`,
-        if the writer should begin a new one when it is long, or was renamed."""
         self._descriptor = descriptor
         self._format_dropped = format_dropped
         self._path = path
@@ -109,7 +108,7 @@ class LineWriter:
         threading.Thread(target=self._run, name="log", daemon=True).start()
 
     def put(self, line: str) -> None:
-        """Queues `line`. If too much waits already, drops and counts it."""
+        """Queue `line`, or drop and count it if the queue is full."""
         data = line.encode(errors="backslashreplace") + b"\n"
         with self._changed:
             is_full = self._queued_bytes + len(data) > MAX_QUEUED_BYTES
@@ -121,7 +120,7 @@ class LineWriter:
             self._changed.notify_all()
 
     def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> None:
-        """Returns when all lines are written, cannot be written now, or the time is over."""
+        """Wait until the queue is empty, a write fails, or the timeout expires."""
         with self._changed:
             self._changed.wait_for(
                 lambda: self._is_failing or (self._is_idle and not self._queue), timeout_s
@@ -141,12 +140,12 @@ class LineWriter:
                     data += self._format_dropped(self._dropped_count).encode() + b"\n"
                     self._dropped_count = 0
             if self._path is not None:
-                with suppress(OSError):  # Then the old file goes on.
+                with suppress(OSError):  # Keep writing to the current file.
                     self._rotate(self._path)
             self._write(memoryview(data))
 
     def _rotate(self, path: Path) -> None:
-        """Begins a new file if the present one is long, or is not at `path` any more."""
+        """Open a new file if the current one is too large or has been moved away from `path`."""
         current = os.fstat(self._descriptor)
         if path.exists() and os.path.samestat(current, path.stat()):
             if current.st_size < MAX_FILE_BYTES:
@@ -164,7 +163,7 @@ class LineWriter:
             try:
                 data = data[os.write(self._descriptor, data) :]
                 self._is_failing = False
-            except BlockingIOError:  # somebody else made the descriptor non-blocking
+            except BlockingIOError:  # Another process has set O_NONBLOCK.
                 select.select([], [self._descriptor], [], WRITE_RETRY_INTERVAL_S)
             except OSError:
                 with self._changed:
@@ -175,7 +174,7 @@ class LineWriter:
 
 @dataclass(slots=True)
 class _RepeatedEvent:
-    """An event that was written at `since`, and how often it has come since then."""
+    """An event that was written at `since`, and its suppressed repeats."""
 
     since: float
     count: int = 0
@@ -183,20 +182,19 @@ class _RepeatedEvent:
 
 
 class _LogHandler(logging.Handler):
-    """Hands each event to a `LineWriter`."""
+    """A handler that deduplicates and rate-limits events, then queues them on a `LineWriter`."""
 
     def __init__(self, descriptor: int, formatter: logging.Formatter, path: Path | None) -> None:
         super().__init__()
         self.setFormatter(formatter)
         self._writer = LineWriter(descriptor, self._format_dropped, path)
         self._counts: Counter[tuple[str, int]] = Counter()
-        """The events of this hour, by the line of the program that they come from."""
+        """Events in the current rate limit window, by call site."""
         self._window_end = 0.0
         self._repeated: dict[tuple[str, int, str, str], _RepeatedEvent] = {}
-        """The events of the last minute, the oldest first."""
+        """Events in the current deduplication window, oldest first."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Never waits."""
         if record.name == AUDIT_LOGGER:
             self._writer.put(self.format(record))
             return
@@ -207,7 +205,7 @@ class _LogHandler(logging.Handler):
         if (repeated := self._repeated.get(event)) is not None:
             repeated.count += 1
             summary = {"msg": message, "fields": {**fields, "repeated": repeated.count}}
-            # Without the exception, which would keep the local variables of all functions alive.
+            # Drop the exception, because its traceback would keep every frame's locals alive.
             repeated.last = logging.makeLogRecord(vars(record) | _WITHOUT_EXCEPTION | summary)
             return
         if not self._window_end - RATE_LIMIT_WINDOW_S <= record.created < self._window_end:
@@ -224,8 +222,10 @@ class _LogHandler(logging.Handler):
             )
 
     def _emit_repeat_summaries(self, now: float) -> None:
-        """Writes each event that was repeated once more, if its minute is over at `now`. Does not
-        trust the clock to go forward."""
+        """Write the repeat count of each event whose window has ended, or lies in the future.
+
+        A window lies in the future if the wall clock has been set back.
+        """
         while self._repeated:
             event, oldest = next(iter(self._repeated.items()))
             if oldest.since <= now < oldest.since + DEDUP_WINDOW_S:
@@ -235,7 +235,7 @@ class _LogHandler(logging.Handler):
                 self._writer.put(self.format(oldest.last))
 
     def flush(self) -> None:
-        """Waits a moment for the last lines; Python calls this when the process ends."""
+        """Write pending repeat counts and wait briefly for the queue to empty."""
         self._emit_repeat_summaries(math.inf)
         self._writer.flush()
 
@@ -252,8 +252,10 @@ class _LogHandler(logging.Handler):
 def configure_logging(
     level: str, log_format: LogFormat, descriptor: int = STDERR, path: Path | None = None
 ) -> None:
-    """Sends the log of this package, from `level` on, to `descriptor`. The same for errors that
-    nobody catches. `path`: see `LineWriter`."""
+    """Send the package's log, and uncaught exceptions, to `descriptor`.
+
+    Pass the descriptor's `path` to enable rotation.
+    """
     formatter = JsonFormatter() if log_format == "json" else HumanFormatter()
     logger = logging.getLogger("gossipcache")
     logger.handlers[:] = [_LogHandler(descriptor, formatter, path)]
@@ -264,19 +266,21 @@ def configure_logging(
 
 
 def flush_log() -> None:
-    """Waits a moment for the last lines. Call this before `os._exit`."""
+    """Wait briefly for queued lines to be written. Call this before `os._exit`."""
     for handler in logging.getLogger("gossipcache").handlers:
         handler.flush()
 
 
 def _log_unraisable(error: sys.UnraisableHookArgs) -> None:
     logging.getLogger("gossipcache.daemon").error(
-        "an error was ignored in %r", error.object, exc_info=error.exc_value
+        "exception ignored in %r", error.object, exc_info=error.exc_value
     )
 
 
 def _log_thread_exception(error: threading.ExceptHookArgs) -> None:
-    logging.getLogger("gossipcache.daemon").error("a thread failed", exc_info=error.exc_value)
+    logging.getLogger("gossipcache.daemon").error(
+        "uncaught exception in thread", exc_info=error.exc_value
+    )
 
 
 def _fields(record: logging.LogRecord) -> dict[str, object]:
@@ -298,7 +302,7 @@ def _stringify(value: object) -> str:
 
 
 def quote_logfmt(value: object) -> str:
-    """A value in logfmt. One with a space, a quote or `=` stands in quotes."""
+    """Format a logfmt value, quoting it if it is empty or contains a space, a quote or `=`."""
     text = _stringify(value)
     if text and not set(text) & set(' "='):
         return text
@@ -307,7 +311,7 @@ def quote_logfmt(value: object) -> str:
 
 
 def _escape_unprintable(text: str) -> str:
-    """Escapes line breaks, so that text from other nodes cannot forge log lines."""
+    """Escape control characters, so that text from other nodes cannot forge log lines."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)

@@ -1,6 +1,6 @@
-"""The process of a node: from its home's lock to an orderly end.
+"""The lifecycle of the daemon process: locking, startup, signals and shutdown.
 
-`python -m gossipcache.daemon` calls `main`, `gossipcache node run` calls `run_foreground`.
+`python -m gossipcache.daemon` calls `main`, and `gossipcache node run` calls `run_foreground`.
 """
 
 from __future__ import annotations
@@ -34,30 +34,33 @@ from gossipcache.system.concurrency import only_error, run_and_log_errors, super
 from gossipcache.system.daemonize import detach, find_low_hard_limits, raise_open_file_limit
 
 FORCE_EXIT_TIMEOUT_S = 4.5
-"""After this long an end that was asked for is forced; what is on disk stands in any case."""
+"""Force an exit if a graceful shutdown takes longer than this. The store is crash-safe."""
 TAKEOVER_TIMEOUT_S = 10.0
 JOIN_WARNING_DELAY_S = 0.5
-"""If no node to join has answered by then, the log says so."""
+"""Log the reason if the node has not joined its cluster after this long."""
 JOIN_WAIT_S = 2.5
-"""The ready line waits so long for a node that tries to join; the node serves meanwhile."""
+"""How long to delay the ready line while the node is joining. It serves requests meanwhile."""
 GC_THRESHOLDS = (20_000, 20, 20)
-"""Garbage is looked for less often than usual, since most of what is made lives on or goes at once:
-with the usual ones that was a twentieth of the CPU of many small imports."""
+"""Higher than Python's defaults, with which the collector took 5% of the CPU time of small imports.
+"""
 
 MALLOC_ARENAS = 2
-"""All threads share so many heaps. By itself, the C library (glibc) makes up to eight for each
-processor. What is free in one heap is no room for the others, so nodes grew for hours."""
+"""The number of malloc arenas shared by all threads.
+
+By default glibc creates up to eight per CPU. Memory freed in one arena cannot be reused by another,
+so a node's memory use would keep growing for hours.
+"""
 _M_ARENA_MAX = -8  # mallopt(3)
 
 _log = logging.getLogger("gossipcache.daemon")
 
 
 OnReady = Callable[[str], None]
-"""Called with the ready line."""
+"""A callback that receives the ready line."""
 
 
 def run_foreground(home: Home, flags: dict[str, object]) -> None:
-    """Runs a node until it is told to stop; prints its ready line on stdout."""
+    """Run a node until it is stopped, printing its ready line to stdout."""
     settings = _load_settings_and_configure_logging(home, flags)
     stdout = LineWriter(STDOUT)
 
@@ -72,7 +75,7 @@ def run_foreground(home: Home, flags: dict[str, object]) -> None:
 
 
 def _notify_systemd() -> None:
-    """Tells systemd that the service is ready: sd_notify(3), for a unit with `Type=notify`."""
+    """Report readiness to a systemd unit with `Type=notify`. See sd_notify(3)."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if address:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, suppress(OSError):
@@ -83,7 +86,7 @@ def _notify_systemd() -> None:
 def _load_settings_and_configure_logging(
     home: Home, flags: dict[str, object], log_path: Path | None = None
 ) -> Settings:
-    """The settings, once the log works by them. `log_path`: the file that standard error is."""
+    """Load the settings and set up logging. `log_path` is the file that stderr points to."""
     settings = read_settings(home, flags)
     configure_logging(settings["log_level"], settings["log_format"], path=log_path)
     if settings.warning:
@@ -92,22 +95,23 @@ def _load_settings_and_configure_logging(
 
 
 def run_process(home: Home, settings: Settings, mode: RunMode, on_ready: OnReady) -> None:
-    """Runs a node in this process until SIGINT, SIGTERM or `POST /v1/stop`.
+    """Run a node in this process until SIGINT, SIGTERM or `POST /v1/stop`.
 
-    Raises `HomeInUse` if another node runs on `home`; one started for convenience gives way.
+    A node started explicitly replaces an auto-started one. Raises `HomeInUse` if any other node is
+    running in `home`.
     """
     os.umask(0o077)
     gc.set_threshold(*GC_THRESHOLDS)
-    with suppress(AttributeError):  # another C library
+    with suppress(AttributeError):  # Not glibc.
         ctypes.CDLL(None).mallopt(_M_ARENA_MAX, MALLOC_ARENAS)
     raise_open_file_limit()
     limits = find_low_hard_limits()
     if mode == "foreground":
-        limits.pop("PRIORITY", None)  # The user has chosen this.
+        limits.pop("PRIORITY", None)  # Assume that the user chose it deliberately.
     if limits:
         _log.warning(
-            "the program that started this node had lower limits than a node needs, and only root"
-            " can raise them: start the node from another shell",
+            "inherited resource limits are too low and only root can raise them;"
+            " start the node from another shell",
             extra={"fields": limits},
         )
     prepare_home(home, settings)
@@ -121,7 +125,7 @@ def run_process(home: Home, settings: Settings, mode: RunMode, on_ready: OnReady
 
 
 def stop_autostarted_node(home: Home) -> None:
-    """Ends the auto-started node on `home`, if one runs."""
+    """Stop the auto-started node in `home`, if there is one, and wait for it to exit."""
     home.check_host()
     running = home.read_running_node()
     if running is None or running.mode != "auto" or not home.is_locked():
@@ -130,7 +134,9 @@ def stop_autostarted_node(home: Home) -> None:
     with suppress(GossipcacheError):
         ControlClient(Home(home.path)).call("POST", "/v1/stop", timeout_s=TAKEOVER_TIMEOUT_S)
     if not home.wait_until_unlocked(TAKEOVER_TIMEOUT_S):
-        raise HomeInUse(f"the auto-started node {running.pid} on {home.path} does not end")
+        raise HomeInUse(
+            f"cannot start in {home.path}: the auto-started node (pid {running.pid}) did not stop"
+        )
 
 
 async def _serve(
@@ -172,7 +178,7 @@ async def _serve(
             running = RunningNode(os.getpid(), mode, ready, settings.to_json(), limits)
             try:
                 home.write_running_node(running)
-            except OSError:  # on a full disk it is written as soon as there is room
+            except OSError:  # The disk may be full, so keep retrying.
                 write = partial(_write_running, home, running)
                 nursery.start_soon(supervise, node.metrics, "writing node.json", write)
             serving.set()
@@ -191,7 +197,7 @@ async def _serve(
 
 
 async def _report_ready(node: Node, ready: str, on_ready: OnReady) -> None:
-    """Waits a moment for the cluster, so that whoever started the node hears how joining went."""
+    """Wait briefly for the node to join, so that whoever started it learns the outcome."""
     await node.wait_for_join(JOIN_WARNING_DELAY_S)
     if not node.services.membership.join_attempted.is_set():
         for problem in node.problems():
@@ -207,7 +213,7 @@ async def _write_running(home: Home, running: RunningNode) -> None:
 async def _enforce_shutdown_deadline(
     stopping: trio.Event, serving: trio.Event, cancel_scope: trio.CancelScope
 ) -> None:
-    """Once the end is asked for: breaks off a start, and bounds how long the end may take."""
+    """On a stop request, start the forced-exit timer and cancel a startup that is in progress."""
     await stopping.wait()
     _force_exit_after(FORCE_EXIT_TIMEOUT_S)
     if not serving.is_set():
@@ -217,9 +223,10 @@ async def _enforce_shutdown_deadline(
 async def _watch_signals(
     stopping: trio.Event, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """The first signal asks for an orderly end, the second forces it.
+    """Start a graceful shutdown on the first signal, and exit immediately on the second.
 
-    The end of the terminal asks for an end too, unless `nohup` started the node."""
+    SIGHUP counts too, unless it is ignored, as under nohup(1).
+    """
     signums = [signal.SIGINT, signal.SIGTERM]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         signums.append(signal.SIGHUP)
@@ -235,19 +242,19 @@ async def _stop_when_idle(control: ControlServer, idle_s: float, stopping: trio.
     await control.wait_idle(idle_s)
     while not await control.try_retire_socket():
         await control.wait_idle(idle_s)
-    _log.info("idle for long enough", extra={"fields": {"idle_s": idle_s}})
+    _log.info("idle timeout reached", extra={"fields": {"idle_s": idle_s}})
     stopping.set()
 
 
 def _force_exit_after(seconds: float) -> None:
-    """Ends the process even if a thread that hashes or writes does not come back in time."""
+    """Schedule an exit that happens even if a worker thread is stuck hashing or writing."""
     timer = threading.Timer(seconds, _exit_now, (1,))
     timer.daemon = True
     timer.start()
 
 
 def _exit_now(code: int) -> None:
-    _log.warning("the end is forced")
+    _log.warning("forcing exit")
     flush_log()
     os._exit(code)
 
@@ -259,13 +266,13 @@ def _tcp_endpoint(home: Home, settings: Settings) -> TcpEndpoint | None:
 
 
 def _format_ready_line(**fields: object) -> str:
-    """`ready node=… listen=… control=…`, for scripts and `parse_ready_line`."""
+    """Format the line `ready node=... listen=... control=...`, which scripts parse."""
     pairs = [f"{name}={quote_logfmt(value)}" for name, value in fields.items() if value is not None]
     return " ".join(("ready", *pairs))
 
 
 def main() -> int:
-    """Runs the background node that the order on the command line asks for."""
+    """Run a background node from the JSON launch arguments in argv, and return the exit code."""
     launch_args = json.loads(sys.argv[1])
     startup_pipe = StartupPipe(launch_args["report_fd"])
     detach()
@@ -278,9 +285,9 @@ def main() -> int:
         startup_pipe.report_error(error)
         return error.exit_code
     except BaseException as error:
-        _log.critical("the node failed", exc_info=error)
+        _log.critical("node crashed", exc_info=error)
         startup_pipe.report_error(
-            GossipcacheError(f"the node failed ({type(error).__name__}: {error})")
+            GossipcacheError(f"the node crashed: {type(error).__name__}: {error}")
         )
         return 1
     return 0

@@ -1,7 +1,6 @@
-"""The metrics of a node as Prometheus reads them.
+"""Render a node's metrics in the Prometheus exposition format.
 
-Import this module only when somebody asks for the page, since `prometheus_client` takes a while to
-load.
+Import this module lazily, because `prometheus_client` is slow to load.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ V = TypeVar("V")
 
 
 def render_metrics(metrics: Metrics, accept: str) -> tuple[bytes, str]:
-    """The page and its content type. `accept`: the header of the request."""
+    """Return the response body and its content type, negotiated from the Accept header."""
     registry = CollectorRegistry()
     registry.register(_NodeCollector(metrics))
     ProcessCollector(registry=registry)
@@ -40,13 +39,13 @@ def render_metrics(metrics: Metrics, accept: str) -> tuple[bytes, str]:
 
 
 class _NodeCollector(Collector):
-    """Hands the metrics of a node to `prometheus_client`."""
+    """An adapter from `Metrics` to `prometheus_client`."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
 
     def collect(self) -> Iterator[Family]:
-        """All metrics, in the order of their list."""
+        """Yield the metric families in the order of `METRICS`."""
         for metric in METRICS:
             name_and_help = metric.full_name, metric.help
             if metric.kind == "counter":
@@ -72,8 +71,11 @@ class _NodeCollector(Collector):
 def _labeled_values(
     metric: MetricDefinition, values: Mapping[SeriesKey, V], default: V
 ) -> list[tuple[SeriesKey, V]]:
-    """The values of a metric, each with its labels. A metric without labels is there from the
-    start, with the value `first`, so that Prometheus sees the first change."""
+    """Return the label values and the current value of each series of `metric`.
+
+    An unlabeled metric always has a series, initially `default`, so that Prometheus sees its first
+    change.
+    """
     if not metric.labels:
         return [((), values.get((metric.name,), default))]
     return [(key[1:], value) for key, value in sorted(values.items()) if key[0] == metric.name]

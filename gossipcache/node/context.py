@@ -1,4 +1,4 @@
-"""What all verbs of a node share: its services, the progress of a verb, rights and errors."""
+"""State and helpers shared by a node's commands: services, progress and permission checks."""
 
 from __future__ import annotations
 
@@ -42,14 +42,12 @@ from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store
 
 MAX_FAILED_EXPORTS = 1000
-"""The node remembers the last failures of so many tasks."""
 MAX_NAMES_IN_MESSAGE = 10
-"""A message names so many tasks."""
 CALLBACKS_PER_S = 1.0
 CALLBACK_BURST = 20.0
 REPORT_INTERVAL_S = 0.25
 MIN_REPORTED_STALL_S = 2.0
-"""Shorter waits are not shown."""
+"""Shorter stalls are not shown to the user."""
 R = TypeVar("R")
 M = TypeVar("M", bound=Message)
 
@@ -64,7 +62,7 @@ class EvictionBackoff:
 
 @dataclass(frozen=True)
 class NodeContext:
-    """Everything that a verb needs. `Node` owns and runs it."""
+    """The services and shared state that commands use. Built and run by `NodeServices`."""
 
     env: Env
     config: NodeConfig
@@ -80,58 +78,54 @@ class NodeContext:
     downloads: DownloadManager
     limits: TransferLimits
     batch_lock: trio.Lock = field(default_factory=trio.Lock)
-    """Held while a round of small files is read or written. Two rounds at once would be slower,
-    since they would compete for the interpreter's lock."""
+    """Serializes batches of small files, because concurrent ones would contend for the GIL."""
     drain_lock: trio.Lock = field(default_factory=trio.Lock)
-    """Held while this node is drained, and from then on."""
+    """Acquired when a drain starts, and released only if it fails."""
     eviction_backoff: EvictionBackoff = field(default_factory=EvictionBackoff)
     archive_cache: dict[bytes, VirtualTar] = field(default_factory=dict)
-    """The archives of folders that were read last, by the name of the manifest; see
-    `SourceReader.open`."""
+    """An LRU cache of directory archives, keyed by manifest hash. See `TaskReader.open`."""
     pending_callbacks: dict[bytes, trio.Event] = field(default_factory=dict)
-    """Datagrams requested from other members, by number."""
+    """Reachability probes that await a datagram from another member, keyed by nonce."""
     callback_limiter: TokenBucket = field(
         default_factory=lambda: TokenBucket(CALLBACKS_PER_S, CALLBACK_BURST)
     )
-    """Limits how often other members may ask this node to call back."""
+    """Limits how often other members can make this node send a reachability probe."""
     interrupted_imports: dict[TaskId, float] = field(default_factory=dict)
-    """Tasks whose import ended before the record was confirmed. The value is the time (monotonic,
-    s) until which a replica may still be writing the record."""
+    """Imports that ended before their record was confirmed.
+
+    Each value is the Trio time until which a record replica may still be writing the record.
+    """
     followed_tasks: set[TaskId] = field(default_factory=set)
-    """Tasks whose newest content this node keeps; see `node.following`."""
+    """Tasks that `TaskFollower` keeps up to date."""
     version_polls: dict[TaskId, trio.Event] = field(default_factory=dict)
-    """Tasks for whose next version this node asks the schedulers. The event is set when it has
-    asked."""
+    """Long polls for a new version that are in flight. The event is set when the poll ends."""
     renamed_cids: dict[str, str] = field(default_factory=dict)
-    """The new cids of tasks that came along into the cluster, where their names have other
-    content."""
+    """New cids of local tasks whose names were already taken when this node joined the cluster."""
     failed_exports: dict[TaskId, FailedExport] = field(default_factory=dict)
-    """Tasks whose last export failed, the latest failure last."""
+    """The most recent export failure of each task, oldest first."""
     _publish_locks: WeakValueDictionary[TaskId, trio.Lock] = field(
         default_factory=WeakValueDictionary
     )
 
     @property
     def node_id(self) -> NodeId:
-        """This node's id."""
         return self.identity.node_id
 
     def publish_lock(self, task_id: TaskId) -> trio.Lock:
-        """The lock of a task while it is stored and published, or while an interrupted import is
-        settled."""
+        """Return the lock that serializes publishing a task and recovering its import."""
         return self._publish_locks.setdefault(task_id, trio.Lock())
 
     def record_replicas(self, task_id: TaskId) -> tuple[NodeId, ...]:
-        """The owner and the replicas of a task, on the ring that this node knows."""
+        """Return the schedulers that hold the task's record, owner first."""
         return self.membership.ring().replicas(task_id)
 
     def unexpired_tasks(self) -> list[StoredTask]:
-        """The tasks in the store that have not expired by the schedulers' clock."""
+        """Return the stored tasks that have not expired according to the schedulers' clock."""
         now = self.records.clock.confirmed()
         return [stored for stored in self.store.tasks() if not stored.is_expired(now)]
 
     def other_alive_members(self) -> list[NodeId]:
-        """All other members that are alive, in the order of their ids."""
+        """Return the other members whose state is alive, sorted by id."""
         members = self.membership.members()
         return [
             member.node_id
@@ -140,12 +134,12 @@ class NodeContext:
         ]
 
     def name_of(self, node: NodeId) -> str:
-        """The name of a member, or its id in hex if this node does not know it."""
+        """Return a member's name, or its hexadecimal id if the member is unknown."""
         member = self.membership.get_member(node)
         return member.name if member is not None else node.hex()
 
     def sources_of(self, bytes_by_source: Mapping[NodeId, int]) -> tuple[DownloadSource, ...]:
-        """The nodes that gave these bytes, with their names."""
+        """Convert per-node byte counts to `Source` results, which include the node names."""
         return tuple(
             DownloadSource(node.hex(), self.name_of(node), count)
             for node, count in bytes_by_source.items()
@@ -154,7 +148,7 @@ class NodeContext:
     async def request_all(
         self, nodes: Iterable[NodeId], request: Message, response_type: type[M], timeout_s: float
     ) -> dict[NodeId, M]:
-        """Asks nodes at the same time. Returns the answers that come within `timeout_s`."""
+        """Send `request` to all `nodes` concurrently, omitting failures from the result."""
         responses: dict[NodeId, M] = {}
 
         async def send_request(node: NodeId) -> None:
@@ -171,13 +165,16 @@ class NodeContext:
     async def run_abandonable(
         self, work: Callable[[Callable[[int], None]], R], tracker: ProgressTracker | None = None
     ) -> R:
-        """Runs `work(progress)` in a worker. `progress(done_bytes)` notes the progress in `meter`,
-        and raises when the caller was cancelled."""
+        """Run `work(progress)` in a worker thread, with cooperative cancellation.
+
+        `progress(done_bytes)` updates `tracker`, and raises `Interrupted` once the caller has been
+        cancelled.
+        """
         abandoned = False
 
         def progress(done_bytes: int) -> None:
             if abandoned:
-                raise Interrupted("the work was cancelled")
+                raise Interrupted("operation cancelled")
             if tracker is not None:
                 tracker.done_bytes = done_bytes
 
@@ -193,31 +190,30 @@ class NodeContext:
         )
 
 
-# The progress of a verb. Workers count it, and the event loop reports it.
+# Progress: worker threads update it, and the event loop reports it.
 
 
 class ProgressTracker:
-    """The progress of a verb, which has one phase after the other. Workers may set `done_bytes`."""
+    """The progress of a command through its phases. Worker threads may set `done_bytes`."""
 
     def __init__(self, phase: str = "", total_bytes: int = 0) -> None:
         self.start_phase(phase, total_bytes)
         self.sources: dict[str, int] = {}
         self.waits_for = ""
-        """See `Progress.waits_for`; set by `waits`."""
+        """See `Progress.waits_for`. Use `set_waits_for` to change it."""
         self._stalled_since = 0.0
 
     def start_phase(self, phase: str, total_bytes: int) -> None:
-        """The next phase begins."""
         self.phase, self.done_bytes, self.total_bytes = phase, 0, total_bytes
 
     def set_waits_for(self, waits_for: str) -> None:
-        """The work waits for these nodes. Empty: the work goes on."""
+        """Record which nodes the command is stalled on, or "" when it is making progress."""
         if not self.waits_for:
             self._stalled_since = trio.current_time()
         self.waits_for = waits_for
 
     def snapshot(self) -> Progress:
-        """The current progress, without short waits."""
+        """Return the current progress, hiding stalls shorter than `MIN_REPORTED_STALL_S`."""
         is_long = trio.current_time() >= self._stalled_since + MIN_REPORTED_STALL_S
         waits_for = self.waits_for if is_long else ""
         return Progress(
@@ -227,8 +223,10 @@ class ProgressTracker:
 
 @asynccontextmanager
 async def track_progress(report: ProgressCallback | None) -> AsyncIterator[ProgressTracker]:
-    """Gives the block a meter. Calls `report` several times a second from the first phase on, and
-    once more when the block has succeeded."""
+    """Yield a tracker, and pass its progress to `report` periodically.
+
+    Reports begin with the first phase. A final one follows if the block succeeds.
+    """
     tracker, failure = ProgressTracker(), None
     if report is None:
         yield tracker
@@ -244,7 +242,7 @@ async def track_progress(report: ProgressCallback | None) -> AsyncIterator[Progr
         nursery.start_soon(report_periodically)
         try:
             yield tracker
-        except Exception as error:  # It is raised itself, not in the group that a nursery makes.
+        except Exception as error:  # Re-raised below, so that the nursery does not wrap it.
             failure = error
         nursery.cancel_scope.cancel()
     if failure is not None:
@@ -252,30 +250,28 @@ async def track_progress(report: ProgressCallback | None) -> AsyncIterator[Progr
     report(tracker.snapshot())
 
 
-# Tasks, rights and errors
+# Queries, permissions and errors
 
 
 def matches_query(query: TaskQuery, signed: SignedManifest) -> bool:
-    """Whether `found` has the digest and publisher that `query` names, if any."""
+    """Return whether `signed` has the digest and publisher that `query` requires, if any."""
     if query.digest is not None and signed.manifest.digest != query.digest.lower():
         return False
     return query.publisher is None or signed.publisher.hex() == query.publisher.lower()
 
 
-OMIT_LOCAL_HINT = "leave out --local to use the copies of other nodes"
-LIST_FILES_HINT = "`gossipcache ls` shows what this node has"
+OMIT_LOCAL_HINT = "omit --local to fetch it from other nodes"
+LIST_FILES_HINT = "run 'gossipcache ls' to list the files on this node"
 
 
 def not_found_error(query: TaskQuery, cause: str, hint: str | None = None) -> TaskNotFound:
-    """The error for a task that does not exist."""
-    return TaskNotFound(f"no task {format_task_name(query.cid, query.tag)} ({cause})", hint)
+    return TaskNotFound(f"cannot find {format_task_name(query.cid, query.tag)}: {cause}", hint)
 
 
 def check_write_permission(
     services: NodeContext, current: SignedManifest, action: str, user: int | None
 ) -> None:
-    """Raises `NotPermitted` if this node, or this user of it, may not `verb` (delete, replace) the
-    content of a task."""
+    """Raise `NotPermitted` unless this node and its local `user` may delete or replace a task."""
     publisher = current.publisher
     if services.policy.trust.may_write(services.node_id, publisher):
         if publisher == services.node_id:
@@ -284,40 +280,39 @@ def check_write_permission(
     name = services.name_of(publisher)
     task = format_task_name(current.manifest.cid, current.manifest.tag)
     raise NotPermitted(
-        f"only its publisher {name} may {action} {task}",
-        f"run this on {name}, or let all nodes do it by `gossipcache cluster settings set"
-        " write=anyone`",
+        f"cannot {action} {task}: only its publisher, {name}, is allowed to",
+        f"run the command on {name}, or allow all nodes with"
+        " 'gossipcache cluster settings set write=anyone'",
     )
 
 
 def check_local_owner(
     services: NodeContext, current: SignedManifest, action: str, user: int | None
 ) -> None:
-    """Raises `NotPermitted` if `user` (see `ImportRequest`) has not published the task here."""
+    """Raise `NotPermitted` unless `user` is an administrator (None) or published the task here."""
     publisher = services.store.user_of(current.task_id, current.manifest.generation)
     if user is None or user == publisher:
         return
     task = format_task_name(current.manifest.cid, current.manifest.tag)
     if publisher is None:
         raise NotPermitted(
-            f"only the administrator of this machine may {action} {task}, since no other user has"
-            " published it here",
+            f"cannot {action} {task}: it belongs to the administrator of this machine",
             "run the command as root",
         )
     raise NotPermitted(
-        f"user {publisher} has published {task} on this machine, and you are user {user}",
-        f"only that user and root may {action} it; `id {publisher}` names the user",
+        f"cannot {action} {task}: it was published by user {publisher}, and you are user {user}",
+        f"run the command as root or as that user (see 'id {publisher}')",
     )
 
 
 def format_task_name(cid: str, tag: str) -> str:
-    """A task in a message, as the user wrote it."""
-    return f"{cid!r}" + (f" with tag {tag!r}" if tag else "")
+    """Format a cid and tag for a message, for example `'model' (tag v1)`."""
+    return f"{cid!r}" + (f" (tag {tag})" if tag else "")
 
 
 @contextmanager
 def record_export_failure(services: NodeContext, query: TaskQuery) -> Iterator[None]:
-    """Remembers the error with which an export ends, until a later export of the task succeeds."""
+    """Remember the error that the block raises, for `diagnose`. A later success clears it."""
     failed, task_id = services.failed_exports, derive_task_id(query.cid, query.tag)
     try:
         yield

@@ -1,4 +1,4 @@
-"""A node: all services over one `Env`. A machine, a program or the simulator runs it."""
+"""The `Node` class, which the daemon, embedding applications and the simulator all run."""
 
 from __future__ import annotations
 
@@ -95,14 +95,23 @@ STAT_TIMEOUT_S = 10.0
 WATCH_TIMEOUT_S = 30.0
 REACHABILITY_TIMEOUT_S = 5.0
 IMPORT_REACHABILITY_TIMEOUT_S = 1.0
-"""How long an import waits to learn whether others can reach this node."""
+"""How long an import waits for the check that other members can reach this node."""
 REACHABILITY_TTL_S = 300.0
 RENAME_NOTICE_DURATION_S = 3600.0
-"""How long after the start `members` tells of tasks that got new names."""
+"""How long after startup `members` reports tasks that were renamed on joining the cluster."""
 
 
 class Node:
-    """One node. `run` runs it until cancelled. The verbs may be called while it runs."""
+    """A cache node. Start `run` in a nursery, then call the command methods.
+
+    Args:
+        env: The clock, disk, network and worker threads to use.
+        config: The node's settings.
+        identity: The node's signing key.
+        credentials: Proof of cluster membership, or None if the node has not joined a cluster.
+        make_security: Creates the transport security layer.
+        services_class: Builds and runs the services. The simulator substitutes its own.
+    """
 
     def __init__(
         self,
@@ -113,8 +122,6 @@ class Node:
         make_security: SecurityFactory = TlsSecurity,
         services_class: type[NodeServices] = NodeServices,
     ) -> None:
-        """Without `credentials` the node belongs to no cluster. `make_security` makes what encrypts
-        between nodes. `assemble` makes the services."""
         self._env = env
         self._config = config
         self._identity = identity
@@ -125,17 +132,22 @@ class Node:
         self._follower: TaskFollower | None = None
         self._started_at = 0.0
         self._reachable_until = 0.0
-        """Until then, imports do not check again whether others can reach this node."""
+        """The Trio time until which imports skip the reachability check."""
         self.metrics = Metrics()
         self.node_id = identity.node_id
         self._port: BoundPort | None = None
         self.port = 0
-        """The port on which it listens. 0 before `run`, and for a node without a network port."""
+        """The listening port, or 0 before `run` and on a standalone node."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Opens the store, listens and joins the cluster. `started` when the verbs may be
-        called. Raises `OSError` if it cannot listen, `UnsupportedVersion` for a store of a newer
-        program."""
+        """Open the store, listen, join the cluster, and serve until cancelled.
+
+        Reports `task_status.started()` once commands may be called.
+
+        Raises:
+            OSError: The listen address cannot be bound.
+            VersionUnsupported: The store was written by a newer version.
+        """
         run_in_worker = self._env.workers.run
         store = await run_in_worker(
             lambda: open_store(
@@ -177,30 +189,29 @@ class Node:
 
     @property
     def address(self) -> Address | None:
-        """The address that other nodes use. None before `run`, and for a node without a network
-        port."""
+        """The address advertised to other nodes, or None before `run` and on a standalone node."""
         return None if self._port is None else self._config.advertise or self._port.address
 
     async def leave(self) -> None:
-        """Tells the members that this node leaves, unless `run` has ended already."""
+        """Notify the other members that this node is leaving. Do nothing if it is not running."""
         if self._services is not None:
             await self._services.membership.leave()
 
     @property
     def services(self) -> NodeContext:
-        """All services of the node, while it runs."""
+        """The node's services. Available only while it is running."""
         if self._services is None:
-            raise RuntimeError("the node does not run")
+            raise RuntimeError("node is not running")
         return self._services
 
     @property
     def follower(self) -> TaskFollower:
-        """The tasks whose newest content this node keeps, while it runs."""
+        """The service behind `follow`. Available only while the node is running."""
         if self._follower is None:
-            raise RuntimeError("the node does not run")
+            raise RuntimeError("node is not running")
         return self._follower
 
-    # Verbs
+    # Commands
 
     async def import_file(
         self,
@@ -209,7 +220,7 @@ class Node:
         *,
         progress: ProgressCallback | None = None,
     ) -> ImportResult:
-        """Puts an open file or a stream into the cache; see `node.importing`."""
+        """Import an open file or a stream, and warn if other members cannot reach this node."""
         with time_command(self.metrics, "import"):
             async with track_progress(progress) as tracker:
                 result = await import_.import_file(self.services, request, source, tracker)
@@ -229,7 +240,7 @@ class Node:
         on_outcome: Callable[[int, BatchItemResult], None],
         contents: Sequence[bytes],
     ) -> None:
-        """Imports many small contents at once; see `node.import_batches`."""
+        """Import a batch of small files, passing each index and outcome to `on_outcome`."""
         started_at = trio.current_time()
 
         def record_outcome(number: int, outcome: BatchItemResult) -> None:
@@ -241,19 +252,19 @@ class Node:
     async def stat(
         self, task: TaskQuery, *, local: bool = False, timeout_s: float = STAT_TIMEOUT_S
     ) -> StatResult:
-        """What the cluster has of a task, or with `local` only this node. Raises `TaskNotFound`."""
+        """Describe a task and its holders. With `local`, consult only this node's store."""
         with time_command(self.metrics, "stat"):
             return await inspecting.stat(self.services, task, local=local, timeout_s=timeout_s)
 
     async def history(self, task: TaskQuery, *, timeout_s: float = STAT_TIMEOUT_S) -> HistoryResult:
-        """The last versions of a task. Raises `TaskNotFound`."""
+        """Return the recent versions of a task. Raises `TaskNotFound`."""
         with time_command(self.metrics, "history"):
             return await inspecting.history(self.services, task, timeout_s)
 
     async def wait_for_version(
         self, task: TaskQuery, after: int = 0, *, timeout_s: float = WATCH_TIMEOUT_S
     ) -> WatchResult:
-        """Waits for content that is later than the version `after`; 0: for any."""
+        """Wait for content newer than version `after`, or for any content if `after` is 0."""
         return await inspecting.wait_for_version(self.services, task, after, timeout_s)
 
     async def open_export(
@@ -263,7 +274,10 @@ class Node:
         *,
         progress: ProgressCallback | None = None,
     ) -> export.Provided:
-        """The whole content of a task as an open file; see `node.exporting`."""
+        """Fetch a task and return its content as an open file.
+
+        If the store has no space, the content is written to `fallback_file` instead.
+        """
         with (
             time_command(self.metrics, "export"),
             record_export_failure(self.services, request.task),
@@ -274,7 +288,7 @@ class Node:
     async def export_inline(
         self, requests: Sequence[tuple[int, FetchRequest]]
     ) -> dict[int, export.ProvidedSmall]:
-        """The content of small tasks; see `node.exporting`."""
+        """Return the content of the requested tasks that fit inline, keyed by request index."""
         started_at = trio.current_time()
         found = await export.provide_small(self.services, requests)
         for _ in found:
@@ -290,89 +304,86 @@ class Node:
         local: bool = False,
         timeout_s: float | None = None,
     ) -> AbstractAsyncContextManager[read.TaskReader]:
-        """Opens a task for reading by ranges or as a stream; see `node.reading`."""
+        """Open a task for streaming or range reads. See `commands.read.open_reader`."""
         return read.open_reader(
             self.services, task, path=path, prefetch=prefetch, local=local, timeout_s=timeout_s
         )
 
     async def diagnose(self, task: TaskQuery) -> TaskDiagnosis:
-        """Which nodes have the record and the content of a task, and whether they answer."""
+        """Report which nodes hold a task's record and content, and whether they respond."""
         return await inspecting.diagnose(self.services, task)
 
     async def delete(self, request: DeleteRequest) -> DeleteResult:
-        """Deletes a task everywhere, or this node's copy; see `node.deleting`."""
+        """Delete a task from the cluster, or with `request.local` only from this node."""
         with time_command(self.metrics, "delete"):
             return await deleting.delete(self.services, request)
 
     async def push(
         self, request: PushRequest, *, progress: ProgressCallback | None = None
     ) -> PushResult:
-        """Copies a task to chosen nodes; see `node.pushing`."""
+        """Copy a task to the nodes that the request selects."""
         with time_command(self.metrics, "push"):
             async with track_progress(progress) as tracker:
                 return await pushing.push(self.services, request, tracker)
 
     async def follow(self, task: TaskQuery) -> FollowedTask:
-        """Keeps the newest content of a task from now on; see `node.following`."""
+        """Keep the latest version of a task on this node from now on."""
         return await self.follower.follow(task)
 
     async def unfollow(self, task: TaskQuery) -> None:
-        """Ends `follow`. Raises `TaskNotFound` if the task is not followed."""
+        """Stop following a task. Raises `TaskNotFound` if it is not being followed."""
         await self.follower.unfollow(task)
 
     def list_followed(self) -> tuple[FollowedTask, ...]:
-        """The followed tasks."""
         return self.follower.tasks()
 
     async def drain(self, progress: ProgressCallback | None = None) -> DrainResult:
-        """Copies tasks without another copy to other nodes; see `node.draining`. After that the
-        node can end."""
+        """Copy this node's tasks to other nodes as needed, so that it can be stopped safely."""
         async with track_progress(progress) as tracker:
             return await draining.drain(self.services, tracker)
 
     async def find_unreplicated(self) -> UnreplicatedTasks:
-        """The tasks that nobody can get when this node ends."""
+        """Return the tasks that would become unavailable if this node stopped."""
         return await draining.find_unreplicated(self.services)
 
     def list_tasks(self) -> tuple[LocalTask, ...]:
-        """The tasks in this node's store."""
+        """List the tasks in this node's store."""
         return maintenance.list_tasks(self.services)
 
     async def look_up(self, task_ids: Sequence[str]) -> StoreLookup:
-        """Report which content the store has of these tasks, given by their ids in hex."""
+        """Report what content the store holds for the given hexadecimal task ids."""
         ids = [TaskId(bytes.fromhex(task_id)) for task_id in task_ids]
         return await maintenance.look_up(self.services, ids)
 
     async def list_cluster(
         self, prefix: str = "", after: tuple[str, str] | None = None
     ) -> ClusterTasks:
-        """Some tasks of the whole cluster whose cid begins with `prefix`, from the cid and tag
-        `after` on."""
+        """List a page of the cluster's tasks with this cid prefix, after the given cid and tag."""
         with time_command(self.metrics, "list"):
             return await inspecting.list_cluster(self.services, prefix, after)
 
     async def list_transfers(self) -> ClusterTransfers:
-        """What nodes fetch now, and from whom; see `node.inspecting`."""
+        """List the downloads in progress across the cluster."""
         return await inspecting.list_transfers(self.services)
 
     async def list_changes(self) -> ClusterChanges:
-        """Who has published, replaced and deleted what; see `node.inspecting`."""
+        """List recent imports, replacements and deletions across the cluster."""
         return await inspecting.list_changes(self.services)
 
     async def pin(self, task: TaskQuery, pinned: bool, user: int | None = None) -> None:
-        """Protects this node's copy from eviction, or ends that. `user`: see `ImportRequest`."""
+        """Set whether this node's copy is exempt from eviction. For `user`, see `ImportRequest`."""
         await maintenance.pin(self.services, task, pinned=pinned, user=user)
 
     async def gc(self, dry_run: bool = False) -> GcResult:
-        """Evicts tasks that are no longer needed."""
+        """Evict tasks that are no longer needed."""
         return await eviction.gc(self.services, dry_run=dry_run)
 
     async def verify(self, task: TaskQuery | None) -> VerifyResult:
-        """Hashes one task or all again, and repairs bad pieces from other nodes."""
+        """Re-hash one task, or all of them, and repair corrupt pieces from other nodes."""
         return await maintenance.verify(self.services, task)
 
     def limits(self) -> LimitsInfo:
-        """The limits for transfers, and the running uploads."""
+        """Return the transfer limits and the number of active uploads."""
         limits = self.services.limits
         task_ids = sorted({**limits.upload.task_rates, **limits.download.task_rates})
         return LimitsInfo(
@@ -397,19 +408,19 @@ class Node:
         )
 
     def change_limits(self, wanted: LimitsChange) -> LimitsInfo:
-        """Sets new limits, which hold until the node ends. Returns all limits."""
+        """Change the transfer limits until the next restart, and return the new limits."""
         self.services.limits.update(wanted)
         return self.limits()
 
     def change_task_limits(self, task: TaskQuery, wanted: TaskLimitsChange) -> LimitsInfo:
-        """The same for one task, which need not be here yet."""
+        """Change the bandwidth limits of one task, which need not be stored here yet."""
         self.services.limits.update_task(derive_task_id(task.cid, task.tag), wanted)
         return self.limits()
 
-    # The decisions of the schedulers
+    # Cluster policy
 
     def cluster_policy(self) -> ClusterInfo:
-        """The settings and revocations of the cluster, as far as this node knows them."""
+        """Return this node's view of the cluster's settings and revocations."""
         return admin.describe_cluster(self.services)
 
     async def change_cluster_policy(
@@ -418,7 +429,7 @@ class Node:
         encryption: Literal["on", "off"] | None = None,
         admission: Literal["open", "closed"] | None = None,
     ) -> ClusterInfo:
-        """Changes settings of the whole cluster; see `PolicyService.amend_policy`."""
+        """Change cluster-wide settings. None leaves a setting unchanged."""
         changes = {"write": write, "encryption": encryption, "admission": admission}
         await self.services.policy.amend_policy(**changes)
         changed = {key: value for key, value in changes.items() if value is not None}
@@ -428,22 +439,22 @@ class Node:
     async def invite(
         self, role: Role | None, ttl_s: float | None, addresses: Sequence[Address] = ()
     ) -> InviteInfo:
-        """Makes a code for new nodes; see `node.deciding`."""
+        """Create an invite token for new nodes."""
         return await admin.create_invite(self.services, role, ttl_s, addresses)
 
     async def revoke(self, name: str, *, with_nodes: bool = False) -> ClusterInfo:
-        """Closes an invite, or puts a node out; see `node.deciding`."""
+        """Revoke a node or an invite. `with_nodes` also revokes the nodes that used the invite."""
         await admin.revoke_invite_or_node(self.services, name, with_nodes=with_nodes)
         return self.cluster_policy()
 
     async def recover(self, root_seed: bytes, without: Sequence[str]) -> KeyRotationProgress:
-        """Replaces the cluster's signing key; see `node.deciding`."""
+        """Replace the cluster's signing key, using the recovery key `root_seed`."""
         return await admin.recover_cluster(self.services, root_seed, without)
 
-    # The cluster and this node
+    # Status
 
     def members(self) -> tuple[MemberInfo, ...]:
-        """All known members with this node, by id."""
+        """Return all known members, including this node, sorted by id."""
         return tuple(
             MemberInfo(
                 id=member.node_id.hex(),
@@ -462,8 +473,7 @@ class Node:
         )
 
     def problems(self) -> tuple[JoinFailure, ...]:
-        """Why this node is alone unexpectedly, which nodes use the same key, and for an hour which
-        tasks got new names when they came along into the cluster."""
+        """Return warnings about join failures, duplicate node keys and recently renamed tasks."""
         problems = self.services.membership.list_problems()
         names = [f"{old} is {new!r} now" for old, new in self.services.renamed_cids.items()]
         if not names or trio.current_time() >= self._started_at + RENAME_NOTICE_DURATION_S:
@@ -479,14 +489,12 @@ class Node:
         return (*problems, JoinFailure("renamed", message, hint))
 
     async def wait_for_join(self, timeout_s: float) -> None:
-        """Returns when this node has joined its cluster, knows why it cannot, or `timeout_s` is
-        over."""
+        """Wait until this node has joined its cluster or failed to, for at most `timeout_s`."""
         with trio.move_on_after(timeout_s):
             await self.services.membership.join_attempted.wait()
 
     async def wait_for_members(self, expect: int, timeout_s: float) -> tuple[MemberInfo, ...]:
-        """Waits until exactly `expect` members are alive, as far as this node knows. Raises
-        `TimedOut`."""
+        """Wait until exactly `expect` members are alive, and return all. Raises `TimedOut`."""
         membership = self.services.membership
         with trio.move_on_after(timeout_s):
             while True:
@@ -495,26 +503,26 @@ class Node:
                     return self.members()
                 await membership.wait_for_change(seen)
         alive = format_count(self._alive_count(), "member is", "members are")
-        message = f"{alive} alive after {timeout_s:.3g} s, not {expect}"
+        message = f"timed out after {timeout_s:.3g} s: {alive} alive, expected {expect}"
         for problem in membership.list_problems():
             raise TimedOut(f"{message}: {problem.message}", problem.hint)
         raise TimedOut(
-            message, "see `gossipcache members`, and the logs of the nodes that are missing"
+            message, "run 'gossipcache members', and check the logs of the missing nodes"
         )
 
     def _alive_count(self) -> int:
         return sum(member.state == "alive" for member in self.services.membership.members())
 
     async def measure_clock_offsets(self) -> tuple[ClockOffset, ...]:
-        """The difference between this node's clock and the clocks of other alive members."""
+        """Measure the offset between this node's clock and that of each live member."""
         return await health_checks.measure_clock_skews(self.services)
 
     async def check_reachability(self) -> tuple[Reachability, ...]:
-        """Whether other members can reach this node."""
+        """Check whether other members can reach this node."""
         return await health_checks.check_reachability(self.services, REACHABILITY_TIMEOUT_S)
 
     def ring(self, task: TaskQuery | None) -> RingResult:
-        """The share of each scheduler on the ring. With a task, also its replicas."""
+        """Return each scheduler's share of the ring, and the record replicas of `task` if given."""
         services = self.services
         ring = services.membership.ring()
         replicas = (
@@ -531,8 +539,7 @@ class Node:
         )
 
     async def collect_metrics(self) -> Metrics:
-        """All metrics of the node, as they are now. If the disk does not say what is free, that is
-        NaN."""
+        """Refresh the gauges and return all metrics. Free disk space is NaN if it is unknown."""
         services, metrics, config = self.services, self.metrics, self._config
         store = services.store
         metrics.set("build_info", 1, version=__version__)
@@ -566,7 +573,7 @@ class Node:
         return metrics
 
     def status(self) -> NodeStatus:
-        """The state of the node. `pid` is 0, since a node does not know its process."""
+        """Return the node's status. `pid` is 0, because only the daemon knows it."""
         services = self.services
         return NodeStatus(
             id=self.node_id.hex(),
@@ -587,7 +594,7 @@ class Node:
 
 @contextmanager
 def time_command(metrics: Metrics, verb: str) -> Iterator[None]:
-    """Measures the time of the block, and notes its error. A cancelled block does not count."""
+    """Record the duration and result of the block, unless it is cancelled."""
     started_at = trio.current_time()
     try:
         yield
@@ -600,10 +607,11 @@ def time_command(metrics: Metrics, verb: str) -> Iterator[None]:
 def record_command(
     metrics: Metrics, verb: str, started_at: float, outcome: BatchItemResult | None = None
 ) -> None:
-    """The same for one of many tasks, which began at `began_at` (monotonic s)."""
+    """Record the result of a command that began at the Trio time `started_at`."""
     result = outcome.code if isinstance(outcome, GossipcacheError) else "ok"
     metrics.observe("verb_seconds", trio.current_time() - started_at, verb=verb, result=result)
-    # Prometheus sees no increase when a series begins, so alerts need these two from the start.
+    # Alerts use these unlabeled counters, because Prometheus misses the first increment of a
+    # labeled series.
     if isinstance(outcome, NoSpace):
         metrics.count("requests_without_room")
     elif isinstance(outcome, NodeUnreachable | IntegrityError):

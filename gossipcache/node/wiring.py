@@ -1,4 +1,4 @@
-"""Creates the services of a node, connects them, and runs them."""
+"""Build a node's services, connect them to each other, and run them."""
 
 from __future__ import annotations
 
@@ -77,19 +77,19 @@ from gossipcache.transfer.upload.server import PieceServer
 _log = logging.getLogger(__name__)
 
 SecurityFactory = Callable[[Env, Identity, Credentials | None, TrustStore], ConnectionLayers]
-"""Makes what encrypts and proves identities between nodes."""
+"""A factory for the layer that encrypts and authenticates connections between nodes."""
 STARTUP_RECOVERY_WAIT_S = 1.0
-"""How long the start of a node waits until its tasks are published."""
+"""How long startup waits for interrupted imports to be recovered."""
 STARTUP_MIGRATION_WAIT_S = 5.0
-"""The same, if the node has just joined a cluster and brings tasks along."""
+"""How long startup waits for local tasks to be republished in a newly joined cluster."""
 ADDRESS_POLL_INTERVAL_S = 2.0
-"""How often a node looks whether its machine has another address."""
+"""How often to check whether this machine's address has changed."""
 DUPLICATE_POLL_INTERVAL_S = 1.0
-"""How often a copy of a member looks whether that member has ended."""
+"""How often a node that shares its key with a running member checks whether it may join."""
 
 
 class NodeServices:
-    """All services of one node. `run` runs them."""
+    """The services of one node, with their startup order and background loops."""
 
     def __init__(
         self,
@@ -278,7 +278,7 @@ class NodeServices:
         address: Address | None,
         task_status: trio.TaskStatus[None],
     ) -> None:
-        """Runs until cancelled. `started` when the verbs may be called."""
+        """Run until cancelled. Reports `task_status.started()` once commands may be called."""
         services = self.services
         await services.env.workers.run(
             partial(services.store.forget_tombstones_outside, services.cluster.cluster_id)
@@ -302,7 +302,8 @@ class NodeServices:
             for stored in services.store.tasks():
                 announce(services, stored.task_id)
             note_unpublished(services)
-            # Users of this node should see their tasks at once. What is not published now follows.
+            # Wait briefly, so that local users see their tasks as soon as the node is ready. The
+            # rest is recovered in the background.
             with trio.move_on_after(STARTUP_RECOVERY_WAIT_S):
                 await settle_all(services)
             if migrated:
@@ -331,7 +332,7 @@ class NodeServices:
     async def start_networking(
         self, nursery: trio.Nursery, port: BoundPort | None, address: Address | None
     ) -> None:
-        """Starts the connections and the membership in `nursery`."""
+        """Start the connection manager and the membership protocol in `nursery`."""
         services = self.services
         await nursery.start(self._pool.serve, port)
         datagrams = None if port is None else port.datagrams
@@ -350,10 +351,9 @@ class NodeServices:
                 watch = partial(self._watch_address, port)
                 nursery.start_soon(supervise, metrics, "following the address", watch)
 
-    # Calls between services
+    # Callbacks that connect the services
 
     def _other_schedulers(self) -> list[NodeId]:
-        """The other live schedulers."""
         return [node for node in self._membership.schedulers() if node != self.services.node_id]
 
     def _is_sole_scheduler(self) -> bool:
@@ -375,17 +375,17 @@ class NodeServices:
         self._membership.update_admission(credentials.admission)
 
     async def _watch_address(self, port: BoundPort) -> None:
-        """Tells the members when this machine gets another address."""
+        """Notify the other members when this machine's address changes."""
         while True:
             await trio.sleep(ADDRESS_POLL_INTERVAL_S)
             old, new = self._membership.resolve(self.services.node_id), port.address
             if old is not None and old != new:
-                _log.warning("this machine has the address %s now, it had %s", new.host, old.host)
+                _log.warning("address changed from %s to %s", old.host, new.host)
                 self._pool.on_local_address_lost(old.host)
                 self._membership.update_address(new)
 
     async def _watch_membership(self) -> None:
-        """Tells the other services about changes of the ring, and about members that are gone."""
+        """Notify the other services of ring changes and of members that fail or move."""
         while True:
             seen = self._membership.version
             before, self._last_live_members = self._last_live_members, self._live_members()
@@ -403,11 +403,11 @@ class NodeServices:
         return {member.node_id: member.address for member in members if member.is_live}
 
     async def _join_ring(self, nursery: trio.Nursery) -> None:
-        """Joins the ring when the node is a member and has copied its records.
+        """Join the ring once this node is a member and has synced its records.
 
-        If no seed answers, the node goes on alone after a while. Its records are merged with theirs
-        when the nodes meet. A copy of a member keeps no records: the schedulers count it and the
-        member as one.
+        If no seed responds, the node proceeds alone after a timeout, and its records are merged
+        later. A node that shares its key with a running member stores no records, because the
+        schedulers cannot tell the two apart.
         """
         with trio.move_on_after(RING_BOOTSTRAP_DELAY_S):
             await self._membership.join_attempted.wait()
@@ -420,7 +420,7 @@ class NodeServices:
             try:
                 await self._records.run()
             finally:
-                attempted.set()  # the node serves what it can while its records cannot be read
+                attempted.set()  # Serve what we can, even if the records are unreadable.
 
         async def activate() -> None:
             await self._records.wait_synced()
@@ -433,8 +433,10 @@ class NodeServices:
         await attempted.wait()
 
     async def _on_deleted(self, tombstone: Signed, manifest: Signed) -> None:
-        """A replica reports a deletion. If this node holds a later generation, the replica has lost
-        the record of that one, and gets it back."""
+        """Apply a deletion that a record replica reports.
+
+        If this node holds a later generation, the replica has lost that record, so restore it.
+        """
         await accept_tombstone(self.services, tombstone, manifest)
         deletion = verify_tombstone(tombstone, manifest, self.services.cluster.cluster_id)
         stored = self.services.store.find(deletion.task_id)
@@ -444,6 +446,6 @@ class NodeServices:
     async def _restore_record(self, task_id: TaskId) -> None:
         stored = self.services.store.find(task_id)
         if stored is None or not stored.published:
-            raise TaskNotFound(f"task {task_id.hex()} is not held here any more")
+            raise TaskNotFound(f"task {task_id.hex()} is no longer stored on this node")
         if not await self._records.restore(stored.signed):
             await drop_if_over(self.services, task_id)

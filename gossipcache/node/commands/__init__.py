@@ -1,0 +1,4 @@
+"""The node's side of each user command, one module per command.
+
+`node.Node` calls these functions with its `NodeContext`. Start with `import_` and `export`.
+"""

@@ -1,4 +1,4 @@
-"""`delete`: a tombstone for the whole cluster, or only this node's copy."""
+"""The `delete` command: write a cluster-wide tombstone, or drop only the local copy."""
 
 from __future__ import annotations
 
@@ -43,15 +43,20 @@ HOLDERS_TIMEOUT_S = 2.0
 RETRY_INTERVAL_S = 0.2
 TOMBSTONE_CHECK_DELAYS_S = (2.0, 3.0, 5.0)
 MAX_TOMBSTONES_CHECKED = 10_000
-"""Of the deletions that this node remembers, the latest ones are looked at."""
+"""Only this many of the most recent deletions are checked against the records."""
 
 
 async def delete(
     services: NodeContext, request: DeleteRequest, version: int | None = None
 ) -> DeleteResult:
-    """`delete`: returns when the tombstone is durable, and all holders have dropped their copy or
-    the time is over. Raises `TaskNotFound`, `NotPermitted`, and `TimedOut` if the tombstone is not
-    durable. Raises `Conflict` if the record has not this `version`."""
+    """Delete a task, and wait for its holders to drop their copies or for the timeout.
+
+    Raises:
+        TaskNotFound: The task does not exist.
+        NotPermitted: This node or user may not delete it.
+        Conflict: `version` is given and is not the record's current version.
+        TimedOut: The tombstone could not be made durable in time.
+    """
     if request.local:
         return await _delete_local_copy(services, request)
     deadline = trio.current_time() + request.timeout_s
@@ -109,13 +114,13 @@ def _format_offline_since(services: NodeContext, at: float) -> str:
 async def _find_copies(
     services: NodeContext, task: SignedManifest
 ) -> tuple[list[NodeId], list[DeletedCopy]]:
-    """The live holders of a task, and the copies on nodes that are offline."""
+    """Return the live holders of a task, and the copies on offline nodes."""
     found = await services.announcer.find_holders(task.task_id, HOLDERS_TIMEOUT_S)
-    # In this order: a holder that dies between the two questions is in one of the answers.
+    # Query live holders first, so that one that dies in between appears in at least one response.
     known = await availability.ask_replicas(services, task.manifest.cid, task.manifest.tag)
     holders = [holder.node_id for holder in found.online]
     if services.node_id not in holders and services.store.find(task.task_id) is not None:
-        holders.append(services.node_id)  # Its copy is not announced yet.
+        holders.append(services.node_id)  # The local copy has not been announced yet.
     offline = {node: _describe_copy(services, node, "offline") for node in found.offline}
     now = services.env.wall_time()
     for copy in known.offline:
@@ -124,14 +129,14 @@ async def _find_copies(
             since = _format_offline_since(services, now - copy.offline_ms / 1000)
             offline[node] = DeletedCopy(node.hex(), copy.name, copy.address, False, since)
         elif node not in holders:
-            holders.append(node)  # It has just come back.
+            holders.append(node)  # It has just come back online.
     return holders, [copy for node, copy in offline.items() if node not in holders]
 
 
 async def _drop_remote_copies(
     services: NodeContext, tombstone: SignedTombstone, holders: list[NodeId], deadline: float
 ) -> dict[NodeId, str]:
-    """Asks all holders to drop their copy. Returns why some did not confirm this in time."""
+    """Ask each holder to drop its copy. Return the cause for each one that did not confirm."""
     message = DeleteCopyRequest(tombstone=tombstone.signed, manifest=tombstone.manifest.signed)
     failures = dict.fromkeys(holders, "does not answer")
 
@@ -168,10 +173,10 @@ async def handle_drop(
 
 
 async def accept_tombstone(services: NodeContext, tombstone: Signed, manifest: Signed) -> None:
-    """Checks a deletion that another node reported, and carries it out here.
+    """Verify a tombstone received from another node, and apply it locally.
 
-    If this node holds nothing of the task, or a later generation, there is nothing to do: the
-    replicas remember the deletion.
+    Do nothing if this node has no copy or has a later generation, because the record replicas
+    remember the deletion.
     """
     verified = verify_tombstone(tombstone, manifest, services.cluster.cluster_id)
     await services.policy.ensure_policy(verified.tombstone.policy_number)
@@ -188,15 +193,15 @@ async def accept_tombstone(services: NodeContext, tombstone: Signed, manifest: S
 async def _read_recorded_tombstone(
     services: NodeContext, verified: SignedTombstone
 ) -> SignedTombstone:
-    """The deletion on which the replicas of the task agree.
+    """Return the tombstone in the task's record. Raises `NotPermitted` if there is none.
 
-    A node can make up a manifest and then delete it as its publisher. So if the deleted manifest is
-    not the one that is held here, only the record tells whether it was ever valid. The same holds
-    for a deletion that the current policy forbids: an earlier policy may have allowed it.
+    A malicious node can forge a manifest and then delete it as its publisher. So if a tombstone
+    names a manifest other than ours, only the record can confirm it. The same goes for a deletion
+    that the current policy forbids but an earlier one may have allowed.
     """
     record = await services.records.read(verified.task_id, timeout_s=RECORD_TIMEOUT_S)
     if record is None or record.tombstone is None:
-        raise NotPermitted("the task's record knows nothing of this deletion")
+        raise NotPermitted("invalid tombstone: the task's record shows no deletion")
     return record.tombstone
 
 
@@ -205,11 +210,11 @@ def _may_delete(services: NodeContext, signed: SignedManifest, signer: NodeId) -
 
 
 async def tombstone_repair_loop(services: NodeContext) -> None:
-    """Deletes tasks again whose deletion all their schedulers have lost: their disks were lost
-    together, or set back to an old image. Runs for as long as the node.
+    """Restore tombstones that all record replicas have lost, until cancelled.
 
-    Each node remembers what it has deleted or dropped. It looks at the records after a scheduler
-    has started, several times, since an old holder may first give the record back.
+    That happens when their disks fail together or are restored from an old image. Each node
+    remembers its deletions and checks the records whenever a scheduler starts. It checks several
+    times, because a stale holder may restore the old record after the first check.
     """
     version, seen = services.membership.version, _scheduler_boots(services)
     while True:
@@ -222,7 +227,7 @@ async def tombstone_repair_loop(services: NodeContext) -> None:
 
 
 def _scheduler_boots(services: NodeContext) -> frozenset[tuple[NodeId, int]]:
-    """The live schedulers, each with the time of its start."""
+    """Return the live schedulers with their start times, so that a restart changes the set."""
     members = services.membership.members()
     return frozenset(
         (member.node_id, member.incarnation >> COUNTER_BITS)
@@ -260,8 +265,8 @@ async def _delete_local_copy(services: NodeContext, request: DeleteRequest) -> D
         and not await has_other_copies(services, stored.signed.task_id)
     ):
         raise NotPermitted(
-            f"this is the last complete copy of {request.task.cid!r} in the cluster",
-            "export it elsewhere first, or use --force",
+            f"cannot delete {request.task.cid!r} locally: it is the last complete copy",
+            "copy it to another node first, or pass --force",
         )
     await drop_here(services, stored, "deleted")
     await drop_earlier(services, stored.task_id, "deleted")

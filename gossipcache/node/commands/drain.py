@@ -1,4 +1,4 @@
-"""`node drain`: copies tasks without another copy to other nodes, so that this node can leave."""
+"""The `node drain` command: copy tasks to other nodes, so that this node can leave safely."""
 
 from __future__ import annotations
 
@@ -29,29 +29,30 @@ from gossipcache.transfer.store.index import StoredTask
 
 MAX_CONCURRENT_TASKS = 64
 MAX_ATTEMPTS = 3
-"""Each try makes one copy more. If another holder wants to leave too, the replicas may allow
-neither of them."""
+"""Each attempt adds one more copy, in case another holder is trying to drop its copy too."""
 FLUSH_TIMEOUT_S = 5.0
 SUCCESSOR_TIMEOUT_S = 2.0
 SUCCESSOR_RETRY_INTERVAL_S = 0.2
 SUCCESSOR_WAIT_S = 10.0
 UNREPLICATED_CHECK_TIMEOUT_S = 2.0
-"""How long `find_unreplicated` may take."""
 MAX_CONCURRENT_CHECKS = 32
 
 
 async def drain(services: NodeContext, tracker: ProgressTracker) -> DrainResult:
-    """Brings each task to as many other nodes as should have it, or as are alive. On return no
-    other node counts on this node's copies, and this node takes no further ones. End it then.
+    """Replicate each task to as many other nodes as it needs, or as are alive.
 
-    Raises `NoSpace` with the names of the tasks that no other node can take, `NotPermitted` if
-    this is the last scheduler of other members, and `Busy` if this runs already. If it fails or is
-    cancelled, the node keeps running.
+    On success, the cluster no longer counts this node's copies and the node accepts no new ones;
+    the caller should then stop it. On failure or cancellation, the node carries on as before.
+
+    Raises:
+        NoSpace: No other node can accept some tasks. The message names them.
+        NotPermitted: Other members would be left without a scheduler.
+        Busy: A drain is already in progress.
     """
     try:
         services.drain_lock.acquire_nowait()
     except trio.WouldBlock:
-        raise Busy("the node is being drained already") from None
+        raise Busy("cannot drain the node: a drain is already in progress") from None
     work = _Drain(services, tracker)
     try:
         await _require_successor(services)
@@ -91,9 +92,9 @@ async def _require_successor(services: NodeContext) -> None:
             await trio.sleep(SUCCESSOR_RETRY_INTERVAL_S)
     raise NotPermitted(
         "cannot drain this node: no other scheduler would remain for the other members",
-        "run `gossipcache cluster invite --role scheduler` here and the command that it prints on"
-        " a machine that stays, then drain again; to shut the cluster down, use"
-        " `gossipcache node stop`",
+        "run 'gossipcache cluster invite --role scheduler' here and the command that it prints on"
+        " a machine that stays, then drain again; to shut the cluster down, run"
+        " 'gossipcache node stop'",
     )
 
 
@@ -109,14 +110,16 @@ class _Drain:
     def __init__(self, services: NodeContext, tracker: ProgressTracker) -> None:
         self._tracker = tracker
         self.released: dict[TaskId, bytes] = {}
-        """The tasks whose copies on other nodes suffice, with the names of their manifests: an
-        import can replace the content. The replicas do not count this node's copy any more."""
+        """Tasks that have enough copies elsewhere, and that we no longer announce.
+
+        The value is the manifest hash, because an import can replace the content during the drain.
+        """
         self._services = services
         self._done_bytes: dict[TaskId, int] = {}
         self._copied: dict[TaskId, int] = {}
-        """The sizes of the tasks that other nodes fetched, in bytes."""
+        """The size in bytes of each task that had to be copied."""
         self._stuck: dict[str, str] = {}
-        """The tasks that no other node can take, by name, and why."""
+        """The display name of each task that could not be copied, and the cause."""
 
     async def run(self) -> DrainResult:
         self._tracker.start_phase("draining", 0)
@@ -142,7 +145,7 @@ class _Drain:
             cause = error.message
         current = self._services.store.find(stored.task_id)
         if current is not None and current.manifest_name != stored.manifest_name:
-            return  # An import has replaced the content. The next round copies the new one.
+            return  # An import replaced the content. The next pass copies the new version.
         if cause and current is not None:  # Otherwise the task was deleted meanwhile.
             manifest = stored.signed.manifest
             self._stuck[format_task_name(manifest.cid, manifest.tag)] = cause
@@ -152,8 +155,7 @@ class _Drain:
         self._record_progress(stored, stored.size)
 
     async def _replicate(self, stored: StoredTask) -> str:
-        """Copies the task to other nodes if necessary. Returns why this node's copy is still
-        needed, or an empty text."""
+        """Copy the task as needed. Return why the local copy is still required, or ""."""
         services, task_id = self._services, stored.task_id
 
         def on_progress(_node: NodeId, done_bytes: int) -> None:
@@ -172,7 +174,7 @@ class _Drain:
                 services, task_id, _achievable_copies(services, stored.copies)
             ):
                 return ""
-        return "other nodes want to drop their copies too"
+        return "other holders are dropping their copies too"
 
     def _record_progress(self, stored: StoredTask, done_bytes: int) -> None:
         before = self._done_bytes.get(stored.task_id, 0)
@@ -181,7 +183,7 @@ class _Drain:
 
 
 def _achievable_copies(services: NodeContext, copies: int) -> int:
-    """`copies`, or as many as there are other nodes now, but at least one."""
+    """Clamp `copies` to the number of other nodes that can hold one, but to at least 1."""
     return max(1, min(copies, len(able_nodes(services))))
 
 
@@ -195,14 +197,14 @@ def _stuck_error(stuck: dict[str, str]) -> NoSpace:
         names += f" and {len(stuck) - MAX_NAMES_IN_MESSAGE} more"
     causes = "; ".join(dict.fromkeys(stuck.values()))
     return NoSpace(
-        f"the node stays, since other nodes cannot take {names} ({causes})",
-        "start another node or make room on one, and drain again; `gossipcache node stop` ends this"
-        " node all the same",
+        f"cannot drain the node: no other node can accept {names} ({causes})",
+        "start another node or free up space on one, then drain again; to stop anyway, run"
+        " 'gossipcache node stop'",
     )
 
 
 async def find_unreplicated(services: NodeContext) -> UnreplicatedTasks:
-    """The tasks of which no other live node has a complete copy. None if no other node is alive."""
+    """Find the tasks that no other live node holds in full. Report none if this node is alone."""
     tasks = _complete_tasks(services) if able_nodes(services) else []
     found: list[UnreplicatedTask] = []
     checked = 0

@@ -1,11 +1,10 @@
-"""`follow`: this node always keeps the newest content of some tasks.
+"""The `follow` command: keep the latest version of some tasks on this node.
 
-For each of these tasks, a loop waits for the next version, as `watch` does, and fetches the
-content. So a new version reaches all followers at once, and they share the pieces among them. A
-node that was away gets the newest version when it is back.
+For each task, a loop waits for the next version, as `watch` does, and downloads it. All followers
+therefore start together and exchange pieces with each other. A node that was offline catches up
+when it returns.
 
-Until the newest content is complete here, the content before it stays (`evicting.set_aside`). Then
-`export --local` gives this.
+The previous version is retained until the new one is complete, so `export --local` keeps working.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ from gossipcache.system.filesystem import write_file_atomically
 
 FILE_NAME = "followed.json"
 MAX_FOLLOWED = 1000
-"""Each one keeps a request open at two schedulers."""
+"""Each followed task keeps a long poll open at two schedulers."""
 RECHECK_INTERVAL_S = 60.0
-"""After this time the loop looks whether this node still has the newest content."""
+"""How often to verify that the latest version is still stored, even if nothing has changed."""
 RECORD_TIMEOUT_S = 10.0
 INITIAL_BACKOFF_S, MAX_BACKOFF_S = 1.0, 60.0
-"""After a failure, the content is tried again after this time, or when there is a later version."""
+"""Bounds of the retry delay after a failure. A new version ends the delay early."""
 _MAX_FILE_BYTES = 4 * 2**20
 
 _log = logging.getLogger(__name__)
@@ -50,11 +49,11 @@ class _Subscription:
     state: str = "waiting"
     digest: str = ""
     cause: str = ""
-    """All three as in `FollowedTask`."""
+    """For `state`, `digest` and `cause`, see `FollowedTask`."""
     version: int = 0
-    """The last version of the record that the loop has seen."""
+    """The last record version that the loop has seen."""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    """Cancelled when the task is not followed any more."""
+    """Cancelled by `unfollow`."""
 
     @property
     def task_id(self) -> TaskId:
@@ -62,7 +61,7 @@ class _Subscription:
 
 
 class TaskFollower:
-    """The followed tasks. Their names stand in a file, so that they outlast a restart."""
+    """The service that keeps followed tasks up to date. The list persists across restarts."""
 
     def __init__(self, services: NodeContext) -> None:
         self._services = services
@@ -70,17 +69,16 @@ class TaskFollower:
         self._subscriptions: dict[TaskId, _Subscription] = {}
         self._lock = trio.Lock()
         self._task_added = trio.Event()
-        """Set when a task was added."""
 
     async def load(self) -> None:
-        """Reads the names of the last run. Goes on without them if the file is damaged."""
+        """Load the saved list of followed tasks. A corrupt file is logged and ignored."""
         try:
             self._add(await self._services.env.workers.run(self._read_state))
         except (OSError, ValueError, KeyError, TypeError) as error:
-            _log.warning("cannot read which tasks to follow in %s (%s)", self._path, error)
+            _log.warning("cannot read the followed files from %s: %s", self._path, error)
 
     async def run(self) -> None:
-        """Keeps the newest content of all followed tasks, until cancelled."""
+        """Run an update loop for each followed task until cancelled."""
         running: tuple[_Subscription, ...] = ()
         async with trio.open_nursery() as nursery:
             while True:
@@ -92,27 +90,32 @@ class TaskFollower:
                 await self._task_added.wait()
 
     async def follow(self, task: TaskQuery) -> FollowedTask:
-        """Keeps the newest content of a task from now on, also after a restart. The task need not
-        exist yet. Raises `NotPermitted` if there are too many, `NoSpace`."""
+        """Start following a task, which need not exist yet.
+
+        Raises `NotPermitted` beyond `MAX_FOLLOWED` tasks, and `NoSpace` if the list cannot be
+        saved.
+        """
         entry = _Subscription(task.cid, task.tag)
         async with self._lock:
             if entry.task_id not in self._subscriptions:
                 if len(self._subscriptions) >= MAX_FOLLOWED:
                     raise NotPermitted(
-                        f"this node follows {MAX_FOLLOWED} tasks already",
-                        "end one by `gossipcache unfollow`; `gossipcache follow --list` shows them",
+                        f"cannot follow {task.cid!r}: the limit of {MAX_FOLLOWED} files is reached",
+                        "run 'gossipcache follow --list', and unfollow one of them",
                     )
                 await self._write_state((*self._subscriptions.values(), entry))
                 self._add([entry])
         return self._describe(self._subscriptions[entry.task_id])
 
     async def unfollow(self, task: TaskQuery) -> None:
-        """Ends `follow`. The content stays until its room is needed. Raises `TaskNotFound` if this
-        node does not follow the task."""
+        """Stop following a task. Its content stays until it is evicted.
+
+        Raises `TaskNotFound` if the task is not being followed.
+        """
         task_id = derive_task_id(task.cid, task.tag)
         async with self._lock:
             if task_id not in self._subscriptions:
-                hint = "`gossipcache follow --list` shows what it follows"
+                hint = "run 'gossipcache follow --list' to list the followed files"
                 raise not_found_error(task, "this node does not follow it", hint)
             await self._write_state(
                 entry for key, entry in self._subscriptions.items() if key != task_id
@@ -121,7 +124,7 @@ class TaskFollower:
             self._services.followed_tasks.discard(task_id)
 
     def tasks(self) -> tuple[FollowedTask, ...]:
-        """The followed tasks, by cid and tag."""
+        """Return the followed tasks, sorted by cid and tag."""
         found = map(self._describe, self._subscriptions.values())
         return tuple(sorted(found, key=lambda entry: (entry.cid, entry.tag)))
 
@@ -130,7 +133,7 @@ class TaskFollower:
             return FollowedTask(entry.cid, entry.tag, "waiting", "")  # It was deleted a moment ago.
         return FollowedTask(entry.cid, entry.tag, entry.state, entry.digest, entry.cause)
 
-    # The file
+    # Persistence
 
     def _add(self, added: Iterable[_Subscription]) -> None:
         self._subscriptions |= {entry.task_id: entry for entry in added}
@@ -153,7 +156,7 @@ class TaskFollower:
             partial(write_file_atomically, services.env.disk, self._path, data)
         )
 
-    # The content
+    # Updates
 
     async def _follow(self, entry: _Subscription) -> None:
         with entry.scope:

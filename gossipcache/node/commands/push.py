@@ -1,4 +1,4 @@
-"""`push`: copies a task to nodes that the user chooses."""
+"""The `push` command: copy a task to the nodes that the user selects."""
 
 from __future__ import annotations
 
@@ -20,16 +20,19 @@ from gossipcache.requests import PushRequest
 
 LOOKUP_TIMEOUT_S = 30.0
 MAX_ATTEMPTS = 3
-"""If the task gets other content meanwhile, the nodes get that, but not without end."""
-LIST_MEMBERS_HINT = "`gossipcache members` shows the names, addresses, zones and ids of all nodes"
+"""A push starts over with the new content if the task is replaced while it runs."""
+LIST_MEMBERS_HINT = "run 'gossipcache members' to list node names, addresses, zones and ids"
 
 
 async def push(services: NodeContext, request: PushRequest, tracker: ProgressTracker) -> PushResult:
-    """Returns when each chosen node has a complete and durable copy, or cannot have one. After
-    `timeout_s` the copies that are not complete count as missing.
+    """Copy a task to each target, and wait until every copy is durable or has failed.
 
-    Raises `UsageError` if `to` names no node, `TaskNotFound`, and `TimedOut` if the schedulers of
-    the task do not answer.
+    Copies that are still incomplete after `request.timeout_s` are reported as missing.
+
+    Raises:
+        UsageError: A target matches no node.
+        TaskNotFound: The task does not exist.
+        TimedOut: The task's schedulers did not respond.
     """
     started = trio.current_time()
     nodes = resolve_targets(services.membership.members(), request.to)
@@ -76,14 +79,13 @@ async def push(services: NodeContext, request: PushRequest, tracker: ProgressTra
 
 
 def resolve_targets(members: Iterable[Member], names: Iterable[str]) -> list[NodeId]:
-    """The members that these names mean, each once. See `PushRequest.to`. Raises `UsageError` for
-    a name that means none."""
+    """Resolve the targets in `PushRequest.to` to distinct node ids. Raises `UsageError`."""
     known = list(members)
     found: dict[NodeId, None] = {}
     for name in names:
         found |= dict.fromkeys(_resolve_target(known, name))
     if not found:
-        raise UsageError("no node is named", "name them with --to: all, a node, or zone=ZONE")
+        raise UsageError("no target nodes specified", "pass --to all, --to NODE or --to zone=ZONE")
     return list(found)
 
 
@@ -94,7 +96,7 @@ def _resolve_target(members: list[Member], name: str) -> list[NodeId]:
         nodes = [member.node_id for member in live_peers if name == "all" or member.zone == zone]
         if nodes:
             return nodes
-        raise UsageError(f"no live node is in zone {zone!r}", LIST_MEMBERS_HINT)
+        raise UsageError(f"no live node in zone {zone!r}", LIST_MEMBERS_HINT)
     exact = [
         member
         for member in members
@@ -102,11 +104,11 @@ def _resolve_target(members: list[Member], name: str) -> list[NodeId]:
             name, member.node_id.hex(), member.name, str(member.address), member.address.host
         )
     ]
-    # A node that was set up anew has a new id, and its old one can still be known.
+    # Prefer live members, because a reinstalled node keeps its name but gets a new id.
     matching = [member for member in exact if member.is_live] or exact
     if not matching and name:
         matching = [member for member in members if member.node_id.hex().startswith(name)]
     if len(matching) == 1:
         return [matching[0].node_id]
-    why = "several nodes have" if matching else "no node has"
-    raise UsageError(f"{why} the name, id or address {name!r}", LIST_MEMBERS_HINT)
+    problem = "ambiguous" if matching else "unknown"
+    raise UsageError(f"{problem} node: {name!r}", LIST_MEMBERS_HINT)

@@ -1,4 +1,4 @@
-"""Reads a task's content as a stream or by ranges, from the store or during its download."""
+"""Streaming and range reads of a task, from the store or while it is downloading."""
 
 from __future__ import annotations
 
@@ -44,11 +44,19 @@ LOOKUP_TIMEOUT_S = 30.0
 CHUNK_BYTES = 256 * 1024
 MAX_CACHED_ARCHIVE_ENTRIES = 100_000
 READAHEAD_BYTES = 16 * 2**20
-"""While a reader waits for a piece, this much of what it reads next is also fetched first."""
+"""When a reader blocks on a piece, this much of the data ahead of it is prioritized too."""
 
 
 class TaskReader:
-    """Reads one task. Each piece is verified before it is returned."""
+    """A reader that verifies each piece of a task before returning it.
+
+    Args:
+        download: The download in progress, or None if the task is fully cached.
+        checks_digest: Whether the user asked for a specific digest. A client can assemble the
+            content from ranges, so the last piece to arrive is withheld until that digest is
+            verified. The same applies to each file in a directory and its digest.
+        started_at: The Trio time of the request, for the time-to-first-byte metric.
+    """
 
     def __init__(
         self,
@@ -60,32 +68,24 @@ class TaskReader:
         checks_digest: bool,
         started_at: float,
     ) -> None:
-        """`download`: None if all of the task is in the store. `began_at`: when the user asked
-        (monotonic s).
-
-        `checks_digest`: the user named the digest of the whole. Ranges can be put together, so they
-        must not give all of the content before that digest is verified. Therefore no range gives
-        the piece that arrives last before that. The same holds for each file of a tree and its
-        digest."""
         self._tracker = tracker
         self._checks_digest = checks_digest
         self._started_at = started_at
         self._has_yielded = False
-        """Whether the user has got bytes."""
         self._services = services
         self._signed = signed
         self._manifest = signed.manifest
         self._download = download
         self._archive: VirtualTar | None = None
         self._archive_member: ContentRange | None = None
-        """The only file of a tree that is read."""
+        """The selected file, when reading a single file from a directory."""
         self._file: DiskFile | None = None
         self._tree: DigestTree | None = None
         self._cached_piece: tuple[int, bytes] = (-1, b"")
 
     @property
     def kind(self) -> Literal["file", "tree"]:
-        """What the chunks are: a file's bytes, or a tar of the tree."""
+        """The stream's format: "file" for raw bytes, or "tree" for a tar archive."""
         return "file" if self._archive_member is not None else self._manifest.kind
 
     @property
@@ -95,32 +95,34 @@ class TaskReader:
 
     @property
     def digest(self) -> str:
-        """The digest of all that can be read here."""
+        """The digest of the selected file, or else of the entire task."""
         if self._archive_member is not None and self._archive_member.digest is not None:
             return f"blake3:{self._archive_member.digest.hex()}"
         return self._manifest.digest
 
     @property
     def size(self) -> int:
-        """The length in bytes of the file, or of the tar archive of a folder."""
+        """The size in bytes of the file, or of a directory's tar archive."""
         if self._archive_member is not None:
             return self._archive_member.size
         return self._manifest.size if self._archive is None else self._archive.size
 
     @property
     def is_cached(self) -> bool:
-        """Whether all of the content is in the store."""
+        """Whether the entire content is in the local store."""
         return self._download is None or self._download.has_all_pieces
 
     async def list_files(self) -> tuple[DirectoryFile, ...]:
-        """The files of a folder, by path. Empty for a file."""
+        """List the files in a directory, sorted by path. Return nothing for a single file."""
         if self._archive is None:
             return ()
         return await self._services.env.workers.run(partial(_list_files, self._archive))
 
     async def sources(self) -> tuple[DownloadSource, ...]:
-        """The nodes that sent the content, after the whole content was read. Empty for content from
-        the store, or if only one file of a tree was read."""
+        """Return the nodes that served the content. Call this after reading all of it.
+
+        The result is empty for cached content, and for a single file read from a directory.
+        """
         if self._download is None or self._archive_member is not None:
             return ()
         outcome = await self._download.wait_written()
@@ -129,22 +131,22 @@ class TaskReader:
     async def wait_complete(self) -> None:
         """Wait until all content is stored.
 
-        Raise `IntegrityError` if it does not have the digest that its cid or the query names.
+        Raises `IntegrityError` if it does not match the digest in its cid or in the query.
         """
         if self._download is not None:
             await self._download.wait_written()
 
     async def read(self, offset: int, count: int) -> bytes:
-        """Up to `count` bytes from `offset`. Fewer only at the end."""
+        """Read `count` bytes at `offset`, or fewer at the end of the content."""
         chunks = [chunk async for chunk in self.iter_chunks(offset, min(offset + count, self.size))]
         return b"".join(chunks)
 
     async def iter_chunks(
         self, start: int = 0, stop: int | None = None
     ) -> AsyncGenerator[bytes, None]:
-        """The bytes from `start` to before `stop`, in order.
+        """Yield the bytes in the half-open range from `start` to `stop`.
 
-        When all was asked for, the digest of the whole is verified before the last chunk.
+        When the range covers everything, the overall digest is verified before the last chunk.
         """
         end = self.size if stop is None else min(stop, self.size)
         for part in self._parts(start, end):
@@ -164,8 +166,7 @@ class TaskReader:
             self._services.metrics.observe("first_byte_seconds", waited_s)
 
     async def _iter_verified(self, part: ContentRange) -> AsyncGenerator[bytes, None]:
-        """The bytes of `part`. The last ones of a file of a tree come only if the file is what the
-        listing says."""
+        """Yield `part`, withholding the last chunk of a listed file until its digest matches."""
         if part.file is not None:
             async with aclosing(self._iter_content(part.offset, part.end)) as chunks:
                 async for chunk in chunks:
@@ -181,15 +182,14 @@ class TaskReader:
                 if part.digest is not None:
                     hasher.update(chunk)
         if part.digest is not None and hasher.digest() != part.digest:
-            raise IntegrityError("a file in the tree is not what the listing says")
+            raise IntegrityError("digest mismatch: a file does not match the directory listing")
         yield last
 
     async def _verify_file(self, part: ContentRange, file: ContentRange) -> None:
-        """Verifies a whole file of which `part` is about to be given, where that is necessary.
+        """Verify `file` if serving `part` could complete an unverified copy at the client.
 
-        The end of a file is given early while other pieces of this file are missing. Otherwise the
-        end is given only if the file is right. If the end was given early, this holds for all
-        other parts.
+        The end of a file is served unverified only while other pieces of it are still missing. Once
+        that has happened, the check applies to every other part of the file instead.
         """
         if self._archive is None or not self._checks_digest or self._is_digest_verified:
             return
@@ -206,7 +206,7 @@ class TaskReader:
 
     @property
     def _is_digest_verified(self) -> bool:
-        """Whether all of the content is here and has the digest that its manifest names."""
+        """Whether the content is complete and has been checked against the manifest's digest."""
         stored = self._services.store.named(self._signed.task_id, self._signed.hash)
         return stored is not None and stored.complete and stored.digest_checked
 
@@ -234,7 +234,7 @@ class TaskReader:
                 yield piece[offset : min(offset + CHUNK_BYTES, high)]
 
     async def _wait_for_piece(self, index: int, stop: int) -> None:
-        """Returns when piece `index` may be given. The pieces before `stop` are read next."""
+        """Wait until piece `index` may be served, prioritizing the pieces up to `stop`."""
         if self._download is None:
             return
         ahead = max(1, READAHEAD_BYTES // self._manifest.piece_size)
@@ -248,18 +248,17 @@ class TaskReader:
         return read_piece(file, self._manifest, tree, index)
 
     def _open_content(self) -> tuple[DiskFile, DigestTree]:
-        """Once open, the file stays readable also if other content takes the place of this one."""
+        """Open the data file once, so that it stays readable even if the task is replaced."""
         if self._file is None or self._tree is None:
             store = self._services.store
             self._tree, self._file = store.tree(self._signed), store.open_data(self._signed)
         return self._file, self._tree
 
     async def open(self, path: str | None) -> None:
-        """Reads the listing of a tree, so that the size of its archive is known. With `path`, only
-        this file of the tree is read. Raises `TaskNotFound` if there is none.
+        """Open the content, loading a directory's listing to determine its archive size.
 
-        A client reads a large archive by many requests. The archives that were read last are
-        therefore kept, up to `MAX_CACHED_ARCHIVE_ENTRIES`.
+        `path` selects a single file in the directory, and raises `TaskNotFound` if it is missing.
+        Parsed listings are cached, because clients read a large archive in many range requests.
         """
         if self._download is None:
             await self._services.env.workers.run(self._open_content)
@@ -283,12 +282,12 @@ class TaskReader:
             self._archive_member = self._archive.find_file(path)
             if self._archive_member is None:
                 raise TaskNotFound(
-                    f"the folder {self._manifest.cid!r} has no file {path!r}",
-                    "give the path inside the folder, as in 'data/part-1.parquet'",
+                    f"cannot find {path!r} in the directory {self._manifest.cid!r}",
+                    "use a path relative to the directory, such as 'data/part-1.parquet'",
                 )
 
     def close(self) -> None:
-        """Releases the file; runs in a worker."""
+        """Close the data file. This blocks, so call it in a worker thread."""
         if self._file is not None:
             self._file.close()
 
@@ -313,10 +312,10 @@ async def open_reader(
     local: bool,
     timeout_s: float | None,
 ) -> AsyncIterator[TaskReader]:
-    """Opens a task for reading. Downloads missing pieces into the store at the same time.
+    """Open a task for reading, downloading missing pieces into the store as needed.
 
-    `path`: the only file to read, in a folder. `whole`: also fetch what is not read. Raises the
-    errors of `export`. `timeout_s` limits the whole block.
+    `path` selects a single file in a directory. With `prefetch`, pieces that are not read are
+    downloaded too. `timeout_s` covers the whole block. Raises the same errors as `export`.
     """
     started_at = trio.current_time()
     with record_export_failure(services, query):
@@ -355,19 +354,23 @@ async def open_reader(
                             "read it again",
                         ) from error
         if scope.cancelled_caught:
-            raise TimedOut(f"reading {query.cid!r} took over {timeout_s:g} s")
+            raise TimedOut(f"cannot read {query.cid!r}: timed out after {timeout_s:g} s")
 
 
 def _check_path(signed: SignedManifest, path: str | None) -> None:
     if path is not None and signed.manifest.kind != "tree":
-        raise UsageError(f"{signed.manifest.cid!r} is a file, not a folder", "leave out path")
+        raise UsageError(
+            f"cannot read {path!r}: {signed.manifest.cid!r} is not a directory", "omit the path"
+        )
 
 
 async def _find_manifest(
     services: NodeContext, query: TaskQuery, timeout_s: float | None, *, local: bool
 ) -> tuple[SignedManifest, bool]:
-    """The manifest of the task, and whether all of it is in the store. Small content comes with the
-    manifest and is stored at once."""
+    """Return the task's manifest, and whether its content is fully cached.
+
+    Small content arrives inline with the manifest and is stored immediately.
+    """
     running = services.downloads.active_manifest(derive_task_id(query.cid, query.tag))
     if local or (running is not None and not matches_query(query, running)):
         running = None

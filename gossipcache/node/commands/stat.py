@@ -1,5 +1,4 @@
-"""Shows tasks and what happens to them: `stat`, `history`, `watch`, `ls --all`, the transfers and
-changes in the cluster, and why a task cannot be had."""
+"""Read-only commands: `stat`, `history`, `watch`, `ls --all`, cluster activity and diagnosis."""
 
 from __future__ import annotations
 
@@ -65,11 +64,10 @@ from gossipcache.transfer.store.index import StoredTask
 
 RETRY_INTERVAL_S = 0.2
 MAX_PROBED_HOLDERS = 8
-"""`stat` connects to so many holders."""
 PROBE_TIMEOUT_S = 1.5
-"""How long `stat` waits for holders, so that it answers soon after one has vanished."""
+"""Short, so that `stat` stays responsive right after a holder has disappeared."""
 RECORD_WAIT_S = 0.5
-"""`stat` waits so long for the record if it knows already that no holder answers."""
+"""How long `stat` waits for the record once it knows that no holder is reachable."""
 STRAGGLER_WAIT_S = 0.5
 RESPONSE_TIMEOUT_S = 2.0
 MAX_CHANGES = 200
@@ -79,13 +77,14 @@ R = TypeVar("R", bound=Message)
 async def stat(
     services: NodeContext, query: TaskQuery, *, local: bool, timeout_s: float
 ) -> StatResult:
-    """`stat`: raises `TaskNotFound` if there is no such task, and the error of `unavailable` if
-    pieces cannot be had.
+    """Describe a task and its holders.
 
-    When a replica has died, the next one knows no holders until these have announced themselves. So
-    "no holders" counts only when the membership has not changed for a while, or if a replica knows
-    which holders are offline. It does not count either if the record has just been written: the
-    publisher announces its copy a moment later.
+    Raises `TaskNotFound` if the task does not exist, and an availability error if some of its
+    pieces have no reachable holder.
+
+    An empty list of holders can be transient: a new record replica knows none until they announce
+    themselves, and a publisher announces its copy just after writing the record. So we retry unless
+    the membership is stable and the record is not recent, or a replica knows of offline holders.
     """
     task_id = derive_task_id(query.cid, query.tag)
     if local:
@@ -111,18 +110,17 @@ async def stat(
 
 
 def _is_record_recent(services: NodeContext, task_id: TaskId) -> bool:
-    """Whether the record was written so lately that its holder may not be announced yet."""
+    """Return whether the record is so new that its holder may not have announced itself yet."""
     return services.records.get_cached_age_s(task_id) < ANNOUNCED_S
 
 
 async def _find_manifest_and_holders(
     services: NodeContext, query: TaskQuery, timeout_s: float
 ) -> tuple[SignedManifest, HolderLookup, frozenset[NodeId]]:
-    """The manifest, the holders, and the unreachable holders. All nodes are asked at the same time.
-    Raises the errors of `find_manifest`.
+    """Look up the manifest, the holders and which of them are unreachable, concurrently.
 
-    Raises the error of `unavailable` as soon as it is known that no holder answers. Then schedulers
-    of the task can be gone too, and it takes seconds until the others agree without them.
+    Fail as soon as no holder is known to be reachable, without waiting for the record. Its replicas
+    may be down too, and electing new ones takes seconds.
     """
     task_id = derive_task_id(query.cid, query.tag)
     record_deadline = trio.current_time() + RECORD_WAIT_S
@@ -164,7 +162,7 @@ async def _find_manifest_and_holders(
     with trio.CancelScope() as scope:
         current = await run_with_background(find_holders, find)
         if holders is None:
-            # The replicas that were asked may have died, and have successors by now.
+            # The record replicas that we queried may have failed and been replaced by now.
             holders = await services.announcer.find_holders(task_id, timeout_s)
         return current, holders, frozenset(fault.parent for fault in faults)
     raise unavailable(query.cid, query.tag, lost)
@@ -173,7 +171,7 @@ async def _find_manifest_and_holders(
 def _is_cached_locally(
     services: NodeContext, query: TaskQuery, signed: SignedManifest | None
 ) -> bool:
-    """Whether this node has all of the content. `found`: the manifest, if it is known."""
+    """Return whether this node has the complete content, matching `signed` if that is known."""
     stored = find_local(services, query)
     if signed is not None and signed.manifest.size == 0:
         return True
@@ -184,11 +182,11 @@ def _is_cached_locally(
 async def _probe_holders(
     services: NodeContext, holders: tuple[HolderInfo, ...]
 ) -> tuple[ParentFault, ...]:
-    """Connects to the first holders, but not to those that have just answered something. Returns
-    the holders that cannot be reached.
+    """Probe the first few holders, and return those that are unreachable.
 
-    A holder can be dead for some seconds before the cluster notices, or behind a firewall. When one
-    holder has answered, the others get `STRAGGLER_WAIT_S` more.
+    A holder may be behind a firewall, or may have died without the cluster noticing yet. Holders
+    that responded recently are skipped. After the first response, the others get only
+    `STRAGGLER_WAIT_S` more.
     """
     candidates = [info.node_id for info in holders if info.node_id != services.node_id][
         :MAX_PROBED_HOLDERS
@@ -207,7 +205,7 @@ async def _probe_holders(
         except TimedOut:
             return
         except GossipcacheError:
-            pass  # An error is an answer too.
+            pass  # An error response still proves that the node is reachable.
         del faults[node]
         shorten_deadline()
 
@@ -232,7 +230,7 @@ def build_stat_result(
     holders: tuple[HolderInfo, ...],
     unreachable: frozenset[NodeId] = frozenset(),
 ) -> StatResult:
-    """A task as `stat` shows it. `unreachable`: holders to which this node could not connect."""
+    """Build the result of `stat`. `unreachable` lists the holders that failed the probe."""
     manifest = signed.manifest
     replicas = services.record_replicas(signed.task_id)
     names = {node: services.name_of(node) for node in (signed.publisher, *replicas)}
@@ -261,7 +259,6 @@ def build_stat_result(
 
 
 def _describe_local_copy(stored: StoredTask | None) -> LocalCopy:
-    """This node's own copy as `stat` shows it."""
     if stored is None:
         return LocalCopy(present=False, complete=False, pinned=False)
     return LocalCopy(present=True, complete=stored.complete, pinned=stored.pinned)
@@ -282,7 +279,7 @@ def _describe_holder(
 
 
 async def history(services: NodeContext, query: TaskQuery, timeout_s: float) -> HistoryResult:
-    """`history`: raises `TaskNotFound` if there is no record."""
+    """Return the recent versions of a task. Raises `TaskNotFound` if it has no record."""
     record = await read_record(services, query, timeout_s)
     if record is None:
         raise await why_absent(services, query)
@@ -293,10 +290,10 @@ async def history(services: NodeContext, query: TaskQuery, timeout_s: float) -> 
 async def wait_for_version(
     services: NodeContext, query: TaskQuery, after: int, timeout_s: float
 ) -> WatchResult:
-    """`watch`: the newest version, as soon as there was other content than that of the version
-    `after`, or the same content again after a deletion. Deletions themselves are left out.
+    """Wait until a task's content has changed since version `after`, and return the latest version.
 
-    Of all that wait for a task on this node, one asks the schedulers. The others get its answer.
+    A deletion alone is not a change, but importing the same content again after one is. Concurrent
+    callers for the same task share a single long poll.
     """
     task_id = derive_task_id(query.cid, query.tag)
     with trio.move_on_after(timeout_s):
@@ -323,7 +320,7 @@ async def wait_for_version(
 
 
 async def _try_read_record(services: NodeContext, task_id: TaskId) -> TaskRecord | None:
-    """The record of a task. None also while the schedulers are changing."""
+    """Read a task's record. Return None if it is missing or the schedulers time out."""
     with suppress(TimedOut):
         return await services.records.read(task_id, timeout_s=RECORD_TIMEOUT_S)
     return None
@@ -349,7 +346,7 @@ def _describe_version(services: NodeContext, revision: RecordRevision) -> TaskVe
 async def list_cluster(
     services: NodeContext, prefix: str, after: tuple[str, str] | None
 ) -> ClusterTasks:
-    """The next tasks by cid and tag. Raises `TimedOut` if no scheduler answers."""
+    """Return one page of tasks, sorted by cid and tag. Raises `TimedOut`."""
     page = await services.records.list_tasks(prefix, None if after is None else TaskName(*after))
     return ClusterTasks(
         tasks=tuple(_describe_task(services, task) for task in page.tasks),
@@ -375,11 +372,11 @@ def _describe_node(services: NodeContext, node: bytes) -> NamedNode:
     return NamedNode(node.hex(), services.name_of(NodeId(node)))
 
 
-# What happens in the cluster. Each scheduler knows a part.
+# Cluster activity. Each scheduler knows only part of it, so we query all of them.
 
 
 async def list_transfers(services: NodeContext) -> ClusterTransfers:
-    """The downloads that run now. Raises `TimedOut` if no scheduler answers."""
+    """List the downloads in progress. Raises `TimedOut` if no scheduler responds."""
     responses, silent = await _query_schedulers(
         services, ListTransfersRequest(), ListTransfersResponse
     )
@@ -404,8 +401,7 @@ async def list_transfers(services: NodeContext) -> ClusterTransfers:
 
 
 async def list_changes(services: NodeContext) -> ClusterChanges:
-    """The last imports, replacements and deletions in the cluster, the latest first. Raises
-    `TimedOut` if no scheduler answers."""
+    """List recent imports, replacements and deletions, newest first. Raises `TimedOut`."""
     responses, silent = await _query_schedulers(services, ListChangesRequest(), ListChangesResponse)
     latest: dict[object, ChangedTask] = {}
     for task in (task for response in responses for task in response.tasks if task.history):
@@ -422,7 +418,7 @@ def _iter_changes(services: NodeContext, task: ChangedTask) -> Iterator[ChangeEv
     for revision in task.history:
         before, digest = digest, revision.digest
         if before == digest:
-            continue  # Its life is longer, or more copies are wanted.
+            continue  # Only the TTL or the number of copies changed.
         yield ChangeEvent(
             cid=task.name.cid,
             tag=task.name.tag,
@@ -437,20 +433,23 @@ def _iter_changes(services: NodeContext, task: ChangedTask) -> Iterator[ChangeEv
 async def _query_schedulers(
     services: NodeContext, request: Message, response_type: type[R]
 ) -> tuple[list[R], tuple[NamedNode, ...]]:
-    """The answers of all schedulers, and the schedulers without an answer."""
+    """Send `request` to all schedulers. Return the responses, and who did not respond."""
     schedulers = services.membership.schedulers()
     responses = await services.request_all(schedulers, request, response_type, RESPONSE_TIMEOUT_S)
     if not responses:
-        raise TimedOut("no scheduler says what happens", "see `gossipcache members`, and try again")
+        raise TimedOut(
+            "cannot list cluster activity: no scheduler responded",
+            "run 'gossipcache members' to check the schedulers, then try again",
+        )
     silent = tuple(_describe_node(services, node) for node in schedulers if node not in responses)
     return list(responses.values()), silent
 
 
-# Why a task can or cannot be had
+# Diagnosis
 
 
 async def diagnose(services: NodeContext, query: TaskQuery) -> TaskDiagnosis:
-    """Asks the schedulers of a task, and all nodes that hold some of it."""
+    """Probe the schedulers and holders of a task, to explain why it is or is not available."""
     task_id = derive_task_id(query.cid, query.tag)
     known = await ask_replicas(services, query.cid, query.tag)
     now = services.env.wall_time()
