@@ -217,9 +217,7 @@ class _LogHandler(logging.Handler):
             self._repeated[event] = _RepeatedEvent(record.created)
             self._writer.put(self.format(record))
         if self._counts[call_site] == MAX_EVENTS_PER_CALL_SITE:
-            self._writer.put(
-                self._format_warning("more events like the last one are left out for an hour")
-            )
+            self._writer.put(self._format_warning("suppressing similar events for up to an hour"))
 
     def _emit_repeat_summaries(self, now: float) -> None:
         """Write the repeat count of each event whose window has ended, or lies in the future.
@@ -240,9 +238,7 @@ class _LogHandler(logging.Handler):
         self._writer.flush()
 
     def _format_dropped(self, count: int) -> str:
-        return self._format_warning(
-            f"{count} events are missing here: the log could not be written"
-        )
+        return self._format_warning(f"{count} events dropped: the log was not writable")
 
     def _format_warning(self, event: str) -> str:
         name, level = "gossipcache.log", logging.WARNING

@@ -484,8 +484,8 @@ class Node:
             if len(names) > MAX_NAMES_IN_MESSAGE
             else ""
         )
-        message = f"names of this node have other content in the cluster. Its own {listed}"
-        hint = "`gossipcache ls` shows what this node has"
+        message = f"local files were renamed because their names were taken: {listed}"
+        hint = "run 'gossipcache ls' to list the files on this node"
         return (*problems, JoinFailure("renamed", message, hint))
 
     async def wait_for_join(self, timeout_s: float) -> None:

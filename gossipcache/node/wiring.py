@@ -270,7 +270,7 @@ class NodeServices:
         self._replication_queue = Deliveries(self.services)
         self.follower = TaskFollower(self.services)
         self._last_live_members: dict[NodeId, Address] = {}
-        """The live members at the last look of `_watch_membership`."""
+        """The live members as of the last iteration of `_watch_membership`."""
 
     async def run(
         self,

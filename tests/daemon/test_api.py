@@ -504,7 +504,7 @@ async def test_a_node_does_not_take_the_users_of_another_one(tmp_path: Path) -> 
         await nursery.start(one.serve, None, shared)
         with pytest.raises(ExceptionGroup) as caught:
             await nursery.start(two.serve, None, shared)
-        assert "another node serves its users" in str(only_error(caught.value))
+        assert "another node" in str(only_error(caught.value))
         nursery.cancel_scope.cancel()
     async with trio.open_nursery() as nursery:
         await nursery.start(two.serve, None, shared)

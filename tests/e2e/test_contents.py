@@ -367,9 +367,9 @@ def test_one_file_of_a_folder_is_read_without_the_others(a: Node, b: Node, tmp_p
             assert file.read() == part.read_bytes()
         assert cache.open(cid, path="empty").read() == b""
         for wrong in ("data", "part", "../part", "/data/part", ""):
-            with pytest.raises(TaskNotFound, match="has no file"):
+            with pytest.raises(TaskNotFound, match="in the directory"):
                 cache.open(cid, path=wrong)
-        with pytest.raises(UsageError, match="is a file, not a folder"):
+        with pytest.raises(UsageError, match="not a directory"):
             cache.open(a.import_file(big)["cid"], path="data/part")
     b.export(cid, tmp_path / "copy")
     assert same(big, tmp_path / "copy" / "data" / "big")

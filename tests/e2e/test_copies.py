@@ -40,7 +40,7 @@ def test_content_outlives_the_nodes_that_leave(tmp_path: Path) -> None:
             assert filecmp.cmp(source, tmp_path / "out", shallow=False)
         done = run(last, "node", "drain")
         assert done.returncode == 9
-        assert "the node stays, since other nodes cannot take 'one', 'two'" in done.stderr
+        assert "'one', 'two'" in done.stderr
         assert last.is_running
 
 

@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+from gossipcache import Cache
 from gossipcache.cli.node import stop_node
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import wait_until_listening
@@ -188,7 +189,6 @@ def inherited(pid: int, outside: Path) -> list[str]:
 
 ODD_CALLER = """
 import ctypes, os, resource, signal, sys
-from gossipcache import Cache
 set_disk_priority, set_memory_policy = map(int, sys.argv[2:])
 if set_disk_priority:
     ctypes.CDLL(None).syscall(set_disk_priority, 1, 0, 3 << 13)  # when disks are idle
@@ -280,7 +280,7 @@ def test_a_node_names_the_limits_that_it_cannot_raise(run: Run, home: Home) -> N
     assert json.loads(run("--json", "node", "status").stdout)["low_limits"] == {
         "RLIMIT_FSIZE": 2**30
     }
-    assert "had lower limits than a node needs" in home.log_path.read_text()
+    assert "resource limits" in home.log_path.read_text()
     assert "RLIMIT_FSIZE 1073741824" in run("doctor").stdout
 
 

@@ -231,7 +231,7 @@ def test_a_user_changes_only_what_this_user_has_published(shared: Shared) -> Non
         ("import", "-i", "one", "--replace", "c"),
     ):  # fmt: skip
         refusal = shared.refusal(BOB, *command)
-        assert f"user {ALICE} has published 'one' on this machine" in refusal
+        assert f"'one': it was published by user {ALICE}" in refusal
         assert f"`id {ALICE}` names the user" in refusal
     shared.gossipcache(ALICE, "unpin", "one")
     shared.gossipcache(ALICE, "import", "-i", "one", "--replace", "b")
@@ -240,7 +240,7 @@ def test_a_user_changes_only_what_this_user_has_published(shared: Shared) -> Non
     shared.gossipcache(0, "delete", "one")
     # Alice can delete the task everywhere also after the copy of this node has gone.
     shared.gossipcache(ALICE, "delete", "--local", "--force", "two")
-    assert f"user {ALICE} has published 'two'" in shared.refusal(BOB, "delete", "two")
+    assert f"'two': it was published by user {ALICE}" in shared.refusal(BOB, "delete", "two")
     shared.gossipcache(ALICE, "delete", "two")
 
 

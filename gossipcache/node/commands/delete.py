@@ -167,7 +167,7 @@ def _describe_failure(error: GossipcacheError) -> str:
 async def handle_drop(
     services: NodeContext, _peer: Peer, message: DeleteCopyRequest
 ) -> DeleteCopyResponse:
-    """Answers `DeleteCopyRequest`. The signatures count, not the node that sends them."""
+    """Apply a deletion sent by a peer. Its signatures authorize it, whoever the sender is."""
     await accept_tombstone(services, message.tombstone, message.manifest)
     return DeleteCopyResponse()
 

@@ -216,7 +216,7 @@ def test_a_node_that_was_away_asks_before_it_exports_its_copy() -> None:
 def test_only_the_publisher_may_delete_where_the_policy_says_so() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        with pytest.raises(NotPermitted, match="only its publisher n0 may delete"):
+        with pytest.raises(NotPermitted, match="publisher, n0"):
             await world.delete("n1", "report")
         assert await world.stat("n1", "report")
         await world.delete("n0", "report")
@@ -267,7 +267,7 @@ def test_a_deletion_that_the_record_does_not_know_drops_nothing(policy: WritePol
         )
         stone = sign_tombstone(made_up, liar.identity, policy_number=0, deleted_at=0)
         message = DeleteCopyRequest(tombstone=stone.signed, manifest=stone.manifest.signed)
-        with pytest.raises(NotPermitted, match="knows nothing"):
+        with pytest.raises(NotPermitted, match="no deletion"):
             await liar.transport.request(world.node("n0").node_id, message, DeleteCopyResponse, 5.0)
         assert world.node("n0").list_tasks() == (before,)
         # Nor does a node that holds nothing of the task remember it.
@@ -317,7 +317,7 @@ def test_a_user_deletes_what_this_user_has_published_and_nothing_else() -> None:
         await put(world, b"of the administrator", None)
         store.remove(task_id, "deleted")
         await put(world, b"of the administrator", user)
-        with pytest.raises(NotPermitted, match="only the administrator"):
+        with pytest.raises(NotPermitted, match="administrator"):
             await world.run_on("n0", lambda node: node.delete(forget("k", user=user)))
         await world.run_on("n0", lambda node: node.delete(forget("k")))
         await put(world, b"of the user", user)

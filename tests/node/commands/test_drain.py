@@ -87,7 +87,7 @@ def test_no_other_node_may_drop_its_copy_afterwards() -> None:
 def test_a_node_without_others_stays_and_names_its_tasks() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        with pytest.raises(NoSpace, match=r"cannot take 'report' \(no other node is alive\)"):
+        with pytest.raises(NoSpace, match=r"'report' \(no other node is alive\)"):
             await world.run_on("n0", drain)
         await world.start(world.add_machine().name)
         await world.wait_converged(2)
@@ -100,7 +100,7 @@ def test_a_node_stays_if_the_others_have_no_room() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("one", "two", "three"):
             await world.import_content("n0", cid, SIZE)
-        with pytest.raises(NoSpace, match="cannot take") as caught:
+        with pytest.raises(NoSpace, match="no other node can accept") as caught:
             await world.run_on("n0", drain)
         stuck = [cid for cid in ("one", "two", "three") if f"'{cid}'" in caught.value.message]
         assert len(stuck) == 1, "each of the others has room for one"

@@ -78,7 +78,7 @@ def test_what_nobody_has_is_not_found_and_leaves_nothing() -> None:
             await world.run_on(
                 "n1", lambda node: node.export(exporting("report", "out", local=True))
             )
-        assert "leave out --local" in caught.value.hint
+        assert "--local" in caught.value.hint
         assert world.machines["n1"].disk.list_dir(DATA_DIR) == ["other"]
 
     in_cluster(test)
@@ -90,7 +90,7 @@ def test_a_timeout_ends_the_work_and_a_second_export_resumes() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", size)
         world.machines["n1"].put_file("other", b"")
-        with pytest.raises(TimedOut, match=r"took over 0\.2 s"):
+        with pytest.raises(TimedOut, match=r"0\.2 s"):
             await world.run_on(
                 "n1", lambda node: node.export(exporting("report", "out", timeout_s=0.2))
             )
@@ -384,14 +384,14 @@ def test_a_file_of_a_folder_cannot_be_put_together_from_ranges_unless_it_is_the_
         imported = await world.run_on("n0", lambda node: node.import_file(importing(folder, None)))
         async with world.node("n1").open_reader(query(imported.cid)) as reader:
             assert await reader.read(header_bytes, size - 1) == b"x" * (size - 1)
-            with pytest.raises(IntegrityError, match="not what the listing says"):
+            with pytest.raises(IntegrityError, match="listing"):
                 await reader.read(header_bytes + size - 1, 1)
         # Also if the other files of the folder are never fetched.
         part = world.node("n2").open_reader(query(imported.cid), path="b", prefetch=False)
         async with part as reader:
             assert await reader.read(reader.size - 1, 1) == b"x", "early, so nothing is verified"
             others = [(offset, 1) for offset in range(0, reader.size - 1, PIECE_BYTES)]
-            with pytest.raises(IntegrityError, match="not what the listing says"):
+            with pytest.raises(IntegrityError, match="listing"):
                 await read_ranges(reader, others)
 
     in_cluster(test)

@@ -223,14 +223,14 @@ def test_not_found_tells_its_causes_apart() -> None:
         await world.import_content("n0", "gone", SIZE)
         await world.delete("n2", "gone")
         await trio.sleep(31.0)
-        assert await why("model") == "no task 'model' (model has tag v1)"
+        assert await why("model") == "cannot find 'model': model has tag v1"
         assert (
             await why("short", "v1")
             == "no task 'short' with tag 'v1' (nobody in the cluster knows it)"
         )
         assert "it expired at 08:" in await why("short")
         assert "it was deleted by n2 at 08:" in await why("gone")
-        assert await why("other") == "no task 'other' (nobody in the cluster knows it)"
+        assert await why("other") == "cannot find 'other': nobody in the cluster knows it"
 
     in_cluster(test)
 
