@@ -226,7 +226,7 @@ def test_not_found_tells_its_causes_apart() -> None:
         assert await why("model") == "cannot find 'model': model has tag v1"
         assert (
             await why("short", "v1")
-            == "no task 'short' with tag 'v1' (nobody in the cluster knows it)"
+            == "cannot find 'short' (tag v1): nobody in the cluster knows it"
         )
         assert "it expired at 08:" in await why("short")
         assert "it was deleted by n2 at 08:" in await why("gone")
