@@ -202,7 +202,7 @@ class HttpServer:
 
 
 def _first_of(error: Exception) -> Exception:
-    """The first error of several tasks that worked on one request."""
+    """Return the first leaf exception of a possibly nested group."""
     while isinstance(error, ExceptionGroup):
         error = error.exceptions[0]
     return error

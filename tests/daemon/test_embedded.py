@@ -172,7 +172,7 @@ async def test_a_node_without_the_right_to_its_only_role_does_not_start(tmp_path
     home.prepare()
     credentials = FakeCluster().credentials(Identity(home.ensure_node_seed()))
     home.write_credentials(credentials._replace(roles=("peer",)))
-    with pytest.raises(NotPermitted, match="as peer only, not as scheduler"):
+    with pytest.raises(NotPermitted, match=r"as scheduler.*as peer"):
         async with open_node(home.path, settings={"roles": ["scheduler"]}):
             pytest.fail("runs without any role")
 

@@ -121,7 +121,7 @@ def test_a_pipe_that_nobody_reads_holds_up_nobody_and_the_loss_is_told_later() -
     logger.info("lost too")
 
     with os.fdopen(reading, errors="replace") as pipe:
-        while "events are missing here" not in (read := pipe.readline()):
+        while "events dropped" not in (read := pipe.readline()):
             assert line in read
         logger.info("written again")
         assert "written again" in pipe.readline()
@@ -151,7 +151,7 @@ def test_one_event_that_comes_again_and_again_does_not_fill_the_disk(
     assert lines == [
         "member 0 is alive",
         "member 1 is alive",
-        "more events like the last one are left out for an hour",
+        "suppressing similar events for up to an hour",
         "another event",
     ]
 

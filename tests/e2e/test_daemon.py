@@ -19,7 +19,6 @@ from typing import Any
 
 import pytest
 
-from gossipcache import Cache
 from gossipcache.cli.node import stop_node
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import wait_until_listening
@@ -189,6 +188,7 @@ def inherited(pid: int, outside: Path) -> list[str]:
 
 ODD_CALLER = """
 import ctypes, os, resource, signal, sys
+from gossipcache import Cache
 set_disk_priority, set_memory_policy = map(int, sys.argv[2:])
 if set_disk_priority:
     ctypes.CDLL(None).syscall(set_disk_priority, 1, 0, 3 << 13)  # when disks are idle

@@ -63,7 +63,7 @@ def test_nodes_are_named_by_name_address_or_id_and_only_these_get_it() -> None:
         assert states(result) == dict.fromkeys(("n1", "n2", "n3", "n4"), "complete")
         assert holders(world) == {"n0", "n1", "n2", "n3", "n4"}
         for wrong in ("n9", "zone=west", ""):
-            with pytest.raises(UsageError, match=r"no (live )?node (is|has)"):
+            with pytest.raises(UsageError, match=r"unknown node|no live node"):
                 await push(world, "n0", wrong)
         with pytest.raises(TaskNotFound):
             await push(world, "n0", "all", cid="other")
