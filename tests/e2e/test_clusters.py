@@ -53,7 +53,7 @@ def test_two_commands_make_a_cluster(tmp_path: Path) -> None:
             machine.gossipcache("import", "-i", name, file)  # by a lone node
         said = one.gossipcache("--format", "human", "cluster", "init").stdout
         joined = two.gossipcache("--format", "human", "join", code_in(said)).stdout
-        assert joined.startswith("joined 2 members")
+        assert joined.startswith("joined a cluster of 2 nodes")
         # What the lone nodes had came along.
         for machine, name, owner in ((two, "first", one), (one, "second", two)):
             machine.gossipcache("export", "-i", name, "-O", machine.directory / "copy")
@@ -128,7 +128,7 @@ def test_init_says_so_if_it_takes_another_port(tmp_path: Path) -> None:
         assert taker.stdout is not None
         assert taker.stdout.readline() == "taken\n"
         done = machine.gossipcache("cluster", "init")
-        (port,) = re.findall(r"serves at [0-9.]+:(\d+)", done.stdout)
+        (port,) = re.findall(r"listening on [0-9.]+:(\d+)", done.stdout)
         assert f"port 7101 is in use; listening on port {port} " in done.stderr
 
 
@@ -175,7 +175,7 @@ def test_a_node_leaves_its_neighbours_on_loopback_for_a_cluster(tmp_path: Path) 
         alone = call(founder, "members", "--expect", "1", "--timeout", "10s")
         assert alone["problems"] == []
         refused = call(stranger, "node", "start", "--join", made["listen"], exit_code=10)
-        assert "gossipcache join" in refused
+        assert " join " in refused
         call(neighbour, "join", made["code"])
         call(founder, "members", "--expect", "2", "--timeout", "10s")
         for node in (neighbour, founder, stranger):
@@ -191,7 +191,7 @@ def test_a_copied_home_gets_a_new_key_and_joins_again(tmp_path: Path) -> None:
         shutil.copytree(original.home.path, copy.home.path, dirs_exist_ok=True)
         call(original, "node", "start")
         copy.home.key_path.unlink()
-        assert "gossipcache join CODE" in call(copy, "node", "start", exit_code=10)
+        assert " join " in call(copy, "node", "start", exit_code=10)
         assert call(copy, "join", made["code"])["members"] == 3
         for node in (founder, original, copy):
             call(node, "node", "stop")

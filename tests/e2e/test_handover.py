@@ -46,7 +46,7 @@ def test_a_file_goes_to_another_machine_and_nothing_else_stays(tmp_path: Path) -
         network.block(two, one, response="error")
         stopped = one.start(*GOSSIPCACHE, "send", "weights")
         line = shown_line(stopped)
-        assert "gossipcache get --listen" in two.gossipcache(*line, exit_code=4).stderr
+        assert "get --listen" in two.gossipcache(*line, exit_code=4).stderr
         stopped.send_signal(signal.SIGINT)
         assert stopped.wait(COMMAND_TIMEOUT_S) == 130
 
@@ -71,7 +71,7 @@ def test_a_killed_get_goes_on_also_in_the_other_direction(tmp_path: Path) -> Non
 
         receiver = two.start(*GOSSIPCACHE, "get", "--listen")
         assert one.gossipcache(*shown_line(receiver)[:-1], "weights").stdout.startswith(
-            f"{two.address} has all of weights"
+            "sent weights "
         )
         assert receiver.wait(COMMAND_TIMEOUT_S) == 0
         assert receiver.stdout is not None

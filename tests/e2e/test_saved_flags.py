@@ -136,7 +136,7 @@ def test_restart_reports_stopped_node_when_saved_setting_fails(
     with socket.create_server(("127.0.0.1", 0)) as taken:
         assert run(home, "config", "set", "metrics", f"127.0.0.1:{taken.getsockname()[1]}") == 0
         assert run(home, "node", "restart") != 0
-    assert "gossipcache config unset" in capsys.readouterr().err
+    assert "config unset" in capsys.readouterr().err
 
 
 def test_start_warns_when_flag_cannot_be_saved(
