@@ -1,5 +1,9 @@
-"""Sends a file or folder to another machine, over one connection and without a cluster.
+"""Send a file or directory straight to another machine, without a node or cluster.
 
-One side waits and shows a code, and the other side calls it by this code (`meeting`). Either side
-can be the one that sends. `gossipcache.protocol.messages.direct` describes what they say.
+This implements `gossipcache send` and `gossipcache get`, which work much like magic-wormhole
+without a relay. One side listens and prints a transfer code, and the other uses the code to
+connect. Either side can be the sender.
+
+Start with `rendezvous`, which establishes the connection, then read `sender` and `receiver`. The
+wire format is in `gossipcache.protocol.messages.direct`.
 """

@@ -1,7 +1,7 @@
-"""The receiver's part of a handover.
+"""The receiving side of a direct transfer.
 
-Received parts stand in a hidden folder beside the output, and a later try continues from there. At
-the end the content is moved to the output, as in an export. A pipe gets the content at once.
+Data is collected in a staging directory next to the output, so that an interrupted transfer can be
+resumed, and is moved into place when complete. A pipe receives data as it arrives.
 """
 
 from __future__ import annotations
@@ -49,16 +49,22 @@ from gossipcache.transfer.merkle import piece_digest
 
 _CONTENT_FILE = "staged-content"
 _LISTING_FILE = "staged-listing"
-"""The listing that describes the layout of `_STAGED`. Empty for a single file."""
+"""The listing that describes the layout of `_CONTENT_FILE`. Empty for a single file."""
 
 
 class PartialDownload:
-    """What has arrived, in a hidden folder beside the output. It stays there after `close`. An
-    export into the same folder removes it a day later."""
+    """The data received so far, stored in a staging directory next to the output.
+
+    The directory outlives `close`. After a day, an export to the same location removes it.
+    """
 
     def __init__(self, target: PurePath, offer: TransferOffer) -> None:
-        """Raises `Conflict` if another process receives the same at this moment, or something else
-        has the name of the hidden folder."""
+        """Create or reopen the partial download for `target`, and lock it.
+
+        Raises:
+            Conflict: If another process holds the lock, or the staging directory is not ours.
+            NoSpace: If the rest of the content will not fit on the disk.
+        """
         self._disk = OsDisk()
         directory = target if os.path.isdir(target) else target.parent
         # The name depends on the output alone, so that any later sender finds the partial download.
@@ -69,15 +75,15 @@ class PartialDownload:
             self._staging_dir = self._parent_dir.make_dir(self._name)
         except FileExistsError:
             self._staging_dir = self._parent_dir.open_dir(self._name)
-            # Another user who may write to `folder` could give this name to something else, which
-            # `remove` would then remove.
+            # Another user could have given this name to an unrelated directory, whose contents
+            # `remove` would then delete.
             if not self._staging_dir.is_owned_by_user() or {*self._staging_dir.list_names()} - {
                 _CONTENT_FILE,
                 _LISTING_FILE,
             }:
                 raise Conflict(
-                    f"{directory / self._name} is in the way",
-                    "move it away, or name another output",
+                    f"cannot use {directory / self._name}: it is not your partial download",
+                    "move it elsewhere, or choose another output path",
                 ) from None
         self.file = self._lock_content(target)
         if self.file.stat().links > 1:
@@ -90,9 +96,9 @@ class PartialDownload:
             if not self.file.size():
                 self.remove()
             raise NoSpace(
-                f"{format_size(missing)} do not fit on the disk of {directory}, which has"
-                f" {format_size(free)} left",
-                "free space there, or name an output on another disk",
+                f"cannot write {format_size(missing)} to {directory}: only {format_size(free)} of"
+                " disk space is free",
+                "free up space, or choose an output path on another disk",
             )
 
     def _lock_content(self, target: PurePath) -> OsFile:
@@ -103,7 +109,8 @@ class PartialDownload:
             if error.errno == errno.EWOULDBLOCK:
                 file.close()
                 raise Conflict(
-                    f"another process receives {target}", "wait for it, or name another output"
+                    f"cannot write {target}: another process is downloading to it",
+                    "wait for it to finish, or choose another output path",
                 ) from error
         return file
 
@@ -113,7 +120,7 @@ class PartialDownload:
     def adopt_layout(self, listing: bytes, size: int) -> None:
         """Rearrange the partial download for content of `size` bytes that starts with `listing`.
 
-        A file that grew, shrank, appeared or vanished shifts all files behind it. An interruption
+        A file that grew, shrank, appeared or vanished shifts all later files. An interruption
         is harmless, because every part is compared with the sender's afterwards.
         """
         with closing(self._open(_LISTING_FILE)) as saved:
@@ -144,13 +151,13 @@ class PartialDownload:
         return piece_digest(self.file.read_at(offset, PART_BYTES))
 
     def remove(self) -> None:
-        """Removes all that has arrived."""
+        """Delete the staging directory and its contents."""
         self._staging_dir.clear()
-        self.file.close()  # On NFS, a removed file stays in its folder as long as it is open.
+        self.file.close()  # On NFS, an unlinked file leaves a directory entry until it is closed.
         self._parent_dir.remove(self._name)
 
     def close(self) -> None:
-        """Releases the files."""
+        """Close all handles, keeping the data on disk."""
         for opened in (self.file, self._staging_dir, self._parent_dir):
             opened.close()
 
@@ -200,10 +207,10 @@ async def run_receiver(
     started = time.monotonic()
     offer = await peer.receive(TransferOffer)
     if offer.listing_size > min(offer.size, MAX_LISTING_BYTES):
-        raise ProtocolError("a listing that is too long")
+        raise ProtocolError("directory listing is too long")
     target = PurePath(_resolve_output_path(offer, output, overwrite=options.overwrite, merge=merge))
     listing = await peer.receive_bytes(offer.listing_size)
-    # Work that grows with the content runs in threads, so that heartbeats continue.
+    # Run anything proportional to the content size in a thread, so that heartbeats continue.
     if listing:
         await run_in_thread(lambda: _check_tree_conflicts(decode_listing(listing), target, options))
     with closing(PartialDownload(target, offer)) as download:
@@ -223,7 +230,7 @@ async def run_receiver(
             )
             await trio.to_thread.run_sync(_write_output, content, target, options)
         except NoSpace:
-            download.remove()  # A full disk would harm other programs.
+            download.remove()  # Do not leave the disk full for other programs.
             raise
         await run_in_thread(download.remove)
     await peer.send_last(TransferAck())  # The output is complete even if this fails.
@@ -249,14 +256,16 @@ def _write_output(content: ContentFile, target: PurePath, options: OutputOptions
 
 
 class StreamOutput:
-    """An output that gets the content as a stream. After a lost connection, the stream continues
-    where it stopped."""
+    """A pipe or device that receives the content sequentially.
+
+    It remembers what was written, so that the transfer can resume after a reconnect.
+    """
 
     def __init__(self, descriptor: int, name: str) -> None:
         self._descriptor = descriptor
         self.name = name
         self.size = 0
-        """How much was written."""
+        """The number of bytes written so far."""
         self.digests: list[bytes] = []
         """The digests of the parts written so far."""
 
@@ -273,15 +282,19 @@ class StreamOutput:
 async def run_stream_receiver(
     peer: PeerConnection, output: StreamOutput, progress: RawProgressCallback
 ) -> dict[str, Any]:
-    """Receives a file, and writes it into `output`. Raises `UsageError` for a folder, and
-    `SourceChanged` if the sender cannot read the file any more."""
+    """Receive a file and stream it to `output`.
+
+    Raises:
+        UsageError: If the sender offers a directory.
+        SourceChanged: If the source changed or became unreadable.
+    """
     started = time.monotonic()
     offer = await peer.receive(TransferOffer)
     if offer.listing_size:
         raise UsageError(
-            "a folder comes, and a pipe takes a file only",
-            "name a place for the folder with -O PATH, or send it by"
-            " `tar c FOLDER | gossipcache send -`",
+            "cannot write a directory to a pipe",
+            "use -O PATH to save it to disk, or have the sender run"
+            " 'tar c DIR | gossipcache send -'",
         )
     resumed_bytes = output.size
     await peer.send(ResumeOffset(parts=len(output.digests)))
@@ -292,13 +305,16 @@ async def run_stream_receiver(
     part_or_end: Any = PartHeader | EndOfTransfer
     while isinstance(message := await peer.receive(part_or_end), PartHeader):
         if message.offset != position or position + message.size > offer.size:
-            raise SourceChanged("the sender has other content by now", "run the command again")
+            raise SourceChanged(
+                "cannot resume the transfer: the sender's content has changed",
+                "discard the partial output and start the transfer again",
+            )
         part = buffer[: message.size]
         if message.is_hole:
             part[:] = bytes(len(part))
         else:
             await peer.receive_into(part)
-        # The reader of a pipe can pause for long.
+        # Use a thread, because the pipe's reader may block us indefinitely.
         await trio.to_thread.run_sync(output.write, part, abandon_on_cancel=True)
         position += message.size
         peer.transferred_bytes += message.size
@@ -316,13 +332,14 @@ async def run_stream_receiver(
 
 
 def _check_complete(message: EndOfTransfer, position: int, offer: TransferOffer) -> None:
-    """Raises `SourceChanged` or `ProtocolError` if the content is not whole."""
+    """Raise `SourceChanged` if the sender aborted, or `ProtocolError` if data is missing."""
     if message.problem:
         raise SourceChanged(
-            f"the sender cannot go on: {message.problem}", "run `gossipcache send` there again"
+            f"the sender aborted the transfer: {message.problem}",
+            "fix the problem on the sending machine, then start a new transfer",
         )
     if position != offer.size:
-        raise ProtocolError("the content ended early")
+        raise ProtocolError("the transfer ended before all data was sent")
 
 
 def _check_tree_conflicts(listing: Listing, target: PurePath, options: OutputOptions) -> None:
@@ -352,7 +369,7 @@ async def _receive_parts(
             end = message.offset + message.size
             # The sender may skip only what we hold.
             if not position <= message.offset <= max(position, held_bytes) or end > offer.size:
-                raise ProtocolError("a part that does not fit")
+                raise ProtocolError("part is out of order or out of range")
             if not message.is_hole:
                 buffer = next(buffers)[: message.size]
                 await peer.receive_into(buffer)
@@ -367,49 +384,54 @@ async def _receive_parts(
             progress(progress_event("get", position, offer.size))
         write_worker.wait()
     _check_complete(message, max(position, held_bytes), offer)
-    download.file.truncate(offer.size)  # Zeros at the end were not written.
+    download.file.truncate(offer.size)  # Trailing zeros were skipped.
     return offer.size - offer.listing_size - received_bytes
 
 
 def _refuse_directory(path: str) -> None:
-    """Raise `Conflict` if `path` is a directory, where a sender could plant a git hook, say."""
+    """Raise `Conflict` if `path` is a directory, so that a sender cannot plant files in it."""
     if os.path.isdir(path):
         raise Conflict(
-            f"cannot create {path}: a directory of that name exists",
-            f"name another output with -O, or write into it with --merge -O {shlex.quote(path)}",
+            f"cannot create {path}: a directory with that name already exists",
+            f"choose another path with -O, or write into it with --merge -O {shlex.quote(path)}",
         )
 
 
 def _resolve_output_path(
     offer: TransferOffer, output: str | None, *, overwrite: bool, merge: bool
 ) -> str:
-    """The path of the output. As with cp(1), a folder at `output` gets the file or folder."""
+    """Choose and validate the output path. As with cp(1), an existing directory is the parent."""
     name = decode_path(offer.name)
     if "/" in name or "\0" in name or name in (".", ".."):
-        raise ProtocolError("the sender gives a name that no file can have")
+        raise ProtocolError(f"invalid file name from the sender: {name!r}")
     if output is not None and merge and offer.listing_size:
         path = absolute_path(output)
     elif output is None or os.path.isdir(output):
         directory = output or ""
         path = absolute_path(os.path.join(directory, name))
-        if name.startswith((".", "-")):  # such as .bashrc, which the user may not expect
-            kind = "a hidden name" if name.startswith(".") else "which commands take for an option"
+        if name.startswith((".", "-")):  # The user may not expect to receive, say, a .bashrc.
+            reason = "is a hidden file" if name.startswith(".") else "looks like an option"
             raise UsageError(
-                f"the sender calls it {name}, {kind}",
-                f"add -O {shlex.quote(os.path.join(directory or '.', name))}",
+                f"cannot use the sender's file name: {name} {reason}",
+                f"to accept it, add -O {shlex.quote(os.path.join(directory or '.', name))}",
             )
         if offer.listing_size:
             _refuse_directory(path)
         if output is None and os.path.lexists(path) and not overwrite:
             raise Conflict(
-                f"{path} exists", "add --overwrite, or name a folder or another output by -O PATH"
+                f"{path} already exists",
+                "add --overwrite to replace it, or choose another path with -O",
             )
     elif output.endswith("/"):
-        raise UsageError(f"there is no folder {output}", "make it first, or leave out the slash")
+        raise UsageError(
+            f"directory {output} does not exist", "create it first, or omit the trailing slash"
+        )
     else:
         path = absolute_path(output)
     if os.path.lexists(path) and os.path.isdir(path) != (offer.listing_size > 0):
-        kinds = ("a folder", "a file") if os.path.isdir(path) else ("a file", "a folder")
-        raise Conflict(f"{path} is {kinds[0]}, and {kinds[1]} comes", "name another output")
+        ours, theirs = ("directory", "file") if os.path.isdir(path) else ("file", "directory")
+        raise Conflict(
+            f"cannot write a {theirs} to {path}: it is a {ours}", "choose another path with -O"
+        )
     check_destination(path, overwrite=overwrite)
     return path

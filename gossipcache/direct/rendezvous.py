@@ -1,7 +1,7 @@
-"""How two machines meet by a code.
+"""Establish an authenticated connection between two machines from a transfer code.
 
-Both machines derive the same certificate authority from the secret in the code. So they can use the
-encryption between nodes (`gossipcache.net.tls`).
+The code contains the listener's addresses and a secret. Both sides derive the same certificate
+authority from the secret, which lets them reuse the cluster's TLS layer (`gossipcache.net.tls`).
 """
 
 from __future__ import annotations
@@ -51,21 +51,26 @@ from gossipcache.system.real_env import create_real_env
 from gossipcache.system.sockets import TcpStream, advertised_address, iter_interface_addresses
 
 DEFAULT_PORT = 7111
-"""Another one is taken if this is in use."""
+"""If this port is in use, an ephemeral one is chosen."""
 MAX_CODE_ADDRESSES = 6
-"""In a code. Each makes the code longer."""
+"""Each address makes the transfer code longer."""
 CONNECT_TIMEOUT_S = 10.0
-"""How long an address may take to answer, and a caller to prove that it has the code."""
+"""Applies separately to the TCP connection and to the handshake."""
 IDLE_TIMEOUT_S = 30.0
 """How long to wait for a peer that sends neither data nor heartbeats."""
 HEARTBEAT_INTERVAL_S = 5.0
 CONFIRM_TIMEOUT_S = 10.0
 """After a refusal, how long the code stays valid for a receiver that was sent everything."""
 _UNUSABLE_IPV6_FLAGS = 0x01 | 0x08 | 0x20 | 0x40
-"""Flags of an IPv6 address (if_addr.h): temporary, failed, deprecated, tentative."""
+"""IPv6 address flags from if_addr.h: temporary, DAD failed, deprecated and tentative."""
 
 _HANDSHAKE_ERRORS = (OSError, trio.BrokenResourceError, GossipcacheError)
-"""What a caller without the code leads to."""
+"""The errors that a connection from an unauthenticated client can cause."""
+_RESUME_HINT = (
+    "if the command on the other machine is still running, run this one again to resume;"
+    " otherwise restart it there and use the new transfer code"
+)
+"""Covers both cases, because we cannot tell whether the code outlived the connection."""
 
 M = TypeVar("M", bound=Message)
 R = TypeVar("R")
@@ -73,7 +78,7 @@ Notify = Callable[[str], None]
 
 
 class ConnectionLost(NodeUnreachable):
-    """The other side has gone; it may come again."""
+    """The peer disconnected, but may reconnect."""
 
 
 class PeerUnresponsive(TimedOut, ConnectionLost):
@@ -81,18 +86,18 @@ class PeerUnresponsive(TimedOut, ConnectionLost):
 
 
 class _CodeInUse(NotPermitted):
-    """The code is bound to another caller."""
+    """The transfer code is bound to a different client."""
 
 
 class PeerConnection:
-    """The other machine, after it has proved to know the code."""
+    """A connection to a peer that has proved that it knows the transfer code."""
 
     def __init__(self, stream: ByteStream, public_key: bytes) -> None:
         self.stream = stream
         self.public_key = public_key
         self.name = stream.remote.host.removeprefix("::ffff:")
         self.transferred_bytes = 0
-        """How much of the content came or went."""
+        """Content bytes sent or received on this connection."""
         self.was_sent_all = False
         """Whether all content went to this peer, so that only its confirmation is missing."""
         self.is_stalled: Callable[[], bool] = lambda: False
@@ -109,7 +114,7 @@ class PeerConnection:
             await trio.aclose_forcefully(self.stream)
 
     async def _send_heartbeats(self) -> None:
-        with suppress(ConnectionLost):  # The session notices this by itself.
+        with suppress(ConnectionLost):  # The session will detect this itself.
             while True:
                 await trio.sleep(HEARTBEAT_INTERVAL_S)
                 async with self._send_lock:
@@ -124,16 +129,12 @@ class PeerConnection:
             raise self._connection_lost_error() from error
 
     def _connection_lost_error(self) -> ConnectionLost:
-        return ConnectionLost(
-            f"the connection to {self.name} broke",
-            "see what it says there, then run the same command again: what has arrived is kept",
-        )
+        return ConnectionLost(f"lost the connection to {self.name}", _RESUME_HINT)
 
     def _timeout_error(self) -> PeerUnresponsive:
         return PeerUnresponsive(
             f"{self.name} has not responded for {IDLE_TIMEOUT_S:g} s",
-            "check whether the command there is suspended, or its disk or network hangs; then run"
-            " the same command again to resume",
+            f"check for a suspended process or a hung disk or network; {_RESUME_HINT}",
         )
 
     async def send(self, message: Message, data: memoryview | bytes = b"") -> None:
@@ -175,11 +176,11 @@ class PeerConnection:
             await self.stream.send_all(data)
 
     async def receive(self, kind: type[M]) -> M:
-        """The next message, which must be of this kind."""
+        """Receive the next message, which must be of type `kind`."""
         await self._skip_heartbeats()
         size, self._header = int.from_bytes(self._header), b""
         if size > MAX_MESSAGE_BYTES:
-            raise ProtocolError("a message that is too long")
+            raise ProtocolError(f"message is too long: {size} bytes")
         return decode(await self.receive_bytes(size), kind)
 
     async def _skip_heartbeats(self) -> None:
@@ -190,7 +191,7 @@ class PeerConnection:
                 self._header = b""
 
     async def receive_bytes(self, size: int) -> bytes:
-        """Exactly so many bytes."""
+        """Receive exactly `size` bytes."""
         data = bytearray(size)
         await self.receive_into(memoryview(data))
         return bytes(data)
@@ -214,25 +215,27 @@ class PeerConnection:
 
 
 def progress_event(phase: str, done_bytes: int, total_bytes: int) -> dict[str, Any]:
-    """A progress event as those of the control API."""
+    """Build a progress event in the format of the control API."""
     return {"phase": phase, "done_bytes": done_bytes, "total_bytes": total_bytes}
 
 
 SessionFunc = Callable[[PeerConnection], Awaitable[R]]
-"""The work of one machine after the connection is made."""
+"""One side of the transfer, to be run on an established connection."""
 
 
 def connect_and_run(
     code: TransferCode, session: SessionFunc[R], notify: Notify, hint: str, *, home: str = ""
 ) -> R:
-    """Runs `session` with the machine that waits for `code`. If the connection breaks, calls again
-    as long as this brings something.
+    """Connect to the listener for `code`, run `session`, and return its result.
 
-    The code is bound to its first caller: one user on one machine, with one `home`.
+    If the connection is lost, reconnect for as long as each attempt transfers some data. The code
+    is bound to the first client that uses it, identified by machine, user and `home`.
 
-    Raises `TaskNotFound` if nobody waits for this code any more, `NotPermitted` if somebody waits
-    with another one or it is bound to another caller, `PeerUnresponsive`, and `NodeUnreachable`
-    with this `hint`.
+    Raises:
+        TaskNotFound: If nothing is listening any more.
+        NotPermitted: If the listener has a different code, or is bound to another client.
+        PeerUnresponsive: If the listener stops responding.
+        NodeUnreachable: If the listener cannot be reached (with `hint`), or disconnects.
     """
 
     async def run(tls: TlsSecurity) -> R:
@@ -243,11 +246,11 @@ def connect_and_run(
             except ConnectionLost as error:
                 if not peer.transferred_bytes:
                     raise
-                notify(f"{error.message}: reconnecting")
+                notify(f"{error.message}; reconnecting")
                 try:
                     peer = await _dial(code, tls, hint)
                 except NodeUnreachable:
-                    raise error from None  # The hint about firewalls would mislead here.
+                    raise error from None  # A hint about firewalls would be misleading here.
 
     key_path = _client_key_path(code, home)
     result = _run_trio(partial(run, _create_tls(code.secret, _load_client_key(key_path))))
@@ -290,16 +293,26 @@ def listen_and_run(
     *,
     max_sessions: float = math.inf,
 ) -> R:
-    """Calls `show` with a new code, and waits for a machine that calls by it. Returns the result of
-    the first `session` that succeeds; the code then expires. Only the first caller may connect
-    again; others are refused, and reported through `say`.
+    """Listen for a client with a new transfer code, and return the first successful result.
 
-    `listen` is an address as the user gives it. `at_once` is how many sessions may run: one that
-    has lost its connection can take a while to notice. Raises `TimedOut` after `ttl_s`, unless a
-    session runs, and `UsageError` if this machine cannot listen there.
+    The code expires as soon as a session succeeds. Only the first client may reconnect; others are
+    refused and reported through `notify`.
+
+    Args:
+        listen: The address to listen on, as typed by the user. Defaults to all interfaces.
+        session: Run for each accepted connection.
+        notify: Receives warnings and status messages.
+        show_code: Called with the code once we are listening.
+        ttl_s: How long to accept connections. A running session may finish after that.
+        max_sessions: Limits concurrent sessions. They can overlap, because a session may be slow to
+            notice that its connection was lost.
+
+    Raises:
+        TimedOut: If the code expires before a session succeeds.
+        UsageError: If we cannot listen on the address.
     """
 
-    # Who calls starts faster without it.
+    # Imported lazily, so that the connecting side starts faster.
     from gossipcache.net.pool import HandshakeLimiter, PendingHandshake
 
     async def run() -> R:
@@ -321,8 +334,10 @@ def listen_and_run(
                 refused_hosts.add(peer.name)
                 notify(f"warning: refused {peer.name}: {first.name} used the code first")
             if first.was_sent_all:
-                # A thief would never confirm, and nobody else can use the code any more.
-                notify(f"warning: {first.name} was sent everything, but has not confirmed it")
+                # An attacker would never confirm, and nobody else can use the code now.
+                notify(
+                    f"warning: all data was sent to {first.name}, which has not confirmed receipt"
+                )
                 expiry.relative_deadline = min(expiry.relative_deadline, CONFIRM_TIMEOUT_S)
             return False
 
@@ -341,16 +356,17 @@ def listen_and_run(
                 finally:
                     handshakes.discard(handshake)
             if peer is None:
-                return  # It does not have the code, or was refused.
+                return  # The handshake failed or the client was refused.
             try:
                 results.append(await peer.run_session(run_limited))
             except ConnectionLost as error:
                 assert first is not None
                 first.was_sent_all |= peer.was_sent_all
+                resume = "" if expiry.cancel_called else "; it can resume with the same code"
                 if isinstance(error, PeerUnresponsive):
-                    notify(f"{error.message}. It can still resume with the same code")
+                    notify(f"{error.message}{resume}")
                 elif peer.transferred_bytes:
-                    notify(f"{peer.name} disconnected early. It can resume with the same code")
+                    notify(f"{peer.name} disconnected early{resume}")
                 return
             nursery.cancel_scope.cancel()
 
@@ -358,10 +374,11 @@ def listen_and_run(
             show_code(code)
             with expiry:
                 await trio.serve_listeners(serve, [listener], handler_nursery=nursery)
+        hint = "run the command again to get a new transfer code"
         if first is None:
-            raise TimedOut("nobody has used the code in time, and it has ended", "run it again")
+            raise TimedOut("the transfer code expired before it was used", hint)
         if not results:
-            raise TimedOut(f"the code expired before {first.name} finished", "run it again")
+            raise TimedOut(f"the transfer code expired before {first.name} finished", hint)
         return results[0]
 
     return _run_trio(run)
@@ -389,15 +406,16 @@ def _create_tls(secret: bytes, seed: bytes) -> TlsSecurity:
 async def _handshake(
     raw: TcpStream, tls: TlsSecurity, admit: Callable[[PeerConnection], bool] | None = None
 ) -> PeerConnection:
-    """Check that the other machine knows the code. Only the listening side passes `admit`."""
+    """Verify that the peer knows the transfer code. Only the listening side passes `admit`."""
     try:
         with trio.fail_after(CONNECT_TIMEOUT_S):
             work = tls.accept(raw) if admit else tls.connect(raw, "pieces")
             secured = await work
-            if secured.purpose != "pieces":  # others need no certificate
-                raise ProtocolError("a connection for another purpose")
+            if secured.purpose != "pieces":  # Other purposes do not require a certificate.
+                raise ProtocolError(f"unexpected connection purpose: {secured.purpose}")
             peer = PeerConnection(secured.stream, secured.public_key)
-            # What a caller sends before it hears something can be lost with the end of TLS.
+            # The listener speaks first, because data that a client sends straight after the TLS
+            # handshake can be lost.
             if admit:
                 is_accepted = admit(peer)
                 await peer.send_bytes(
@@ -405,14 +423,15 @@ async def _handshake(
                 )
             elif await peer.receive_bytes(len(DIRECT_PROTOCOL_VERSION)) != DIRECT_PROTOCOL_VERSION:
                 raise UnsupportedVersion(
-                    f"{peer.name} has another version of gossipcache", "upgrade the older one"
+                    f"{peer.name} is running an incompatible version of gossipcache",
+                    "upgrade gossipcache on the machine with the older version",
                 )
             else:
                 is_accepted = await peer.receive_bytes(len(ACCEPTED)) == ACCEPTED
             if not is_accepted:
                 raise _CodeInUse(
-                    "cannot use the code: another user or machine has used it first",
-                    "stop the command on the other machine, and run it again for a new code",
+                    "cannot use the transfer code: another user or machine used it first",
+                    "restart the command on the other machine to get a new transfer code",
                 )
             return peer
     except trio.TooSlowError as error:
@@ -424,7 +443,7 @@ async def _handshake(
 
 
 async def _dial(code: TransferCode, tls: TlsSecurity, hint: str) -> PeerConnection:
-    """Calls all addresses at once, and takes the first that answers."""
+    """Try all addresses in `code` concurrently, and return the first successful connection."""
     env = create_real_env()
     found: list[PeerConnection] = []
     failures: dict[Address, Exception] = {}
@@ -458,39 +477,47 @@ def _explain_dial_failure(
             return error
         if isinstance(error, ClusterMismatch):
             return NotPermitted(
-                f"the code is not valid any more: {address} waits with another one",
-                "copy the line that the other machine shows now",
+                f"the transfer code is no longer valid: {address} expects a different one",
+                "use the command that the other machine is showing now",
             )
-    first = code.addresses[0]  # the one that others use as a rule
+    first = code.addresses[0]  # The address most likely to be reachable.
     if isinstance(failures[first], ConnectionRefusedError):
         return TaskNotFound(
-            f"nobody waits for this code any more ({first} refuses the connection)",
-            "a code ends with its use, after a day, or when its command is stopped: run the command"
-            " there again",
+            f"the transfer code has expired or was already used ({first} refused the connection)",
+            "run the command on the other machine again to get a new transfer code",
         )
     reasons = "; ".join(
         f"{address}: {_describe_error(error)}" for address, error in failures.items()
     )
-    return NodeUnreachable(f"the other machine cannot be reached ({reasons})", hint)
+    if any(map(_is_connection_reset, failures.values())):
+        hint = _RESUME_HINT  # We reached the machine, so the caller's advice does not apply.
+    return NodeUnreachable(f"cannot connect to the other machine ({reasons})", hint)
+
+
+def _is_connection_reset(error: BaseException | None) -> bool:
+    """Return whether `error` means that the peer closed a connection that it had accepted."""
+    if isinstance(error, ConnectionResetError | trio.BrokenResourceError | ConnectionLost):
+        return True
+    return error is not None and _is_connection_reset(error.__cause__)
 
 
 def _describe_error(error: Exception) -> str:
     if isinstance(error, GossipcacheError):
         return error.message
     if isinstance(error, trio.TooSlowError):
-        return "no answer"
+        return "timed out"
     return getattr(error, "strerror", None) or str(error)
 
 
 def _open_listener(listen: str | None) -> tuple[trio.SocketListener, tuple[Address, ...]]:
-    """Listens on the address that the user gave, or on all. Also returns how others can call."""
+    """Listen on `listen` or on all interfaces. Return the listener and addresses to advertise."""
     address = parse_address(listen) if listen else Address("0.0.0.0", DEFAULT_PORT)
     is_wildcard = address.host in ("0.0.0.0", "::")
     try:
         try:
             bound = _bind_socket(address, is_wildcard=is_wildcard)
         except OSError as error:
-            if error.errno == errno.EADDRNOTAVAIL:  # a public address that leads to this machine
+            if error.errno == errno.EADDRNOTAVAIL:  # Assume a public address behind NAT.
                 bound = _bind_socket(address, is_wildcard=True)
             elif error.errno == errno.EADDRINUSE and not listen:
                 bound = _bind_socket(Address(address.host, 0), is_wildcard=True)
@@ -498,8 +525,8 @@ def _open_listener(listen: str | None) -> tuple[trio.SocketListener, tuple[Addre
                 raise
     except OSError as error:
         raise UsageError(
-            f"cannot listen on {address} ({error.strerror or error})",
-            "give --listen with an address of this machine and a free port",
+            f"cannot listen on {address}: {error.strerror or error}",
+            "pass --listen with an address of this machine and a free port",
         ) from error
     port = bound.getsockname()[1]
     hosts = list_local_hosts() if is_wildcard else [address.host]
@@ -517,13 +544,13 @@ def _bind_socket(address: Address, *, is_wildcard: bool) -> socket.socket:
 
 
 def list_local_hosts() -> list[str]:
-    """The addresses at which other machines may reach this one, the most likely ones first."""
+    """Return the addresses at which other machines may reach this one, most likely first."""
     found = [
         advertised_address(Address(host, 0), family).host
         for host, family in (("0.0.0.0", socket.AF_INET), ("::", socket.AF_INET6))
     ]
     for name, host in iter_interface_addresses():
-        if not os.path.exists(f"/sys/class/net/{name}/bridge"):  # leads to containers here
+        if not os.path.exists(f"/sys/class/net/{name}/bridge"):  # Bridges serve local containers.
             found.append(str(host))
     with suppress(OSError), open("/proc/net/if_inet6") as table:
         for line in table:

@@ -1,4 +1,4 @@
-"""The sender's part of a handover."""
+"""The sending side of a direct transfer."""
 
 from __future__ import annotations
 
@@ -45,8 +45,10 @@ _ZEROS = bytes(PART_BYTES)
 
 
 def spool_stdin(progress: RawProgressCallback) -> BinaryIO:
-    """All that comes from stdin, in a temporary file: a connection may break, and the content is
-    then sent again. Raises `NoSpace`."""
+    """Copy stdin to a temporary file, so that it can be sent again after a reconnect.
+
+    Raises `NoSpace` if the temporary directory fills up.
+    """
     check_stdin_position()
     file, size = open_scratch_file(), 0
     try:
@@ -60,24 +62,26 @@ def spool_stdin(progress: RawProgressCallback) -> BinaryIO:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         raise NoSpace(
-            f"the disk is full after {format_size(size)} from stdin",
-            "set TMPDIR to a folder with more room; the default is /var/tmp",
+            f"cannot buffer stdin: the disk is full after {format_size(size)}",
+            "set TMPDIR to a directory with more free space (the default is /var/tmp)",
         ) from error
     return file
 
 
 class SendSource:
-    """The file or folder that is sent."""
+    """A file or directory to send, laid out as one contiguous byte stream."""
 
     def __init__(self, path: str, *, follow_links: bool, stdin: BinaryIO | None = None) -> None:
-        """`stdin`: a file with all that came from there, if the path is `-`. Raises `UsageError`,
-        `NotPermitted`."""
+        """Scan `path`, or use `stdin` (from `spool_stdin`) if it is given.
+
+        Raises `UsageError` or `NotPermitted` if the path cannot be sent.
+        """
         self._disk = disk = OsDisk()
         self._stdin = None if stdin is None else OsFile(os.dup(stdin.fileno()), PurePath("stdin"))
         self.listing = times = b""
-        """Of a folder: stands before its files in the content."""
+        """The encoded listing that precedes a directory's files. Empty for a single file."""
         self.skipped: list[str] = []
-        """Paths that are left out of a folder: sockets, pipes and devices."""
+        """Paths omitted from a directory, such as sockets, pipes and devices."""
         if self._stdin is not None:
             path, files = "stdin", [(PurePath("stdin"), self._stdin.stat())]
         elif (source := ImportSource.from_path(path)).is_directory:
@@ -90,15 +94,19 @@ class SendSource:
             real_path = PurePath(os.path.realpath(path))
             stamp = disk.stat(real_path)
             if stamp is None or not source.is_regular_file:
-                raise UsageError(f"{path} is no plain file", "name a file or folder")
+                raise UsageError(
+                    f"cannot send {path}: not a regular file", "specify a file or directory"
+                )
             files, times = [(real_path, stamp)], pack_mtimes([stamp.mtime_ns])
         for file, _ in files:
             if self._stdin is None and not os.access(file, os.R_OK):
-                raise NotPermitted(f"{file} cannot be read", "check its owner and mode")
+                raise NotPermitted(
+                    f"cannot read {file}: permission denied", "check its owner and permissions"
+                )
         self.files = [(file, stamp) for file, stamp in files if stamp.size]
         sizes = (stamp.size for _, stamp in self.files)
         *self.starts, self.size = accumulate(sizes, initial=len(self.listing))
-        """Where each file begins in the content, and the length of the content."""
+        """The offset of each file in the content, and the total size."""
         self.offer = TransferOffer(
             name=encode_path(os.path.basename(absolute_path(path)) or "root"),
             size=self.size,
@@ -108,29 +116,28 @@ class SendSource:
             times=times,
         )
         self.completion_lock = trio.Semaphore(1)
-        """Several machines can begin to receive. The sender finishes with one at a time, and only
-        the first success counts."""
+        """Serializes the final exchange, so that only one of several sessions can succeed."""
 
     def open(self, index: int) -> DiskFile:
-        """One of `files`. Raises `SourceChanged`, `NotPermitted`."""
+        """Open `files[index]` for reading. Raises `SourceChanged` or `NotPermitted`."""
         if self._stdin is not None:
             return OsFile(os.dup(self._stdin.fileno()), PurePath("stdin"))
         return open_source(self._disk, *self.files[index])
 
     def check_unchanged(self) -> None:
-        """Raises `SourceChanged` if any file has changed since it was found."""
+        """Raise `SourceChanged` if any file has changed since it was scanned."""
         for path, stamp in self.files:
             if self._stdin is None and self._disk.stat(path) != stamp:
                 raise source_changed_error(path)
 
 
 class SourceReader:
-    """Reads the content of a parcel for one receiver."""
+    """Reads a `SendSource` in parts for one session."""
 
     def __init__(self, source: SendSource) -> None:
         self._source = source
         self._opened: tuple[int, DiskFile] | None = None
-        """The file that was read last."""
+        """The index and handle of the most recently read file."""
         self._read_started_s: float | None = None
 
     def is_stalled(self) -> bool:
@@ -139,7 +146,6 @@ class SourceReader:
         return started_s is not None and time.monotonic() - started_s > HEARTBEAT_INTERVAL_S
 
     def close(self) -> None:
-        """Closes the file that was read last."""
         if self._opened is not None:
             self._opened[1].close()
             self._opened = None
@@ -149,7 +155,7 @@ class SourceReader:
         buffer = memoryview(bytearray(min(PART_BYTES, self._source.size - offset)))
         try:
             self._read(offset, buffer)
-        except GossipcacheError:  # `parts` meets it again.
+        except GossipcacheError:  # `iter_parts` will hit the same error and report it.
             return False
         return piece_digest(buffer) == digest
 
@@ -200,13 +206,15 @@ class SourceReader:
 async def run_sender(
     peer: PeerConnection, source: SendSource, progress: RawProgressCallback
 ) -> str:
-    """Sends the parcel. Returns the name of the receiver. Raises `SourceChanged`, `NotPermitted`
-    and `ConnectionLost`."""
+    """Send `source` to `peer`, skipping the parts that it already has, and return its name.
+
+    Raises `SourceChanged`, `NotPermitted` or `ConnectionLost`.
+    """
     await peer.send(source.offer, source.listing)
     held = (await peer.receive(ResumeOffset)).parts
     offsets = range(len(source.listing), source.size, PART_BYTES)
     missing = []
-    # Reads run in threads, because heartbeats must continue while a part of many files is read.
+    # Read in a thread, because a part can span many files and heartbeats must continue.
     with closing(SourceReader(source)) as reader:
         peer.is_stalled = reader.is_stalled
         for index in range(held):
@@ -221,14 +229,14 @@ async def run_sender(
         try:
             while item := await run_in_thread(lambda: next(parts, None)):
                 offset, part = item
-                # Memoryviews are compared item by item: the first byte decides, or else a copy.
+                # Comparing memoryviews is slow, so test the first byte and then compare a copy.
                 is_hole = not part[0] and bytes(part) == _ZEROS[: len(part)]
                 message = PartHeader(offset=offset, size=len(part), is_hole=is_hole)
                 await peer.send(message, b"" if is_hole else part)
                 peer.transferred_bytes += len(part)
                 progress(progress_event("send", offset + len(part), source.size))
         except (SourceChanged, NotPermitted) as error:
-            # The message can have the name of a file, which may be no valid text.
+            # The message may contain a file name that is not valid Unicode.
             problem = error.message.encode(errors="replace").decode()
             await peer.send_last(EndOfTransfer(problem=problem))
             raise

@@ -1,1 +1,11 @@
-"""The content of tasks: how it is cut into pieces, stored, sent and verified."""
+"""The data plane: store content, split it into pieces, and exchange them with other nodes.
+
+The design follows BitTorrent. Each piece is verified against a Merkle tree (`merkle`) whose root is
+in the signed manifest, so a node can download from untrusted peers.
+
+- `store`: the on-disk cache.
+- `download`: fetch pieces from several parents. Start reading here, at `download.core`.
+- `upload`: serve pieces to children.
+- `files`: copy content between the user's files and the store.
+- `limits`: bandwidth and concurrency limits, shared by downloads and uploads.
+"""

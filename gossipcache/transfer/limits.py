@@ -1,5 +1,7 @@
-"""The limits of a node's transfers: rates up and down, and number of uploads. They can be changed
-at any time. Control messages have other connections and are never limited."""
+"""Bandwidth and concurrency limits for piece transfers, adjustable at runtime.
+
+Control messages use separate connections and are never throttled.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +20,17 @@ from gossipcache.transfer.upload.slots import UploadSlots
 PIECE_TIMEOUT_S = 30.0
 """The time allowed for one piece, on top of the time that its bytes take."""
 QUEUED_NOTICE_INTERVAL_S = 2.0
-"""How often a parent tells waiting children that their requests are queued. So the children know
-that the parent is alive, and ask others meanwhile."""
+"""Interval between notices to a child that its request is still queued.
+
+The notices show that the parent is alive, and let the child try other parents in the meantime.
+"""
 
 QueueNotifier = Callable[[bool], Awaitable[None]]
-"""Tells a child that its request still waits (False), and a last time that its turn has come."""
+"""Callback that notifies a queued child: False while it waits, then True when it gets a slot."""
 
 
 class TransferLimits:
-    """The limits of one node, shared by its `PieceServer` and its `Downloader`."""
+    """Node-wide transfer limits, shared by `PieceServer` and `Downloader`."""
 
     def __init__(self, config: TransferConfig) -> None:
         self.upload = BandwidthLimits(config.upload_rate, config.task_upload_rate)
@@ -35,11 +39,11 @@ class TransferLimits:
         self._changed = trio.Event()
 
     async def wait_for_change(self) -> None:
-        """Returns when a limit has changed."""
+        """Block until any limit is updated."""
         await self._changed.wait()
 
     def update(self, change: LimitsChange) -> None:
-        """Sets new limits for the node. Fields that are None in `wanted` stay."""
+        """Update the node-wide limits, skipping fields that are None."""
         now = trio.current_time()
         for rate, setter in (
             (change.upload_rate, self.upload.set_rate),
@@ -54,7 +58,7 @@ class TransferLimits:
         self._notify_changed()
 
     def update_task(self, task_id: TaskId, change: TaskLimitsChange) -> None:
-        """New limits for one task, from now on."""
+        """Override or reset the rate limits of one task."""
         now = trio.current_time()
         for direction, rate in (
             (self.upload, change.upload_rate),
@@ -72,7 +76,7 @@ class TransferLimits:
         self._changed = trio.Event()
 
     async def throttle(self, limiter: RateLimiter, size_bytes: int) -> None:
-        """Waits until the rate limit allows `size_bytes`."""
+        """Sleep until the rate limiter allows `size_bytes` to be transferred."""
         limiter.consume(size_bytes, trio.current_time())
         while (allowed_at := limiter.ready_at()) > trio.current_time():
             with trio.move_on_at(allowed_at):
@@ -82,7 +86,7 @@ class TransferLimits:
     async def upload_slot(
         self, child: NodeId, notify: QueueNotifier | None = None
     ) -> AsyncIterator[None]:
-        """Holds one upload slot for a piece to `child`; waits for its turn."""
+        """Wait for an upload slot for `child`, and hold it for the duration of the block."""
         granted = trio.Event()
         self.slots.request(child, granted)
         self._grant_slots()

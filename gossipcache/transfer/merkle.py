@@ -1,10 +1,11 @@
-"""The digests of a task's pieces under one root, verified page by page.
+"""A Merkle tree over the piece digests of a task, with a fan-out of 1024.
 
-Level 0 is the list of piece digests (BLAKE3-256), cut into pages of 1024; level n + 1 lists
-the digests of the pages of level n. The root, which the manifest carries, is the digest of
-the only page of the highest level. A page's digest covers its level, so that no page passes
-for one of another level, and the number of pieces (signed with the manifest) fixes how many
-pages there are and how long each is: a Merkle tree (Merkle, 1987) with a fan-out of 1024.
+Level 0 is the list of piece digests (BLAKE3-256), split into pages of 1024 digests. Level n + 1
+holds the digests of the pages of level n. The top level has a single page, whose digest is the root
+in the manifest.
+
+A page digest includes the level, so a page cannot be substituted for one from another level. The
+piece count in the signed manifest determines the number and size of the pages.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _DOMAIN = b"gossipcache/digest-tree/1"
 
 
 def piece_digest(data: Buffer) -> bytes:
-    """BLAKE3-256 of a piece's bytes."""
+    """Return the BLAKE3-256 digest of a piece."""
     return blake3(data).digest()
 
 
@@ -34,12 +35,12 @@ def _digest_of_zeros(size: int) -> bytes:
 
 
 def page_digest(level: int, page: bytes) -> bytes:
-    """The digest of a page as the level above, or the root, states it."""
+    """Return the digest of a page, as it appears in the next level or as the root."""
     return blake3(_DOMAIN + bytes([level]) + page).digest()
 
 
 def level_count(piece_count: int) -> int:
-    """How many levels a tree over `piece_count` pieces has; at least one."""
+    """Return the height of a tree with `piece_count` leaves, which is at least 1."""
     levels, pages = 1, page_count(piece_count, 0)
     while pages > 1:
         levels, pages = levels + 1, -(-pages // FANOUT)
@@ -47,7 +48,7 @@ def level_count(piece_count: int) -> int:
 
 
 def page_count(piece_count: int, level: int) -> int:
-    """How many pages `level` has; at least one, which is empty for an empty file."""
+    """Return the number of pages in `level`. An empty file has one empty page."""
     pages = piece_count
     for _ in range(level + 1):
         pages = -(-pages // FANOUT)
@@ -55,16 +56,16 @@ def page_count(piece_count: int, level: int) -> int:
 
 
 def page_size_bytes(piece_count: int, level: int, index: int) -> int:
-    """How long page `index` of `level` is."""
+    """Return the expected size of page `index` of `level`."""
     digests = piece_count if level == 0 else page_count(piece_count, level - 1)
     return min(FANOUT, digests - index * FANOUT) * DIGEST_BYTES
 
 
 class DigestTree:
-    """All levels of one task's tree."""
+    """The complete Merkle tree of one task."""
 
     def __init__(self, digests: bytes) -> None:
-        """`digests`: the piece digests, joined in order."""
+        """Build the tree from the concatenated piece digests."""
         self._levels = [digests]
         while len(self._levels[-1]) > MAX_PAGE_BYTES:
             level, below = len(self._levels) - 1, self._levels[-1]
@@ -78,47 +79,46 @@ class DigestTree:
 
     @property
     def piece_count(self) -> int:
-        """How many pieces it covers."""
         return len(self._levels[0]) // DIGEST_BYTES
 
     @property
     def levels(self) -> int:
-        """How many levels it has."""
+        """The height of the tree."""
         return len(self._levels)
 
     @property
     def digests(self) -> bytes:
-        """The piece digests, joined in order."""
+        """The concatenated piece digests."""
         return self._levels[0]
 
     def digest_at(self, index: int) -> bytes:
-        """The digest of piece `index`. Raises `IndexError`."""
+        """Return the digest of piece `index`, or raise `IndexError`."""
         if not 0 <= index < self.piece_count:
-            raise IndexError(f"piece {index} of {self.piece_count}")
+            raise IndexError(f"piece {index} is out of range ({self.piece_count} pieces)")
         return self._levels[0][index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
 
     def page(self, level: int, index: int) -> bytes:
-        """Page `index` of `level`, at most 32 KiB. Raises `IndexError`."""
+        """Return page `index` of `level` (at most 32 KiB), or raise `IndexError`."""
         if not 0 <= level < self.levels or not 0 <= index < page_count(self.piece_count, level):
             raise IndexError(f"no page {index} at level {level}")
         return self._levels[level][index * MAX_PAGE_BYTES : (index + 1) * MAX_PAGE_BYTES]
 
     def find_zero_pieces(self, piece_size: int) -> list[int]:
-        """The pieces with only zeros. Leaves out a last one that is shorter than `piece_size`."""
+        """Return the indexes of the full-size pieces that contain only zeros."""
         zeros = _digest_of_zeros(piece_size)
         if zeros not in self.digests:
             return []
         return [index for index in range(self.piece_count) if self.digest_at(index) == zeros]
 
     def verify_piece(self, index: int, data: Buffer) -> bool:
-        """Whether `data` is piece `index`."""
+        """Return whether `data` matches the digest of piece `index`."""
         return piece_digest(data) == self.digest_at(index)
 
 
 class DigestTreeBuilder:
-    """A tree that comes in by pages, from any holders, each checked against its parent.
+    """Rebuilds a `DigestTree` top-down from untrusted pages, verifying each one.
 
-    Ask for `wanted()`, hand each answer to `add`, until `tree` is there.
+    Fetch `missing_pages()` and pass each page to `add_page()`. Repeat until `tree` is set.
     """
 
     def __init__(self, root: bytes, piece_count: int) -> None:
@@ -127,20 +127,21 @@ class DigestTreeBuilder:
         self._expected = [root]
         self._pages: list[bytes | None] = [None]
         self.tree: DigestTree | None = None
-        """The whole tree, once the last page is in."""
+        """The complete tree, or None while pages are missing."""
         if piece_count == 0:
             self.add_page(0, 0, b"")
 
     def missing_pages(self) -> tuple[tuple[int, int], ...]:
-        """The pages (level, index) that can be verified now and are not in yet."""
+        """Return the (level, index) of each missing page whose expected digest is known."""
         if self.tree is not None:
             return ()
         return tuple((self._level, at) for at, page in enumerate(self._pages) if page is None)
 
     def add_page(self, level: int, index: int, page: bytes) -> None:
-        """Adds a page. Pages that are not needed (any more) are ignored.
+        """Verify and store a page, ignoring it if it is not in the current level.
 
-        Raises `IntegrityError` for a page that does not fit the root.
+        Raises:
+            IntegrityError: If the page does not match its expected digest.
         """
         if self.tree is not None or level != self._level or not 0 <= index < len(self._pages):
             return
@@ -148,7 +149,7 @@ class DigestTreeBuilder:
             len(page) != page_size_bytes(self._piece_count, level, index)
             or page_digest(level, page) != self._expected[index]
         ):
-            raise IntegrityError(f"page {index} of level {level} is not in the digest tree")
+            raise IntegrityError(f"digest mismatch for tree page {index} at level {level}")
         self._pages[index] = page
         if all(page is not None for page in self._pages):
             self._descend()

@@ -160,7 +160,7 @@ def test_hints_name_arguments_of_the_library(cache: Cache, tmp_path: Path) -> No
     cache.export("x", tmp_path / "out")
     with pytest.raises(Conflict, match="add overwrite=True to replace"):
         cache.export("x", tmp_path / "out")
-    with pytest.raises(Conflict, match=f"in the folder: {tmp_path}/NAME"):
+    with pytest.raises(Conflict, match=f"{tmp_path}/NAME"):
         cache.export("x", tmp_path)
     assert "name the tag: tag=v1" in str(TaskNotFound("no task", "name the tag: -t v1"))
 

@@ -98,7 +98,7 @@ def test_what_is_sure_to_fail_is_not_fetched(fake: Served, folder: Path) -> None
     with pytest.raises(Conflict):
         put_out(fake, folder / "file")
     assert fake.node.requests == []
-    with pytest.raises(Conflict, match="is a folder, and the task is a file"):
+    with pytest.raises(Conflict, match="is a directory"):
         put_out(fake, folder)
     assert not [one for one in fake.node.requests if isinstance(one, FetchRequest)]
 
@@ -137,7 +137,7 @@ def test_a_file_system_without_modes_and_links_will_do(
     put_out(fake, folder / "out", overwrite=True)
     fake.node.is_full = False
     keep_tree(fake, a=b"1")
-    with pytest.raises(NotPermitted, match="no symbolic links"):
+    with pytest.raises(NotPermitted, match="symlinks"):
         put_out(fake, folder / "tree")
     assert os.listdir(folder) == ["out"]
 

@@ -41,7 +41,7 @@ def test_a_file_goes_to_another_machine_and_nothing_else_stays(tmp_path: Path) -
         assert files(one) == files(two) == ["weights"]
 
         used = two.gossipcache(*line, "-O", "again", exit_code=3)
-        assert "nobody waits for this code any more" in used.stderr
+        assert "expired or was already used" in used.stderr
 
         network.block(two, one, response="error")
         stopped = one.start(*GOSSIPCACHE, "send", "weights")
@@ -97,7 +97,7 @@ def test_a_pipe_goes_into_a_pipe_and_goes_on_after_a_broken_connection(tmp_path:
         two.run("ss", "--kill", "dst", one.address)
         assert receiver.wait(COMMAND_TIMEOUT_S) == 0
         assert receiver.stdout is not None
-        assert "broke: reconnecting" in receiver.stdout.read()
+        assert "reconnecting" in receiver.stdout.read()
         assert sender.wait(COMMAND_TIMEOUT_S) == 0
         assert (two.directory / "copy").read_bytes() == content
         assert files(two) == ["copy"]

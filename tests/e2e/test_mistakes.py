@@ -32,8 +32,8 @@ MISTAKES = [
     ("import https://example.com/x.bin", 2, "example.com/x.bin"),
     ("export plain me@build-7:/x.bin", 2, "me@build-7:"),
     ("import missing.bin", 2, "missing.bin does not exist"),
-    ("export plain folder", 8, "folder is a folder, and the task is a file"),
-    ("export plain weights.bin", 8, "add --overwrite to replace this file"),
+    ("export plain folder", 8, "folder: it is a directory"),
+    ("export plain weights.bin", 8, "add --overwrite"),
     ("export plain new/folder/x", 2, "new/folder does not exist"),
     # Values
     ("import --ttl 24 weights.bin", 2, "write 24h for hours, or 24d for days"),

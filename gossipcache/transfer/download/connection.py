@@ -1,4 +1,4 @@
-"""The child's side of the piece channels to one parent."""
+"""The client side of the piece protocol: the channels from one download to one parent."""
 
 from __future__ import annotations
 
@@ -43,31 +43,31 @@ EventCallback = Callable[[Event], None]
 
 
 class SharedDigestTree:
-    """The digest tree of one download, built from pages of any parents."""
+    """The digest tree of a download, assembled from the pages that its parents send."""
 
     def __init__(self, signed: SignedManifest) -> None:
         self._builder = DigestTreeBuilder(signed.manifest.root, signed.manifest.piece_count)
         self._tree = self._builder.tree
         self.complete = trio.Event()
-        """Set when `tree` can be used."""
+        """Set once `tree` is available."""
         if self._tree is not None:
             self.complete.set()
 
     @property
     def tree(self) -> DigestTree:
-        """The whole tree."""
+        """The digest tree. Wait for `complete` before reading it."""
         assert self._tree is not None
         return self._tree
 
     def set_tree(self, tree: DigestTree) -> None:
-        """The tree is known, so no more pages are needed."""
+        """Store the complete tree and stop requesting pages."""
         self._tree = tree
         self.complete.set()
 
     def next_page_range(self, parent_index: int) -> tuple[int, int, int] | None:
-        """The next pages (level, first, count) to ask a parent for. None if there are none.
+        """Return the (level, first, count) of the next pages to request, or None if done.
 
-        Parents with different `turn` begin at different places and so share the work.
+        The starting point depends on `parent_index`, which spreads the pages over the parents.
         """
         missing = self._builder.missing_pages()
         if self._tree is not None or not missing:
@@ -82,34 +82,36 @@ class SharedDigestTree:
         return level, first, count
 
     def add_page(self, page: DigestPageResponse) -> None:
-        """Adds a page. Raises `IntegrityError` if it does not belong to the tree."""
+        """Verify and store a page. Raises `IntegrityError` on a digest mismatch."""
         self._builder.add_page(page.level, page.index, page.data)
         if self._builder.tree is not None:
             self.set_tree(self._builder.tree)
 
 
 class _BufferedChannel:
-    """One channel, with the messages that wait to be sent."""
+    """A piece channel that synchronous code can write to without blocking."""
 
     def __init__(self, channel: PieceChannel) -> None:
         self.channel = channel
         self._flush_needed = trio.Event()
         self._pending_have = 0
-        """Pieces (bitmap) that the parent need not offer, not sent yet."""
+        """Bitmap of the pieces to include in the next `Have` message."""
 
     def post(self, message: Message) -> None:
-        """Sends a message now or soon. There are at most two for each request, so the queue is
-        limited."""
+        """Send a message immediately if possible, or else queue it.
+
+        The queue is bounded, because each request produces at most two messages.
+        """
         if not self.channel.send_nowait(message):
             self._flush_needed.set()
 
     def send_have(self, pieces: int) -> None:
-        """Tells the parent soon, with the next messages, that it need not offer these pieces."""
+        """Queue a `Have` message, so that the parent stops offering `pieces`."""
         self._pending_have |= pieces
         self._flush_needed.set()
 
     async def flush_loop(self, piece_count: int) -> None:
-        """Sends the waiting messages, for a task with `total` pieces."""
+        """Send queued messages until cancelled."""
         while True:
             await self._flush_needed.wait()
             self._flush_needed = trio.Event()
@@ -126,8 +128,11 @@ class _TaskRefusedError(Exception):
 
 
 class ParentConnection:
-    """The channels to one parent for one download. Reports events by `emit`. The last one is
-    `ParentLost` or `ParentRefused`, unless `close` was called."""
+    """The piece channels that one download has open to one parent.
+
+    Events are delivered through `emit`. Unless `close` is called, the last event is `ParentLost` or
+    `ParentRefused`.
+    """
 
     def __init__(
         self,
@@ -147,18 +152,18 @@ class ParentConnection:
         self._scope = trio.CancelScope()
 
     def poll_received_bytes(self) -> int:
-        """The bytes that have come in since the last call, on all channels."""
+        """Return the number of bytes received on all channels since the previous call."""
         before = self._seen_bytes
         self._seen_bytes = sum(slot.channel.received_bytes for slot in self._slots.values())
         return self._seen_bytes - before
 
     async def run(self, connections: int, parent_index: int) -> None:
-        """Opens `connections` channels, and runs them until they break or `close` is called."""
+        """Open `connections` channels and run them until one fails or `close` is called."""
         final_event: Event = ParentLost(self._node)
         with self._scope:
             try:
                 await self._run_slots(connections, parent_index)
-            # Several channels can end at once. The last of these causes counts.
+            # If several channels fail together, the last matching clause wins.
             except* NodeUnreachable:
                 cause: FaultCause = "broken" if self._slots else "unreachable"
                 final_event = ParentLost(self._node, cause=cause)
@@ -174,24 +179,24 @@ class ParentConnection:
                 self._emit(final_event)
 
     def close(self) -> None:
-        """Ends `run` without another event."""
+        """Stop `run` without emitting a final event."""
         self._scope.cancel()
 
     def request_piece(self, slot: int, request_id: int, index: int, buffer: memoryview) -> None:
-        """Asks for piece `index`, to be received into `buffer`."""
+        """Request piece `index`, and receive it directly into `buffer`."""
         buffered = self._slots[slot]
         received = PieceReceived(request_id)
         buffered.channel.expect_piece(request_id, buffer, lambda: self._emit(received))
         buffered.post(PieceRequest(request_id=request_id, index=index))
 
     def cancel_request(self, slot: int, request_id: int) -> None:
-        """Cancels a request. The buffer can still be written to for a moment."""
+        """Cancel a request. Data in flight may still be written to its buffer."""
         buffered = self._slots[slot]
         buffered.channel.cancel_piece(request_id)
         buffered.post(PieceCancel(request_id=request_id))
 
     def send_have(self, pieces: int) -> None:
-        """Tells the parent not to offer these pieces (bitmap)."""
+        """Notify the parent that it need not offer the bitmap `pieces`."""
         self._slots[0].send_have(pieces)
 
     async def _run_slots(self, connections: int, parent_index: int) -> None:
@@ -211,7 +216,7 @@ class ParentConnection:
         except (NodeUnreachable, TimedOut):
             if slot == 0:
                 raise
-            return  # The first connection does the work alone.
+            return  # Additional connections are optional.
         self._slots[slot] = _BufferedChannel(channel)
         try:
             try:
@@ -219,7 +224,7 @@ class ParentConnection:
             except _TaskRefusedError:
                 if slot == 0:
                     raise
-                return  # The parent has many children, and gives each of them one channel.
+                return  # A busy parent accepts only one channel per child.
             self._emit(SlotOpened(self._node, slot, rtt_s))
             if opened.super_seeding:
                 self._emit(SuperSeedingAnnounced(self._node))
@@ -236,9 +241,11 @@ class ParentConnection:
     async def _open_task(
         self, channel: PieceChannel, parent_index: int, *, follow: bool
     ) -> tuple[OpenTaskResponse, float]:
-        """Opens the task, and gets the pages of the digest tree that are still missing. The first
-        pages are asked for at once, since each answer of a distant parent takes long. Returns the
-        time of a round trip too (seconds)."""
+        """Open the task on `channel` and fetch any missing pages of the digest tree.
+
+        The first page request is pipelined to save a round trip. Returns the parent's response and
+        the round-trip time in seconds.
+        """
         sent_at = trio.current_time()
         name = self._signed.hash
         await channel.send(
@@ -251,12 +258,12 @@ class ParentConnection:
             case TaskRefused() as refusal:
                 raise _TaskRefusedError(refusal)
             case other:
-                raise ProtocolError(f"{type(other).__name__} as the answer to OpenTask")
+                raise ProtocolError(f"unexpected response to OpenTask: {type(other).__name__}")
         while request is not None:
             for index in range(request.first, request.first + request.count):
                 page = await self._receive_page(channel)
                 if (page.level, page.index) != (request.level, index):
-                    raise ProtocolError("a page that was not asked for")
+                    raise ProtocolError("received an unrequested digest tree page")
                 self._pages.add_page(page)
             request = await self._request_pages(channel, parent_index)
         return opened, rtt_s
@@ -264,7 +271,7 @@ class ParentConnection:
     async def _request_pages(
         self, channel: PieceChannel, parent_index: int
     ) -> DigestPageRequest | None:
-        """Asks for the next pages of the digest tree. None: no more are needed."""
+        """Request the next pages of the digest tree. Return None if the tree is complete."""
         page_range = self._pages.next_page_range(parent_index)
         if page_range is None:
             return None
@@ -291,7 +298,7 @@ class ParentConnection:
             case TaskRefused() as refusal:
                 raise _TaskRefusedError(refusal)
             case _:
-                raise ProtocolError(f"{type(message).__name__} has no place here")
+                raise ProtocolError(f"unexpected message from parent: {type(message).__name__}")
 
     @property
     def _piece_count(self) -> int:

@@ -1,16 +1,15 @@
-"""The core of a download: which parents to open, which piece to ask of which parent, and when to
-give up a parent.
+"""The download state machine: which parents to use, and which piece to request from each.
 
-Sans-IO. `handle(event, now)` and `handle_timeout(now)` return effects in order. Times are monotonic
-seconds.
+This module does no I/O. `handle(event, now)` and `handle_timeout(now)` return effects, which the
+caller must apply in order. Times are in seconds on the monotonic clock.
 
-- A missing piece is asked of one parent. If this parent is silent or late, or lets the request
-  wait in its queue, the request is *shared*: other parents may be asked for the piece too. The
-  first copy counts, and the other requests are cancelled.
-- At the end of the download (*endgame*), idle parents are asked for pieces that slower parents
-  still owe.
-- A super-seeding parent says little by little which pieces to ask for. Such a parent is asked for
-  other pieces only if no other parent gives anything.
+- *Hedging*: a piece is normally requested from one parent. If that parent stalls, is late or queues
+  the request, other parents may be tried too. The first copy to arrive wins, and the remaining
+  requests are cancelled.
+- *Endgame*: once every piece has been requested, idle parents duplicate the outstanding requests of
+  slower ones.
+- *Super-seeding*: a seed offers a few pieces at a time. We request other pieces from it only when
+  no other parent is delivering.
 """
 
 from __future__ import annotations
@@ -65,36 +64,40 @@ MAX_ACTIVE_PARENTS = 5
 PARENT_STALL_TIMEOUT_S = 5.0
 """If a parent sends nothing for this long, its pieces are requested from other parents."""
 PARENT_OPEN_TIMEOUT_S = 10.0
-"""A parent is given up if it has not opened the task after this long without sending a byte."""
+"""How long a parent may stay silent before it has opened the task."""
 PARENT_QUEUE_TIMEOUT_S = 240.0
-"""A parent is given up if requests wait in its queue for this long and no piece comes. Otherwise a
-malicious parent could keep its place for ever."""
+"""How long a parent may keep requests queued without delivering a piece.
+
+Without this limit, a malicious parent could occupy one of our connections forever.
+"""
 OFFER_TIMEOUT_S = 0.5
-"""After this long without any parent that is serving, super-seeding parents are asked for pieces
-that they did not offer. This is several times longer than partial parents delay their news."""
+"""How long to wait, with no parent delivering, before requesting unoffered pieces from a seed.
+
+This must be several times the interval at which partial parents batch their `Have` messages.
+"""
 _LATE_FACTOR = 4.0
-"""A request is late after this many times what the slowest parent would need."""
+"""A request is late once it has taken this multiple of the slowest parent's expected time."""
 _ENDGAME_MIN_SPEEDUP = 3.0
-"""In the endgame, a piece is asked for again if it would then arrive this many times sooner."""
+"""In the endgame, duplicate a request if that would deliver the piece this many times sooner."""
 _ENDGAME_MIN_AGE_S = 1.0
-"""Younger requests are asked for again only if their parent is known to be slower."""
+"""Younger requests are duplicated only if their parent is known to be slower."""
 _OPEN_GRACE_S = 1.0
-"""A parent that has not opened the task after this long counts as silent."""
+"""After this long without opening the task, a parent is reported as silent."""
 _MAX_PRIORITY_DELAY_S = 0.02
-"""A piece for a waiting reader may be delayed this long by other pieces. For a longer delay, the
-requests for the other pieces are cancelled."""
+"""The longest that other requests may delay a priority piece before we cancel them."""
 _MAX_VERIFY_BACKLOG = 4
-"""If more pieces than this wait to be verified, this machine is the bottleneck. More requests would
-only fill its memory."""
+"""Stop requesting when more pieces than this await verification, since we are the bottleneck."""
 _INITIAL_PARTIAL_WINDOW = 2
-"""How many pieces a partial parent is asked for before it has given one. With few at a time, each
-of its children sooner has a piece to give."""
+"""The request window of a partial parent that has not delivered a piece yet.
+
+A small window gets each of its children a first piece to share sooner.
+"""
 _BACKOFF_RANGE_S = (1.0, 30.0)
-"""The first and the longest pause before a parent is tried again. It doubles in between."""
+"""The minimum and maximum of the exponential backoff before reconnecting to a parent."""
 _BACKOFF_JITTER = 0.5
-"""A pause is up to this fraction longer, so that not all children of a parent return at once."""
+"""Random fraction added to the backoff, so that children do not all reconnect together."""
 _WINDOW_HEADROOM_S = 0.02
-"""More work in flight than the bandwidth-delay product, to hide delays of scheduling."""
+"""Added to the round-trip time when sizing the request window, to absorb scheduling delays."""
 _RATE_SAMPLE_INTERVAL_S = 0.1
 _RATE_EWMA_WEIGHT = 0.3
 _CAUSE_BY_REFUSAL_CODE: dict[str, FaultCause] = {
@@ -104,7 +107,7 @@ _CAUSE_BY_REFUSAL_CODE: dict[str, FaultCause] = {
 
 @dataclass(slots=True, eq=False)
 class InFlightRequest:
-    """One piece asked of one parent."""
+    """An outstanding request to one parent for one piece."""
 
     request_id: int
     parent: ParentState
@@ -113,27 +116,27 @@ class InFlightRequest:
     size: int
     requested_at: float
     is_hedgeable: bool = False
-    """Whether other parents may be asked for the piece too."""
+    """Whether the piece may also be requested from other parents."""
     is_dequeued: bool = False
-    """Whether its wait in a queue is over."""
+    """Whether the parent has reported that this request left its queue."""
 
 
 class ThroughputEstimator:
-    """Bytes per second while there is work: an exponential average over spans of 0.1 s."""
+    """An exponentially weighted moving average of throughput that excludes idle time."""
 
     def __init__(self) -> None:
         self.rate: float | None = None
-        """The average. None before the first byte."""
+        """Bytes per second, or None before the first sample."""
         self._sample_started_at = 0.0
         self._sample_bytes = 0
         self._sample_count = 0
 
     def restart(self, now: float) -> None:
-        """Work begins after a pause. The pause does not count."""
+        """Start a new sample, for example after an idle period."""
         self._sample_started_at, self._sample_bytes = now, 0
 
     def record(self, size: int, now: float) -> None:
-        """`size` bytes have come in."""
+        """Record the arrival of `size` bytes."""
         self._sample_bytes += size
         span_s = now - self._sample_started_at
         sample = self._sample_bytes / max(span_s, _RATE_SAMPLE_INTERVAL_S / 100)
@@ -147,45 +150,42 @@ class ThroughputEstimator:
 
 @dataclass(slots=True, eq=False)
 class ParentState:
-    """A parent that is open or is being opened (no slot yet)."""
+    """The state of one parent. `slots` is empty until the parent has opened the task."""
 
     node: NodeId
     window: int
-    """Most requests in flight."""
+    """The maximum number of requests in flight."""
     last_progress_at: float
-    """The time of its last byte or answer, or of the first request after a pause."""
+    """When the parent last sent anything, or received its first request after being idle."""
     rtt_s: float = 0.0
     slots: dict[int, int] = field(default_factory=dict)
-    """Requests in flight on each open connection."""
+    """The number of requests in flight on each open connection."""
     requests: dict[int, InFlightRequest] = field(default_factory=dict)
-    """Requests in flight, the oldest first."""
+    """Requests in flight by ID, oldest first."""
     is_stalled: bool = False
-    """Whether it has been silent for too long."""
+    """Whether the parent has exceeded the stall timeout."""
     is_late: bool = False
-    """Whether a piece was late, and none has come since."""
+    """Whether a request became overdue and no piece has arrived since."""
     queued_since: float | None = None
-    """Since when the parent has only reported that requests are queued."""
+    """When the parent began queueing our requests, or None if it is not queueing them."""
     last_queued_at: float = -inf
-    """The time of the last such report."""
     last_request_at: float = -inf
-    """When it was last asked for a piece."""
     last_piece_at: float = -inf
-    """When its last piece came."""
     throughput: ThroughputEstimator = field(default_factory=ThroughputEstimator)
 
     @property
     def is_queued(self) -> bool:
-        """Whether requests wait in its queue."""
+        """Whether our requests are waiting for an upload slot."""
         return self.queued_since is not None
 
     @property
     def is_serving(self) -> bool:
-        """Whether it probably gives a piece soon."""
+        """Whether a piece is expected from this parent soon."""
         return bool(self.requests) and not (self.is_queued or self.is_late or self.is_stalled)
 
     @property
     def requested_pieces(self) -> int:
-        """Bitmap of the pieces in flight."""
+        """The bitmap of the pieces in flight."""
         pieces = 0
         for request in self.requests.values():
             pieces |= 1 << request.index
@@ -193,13 +193,18 @@ class ParentState:
 
     @property
     def load(self) -> tuple[float, float]:
-        """The parent with the lowest value is asked next: first by the used part of the window,
-        then by the time of the last request. So even a few requests spread over all parents."""
+        """A sort key for choosing the next parent: window utilization, then least recently used.
+
+        The tie-breaker spreads even a small number of requests across all parents.
+        """
         return len(self.requests) / self.window, self.last_request_at
 
     def has_window_space(self, initial_window: int) -> bool:
-        """Whether the parent can get another request now. A parent of unknown speed gets at most
-        `fair` requests. A late or busy parent gets one for each connection."""
+        """Return whether the parent can accept another request.
+
+        `initial_window` applies until its throughput is known. A parent that is late or is queueing
+        requests is limited to one request per connection.
+        """
         if not self.slots or self.is_stalled:
             return False
         limit = self.window if self.throughput.rate else min(self.window, initial_window)
@@ -208,7 +213,7 @@ class ParentState:
         return len(self.requests) < limit
 
     def pipelined_requests(self) -> list[InFlightRequest]:
-        """The requests that wait behind another one on their connection."""
+        """Return the requests that are not first in line on their connection."""
         first: dict[int, InFlightRequest] = {}
         return [
             request
@@ -217,33 +222,32 @@ class ParentState:
         ]
 
     def estimate_drain_s(self) -> float:
-        """The time until all requests are answered; 0 while its speed is unknown."""
+        """Estimate the time to complete all requests, or return 0 if throughput is unknown."""
         return sum(self.estimate_transfer_s(request.size) for request in self.requests.values())
 
     def estimate_transfer_s(self, size: int) -> float:
-        """The time for `size` bytes; 0 while its speed is unknown."""
+        """Estimate the time to receive `size` bytes, or return 0 if throughput is unknown."""
         return size / self.throughput.rate if self.throughput.rate else 0.0
 
     def add_request(self, request: InFlightRequest, now: float) -> None:
-        """`request` is being sent."""
         self.last_request_at = now
         if not self.requests:
             self.last_progress_at = now
             self.throughput.restart(now)
-            if self.is_queued:  # The place in the queue was kept.
+            if self.is_queued:  # We kept our position in the parent's queue.
                 self.queued_since = now
         self.requests[request.request_id] = request
         self.slots[request.slot] += 1
 
     def remove_request(self, request: InFlightRequest) -> None:
-        """`request` was answered or cancelled."""
         del self.requests[request.request_id]
         self.slots[request.slot] -= 1
 
     def record_piece(self, request: InFlightRequest, now: float, budget: int) -> float:
-        """The piece of `request` has come. Adapts the window, up to `budget`.
+        """Record a received piece and resize the window to the bandwidth-delay product.
 
-        Returns the seconds that the parent took, without the time spent on earlier pieces.
+        The window is capped at `budget`. Returns the transfer time in seconds, excluding the time
+        that the request spent behind earlier pieces.
         """
         elapsed_s = now - max(request.requested_at, self.last_piece_at)
         self.last_progress_at = self.last_piece_at = now
@@ -258,15 +262,15 @@ class ParentState:
 
 @dataclass(slots=True)
 class ParentBackoff:
-    """How long a parent is left alone after failures."""
+    """The reconnection backoff for one parent."""
 
     until: float = 0.0
     failures: int = 0
-    """In a row."""
+    """The number of consecutive failures."""
 
 
 class DownloadCore:
-    """One download of one task."""
+    """The sans-I/O state machine for downloading one task."""
 
     def __init__(
         self,
@@ -277,50 +281,53 @@ class DownloadCore:
         limiter: RateLimiter | None = None,
         now: float = 0.0,
     ) -> None:
-        """`budget`: see `BufferBudgetChanged`. `pace`: how fast pieces may be asked for. `now`: when the
-        download begins."""
+        """Start a download at time `now`.
+
+        At most `budget` pieces may be in flight or awaiting verification. `limiter` throttles new
+        requests.
+        """
         self._manifest = manifest
         self._budget = budget
         self._rng = rng
         self._limiter = limiter or RateLimiter()
         self._throttled_until: float | None = None
-        """No piece is asked for before this time, because of a rate limit."""
+        """When the rate limiter will allow the next request, if it is blocking one."""
         self._picker = PiecePicker(manifest.piece_count, rng)
         self._parents: dict[NodeId, ParentState] = {}
         self._assigned: tuple[NodeId, ...] = ()
-        """The parents that the schedulers named, the best first."""
+        """The parents assigned by the scheduler, best first."""
         self._backoffs: dict[NodeId, ParentBackoff] = {}
         self._banned: set[NodeId] = set()
-        """Parents that sent wrong bytes or broke the protocol."""
+        """Parents that sent corrupt data or violated the protocol."""
         self._faults: dict[NodeId, ParentFault] = {}
         self._in_flight: dict[int, InFlightRequest] = {}
-        """By request id, the oldest first."""
+        """Requests by ID, oldest first."""
         self._verifying: dict[int, InFlightRequest] = {}
-        """The requests whose pieces are being verified."""
+        """Requests whose pieces have arrived and await verification."""
         self._last_request_id = 0
         self._idle_since: float | None = None
-        """Since when no parent is serving although pieces are missing."""
+        """When the last parent stopped delivering while pieces were still needed."""
         self._may_request_unoffered = False
-        """Whether super-seeding parents are asked for pieces that they did not offer."""
+        """Whether we may request pieces that a super-seeding parent has not offered."""
         self._stall_detector = StallDetector(config.no_progress_timeout_s, now)
         self._fetch_all = True
-        """Whether pieces are wanted for which no reader waits now."""
+        """False if only priority pieces are to be fetched."""
         self._is_opening_store = False
         self._is_store_ready = False
         self._finished = False
 
     @property
     def missing_count(self) -> int:
-        """How many pieces are not present yet."""
+        """The number of pieces that have not been stored yet."""
         return self._picker.missing.bit_count()
 
     @property
     def stalled_since(self) -> float:
-        """Since when nothing has come in. A time in the future: nothing can come before it."""
+        """The time of the last progress. It is in the future if a delay is expected."""
         return self._stall_detector.since
 
     def collect_faults(self, now: float) -> tuple[ParentFault, ...]:
-        """For each parent that has given nothing since: what went wrong last."""
+        """Return the latest fault of each parent that has not delivered a piece since."""
         silent = {
             parent.node: ParentFault(parent.node, "silent", parent.last_progress_at)
             for parent in self._parents.values()
@@ -330,7 +337,7 @@ class DownloadCore:
         return tuple((silent | self._faults).values())
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Handles `event`. Events about a parent or request that is gone are ignored."""
+        """Process `event`, ignoring it if it refers to an unknown parent or request."""
         effects: list[Effect] = []
         parents = self._parents
         if self._is_stall_check_suspended:
@@ -387,7 +394,7 @@ class DownloadCore:
         return effects + self._advance(now)
 
     def next_timeout(self) -> float | None:
-        """When `handle_timeout` is due, or None."""
+        """Return the time at which to call `handle_timeout`, or None if no timer is pending."""
         if self._finished:
             return None
         deadlines = [self._parent_deadline(parent) for parent in self._parents.values()]
@@ -410,7 +417,7 @@ class DownloadCore:
         return None if due == inf else due
 
     def handle_timeout(self, now: float) -> list[Effect]:
-        """Handles parents that stalled, late pieces, and pauses that are over."""
+        """Process stalled parents, overdue requests and expired backoffs."""
         effects: list[Effect] = []
         for parent in list(self._parents.values()):
             effects += self._check_parent_timeouts(parent, now)
@@ -434,16 +441,15 @@ class DownloadCore:
             effects += self._send_have()
         return effects
 
-    # Opening and leaving parents
+    # Connecting and disconnecting
 
     @property
     def _max_parents(self) -> int:
-        """Most open parents. The owner assigns more to a download that has fallen behind."""
+        """The parent limit, which the scheduler can raise for a download that lags behind."""
         return max(MAX_ACTIVE_PARENTS, len(self._assigned))
 
     def _open_parents(self, now: float) -> list[Effect]:
-        """Opens assigned parents. Former parents stay open unless an assigned one needs their
-        place."""
+        """Connect to assigned parents, dropping unassigned ones only to stay within the limit."""
         if self._parents.keys() == set(self._assigned):
             return []
         effects: list[Effect] = []
@@ -452,8 +458,8 @@ class DownloadCore:
         surplus = len(self._parents) + len(wanted) - self._max_parents
         for parent in former[: max(0, surplus)]:
             effects += self._drop_parent(parent)
-        # Two connections get the most from a single parent. Several parents have other children
-        # too, and each piece takes longer if more connections share an uplink.
+        # Two connections get the best throughput from a single parent. In a swarm, parents have
+        # other children too, and extra connections on an uplink only make each piece slower.
         use_one_connection = self.missing_count <= PIPELINE_DEPTH or len(self._assigned) > 1
         connections = 1 if use_one_connection else CONNECTIONS_PER_PARENT
         for node in wanted:
@@ -467,14 +473,14 @@ class DownloadCore:
         return not (node in self._parents or node in self._banned or is_backing_off)
 
     def _penalize(self, node: NodeId, cause: FaultCause, now: float) -> None:
-        """A parent gave nothing. It is tried again after a pause."""
+        """Record a fault and back off before using the parent again."""
         self._faults[node] = ParentFault(node, cause, now)
         retry_at = self._back_off(node, now)
         if cause == "busy":
             self._stall_detector.record_queued(retry_at)
 
     def _back_off(self, node: NodeId, now: float) -> float:
-        """Leaves a parent alone for a while, each time for longer. Returns when that is over."""
+        """Apply exponential backoff with jitter to a parent, and return when it expires."""
         backoff = self._backoffs.setdefault(node, ParentBackoff())
         shortest_s, longest_s = _BACKOFF_RANGE_S
         delay_s = min(longest_s, shortest_s * 2.0 ** min(backoff.failures, 10))
@@ -487,17 +493,17 @@ class DownloadCore:
         return [DropParent(parent.node, fault)]
 
     def _remove_parent(self, node: NodeId) -> None:
-        """Removes a parent and frees its requests. Pieces that are being verified go on."""
+        """Forget a parent and release its requests. Pieces awaiting verification are kept."""
         parent = self._parents.pop(node)
         for request in parent.requests.values():
             del self._in_flight[request.request_id]
             self._allow_hedging(request)
         self._picker.remove_parent(node)
 
-    # Time limits of parents
+    # Parent timeouts
 
     def _parent_deadline(self, parent: ParentState) -> float:
-        """When `_check_parent_timeouts` is due next."""
+        """Return the earliest time at which one of the parent's timeouts can expire."""
         at = inf if parent.slots else parent.last_progress_at + PARENT_OPEN_TIMEOUT_S
         if parent.requests or parent.is_stalled:
             at = min(at, self._silence_deadline(parent), self._late_deadline(parent))
@@ -509,35 +515,34 @@ class DownloadCore:
         fault: str | None = None
         cause: FaultCause = "silent"
         if not parent.slots and now >= parent.last_progress_at + PARENT_OPEN_TIMEOUT_S:
-            fault = "it did not open the task in time"
+            fault = "timed out opening the task"
         elif not (parent.requests or parent.is_stalled):
             return []
         elif (
             parent.queued_since is not None and now >= parent.queued_since + PARENT_QUEUE_TIMEOUT_S
         ):
-            fault, cause = "requests waited in its queue for too long", "busy"
+            fault, cause = "timed out waiting for an upload slot", "busy"
         elif now >= self._silence_deadline(parent):
             if parent.is_stalled:
-                fault = "it stopped sending"
+                fault = "stopped sending data"
             parent.is_stalled = True
             self._allow_hedging(*parent.requests.values())
         if fault is not None:
             self._penalize(parent.node, cause, now)
             return self._drop_parent(parent, fault)
         if now >= self._late_deadline(parent):
-            # It may be slow, perhaps on purpose.
+            # The parent may be trickling data, possibly on purpose.
             parent.is_late = True
             self._allow_hedging(*parent.requests.values(), is_late=True)
         return []
 
     def _silence_deadline(self, parent: ParentState) -> float:
-        """When the parent has been silent for too long. The first time it counts as stalled, the
-        second time it is given up."""
+        """Return when a silent parent is marked stalled or, if it already is, dropped."""
         silence_s = PIECE_TIMEOUT_S if parent.is_stalled else PARENT_STALL_TIMEOUT_S
         return parent.last_progress_at + silence_s
 
     def _late_deadline(self, parent: ParentState) -> float:
-        """When the oldest request is late, if only this parent was asked."""
+        """Return when the parent's oldest unhedged request becomes overdue."""
         oldest = next((item for item in parent.requests.values() if not item.is_hedgeable), None)
         if oldest is None:
             return inf
@@ -547,10 +552,10 @@ class DownloadCore:
         started_at = max(oldest.requested_at, parent.last_queued_at, parent.last_piece_at)
         return started_at + max(min_wait_s, _LATE_FACTOR * expected_s)
 
-    # Requests
+    # Request bookkeeping
 
     def _is_in_flight(self, node: NodeId, request_id: int) -> bool:
-        """Whether this parent still has to answer this request."""
+        """Return whether `request_id` is outstanding and was sent to `node`."""
         request = self._in_flight.get(request_id)
         return request is not None and request.parent.node == node
 
@@ -578,15 +583,17 @@ class DownloadCore:
         return CancelPiece(request.parent.node, request.slot, request.request_id)
 
     def _find_duplicates(self, request: InFlightRequest) -> list[InFlightRequest]:
-        """All other requests in flight for the same piece."""
+        """Return the other in-flight requests for the same piece."""
         requests = self._in_flight.values()
         return [
             other for other in requests if other.index == request.index and other is not request
         ]
 
     def _allow_hedging(self, *requests: InFlightRequest, is_late: bool = False) -> None:
-        """Allows requests for these pieces to other parents too. Pieces without any request come
-        first, unless these are late."""
+        """Allow the pieces of `requests` to be requested from other parents as well.
+
+        Unless `is_late` is set, the picker still prefers pieces with no request in flight.
+        """
         for request in requests:
             request.is_hedgeable = True
             in_flight = [
@@ -599,13 +606,12 @@ class DownloadCore:
                 self._picker.release(request.index, is_in_flight=bool(in_flight) and not is_late)
 
     def _stop_hedging(self, requests: Iterable[InFlightRequest]) -> None:
-        """These requests will be answered, so no other parent need be asked, unless that has
-        happened already."""
+        """Undo `_allow_hedging` for the pieces that have not been requested elsewhere yet."""
         for request in requests:
             if request.is_hedgeable and self._picker.reclaim(request.index):
                 request.is_hedgeable = False
 
-    # Answers
+    # Responses
 
     def _on_progress(self, parent: ParentState, now: float) -> None:
         parent.last_progress_at = now
@@ -618,7 +624,7 @@ class DownloadCore:
         self, request: InFlightRequest, is_dequeued: bool, now: float
     ) -> list[Effect]:
         if request.is_dequeued:
-            return []  # With a second wait, a liar could keep other parents out for an hour.
+            return []  # A malicious parent could requeue it to lock out other parents for an hour.
         parent = request.parent
         parent.last_progress_at = parent.last_queued_at = now
         self._stall_detector.record_queued(now)
@@ -657,7 +663,7 @@ class DownloadCore:
         self._penalize(node, "damaged", now)
         self._banned.add(node)
         parent = self._parents.get(node)
-        fault = f"piece {request.index} was not what it must be"
+        fault = f"digest mismatch for piece {request.index}"
         return [] if parent is None else self._drop_parent(parent, fault)
 
     def _on_piece_refused(self, request: InFlightRequest, now: float) -> list[Effect]:
@@ -667,19 +673,21 @@ class DownloadCore:
         self._allow_hedging(request)
         if self._picker.is_super_seeding(parent.node):
             self._penalize(parent.node, "missing", now)
-            return self._drop_parent(parent, "it has not got what it says it has")
+            return self._drop_parent(parent, "rejected a request for an advertised piece")
         self._picker.remove_parent_piece(parent.node, request.index)
         return [CancelPiece(parent.node, request.slot, request.request_id)]  # Frees the buffer.
 
-    # Asking for pieces
+    # Requesting pieces
 
     def _has_buffer_budget(self) -> bool:
         is_full = len(self._in_flight) + len(self._verifying) >= self._budget
         return not is_full and len(self._verifying) <= _MAX_VERIFY_BACKLOG
 
     def _may_request(self, now: float) -> bool:
-        """Whether there is room and the rate limit allows a request. Otherwise `next_timeout` says
-        when."""
+        """Return whether the buffer budget and the rate limit allow another request.
+
+        If the rate limit does not, arrange for `next_timeout` to return the time when it will.
+        """
         if not self._has_buffer_budget():
             return False
         allowed_at = self._limiter.ready_at()
@@ -713,11 +721,13 @@ class DownloadCore:
                 ready.remove(parent)
         return effects
 
-    # Pieces that readers wait for
+    # Priority pieces, which a reader is blocked on
 
     def _request_priority_pieces(self, now: float) -> list[Effect]:
-        """Asks for the pieces that readers wait for: of the parent that gives them soonest, beyond
-        its window, and also if a super-seeding parent did not offer them."""
+        """Request each priority piece from the parent that should deliver it soonest.
+
+        These requests may exceed the parent's window, and ignore super-seeding offers.
+        """
         picker, effects = self._picker, list[Effect]()
         if not picker.priority & picker.unrequested:
             return effects
@@ -738,25 +748,26 @@ class DownloadCore:
         return effects
 
     def _can_request_priority_from(self, parent: ParentState) -> bool:
-        """Whether the parent can be asked for one more piece that a reader waits for."""
         if not parent.slots or parent.is_stalled:
             return False
         return (parent.requested_pieces & self._picker.priority).bit_count() < parent.window
 
     def _latency_rank(self, parent: ParentState) -> tuple[bool, float, tuple[float, float]]:
-        """The parent with the lowest value probably gives a further piece soonest."""
+        """Return a sort key that orders parents by the expected latency of one more request."""
         latency_s = parent.estimate_drain_s() + parent.estimate_transfer_s(
             self._manifest.piece_size
         )
         return parent.is_queued or parent.is_late, latency_s, parent.load
 
     def _has_short_pipeline(self, parent: ParentState) -> bool:
-        """Whether other pieces on their way from this parent hardly delay a further one. They may,
-        as long as its speed is unknown."""
+        """Return whether the requests in flight would add little delay to a new one.
+
+        If the parent's throughput is unknown, assume that the delay is significant.
+        """
         return not parent.requests or 0 < parent.estimate_drain_s() <= _MAX_PRIORITY_DELAY_S
 
     def _preempt_requests(self, parent: ParentState) -> list[Effect]:
-        """Cancels requests that a piece for a reader would have to wait for."""
+        """Cancel the pipelined requests that would delay a priority piece."""
         requests = len(self._in_flight) + len(self._verifying)
         if self._has_short_pipeline(parent) and requests < self._budget:
             return []
@@ -766,17 +777,20 @@ class DownloadCore:
         ]
         return [self._cancel_request(request) for request in behind]
 
-    # Super-seeding: a complete parent offers each piece to a single child, and the children
-    # exchange them. Otherwise the parent would send everything to every child.
+    # Super-seeding: a seed offers each piece to only one child, and the children trade pieces among
+    # themselves. This saves the seed from uploading everything to every child.
 
     @property
     def _offer_timeout_s(self) -> float:
-        """A child does not wait for the last few pieces. Then all its parents may be complete, and
-        each would offer them slowly."""
+        """How long to wait for offers.
+
+        This is zero for the last few pieces, because by then all parents may be seeds that offer
+        them slowly.
+        """
         return OFFER_TIMEOUT_S if self.missing_count > OFFER_BATCH_PIECES else 0.0
 
     def _request_unoffered_pieces(self, now: float) -> list[Effect]:
-        """Asks super-seeding parents for pieces that they did not offer, if nothing else comes."""
+        """Request unoffered pieces from super-seeding parents if no parent is delivering."""
         picker, effects = self._picker, list[Effect]()
         seeds = [one for one in self._parents.values() if picker.is_super_seeding(one.node)]
         self._update_idle_state(seeds, now)
@@ -804,8 +818,10 @@ class DownloadCore:
             self._may_request_unoffered = True
 
     def _send_have(self) -> Iterator[SendHave]:
-        """Tells super-seeding parents which pieces come from elsewhere, so that the parents offer
-        different ones. Only needed if all parents are super-seeding."""
+        """Report the pieces obtained elsewhere to seeds, so that they offer different ones.
+
+        This is necessary only when every parent is super-seeding.
+        """
         opened = [parent.node for parent in self._parents.values() if parent.slots]
         if all(map(self._picker.is_super_seeding, opened)):
             for node in opened:
@@ -832,8 +848,11 @@ class DownloadCore:
                 yield parent
 
     def _endgame_candidates(self, idle: ParentState) -> Iterator[tuple[float, InFlightRequest]]:
-        """The requests to other parents that `idle` could take over, the newest first, each with
-        the time from which on this pays. No piece is requested from more than two parents."""
+        """Yield (time, request) for each request that `idle` could duplicate, newest first.
+
+        The time is when duplicating becomes worthwhile. A piece is never requested from more than
+        two parents in the endgame.
+        """
         request_counts = Counter(request.index for request in self._in_flight.values())
         for request in reversed(self._in_flight.values()):
             is_single = request_counts[request.index] == 1 and request.parent is not idle
@@ -848,20 +867,22 @@ class DownloadCore:
                 )
                 yield 0.0 if is_slower else request.requested_at + wait_s, request
 
-    # No progress
+    # Stall detection
 
     @property
     def _is_stall_check_suspended(self) -> bool:
-        """Whether this machine has to finish something before it can take more pieces, or wants
-        none now."""
+        """Whether a lack of progress is our own doing: we are busy or need no pieces right now."""
         wants_any = self._fetch_all or self._picker.priority & self._picker.missing
         return self._is_opening_store or bool(self._verifying) or not wants_any
 
     @property
     def _stall_check_at(self) -> float:
-        """When to find out why nothing comes in. A parent that owes a piece gives it within a few
-        seconds, or counts as stalled. Only a parent that sends messages and never a piece does
-        neither, so the time limit counts for it too."""
+        """The time at which to diagnose a lack of progress.
+
+        While requests are outstanding, we normally get a piece or a stalled parent within seconds,
+        so early checks are skipped. The overall deadline still applies, because a parent could keep
+        sending messages without ever sending a piece.
+        """
         if self._is_stall_check_suspended:
             return inf
         is_served = any(
@@ -878,7 +899,7 @@ class DownloadCore:
             return []
         effects: list[Effect] = [DiagnoseStall(timed_out=detector.record_check(now))]
         if now - detector.since >= PARENT_OPEN_TIMEOUT_S:
-            # A new connection makes a parent report all of its pieces again.
+            # Reconnecting makes an idle parent advertise all of its pieces again.
             for parent in list(self._parents.values()):
                 if parent.slots and not parent.requests:
                     effects += self._drop_parent(parent)
@@ -887,59 +908,56 @@ class DownloadCore:
 
 
 class StallDetector:
-    """How long a download has got nothing, although this machine could have taken more.
+    """Tracks how long a download has been ready for data without receiving any.
 
-    Slow bytes count as progress. Messages do not: a parent whose disk hangs opens the task again
-    and again, and never gives a piece.
+    A slow trickle of piece data counts as progress, but control messages do not: a parent with a
+    hung disk can reopen the task indefinitely without ever sending a piece.
     """
 
     FIRST_CHECK_DELAY_S = 1.0
     MAX_QUEUED_S = 3600.0
-    """A download may wait in the queues of parents for this long without getting any piece."""
+    """The longest that a download may wait for upload slots without receiving a piece."""
     MIN_PROGRESS_BYTES = 64 * 1024
-    """If more bytes than this come in, there are pieces among them, not only messages."""
+    """Smaller amounts of data might consist of control messages alone."""
 
     def __init__(self, timeout_s: float, now: float) -> None:
-        """`limit_s`: how long a download may get nothing."""
         self._timeout_s = timeout_s
         self._received_bytes = 0
         self.record_progress(now)
 
     def record_progress(self, now: float) -> None:
-        """A piece came in, or this machine is busy itself."""
+        """Reset the timer, because a piece arrived or this node itself is the bottleneck."""
         self._last_progress_at = now
         self._restart(now)
 
     def record_bytes(self, size_bytes: int, now: float) -> None:
-        """This many bytes came in, of pieces or of messages."""
+        """Count received bytes, and treat every `MIN_PROGRESS_BYTES` as progress."""
         self._received_bytes += size_bytes
         if self._received_bytes >= self.MIN_PROGRESS_BYTES:
             self._received_bytes = 0
             self.record_progress(now)
 
     def postpone(self, until: float) -> None:
-        """Nothing can come before `until`, because of a limit on this machine."""
+        """Suspend the timer until `until`, because no data is expected before then."""
         if until > self.since:
             self._restart(until)
 
     def record_queued(self, until: float) -> None:
-        """The parent serves other children first. This excuses a delay until the given time, but
-        never for longer than `MAX_QUEUED_S`."""
+        """Suspend the timer while a parent serves other children, for up to `MAX_QUEUED_S`."""
         self.postpone(min(until, self._last_progress_at + self.MAX_QUEUED_S))
 
     def _restart(self, at: float) -> None:
         self.since = at
         self.next_check_at = at + self.FIRST_CHECK_DELAY_S
-        """When to find out whether waiting makes sense."""
+        """When to diagnose the stall next."""
 
     @property
     def deadline(self) -> float:
-        """When the time limit is over."""
+        """The time at which the download fails unless it makes progress."""
         return self.since + self._timeout_s
 
     def record_check(self, now: float) -> bool:
-        """Notes that this is being found out now. The next pause is longer each time. Returns
-        whether the time limit is over."""
+        """Schedule the next check with exponential backoff. Return True if the deadline passed."""
         timed_out = now >= self.deadline
         later = min(self.deadline, 2 * now - self.since + 1.0)
         self.next_check_at = now + self._timeout_s if timed_out else later

@@ -1,11 +1,10 @@
-"""Finds the content of a download in other tasks of this node. This is copied, not fetched.
+"""Find content of a download that is already stored in other tasks, so that it can be copied.
 
-Two versions of a folder share most of their files. The listing of the new version has the digest of
-each file, and so have the listings of stored folders. These are read when a download begins, so
-there is no index to keep.
+Versions of a directory usually share most of their files, which we match by the digests in their
+listings. The listings are read when a download starts, so there is no index to maintain.
 
-Two versions of a large file often share most of their pieces: a log grows at its end, and a
-checkpoint has layers that were not trained. So the digests of the pieces are compared too.
+Versions of a large file often share pieces, as with an append-only log or a checkpoint with frozen
+layers. We match those by piece digest.
 """
 
 from __future__ import annotations
@@ -26,15 +25,13 @@ from gossipcache.transfer.store.index import StoredTask
 from gossipcache.transfer.store.store import Store, same_pieces
 
 MAX_SCANNED_LISTING_BYTES = 16 * 2**20
-"""So much of the listings of stored folders is read for one download. These are some 150,000
-files."""
+"""Limit on the stored listings that one download reads, equivalent to about 150,000 files."""
 MAX_COMPARED_VERSIONS = 8
-"""So many other versions of the task are compared piece by piece."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Extent:
-    """`size` bytes of the download from `start` on. They also exist in `source`, at `offset`."""
+    """A range of the download (`start`, `size`) that also exists in `source` at `offset`."""
 
     start: int
     size: int
@@ -43,16 +40,18 @@ class _Extent:
 
 
 class LocalDedup:
-    """Parts of a download that this node has in other tasks. All methods block and run in
-    workers."""
+    """Locates and reads local duplicates of a download's content.
+
+    All methods block, so call them from a worker thread.
+    """
 
     def __init__(self, store: Store, signed: SignedManifest) -> None:
-        """Looks for the whole content: as another task, or as a file in a folder."""
+        """Search for the entire content, either as another task or as a file in a directory."""
         self._store = store
         self._signed = signed
         self._extents: list[_Extent] = []
         self._piece_extents: dict[int, _Extent] = {}
-        """Single pieces, which may also be in `_parts`."""
+        """Matches by piece index. These may overlap `_extents`."""
         self._buffer = memoryview(b"")
         others = [
             one
@@ -71,13 +70,15 @@ class LocalDedup:
 
     @property
     def may_share_files(self) -> bool:
-        """Whether `find_files` may find something."""
+        """Whether it is worth calling `find_files`."""
         is_tree = self._signed.manifest.kind == "tree"
         return is_tree and not self._extents and bool(self._other_tasks)
 
     def find_pieces(self, tree: DigestTree) -> None:
-        """Looks for single pieces in other versions of the task: its replaced content, and content
-        with the same cid and another tag. `tree` has the digests to look for."""
+        """Match the piece digests in `tree` against other versions of the task.
+
+        Other versions are its superseded content, and tasks with the same cid but another tag.
+        """
         manifest, task_id = self._signed.manifest, self._signed.task_id
         cid = manifest.cid.encode()
         versions = (
@@ -96,7 +97,7 @@ class LocalDedup:
                         self._piece_extents[index] = _Extent(start, length, task.signed, offset)
 
     def find_files(self, file: DiskFile) -> None:
-        """Looks for the files of a folder. Its listing stands at the head of `file`."""
+        """Match the files of a directory. `file` must already contain its listing."""
         manifest = self._signed.manifest
         files = read_listing(file, manifest).files()
         self._add_file_extents(
@@ -105,9 +106,9 @@ class LocalDedup:
 
     @property
     def copyable_pieces(self) -> list[int]:
-        """The pieces that can be copied whole."""
+        """The indexes of the pieces that are entirely available locally."""
         manifest, found = self._signed.manifest, set(self._piece_extents)
-        start = end = 0  # Parts that follow each other are one.
+        start = end = 0  # Merge adjacent extents.
         for extent in [*self._extents, None]:
             if extent is None or extent.start != end:
                 stop = end // manifest.piece_size if end < manifest.size else manifest.piece_count
@@ -117,8 +118,10 @@ class LocalDedup:
         return sorted(found)
 
     def read_piece(self, index: int) -> memoryview | None:
-        """Piece `index` of `pieces`. It is not verified, and is valid until the next call. None if
-        a task has gone or cannot be read."""
+        """Read one of `copyable_pieces`, or return None if its source is gone or unreadable.
+
+        The data is unverified, and the next call overwrites it.
+        """
         manifest = self._signed.manifest
         if not self._buffer:
             self._buffer = memoryview(bytearray(manifest.piece_size))
@@ -145,7 +148,7 @@ class LocalDedup:
             return False
 
     def _add_file_extents(self, files: Sequence[tuple[bytes, int]], start: int) -> None:
-        """Finds these files (digest and size), which follow each other from `start` on."""
+        """Add an extent for each stored file among `files`, which are contiguous from `start`."""
         locations = self._search_store({digest: size for digest, size in files if size})
         for digest, size in files:
             if digest in locations:
@@ -154,12 +157,11 @@ class LocalDedup:
             start += size
 
     def _search_store(self, wanted: Mapping[bytes, int]) -> dict[bytes, tuple[SignedManifest, int]]:
-        """Where stored tasks have the files `wanted` (sizes by digest): the task and the offset in
-        its content."""
+        """Return the (task, offset) of each stored file in `wanted`, a map of digest to size."""
         locations: dict[bytes, tuple[SignedManifest, int]] = {}
         sizes, remaining_bytes = frozenset(wanted.values()), MAX_SCANNED_LISTING_BYTES
         for task in self._other_tasks:
-            # To decode all manifests of a large store would take seconds.
+            # Filter on the raw payload, because decoding every manifest can take seconds.
             if task.size not in sizes and b"tree:" not in task.payload:
                 continue
             manifest = task.signed.manifest
@@ -171,7 +173,7 @@ class LocalDedup:
         return locations
 
     def _iter_files(self, task: StoredTask) -> Iterator[tuple[bytes, int]]:
-        """The digest of each file in a task, and its offset in the content."""
+        """Yield the digest and content offset of each file in `task`."""
         manifest = task.signed.manifest
         scheme, _, digest = manifest.digest.partition(":")
         if scheme == "blake3":

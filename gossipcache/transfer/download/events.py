@@ -1,4 +1,4 @@
-"""The events and effects of `DownloadCore`."""
+"""Inputs (events) and outputs (effects) of `DownloadCore`. Sets of pieces are integer bitmaps."""
 
 from __future__ import annotations
 
@@ -10,27 +10,29 @@ from gossipcache.transfer.download.progress import FaultCause
 
 
 class DigestTreeReady(Struct, frozen=True):
-    """The digest tree is complete. Opening the store now can take long."""
+    """The digest tree is complete and the store is being opened, which may be slow."""
 
 
 class StoreReady(Struct, frozen=True):
-    """The store can take pieces, and has the pieces in `present` (bitmap) already. Parents are
-    opened before this, pieces are asked for after it. It comes again when pieces were copied from
-    other tasks of this node."""
+    """The store is open and already holds the pieces in `present`.
+
+    No pieces are requested before this event, although parents are connected. It is repeated
+    whenever pieces are copied from other local tasks.
+    """
 
     present: int
 
 
 class ParentsAssigned(Struct, frozen=True):
-    """The schedulers have assigned these parents, best first. Replaces the assignment before."""
+    """The scheduler replaced the list of parents, which is sorted best first."""
 
     parents: tuple[NodeId, ...]
     border: CrossZonePlan = NO_CROSS_ZONE_PLAN
-    """The parents in other zones, and the pieces to fetch from them."""
+    """Which parents are in other zones, and which pieces to fetch from them."""
 
 
 class SlotOpened(Struct, frozen=True):
-    """Connection `slot` (from 0) to a parent is open, with the task."""
+    """A parent opened the task on connection number `slot`, counting from 0."""
 
     parent: NodeId
     slot: int
@@ -38,28 +40,30 @@ class SlotOpened(Struct, frozen=True):
 
 
 class ParentHasPieces(Struct, frozen=True):
-    """A parent has these `pieces` (bitmap), besides earlier ones."""
+    """A parent advertised additional pieces."""
 
     parent: NodeId
     pieces: int
 
 
 class SuperSeedingAnnounced(Struct, frozen=True):
-    """A parent has all pieces, and says by `ParentHasPieces` which ones to ask for first."""
+    """A parent is a seed, and will offer its pieces gradually through `ParentHasPieces`."""
 
     parent: NodeId
 
 
 class ParentProgressed(Struct, frozen=True):
-    """`size_bytes` have come from a parent. So it has not stalled."""
+    """Bytes arrived from a parent, which shows that it has not stalled."""
 
     parent: NodeId
     size_bytes: int = 0
 
 
 class RequestQueued(Struct, frozen=True):
-    """A request still waits in the queue of a parent, and so do later ones on the same connection.
-    Comes every few seconds, and with `is_over` when the piece begins."""
+    """A request, and all later ones on its connection, are waiting for an upload slot.
+
+    Repeated every few seconds, and a final time with `is_dequeued` when the upload starts.
+    """
 
     parent: NodeId
     request_id: int
@@ -67,13 +71,13 @@ class RequestQueued(Struct, frozen=True):
 
 
 class PieceReceived(Struct, frozen=True):
-    """A requested piece has come, but is not verified yet."""
+    """A requested piece arrived and has not been verified yet."""
 
     request_id: int
 
 
 class PieceChecked(Struct, frozen=True):
-    """A piece was verified and written, or found to be wrong."""
+    """A piece was verified and written, or failed verification."""
 
     request_id: int
     valid: bool
@@ -87,41 +91,42 @@ class RequestRejected(Struct, frozen=True):
 
 
 class ParentRefused(Struct, frozen=True):
-    """A parent does not serve the task: permanently (`not_found_error`, `damaged`, `unreadable`) or for
-    now (`busy`). Its channels close."""
+    """A parent declined to serve the task, and its channels are closing.
+
+    The code `busy` is temporary; `not_found`, `damaged` and `unreadable` are permanent.
+    """
 
     parent: NodeId
     code: str
 
 
 class ParentLost(Struct, frozen=True):
-    """A parent could not be reached, broke the connection, or broke the protocol."""
+    """A parent was unreachable, disconnected, or violated the protocol."""
 
     parent: NodeId
     graceful: bool = False
-    """The parent closed an idle channel, which is no fault."""
+    """The parent closed an idle channel, which does not count as a fault."""
     hostile: bool = False
-    """The parent broke the protocol or sent a wrong page of the digest tree. The download never
-    tries this parent again."""
+    """The parent violated the protocol or sent a corrupt tree page, and is to be banned."""
     cause: FaultCause = "broken"
 
 
 class BufferBudgetChanged(Struct, frozen=True):
-    """At most `pieces` may now be in flight or being verified."""
+    """The limit on pieces in flight or awaiting verification changed."""
 
     pieces: int
 
 
 class DemandChanged(Struct, frozen=True):
-    """Readers wait for these `pieces` (bitmap), and for no others. They come before all others."""
+    """Readers are now blocked on exactly `pieces`, which take priority over all others."""
 
     pieces: int
     fetch_all: bool = True
-    """Whether the rest is wanted too."""
+    """Whether to fetch the remaining pieces as well."""
 
 
 class RateLimitChanged(Struct, frozen=True):
-    """Pieces may be asked for sooner, or only later, than it was."""
+    """The rate limit changed, so the time of the next request must be recomputed."""
 
 
 Event = (
@@ -145,14 +150,14 @@ Event = (
 
 
 class OpenParent(Struct, frozen=True):
-    """Open `connections` channels to a parent, each with the task."""
+    """Open `connections` channels to a parent, and open the task on each."""
 
     parent: NodeId
     connections: int
 
 
 class FetchPiece(Struct, frozen=True):
-    """Ask a parent for a piece on its connection `slot`."""
+    """Request a piece from a parent on connection number `slot`."""
 
     parent: NodeId
     slot: int
@@ -161,7 +166,7 @@ class FetchPiece(Struct, frozen=True):
 
 
 class CheckPiece(Struct, frozen=True):
-    """Verify and write a piece that took the parent `elapsed_s`."""
+    """Verify and write a piece whose transfer took `elapsed_s`."""
 
     parent: NodeId
     index: int
@@ -170,7 +175,7 @@ class CheckPiece(Struct, frozen=True):
 
 
 class CancelPiece(Struct, frozen=True):
-    """Tell a parent that a request is no longer needed. Its answer is ignored."""
+    """Cancel a request and discard its response."""
 
     parent: NodeId
     slot: int
@@ -178,29 +183,27 @@ class CancelPiece(Struct, frozen=True):
 
 
 class DropParent(Struct, frozen=True):
-    """Close the connections to a parent. All its requests are void. `fault`: None if it did
-    well."""
+    """Disconnect from a parent and abandon its requests. `fault` is None if it is blameless."""
 
     parent: NodeId
     fault: str | None
 
 
 class SendHave(Struct, frozen=True):
-    """Tell a parent not to offer these pieces (bitmap)."""
+    """Notify a parent that it need not offer `pieces`."""
 
     parent: NodeId
     pieces: int
 
 
 class DiagnoseStall(Struct, frozen=True):
-    """Nothing has come in for a while, and no parent is about to give. Find out whether waiting
-    makes sense. `is_over`: end the download."""
+    """Find out why the download has stalled. With `timed_out`, also fail it."""
 
     timed_out: bool
 
 
 class FinishDownload(Struct, frozen=True):
-    """Every piece is present."""
+    """Complete the download, because all pieces are present."""
 
 
 Effect = (

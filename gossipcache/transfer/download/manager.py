@@ -1,4 +1,4 @@
-"""All downloads of a node: one for each task, shared by all users who want the task."""
+"""Run at most one download per task, shared among all callers that need it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from gossipcache.transfer.download.progress import DownloadProgress, DownloadRes
 from gossipcache.transfer.download.runner import Downloader, LivePieces, PieceDemand
 
 DOWNLOAD_LINGER_S = 5.0
-"""A download goes on for this long after its last reader, since readers often come back."""
+"""How long a download continues after its last reader leaves, since readers often return."""
 
 OpenSession = Callable[[SignedManifest, Collection[int]], AbstractAsyncContextManager[ParentSource]]
 
@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 
 class DownloadHandle:
-    """One user of a download; see `DownloadManager.join`. Pieces are kept as bitmaps."""
+    """One caller's view of a shared download, as returned by `DownloadManager.join`."""
 
     def __init__(
         self,
@@ -38,10 +38,9 @@ class DownloadHandle:
         *,
         fetch_all: bool = True,
     ) -> None:
-        """`on_wish` is called when `awaited` has changed. `whole`: see `DownloadManager.join`."""
         self.fetch_all = fetch_all
         self.priority_pieces = 0
-        """The pieces (bitmap) that this user waits for. They come first."""
+        """The bitmap of the pieces that this caller is blocked on."""
         self._on_demand_changed = on_demand_changed
         self._piece_count = piece_count
         self._on_progress = on_progress
@@ -52,41 +51,41 @@ class DownloadHandle:
 
     @property
     def have(self) -> PieceSet:
-        """The pieces that can be read from the store now."""
+        """The pieces that are readable from the store."""
         return PieceSet(self._present, self._piece_count)
 
     @property
     def has_all_pieces(self) -> bool:
-        """Whether every piece can be read from the store now."""
+        """Whether every piece is readable from the store."""
         return self._present.bit_count() == self._piece_count
 
     def has_pieces(self, pieces: range) -> bool:
-        """Whether all these pieces can be read from the store now."""
+        """Return whether all of `pieces` are readable from the store."""
         return not _range_to_bitmap(pieces) & ~self._present
 
     def prioritize(self, pieces: range) -> None:
-        """This user now waits for `pieces`, and no longer for those of an earlier call."""
+        """Fetch `pieces` before all others, replacing this handle's previous priorities."""
         needed = _range_to_bitmap(pieces) & ~self._present
         if needed != self.priority_pieces:
             self.priority_pieces = needed
             self._on_demand_changed()
 
     async def wait_for_piece(self, index: int) -> None:
-        """Returns when piece `index` can be read from the store. Raises the error that ended the
-        download."""
+        """Wait until piece `index` is readable, or raise the error that stopped the download."""
         while not self._present >> index & 1:
             await self._wait_for_change()
 
     async def wait_written(self) -> DownloadResult:
-        """Returns when the task is complete for all users of this machine. It may not be durable
-        yet. Raises the error that ended the download."""
+        """Wait until the task is complete and readable, though not necessarily durable.
+
+        If the download fails, raise its error.
+        """
         while isinstance(self._outcome, BaseException) or self._written is None:
             await self._wait_for_change()
         return self._written
 
     async def wait_durable(self) -> DownloadResult:
-        """Returns when the task is complete and durable. Raises the error that ended the
-        download."""
+        """Wait until the task is complete and durable, or raise the download's error."""
         while not isinstance(self._outcome, DownloadResult):
             await self._wait_for_change()
         return self._outcome
@@ -97,20 +96,20 @@ class DownloadHandle:
         await self._changed.wait()
 
     def notify_pieces(self, present: int, progress: DownloadProgress | None = None) -> None:
-        """The pieces in `present` (bitmap) can be read from the store."""
+        """Mark the bitmap `present` as readable, and report `progress` to the caller."""
         self._present |= present
         if progress is not None and self._on_progress is not None:
             self._on_progress(progress)
         self._wake_waiters()
 
     def notify_written(self, outcome: DownloadResult) -> None:
-        """The task is complete, but not durable yet."""
+        """Mark the task as complete but not yet durable."""
         self._written = outcome
         self._present = (1 << self._piece_count) - 1
         self._wake_waiters()
 
     def notify_finished(self, outcome: DownloadResult | BaseException) -> None:
-        """The download is over."""
+        """Deliver the final result or error of the download."""
         self._outcome = outcome
         if isinstance(outcome, DownloadResult):
             self.notify_written(outcome)
@@ -122,7 +121,7 @@ class DownloadHandle:
 
 
 class _SharedDownload:
-    """A running download and its users."""
+    """A running download and the handles attached to it."""
 
     def __init__(
         self,
@@ -137,11 +136,11 @@ class _SharedDownload:
         self.swarm = swarm
         self.check_digest = check_digest
         self.written: DownloadResult | None = None
-        """Set when the task is complete, and only has to become durable."""
+        """Set once the task is complete and only the final sync remains."""
         self.is_in_store = False
-        """Whether the task was put into the store. It may have been removed since."""
+        """Whether the task was added to the store. It may have been deleted since."""
         self.handles: tuple[DownloadHandle, ...] = ()
-        """Replaced, never changed, since workers read it."""
+        """A tuple, because worker threads read it without a lock."""
         self.present = 0
         self.demand = PieceDemand(self.on_progress, self.on_written, check_digest=check_digest)
         self.scope = trio.CancelScope()
@@ -149,11 +148,11 @@ class _SharedDownload:
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether it has no users, and not all pieces."""
+        """Whether the download is incomplete and has no callers left."""
         return not self.handles and self.written is None
 
     def update_demand(self) -> None:
-        """Tells the download which pieces the users wait for. Without users, `whole` stays."""
+        """Merge the demand of all handles. With no handles, `fetch_all` keeps its value."""
         pieces = 0
         for handle in self.handles:
             pieces |= handle.priority_pieces
@@ -165,7 +164,7 @@ class _SharedDownload:
         self.demand.update(pieces, fetch_all=fetch_all)
 
     def on_progress(self, progress: DownloadProgress) -> None:
-        """More pieces are in the store, or the download waits for something else."""
+        """Forward new pieces and progress to every handle."""
         present = self._live_pieces.get_bitmap(self.signed.task_id)
         self.is_in_store = present is not None
         self.present = present or 0
@@ -174,11 +173,11 @@ class _SharedDownload:
 
     @property
     def needs_digest_check(self) -> bool:
-        """Whether the digest of the whole is still to be verified, for a user that joined later."""
+        """Whether a caller that joined late requires the content digest to be verified."""
         return self.check_digest and not self.demand.check_digest
 
     def on_written(self, outcome: DownloadResult) -> None:
-        """The task is complete."""
+        """Notify every handle of completion, unless a digest check is still pending."""
         if not self.needs_digest_check:
             self.written = outcome
             for handle in self.handles:
@@ -186,8 +185,11 @@ class _SharedDownload:
 
 
 class DownloadManager:
-    """The downloads of one node. A download goes on while it has users. Once all pieces are
-    written, it goes on until they are durable."""
+    """Starts, shares and cancels the downloads of a node.
+
+    A download runs for as long as it has callers. Once all pieces are written, it continues until
+    they are durable.
+    """
 
     def __init__(
         self,
@@ -195,8 +197,13 @@ class DownloadManager:
         session: OpenSession,
         on_end: Callable[[TaskId], None] = lambda _task_id: None,
     ) -> None:
-        """`session(signed, have)` registers with the schedulers of the task. `on_end` is called
-        after each download, whatever its result."""
+        """Create a manager, which starts no downloads until `run` is called.
+
+        Args:
+            downloader: Performs each download.
+            session: Registers with the task's schedulers, given the pieces already stored.
+            on_end: Called after every download, whether or not it succeeded.
+        """
         self._downloader = downloader
         self._open_session = session
         self._on_end = on_end
@@ -204,7 +211,7 @@ class DownloadManager:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Runs the downloads until cancelled."""
+        """Provide the nursery for downloads until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
@@ -216,7 +223,7 @@ class DownloadManager:
         return len(self._running)
 
     def active_manifest(self, task_id: TaskId) -> SignedManifest | None:
-        """What is being fetched of this task now. None once all pieces are written."""
+        """Return the manifest being downloaded for `task_id`, or None if nothing is fetched."""
         shared = self._running.get(task_id)
         is_stopping = shared is None or shared.written is not None or shared.scope.cancel_called
         return (
@@ -224,13 +231,15 @@ class DownloadManager:
         )
 
     def check_no_conflict(self, signed: SignedManifest) -> None:
-        """Raises `Conflict` while other content of the task is being downloaded for a user."""
+        """Raise `Conflict` if another version of the task is being downloaded for a caller."""
         if self._find_conflicting(signed) is not None:
-            raise Conflict("earlier content of this task is being downloaded", "try again later")
+            raise Conflict("another version of this file is being downloaded", "try again later")
 
     async def wait_for_conflicting(self, signed: SignedManifest) -> bool:
-        """Waits until `check` succeeds. Returns whether that took time: then `signed` may have been
-        replaced."""
+        """Wait for the download of any other version of the task to finish.
+
+        Returns whether there was one, in which case `signed` may be out of date.
+        """
         other = self._find_conflicting(signed)
         if other is not None:
             await other.finished.wait()
@@ -243,7 +252,7 @@ class DownloadManager:
         return None if shared.scope.cancel_called or self._is_invalidated(shared) else shared
 
     def cancel_if_deleted(self, task_id: TaskId) -> None:
-        """Ends the download of the task if the task was deleted."""
+        """Cancel the download of `task_id` if the task has been deleted from the store."""
         shared = self._running.get(task_id)
         if shared is not None and self._was_deleted(shared):
             shared.scope.cancel()
@@ -259,18 +268,22 @@ class DownloadManager:
         linger_s: float = 0.0,
         swarm: ParentSource | None = None,
     ) -> AsyncIterator[DownloadHandle]:
-        """Takes part in the download of a task, which begins if none runs.
+        """Attach to the download of a task, starting it if necessary.
 
-        For `on_progress` and `check_digest` see `PieceDemand`.
+        Leaving the block does not affect other callers. When the last caller leaves an incomplete
+        download, it is cancelled, and a later download resumes from its pieces.
 
-        Without `whole`, only the pieces of `DownloadHandle.prioritize` are fetched, unless others want all.
+        Args:
+            signed: The manifest of the task.
+            on_progress: See `PieceDemand`.
+            check_digest: See `PieceDemand`.
+            fetch_all: If false, this caller needs only the pieces that it passes to
+                `DownloadHandle.prioritize`.
+            linger_s: How long to keep downloading if this caller is the last to leave.
+            swarm: Supplies parents instead of the scheduler. Ignored if the download is running.
 
-        Users can leave the block early without harm to others. When the last user leaves, the
-        download stops after `linger_s` unless all pieces are written, and its progress is kept.
-
-        `swarm` names the parents of a download that begins now. Without it the schedulers do.
-
-        Raises `Conflict`; see `check`.
+        Raises:
+            Conflict: If another version of the task is being downloaded.
         """
         shared = await self._get_or_start(signed, check_digest, swarm)
         piece_count = signed.manifest.piece_count
@@ -302,11 +315,10 @@ class DownloadManager:
         on_progress: OnProgress | None = None,
         check_digest: bool = False,
     ) -> DownloadResult:
-        """Downloads a task into a file for one user, since the store has no room. See `into` in
-        `Downloader.download`.
+        """Download a task directly into the file `into`, for when the store is full.
 
-        Other downloads of the task wait until this one has ended: a node has one session for each
-        task.
+        Other downloads of the task must wait, because a node can have only one scheduler session
+        per task.
         """
         while (running := self._running.get(signed.task_id)) is not None:
             if running.is_abandoned:
@@ -315,7 +327,7 @@ class DownloadManager:
         placeholder = self._running[signed.task_id] = _SharedDownload(
             signed, self._downloader.live_pieces, check_digest=check_digest
         )
-        placeholder.scope.cancel()  # So nobody joins.
+        placeholder.scope.cancel()  # Prevents other callers from joining.
         try:
             async with self._open_session(signed, ()) as swarm:
                 demand = PieceDemand(on_progress, check_digest=check_digest)
@@ -348,12 +360,11 @@ class DownloadManager:
         return shared
 
     def _was_deleted(self, shared: _SharedDownload) -> bool:
-        """Whether the task was deleted before it was durable."""
+        """Return whether the task was deleted while its download was running."""
         return shared.is_in_store and self._downloader.store.find(shared.signed.task_id) is None
 
     def _is_invalidated(self, shared: _SharedDownload) -> bool:
-        """Whether the result of this download is gone: the task was deleted, or pieces were found
-        bad."""
+        """Return whether the downloaded content was deleted or found to be corrupt."""
         stored = self._downloader.store.find(shared.signed.task_id)
         if stored is None:
             return shared.is_in_store
@@ -369,14 +380,14 @@ class DownloadManager:
             if shared.written is not None:
                 self._downloader.metrics.count("downloads_unsettled")
                 fields = {"task": shared.signed.task_id, "cause": str(outcome)}
-                _log.warning("a download is not durable", extra={"fields": fields})
+                _log.warning("failed to sync completed download", extra={"fields": fields})
         finally:
             if shared.scope.cancelled_caught and self._was_deleted(shared):
-                outcome = TaskNotFound("the task was deleted while it was downloaded")
+                outcome = TaskNotFound("the file was deleted during the download")
             del self._running[shared.signed.task_id]
             shared.finished.set()
             for handle in shared.handles:
-                handle.notify_finished(outcome or Interrupted("the download was stopped"))
+                handle.notify_finished(outcome or Interrupted("the download was cancelled"))
             self._on_end(shared.signed.task_id)
 
     async def _download(self, shared: _SharedDownload) -> DownloadResult:

@@ -1,8 +1,10 @@
-"""Which piece to ask of which parent next: the rarest first (BEP 3; Legout et al., IMC 2006), and
-among equally rare ones the newest (Bonald et al., SIGMETRICS 2008).
+"""Piece selection: rarest first, with ties broken in favor of the newest piece.
 
-Bitmaps are integers: bit `i` stands for piece `i`. A step takes some microseconds for a thousand
-pieces, and less than a millisecond for millions.
+See BEP 3 and Legout et al. (IMC 2006) for rarest first, and Bonald et al. (SIGMETRICS 2008) for the
+tie-breaker.
+
+Sets of pieces are integer bitmaps, with bit `i` for piece `i`. A pick takes microseconds for a
+thousand pieces, and under a millisecond for millions.
 """
 
 from __future__ import annotations
@@ -16,54 +18,52 @@ from gossipcache.protocol.bitmap import stripes_to_bitmap
 from gossipcache.protocol.swarm import CrossZonePlan
 
 MAX_RECENT_BATCHES = 32
-"""The order of news is kept for this many reports of new pieces."""
+"""How many batches of newly advertised pieces are remembered for the tie-breaker."""
 SCARCE_PIECES_PER_PARENT = 3
-"""With this many useful pieces for each parent, no parent runs out of them soon."""
+"""With fewer useful pieces per parent than this, a parent may soon have nothing to send."""
 
 
 class PiecePicker:
-    """The pieces that are present, requested and missing, and the pieces of each parent.
+    """Tracks which pieces we need and which each parent has, and picks the next to request.
 
-    Rarity counts partial parents only, since a complete parent adds one to every piece. A child
-    sees few parents, so a piece that is rare among them may be common in the swarm. That is least
-    likely for the newest piece, so the newest comes first. Among pieces of one report the choice is
-    random: then the children of one parent get different pieces to exchange. If all parents are
-    complete, pieces are taken in order, which suits the read-ahead of disks and digests of the
-    whole content.
+    Only partial parents count towards rarity, since a seed adds one to every piece. We see just a
+    few parents, so a piece that is rare among them may be common in the swarm; that is least likely
+    for the newest piece, so it goes first. Within one batch the choice is random, which gives the
+    children of a parent different pieces to trade.
+
+    If all parents are seeds, pieces are picked sequentially, which helps disk read-ahead and
+    hashing of the whole content.
     """
 
     def __init__(self, piece_count: int, rng: random.Random) -> None:
-        """`total`: number of pieces, all of which are missing at first."""
         self._piece_count = piece_count
         self._rng = rng
         self.all_pieces = (1 << piece_count) - 1
         self.missing = self.all_pieces
         self.unrequested = self.missing
-        """Missing pieces that no parent is expected to give."""
+        """Missing pieces that no parent is expected to deliver."""
         self.priority = 0
-        """Pieces that readers wait for. They may be present by now."""
+        """Pieces that readers are blocked on. Some may have arrived already."""
         self._hedgeable = 0
-        """The part of `unrequested` that a parent was asked for all the same."""
+        """Pieces in `unrequested` that still have a slow request in flight."""
         self._parent_pieces: dict[NodeId, int] = {}
         self._super_seeds: dict[NodeId, int] = {}
-        """Parents that have all pieces and offer them little by little. With each: the pieces that
-        the parent knows this child has or gets (bitmap)."""
+        """For each super-seeding parent, the pieces that it knows we have or have requested."""
         self._rarity: list[int] | None = None
         self._seen = 0
-        """All pieces that any parent ever had."""
+        """Every piece that any parent has advertised."""
         self._recent_batches: deque[int] = deque(maxlen=MAX_RECENT_BATCHES)
-        """New pieces by report, the latest report first."""
+        """Pieces grouped by the message that first advertised them, newest first."""
         self._cross_zone_parents: set[NodeId] = set()
-        """Parents in other zones, including former ones that may still be connected."""
+        """Includes previously assigned parents, because they may still be connected."""
         self._stripe_pieces = 0
 
     def set_cross_zone_plan(self, plan: CrossZonePlan) -> None:
-        """Notes the parents in other zones, and the pieces to fetch from them."""
+        """Record which parents are in other zones, and which pieces we fetch from them."""
         self._cross_zone_parents.update(plan.parents)
         self._stripe_pieces = stripes_to_bitmap(plan.stripes, self._piece_count)
 
     def add_parent_pieces(self, parent: NodeId, pieces: int) -> None:
-        """`parent` also has these `pieces` (bitmap)."""
         pieces &= self.all_pieces
         self._parent_pieces[parent] = self._parent_pieces.get(parent, 0) | pieces
         if new_pieces := pieces & ~self._seen:
@@ -72,28 +72,24 @@ class PiecePicker:
         self._rarity = None
 
     def mark_super_seeding(self, parent: NodeId) -> None:
-        """`parent` has all pieces, and offers them little by little."""
         self._super_seeds.setdefault(parent, 0)
         self.add_parent_pieces(parent, 0)
 
     def remove_parent_piece(self, parent: NodeId, index: int) -> None:
-        """`parent` does not have piece `index` after all."""
+        """Correct the record of `parent` after it rejected a request for piece `index`."""
         self._parent_pieces[parent] = self._parent_pieces.get(parent, 0) & ~(1 << index)
         self._rarity = None
 
     def remove_parent(self, parent: NodeId) -> None:
-        """`parent` is gone."""
         self._parent_pieces.pop(parent, None)
         self._super_seeds.pop(parent, None)
         self._rarity = None
 
     def is_super_seeding(self, parent: NodeId) -> bool:
-        """Whether `parent` offers its pieces little by little."""
         return parent in self._super_seeds
 
     def can_serve(self, parent: NodeId, index: int) -> bool:
-        """Whether `parent` has piece `index` and may be asked for it. Parents in other zones give
-        only some pieces."""
+        """Return whether `parent` has piece `index` and the cross-zone plan permits fetching it."""
         has_piece = parent in self._super_seeds or self._parent_pieces.get(parent, 0) >> index & 1
         return bool(
             has_piece
@@ -102,17 +98,19 @@ class PiecePicker:
 
     @property
     def untried(self) -> int:
-        """The missing pieces (bitmap) that no parent was asked for."""
+        """Missing pieces with no request in flight."""
         return self.unrequested & ~self._hedgeable
 
     def is_partial(self, parent: NodeId) -> bool:
-        """Whether `parent` is not known to have all pieces."""
+        """Return whether `parent` has advertised only some of the pieces."""
         return self._parent_pieces.get(parent, 0) != self.all_pieces
 
     def is_scarce(self, parent: NodeId) -> bool:
-        """Whether `parent` is partial, and partial parents have few pieces that are still needed.
-        Then one request at a time is best: a piece that waits in one line could come at once from a
-        parent without a line."""
+        """Return whether `parent` is partial and the partial parents have few pieces we need.
+
+        In that case we do not pipeline, because a piece queued at one parent might have come
+        immediately from an idle one.
+        """
         if parent in self._super_seeds or not self.is_partial(parent):
             return False
         levels = self._rarity_levels()
@@ -120,8 +118,10 @@ class PiecePicker:
         return known.bit_count() < SCARCE_PIECES_PER_PARENT * len(self._parent_pieces)
 
     def pick(self, parent: NodeId, exclude: int = 0) -> int | None:
-        """The best piece to ask of `parent`, or None. The piece now counts as requested. `exclude`
-        is a bitmap of pieces not to choose."""
+        """Pick a piece to request from `parent` and mark it as requested.
+
+        Returns None if the parent has nothing useful outside the bitmap `exclude`.
+        """
         candidates = self.unrequested & self._parent_pieces.get(parent, 0) & ~exclude
         if parent in self._super_seeds:
             candidates &= ~self._held_by_others(self._super_seeds)
@@ -130,13 +130,15 @@ class PiecePicker:
         return self._pick_from(parent, candidates)
 
     def pick_unoffered(self, parent: NodeId, exclude: int = 0) -> int | None:
-        """The same for a complete parent, also for pieces that it did not offer."""
+        """Pick a piece to request from a seed, whether or not the seed has offered it."""
         pieces = self._stripe_pieces if parent in self._cross_zone_parents else self.all_pieces
         return self._pick_from(parent, self.unrequested & pieces & ~exclude)
 
     def find_priority_piece(self, parent: NodeId, exclude: int = 0) -> int | None:
-        """The first piece that readers wait for and that `parent` can give. A parent in another
-        zone also gives pieces outside its share, if no parent in this zone has them."""
+        """Return the lowest unrequested priority piece that `parent` can serve, or None.
+
+        A parent in another zone may serve a piece outside our stripe if no local parent has it.
+        """
         candidates = self.unrequested & self.priority & ~exclude
         if parent not in self._super_seeds:
             candidates &= self._parent_pieces.get(parent, 0)
@@ -152,16 +154,18 @@ class PiecePicker:
         return _lowest_set_bit(candidates) if candidates else None
 
     def mark_requested(self, parent: NodeId, index: int) -> int:
-        """Piece `index` now counts as requested of `parent`."""
+        """Record that piece `index` was requested from `parent`, and return `index`."""
         self.unrequested &= ~(1 << index)
         if parent in self._super_seeds:
             self._super_seeds[parent] |= 1 << index
         return index
 
     def take_have_update(self, parent: NodeId) -> int:
-        """The pieces (bitmap) that a super-seeding parent need not offer, since the child has them
-        or gets them from others. 0 while the parent's offers are still useful, or if there is
-        nothing new to say."""
+        """Return the pieces to report to a super-seeding parent, and mark them as reported.
+
+        These are the pieces that we have or are getting elsewhere. The result is 0 if the parent's
+        offers are still useful or there is nothing new to report.
+        """
         offered, known = self._parent_pieces[parent], self._super_seeds[parent]
         useful = offered & self.unrequested
         if useful.bit_count() > 1 or not offered & ~self.unrequested & ~known:
@@ -172,19 +176,20 @@ class PiecePicker:
         return new_pieces
 
     def reclaim(self, index: int) -> bool:
-        """Counts piece `index` as requested again. Returns False if it was requested already."""
+        """Mark piece `index` as requested again. Return False if it already was."""
         was_unrequested = bool(self.unrequested >> index & 1)
         self.unrequested &= ~(1 << index)
         return was_unrequested
 
     def release(self, index: int, *, is_in_flight: bool = False) -> None:
-        """No parent is expected to give piece `index` any more. With `is_asked` it may still
-        arrive, so other pieces are asked for first."""
+        """Make piece `index` available for picking again.
+
+        With `is_in_flight`, it may still arrive, so other pieces are picked first.
+        """
         self.unrequested |= self.missing & 1 << index
         self._hedgeable = self._hedgeable & ~(1 << index) | is_in_flight << index
 
     def mark_present(self, pieces: int) -> None:
-        """`pieces` (bitmap) are present."""
         self.missing &= ~pieces
         self.unrequested &= ~pieces
 
@@ -195,7 +200,7 @@ class PiecePicker:
         return self.mark_requested(parent, self._choose_rarest(candidates))
 
     def _held_by_others(self, parents: Collection[NodeId]) -> int:
-        """The pieces that parents outside this group have."""
+        """Return the pieces held by any parent that is not in `parents`."""
         pieces = 0
         for parent, held in self._parent_pieces.items():
             if parent not in parents:
@@ -219,7 +224,7 @@ class PiecePicker:
         return start + _lowest_set_bit(above) if above else _lowest_set_bit(candidates)
 
     def _rarity_levels(self) -> list[int]:
-        """Item `n` is the bitmap of the pieces that more than `n` partial parents have."""
+        """Return a list whose item `n` has the pieces held by more than `n` partial parents."""
         if self._rarity is None:
             self._rarity = []
             for parent, pieces in self._parent_pieces.items():

@@ -1,4 +1,4 @@
-"""The progress and the result of a download."""
+"""Progress reports, stall diagnoses and results of downloads."""
 
 from __future__ import annotations
 
@@ -13,56 +13,67 @@ from gossipcache.protocol.manifest import SignedManifest
 FaultCause = Literal[
     "unreachable", "silent", "broken", "hostile", "missing", "damaged", "unreadable", "busy"
 ]
-"""Why a parent gave nothing: no connection · no answer · the connection broke · the parent broke
-the protocol · it lacks the task or the piece · wrong bytes · disk errors · too many children."""
+"""Why a parent failed to deliver.
+
+- unreachable: the connection could not be established.
+- silent: the parent stopped responding.
+- broken: the connection was lost.
+- hostile: the parent violated the protocol.
+- missing: it does not have the task or piece.
+- damaged: its data is corrupt.
+- unreadable: its disk reports errors.
+- busy: it has too many children.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ParentFault:
-    """The last fault of one parent."""
+    """The most recent failure of a parent."""
 
     parent: NodeId
     cause: FaultCause
     at: float
-    """Monotonic seconds."""
+    """Seconds on the monotonic clock."""
 
 
 @dataclass(frozen=True, slots=True)
 class StallVerdict:
-    """Why a download gets no pieces, and whether to give up."""
+    """The reason for a stalled download, and whether to abort it."""
 
     waits_for: str
-    """The nodes that have pieces, and why they send none. For users."""
+    """A user-facing description of the nodes that hold pieces, and why they are not sending."""
     error: GossipcacheError | None
-    """The error that ends the download. None: it goes on waiting."""
+    """The error to fail the download with, or None to keep waiting."""
 
 
 StallDiagnoser = Callable[
     [SignedManifest, Sequence[ParentFault], float, bool], Awaitable[StallVerdict]
 ]
-"""Finds out why a download gets nothing. Called with the task, the faults of its parents, for how
-long nothing has come (s), and whether the time is over. In this case it must return an error."""
+"""Callback that explains a stall, called as `(signed, faults, stalled_s, timed_out)`.
+
+If `timed_out` is true, the verdict must include an error.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class DownloadProgress:
-    """The progress in bytes. `resumed_bytes` were in the store before."""
+    """A progress report. `resumed_bytes` counts data that was already stored locally."""
 
     done_bytes: int
     resumed_bytes: int
     bytes_by_source: Mapping[NodeId, int]
     waits_for: str = ""
-    """See `StallVerdict`; empty while pieces come in."""
+    """The reason for a stall (see `StallVerdict`), or empty while pieces are arriving."""
 
 
 @dataclass(frozen=True, slots=True)
 class DownloadResult:
-    """Where the bytes of a complete download came from."""
+    """The sources of the bytes in a completed download."""
 
     bytes_by_source: dict[NodeId, int] = field(default_factory=dict)
     resumed_bytes: int = 0
     is_cached: bool = True
-    """Whether the content is in the store now."""
+    """False if the download bypassed the store."""
 
 
 OnProgress = Callable[[DownloadProgress], None]

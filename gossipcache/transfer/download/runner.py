@@ -1,4 +1,4 @@
-"""Shell: runs `DownloadCore` on Trio."""
+"""Drive `DownloadCore` on Trio, connecting it to the network, the store and the scheduler."""
 
 from __future__ import annotations
 
@@ -60,20 +60,29 @@ from gossipcache.transfer.store.store import Store
 
 PIECE_REPORT_INTERVAL_S = 0.25
 BUFFER_POOL_BYTES = 40 * 2**20
-"""For pieces on their way, of all downloads of a node."""
+"""Memory for in-flight pieces, shared by all downloads of a node."""
 MAX_BUFFERS_PER_DOWNLOAD = 32
 
 
 async def diagnose_by_timeout(
     signed: SignedManifest, _faults: Sequence[ParentFault], _waited_s: float, timed_out: bool
 ) -> StallVerdict:
-    """A `StallDiagnoser` that knows only the time limit."""
-    error = NodeUnreachable(f"no holder of {signed.manifest.cid!r} gives anything")
+    """Fail a stalled download when it times out. This is the default `StallDiagnoser`."""
+    error = NodeUnreachable(f"cannot download {signed.manifest.cid!r}: no node is sending data")
     return StallVerdict("any holder", error if timed_out else None)
 
 
 class PieceDemand:
-    """What the users of one download want."""
+    """The pieces that the callers of a download need, and their callbacks.
+
+    Both callbacks run on the event loop.
+
+    Args:
+        on_progress: Called when the store has been opened, for each piece, and during stalls.
+        on_written: Called when the task is complete and readable, but not yet durable.
+        check_digest: Verify the digest of the whole content. This is always done if the cid is that
+            digest.
+    """
 
     def __init__(
         self,
@@ -82,60 +91,57 @@ class PieceDemand:
         *,
         check_digest: bool = False,
     ) -> None:
-        """Both functions are called on the event loop: `on_progress` first when the store is open
-        or the download waits, `on_written` when the task is complete for all users of this machine,
-        but not durable yet. The digest of the whole content is verified if the cid is this digest,
-        or with `check_digest`."""
         self.on_progress = on_progress
         self.on_written = on_written
         self.check_digest = check_digest
         self.priority_pieces = 0
-        """The pieces (bitmap) to fetch before all others."""
+        """The bitmap of the pieces to fetch first."""
         self.fetch_all = True
-        """Whether to fetch the others too."""
+        """Whether to fetch the remaining pieces as well."""
         self._changed = trio.Event()
 
     def update(self, pieces: int, *, fetch_all: bool) -> None:
-        """Replaces both values."""
+        """Set `priority_pieces` and `fetch_all`, and wake the download if either changed."""
         if (pieces, fetch_all) != (self.priority_pieces, self.fetch_all):
             self.priority_pieces, self.fetch_all = pieces, fetch_all
             self._changed.set()
             self._changed = trio.Event()
 
     async def wait_for_change(self) -> None:
-        """Returns after the next change."""
         await self._changed.wait()
 
 
 class LivePieces:
-    """The pieces of running downloads, by task. Others can have them before the store's index is
-    durable. For the event loop only."""
+    """The pieces that running downloads have written, by task.
+
+    This lets us serve a piece before it is checkpointed in the store's index. Not thread-safe.
+    """
 
     def __init__(self) -> None:
         self._pieces: dict[TaskId, int] = {}
         self._changed: dict[TaskId, trio.Event] = {}
 
     def register(self, task_id: TaskId, present: PieceSet) -> None:
-        """A download of `task_id` runs from now on."""
+        """Start tracking a download that already has the pieces in `present`."""
         self._pieces[task_id] = present.bits
         self._wake_waiters(task_id)
 
     def add(self, task_id: TaskId, index: int) -> None:
-        """Piece `index` is verified and written."""
+        """Publish a piece that has been verified and written."""
         self._pieces[task_id] |= 1 << index
         self._wake_waiters(task_id)
 
     def unregister(self, task_id: TaskId) -> None:
-        """The download has ended. Its pieces are now in the store's own bitmap."""
+        """Stop tracking a download. From now on, the store's bitmap is authoritative."""
         self._pieces.pop(task_id, None)
         self._wake_waiters(task_id)
 
     def get_bitmap(self, task_id: TaskId) -> int | None:
-        """The pieces present (bitmap), or None if no download of the task runs."""
+        """Return the pieces written so far, or None if the task is not being downloaded."""
         return self._pieces.get(task_id)
 
     async def wait_for_change(self, task_id: TaskId) -> None:
-        """Returns when the result of `pieces` has changed."""
+        """Block until the task gains a piece, or its download starts or stops."""
         await self._changed.setdefault(task_id, trio.Event()).wait()
 
     def _wake_waiters(self, task_id: TaskId) -> None:
@@ -145,10 +151,10 @@ class LivePieces:
 
 
 class PieceBufferPool:
-    """Reused buffers for incoming pieces, by size. For the event loop only.
+    """A pool of receive buffers, keyed by size. Not thread-safe.
 
-    New buffers cost more (in page faults) than the hash of their content. So buffers are kept while
-    any download runs.
+    Page faults make a new buffer more expensive than hashing its contents, so we reuse buffers for
+    as long as any download is running.
     """
 
     def __init__(self, limit_bytes: int = BUFFER_POOL_BYTES) -> None:
@@ -158,7 +164,7 @@ class PieceBufferPool:
 
     @contextmanager
     def track_download(self) -> Iterator[None]:
-        """Counts one running download. The buffers are freed after the last one."""
+        """Count a download as running within the block. The last one to exit empties the pool."""
         self._download_count += 1
         try:
             yield
@@ -168,18 +174,20 @@ class PieceBufferPool:
                 self._free.clear()
 
     def budget_per_download(self, piece_size: int) -> int:
-        """How many pieces one download may hold now; at least one."""
+        """Return how many buffers each running download may hold, which is at least one."""
         share_bytes = self._limit_bytes // max(1, self._download_count)
         return max(1, min(MAX_BUFFERS_PER_DOWNLOAD, share_bytes // piece_size))
 
     def acquire(self, piece_size: int) -> memoryview:
-        """A buffer of `piece_size` bytes with undefined content. The last returned one comes first,
-        since it may still be in the processor's cache."""
+        """Return a buffer of `piece_size` bytes with arbitrary contents.
+
+        Buffers are reused in LIFO order, since the most recent may still be in the CPU cache.
+        """
         free = self._free.get(piece_size)
         return free.pop() if free else memoryview(bytearray(piece_size))
 
     def release(self, buffer: memoryview) -> None:
-        """Returns a buffer that is no longer written to."""
+        """Return a buffer to the pool. Nothing may write to it afterwards."""
         free = self._free.setdefault(len(buffer), [])
         if len(free) < self.budget_per_download(len(buffer)):
             free.append(buffer)
@@ -187,7 +195,7 @@ class PieceBufferPool:
 
 @dataclass(slots=True)
 class _ParentTally:
-    """What one parent gave since the last report."""
+    """The pieces and failures of one parent since the last report to the scheduler."""
 
     pieces: list[int] = field(default_factory=list)
     size_bytes: int = 0
@@ -196,7 +204,7 @@ class _ParentTally:
 
 
 class DownloadStats:
-    """Counts what each parent of one download gave, and knows what is still to be reported."""
+    """Byte counts for one download, and the per-parent reports pending for the scheduler."""
 
     def __init__(self, manifest: Manifest) -> None:
         self._manifest = manifest
@@ -206,17 +214,17 @@ class DownloadStats:
         self.bytes_by_source: dict[NodeId, int] = {}
 
     def record_resumed(self, have: PieceSet) -> None:
-        """The store had the pieces `have` before."""
+        """Count the pieces that were in the store when the download started."""
         self.resumed_bytes = self.done_bytes = self._count_bytes(have)
 
     def record_copied(self, index: int) -> None:
-        """Piece `index` was copied from another task of this node."""
+        """Count a piece that was copied from another local task."""
         size = self._manifest.piece_length(index)
         self.resumed_bytes += size
         self.done_bytes += size
 
     def record_received(self, source: NodeId, index: int, elapsed_s: float) -> None:
-        """Piece `index` was verified and written. `source` took `elapsed_s` for it."""
+        """Count a verified piece that `source` delivered in `elapsed_s`."""
         size = self._manifest.piece_length(index)
         self.done_bytes += size
         self.bytes_by_source[source] = self.bytes_by_source.get(source, 0) + size
@@ -226,15 +234,14 @@ class DownloadStats:
         tally.elapsed_s += elapsed_s
 
     def record_failure(self, source: NodeId) -> None:
-        """`source` sent a bad piece, broke the connection, or refused."""
+        """Count a corrupt piece, lost connection or refusal against `source`."""
         self._unreported.setdefault(source, _ParentTally()).failures += 1
 
     def progress(self) -> DownloadProgress:
-        """How far the download is."""
         return DownloadProgress(self.done_bytes, self.resumed_bytes, self.bytes_by_source)
 
     def take_reports(self) -> tuple[PieceReport, ...]:
-        """The pieces since the last call."""
+        """Return the pending per-parent reports and clear them."""
         tallies, self._unreported = self._unreported, {}
         return tuple(
             PieceReport(
@@ -251,7 +258,7 @@ class DownloadStats:
 
 
 class Downloader:
-    """Downloads any number of tasks, with one download for each task (see `DownloadManager`)."""
+    """Performs downloads. Use it through `DownloadManager`, which ensures one per task."""
 
     def __init__(
         self,
@@ -263,7 +270,6 @@ class Downloader:
         limits: TransferLimits,
         diagnose_stall: StallDiagnoser = diagnose_by_timeout,
     ) -> None:
-        """`judge` finds out what a download waits for, and why it ends, while nothing comes in."""
         self.env = env
         self.config = config
         self.transport = transport
@@ -272,7 +278,7 @@ class Downloader:
         self.limits = limits
         self.diagnose_stall = diagnose_stall
         self.live_pieces = LivePieces()
-        """The pieces of running downloads, for this node's `PieceServer`."""
+        """Shared with `PieceServer`, so that pieces can be served as soon as they arrive."""
         self.buffers = PieceBufferPool()
 
     async def download(
@@ -282,23 +288,26 @@ class Downloader:
         demand: PieceDemand | None = None,
         into: DiskFile | None = None,
     ) -> DownloadResult:
-        """Downloads the task into the store. Returns when it is complete and durable.
+        """Download a task into the store, and return once it is complete and durable.
 
-        Continues an earlier download, and keeps its progress when cancelled.
+        The download resumes from any stored pieces, and keeps its progress if cancelled. A corrupt
+        piece is fetched again from another parent.
 
-        `into` gets the content instead of the store. The file has the length of the content. Its
-        pieces are neither sent to other nodes nor kept for another download.
+        If `into` is given, the content goes to that file instead, which must already have the right
+        size. Such a download cannot be resumed, and its pieces are not served to other nodes.
 
-        Raises `TaskNotFound` if the task is deleted in the meantime, `NoSpace`, `OSError`, and
-        `IntegrityError` if the content is not what its publisher signed. Wrong pieces of a parent
-        are fetched from others.
+        Raises:
+            TaskNotFound: If the task is deleted during the download.
+            IntegrityError: If the content does not match the digest that its publisher signed.
+            NoSpace: If the store or the disk is full.
+            OSError: If a write fails.
         """
         with self.store.using(signed.task_id), self.buffers.track_download():
             return await _DownloadRunner(self, signed, swarm, demand or PieceDemand(), into).run()
 
 
 class _DownloadRunner:
-    """One download. All trio tasks report events to the core by `_tell`."""
+    """The Trio tasks of one download. They pass all events to the core through `_dispatch`."""
 
     def __init__(
         self,
@@ -311,7 +320,7 @@ class _DownloadRunner:
         self._downloader = downloader
         self._demand = demand
         self._waits_for = ""
-        """What the user was told last; see `StallVerdict`."""
+        """The stall reason that was last reported to callers."""
         self._workers = downloader.env.workers
         self._config = downloader.config
         self._metrics = downloader.metrics
@@ -334,19 +343,19 @@ class _DownloadRunner:
         self._live_pieces = downloader.live_pieces if self._is_cached else LivePieces()
         self._connections: dict[NodeId, ParentConnection] = {}
         self._receiving: dict[int, tuple[NodeId, memoryview]] = {}
-        """The buffer and the parent of each request in flight."""
+        """The parent and receive buffer of each request in flight."""
         self._is_copying = False
-        """Whether content is still being copied from other tasks of this node."""
+        """Whether pieces are still being copied from other local tasks."""
         self._timer_scope = trio.CancelScope()
-        """Ends when the core's next timeout is due."""
+        """Its deadline tracks the core's next timeout."""
         self._nursery: trio.Nursery | None = None
         self._error: BaseException | None = None
 
     async def run(self) -> DownloadResult:
-        """See `Downloader.download`."""
         try:
             async with trio.open_nursery() as saving:
-                # A sync can take long, and users do not have to wait for that after the last piece.
+                # Checkpoints have their own nursery, so that a slow fsync cannot delay callers once
+                # the last piece is written.
                 saving.start_soon(self._run_or_fail, self._checkpoint_loop)
                 await self._run_or_fail(self._fetch_pieces)
                 saving.cancel_scope.cancel()
@@ -372,14 +381,14 @@ class _DownloadRunner:
         if self._error is None:
             await self._finalize()
 
-    # Tasks of the nursery
+    # Background tasks
 
     def _spawn(self, job: Callable[[], Awaitable[None]]) -> None:
         assert self._nursery is not None
         self._nursery.start_soon(self._run_or_fail, job)
 
     async def _run_or_fail(self, job: Callable[[], Awaitable[None]]) -> None:
-        """Runs `job`. The first error in any job ends the download."""
+        """Run `job`, and fail the download if it raises."""
         try:
             await job()
         except Exception as error:
@@ -411,12 +420,12 @@ class _DownloadRunner:
 
     def _dispatch_demand(self) -> None:
         pieces, fetch_all = self._demand.priority_pieces, self._demand.fetch_all
-        if fetch_all and self._is_copying:  # Fetch nothing that may be here.
+        if fetch_all and self._is_copying:  # Avoid fetching pieces that we may be able to copy.
             pieces, fetch_all = pieces | self._listing_pieces, False
         self._dispatch(DemandChanged(pieces, fetch_all))
 
     async def _open_store(self) -> None:
-        """Opens the store when the digest tree is known."""
+        """Wait for the digest tree, open the store, and copy any local duplicates."""
         tree = await self._writer.load_stored_tree()
         if tree is not None:
             self._pages.set_tree(tree)
@@ -434,7 +443,7 @@ class _DownloadRunner:
         if self._is_copying:
             await self._copy_local_duplicates(dedup)
 
-    # What other tasks of this node hold
+    # Deduplication
 
     def _has_piece(self, index: int) -> bool:
         pieces = self._live_pieces.get_bitmap(self._signed.task_id)
@@ -442,7 +451,7 @@ class _DownloadRunner:
 
     @property
     def _listing_pieces(self) -> int:
-        """The pieces (bitmap) with the listing of a folder."""
+        """The bitmap of the pieces that contain the directory listing."""
         return (1 << -(-self._manifest.listing_size // self._manifest.piece_size)) - 1
 
     def _find_local_duplicates(self) -> LocalDedup:
@@ -451,8 +460,10 @@ class _DownloadRunner:
         return dedup
 
     async def _copy_local_duplicates(self, dedup: LocalDedup) -> None:
-        """Copies the pieces that `local` finds, as soon as somebody wants the whole task. Other
-        pieces are fetched after that."""
+        """Copy pieces from other local tasks, as soon as a caller needs the whole task.
+
+        Apart from priority pieces and the listing, nothing is fetched until this is done.
+        """
 
         def copy() -> bool:
             piece = dedup.read_piece(index)
@@ -475,7 +486,7 @@ class _DownloadRunner:
         self._is_copying = False
         self._dispatch_demand()
 
-    # The core
+    # Driving the core
 
     async def _timer_loop(self) -> None:
         while True:
@@ -508,11 +519,11 @@ class _DownloadRunner:
         if budget == self._budget:
             return self._core.handle(event, now)
         self._budget = budget
-        # The event comes first, so that a lost parent gets none of the requests that are added now.
+        # Handle the event first, so that a larger budget sends no requests to a lost parent.
         return self._core.handle(event, now) + self._core.handle(BufferBudgetChanged(budget), now)
 
     def _handle_timeout(self, now: float) -> list[Effect]:
-        """Calls the core. Parents that have sent anything since the last call have not stalled."""
+        """Report received bytes before running timeouts, so that slow parents are not stalled."""
         effects: list[Effect] = []
         for node, connection in self._connections.items():
             if received_bytes := connection.poll_received_bytes():
@@ -534,7 +545,7 @@ class _DownloadRunner:
                 is_awaited = bool(self._demand.priority_pieces >> effect.index & 1)
                 self._writer.enqueue(effect, buffer, length, is_priority=is_awaited)
             case CancelPiece(parent, slot, request_id):
-                # The piece may still be written to this buffer, so it is not used again.
+                # Do not return the buffer to the pool, because data may still be written to it.
                 del self._receiving[request_id]
                 self._connections[parent].cancel_request(slot, request_id)
             case SendHave(parent, pieces):
@@ -559,11 +570,11 @@ class _DownloadRunner:
             case ParentRefused(code="busy") | ParentLost(graceful=True):
                 return
             case ParentRefused():
-                fault = f"it does not serve the task ({event.code})"
+                fault = f"refused to serve the task ({event.code})"
             case ParentLost(hostile=True):
-                fault = "it broke the protocol"
+                fault = "protocol violation"
             case ParentLost():
-                fault = "the connection broke"
+                fault = "connection lost"
         self._stats.record_failure(event.parent)
         self._swarm.report_failure(event.parent, fault)
 
@@ -580,13 +591,13 @@ class _DownloadRunner:
             del self._receiving[request_id]
 
     async def _diagnose_stall(self, effect: DiagnoseStall) -> None:
-        """Finds out why nothing comes in. Raises the error if the download has to end."""
+        """Report the reason for a stall to callers, or raise an error if it is fatal."""
         now, since = trio.current_time(), self._core.stalled_since
         faults = self._core.collect_faults(now)
         diagnose_stall = self._downloader.diagnose_stall
         verdict = await diagnose_stall(self._signed, faults, now - since, effect.timed_out)
         if self._core.stalled_since != since:
-            return  # Something has come in since.
+            return  # The download made progress during the diagnosis.
         if verdict.error is not None:
             raise verdict.error
         self._waits_for = verdict.waits_for
@@ -608,7 +619,7 @@ class _DownloadRunner:
 
     def _record_piece(self, check: CheckPiece) -> None:
         if self._has_piece(check.index):
-            return  # It was copied meanwhile.
+            return  # Already copied from a local task.
         length = self._manifest.piece_length(check.index)
         self._metrics.count("pieces_received")
         self._metrics.count("piece_received_bytes", length)
@@ -624,7 +635,7 @@ class _DownloadRunner:
         if self._demand.on_progress is not None:
             self._demand.on_progress(replace(self._stats.progress(), waits_for=self._waits_for))
 
-    # Progress and the end
+    # Reporting and completion
 
     async def _checkpoint_loop(self) -> None:
         while True:

@@ -1,5 +1,4 @@
-"""Verifies the pieces of one download and writes them: to the store, or to a file outside the
-store."""
+"""Verify downloaded pieces and write them to disk in worker threads."""
 
 from __future__ import annotations
 
@@ -24,19 +23,18 @@ from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.store import Store
 
 WRITER_THREADS = 2
-"""One worker hashes while the other writes. More of them would wait for each other at the file."""
+"""One thread can hash while the other writes. More threads would only contend for the file."""
 _MAX_CATCH_UP_PIECES = 4
-"""An arriving piece causes at most this many earlier ones to be read back. So it never waits for
-long, and the hash still keeps up."""
+"""How many deferred pieces one arrival may hash: enough to keep up, without delaying it much."""
 _REORDER_BUFFER_BYTES = 8 * 2**20
-"""Memory for pieces that come too early. With two connections most are early by one."""
+"""Memory for out-of-order pieces. With two connections, most are only one position early."""
 _REORDER_WINDOW_PIECES = 16
-"""A piece is kept, or waited for, only if it is at most this far ahead of the hash."""
+"""How far ahead of the hash position a piece may be and still be buffered or waited for."""
 
 
 @dataclass(frozen=True, slots=True)
 class PieceCheckResult:
-    """The result for one piece. Its buffer is free again."""
+    """The outcome of verifying one piece. `buffer` may now be reused."""
 
     check: CheckPiece
     buffer: memoryview
@@ -44,9 +42,9 @@ class PieceCheckResult:
 
 
 class PieceWriter:
-    """Writes into the partial task in the store, or into a file of the caller.
+    """Verifies pieces and writes them to the store, or to a file supplied by the caller.
 
-    The store knows nothing of pieces in a file of the caller, so they cannot be resumed.
+    A download into a caller's file cannot be resumed, because the store does not track it.
     """
 
     def __init__(
@@ -57,8 +55,10 @@ class PieceWriter:
         into: DiskFile | None,
         on_checked: Callable[[PieceCheckResult], None],
     ) -> None:
-        """With `into`, the pieces go into this file instead of the store. The file has the length
-        of the content. `done` is called on the event loop and must not raise."""
+        """Create a writer for the store or, if given, for the preallocated file `into`.
+
+        `on_checked` runs on the event loop and must not raise.
+        """
         self._workers = workers
         self._store = store
         self._signed = signed
@@ -71,18 +71,18 @@ class PieceWriter:
         self._content_hasher: OutOfOrderHasher | None = None
         self._checks_digest = False
         self._unsynced: list[int] = []
-        """Written pieces that are not durable yet."""
+        """Pieces written since the last checkpoint."""
         self._can_checkpoint = into is None
         self._is_synced = False
 
     @property
     def file(self) -> DiskFile:
-        """The content. Pieces that have not come yet are undefined."""
+        """The destination file. The contents of missing pieces are undefined."""
         assert self._file is not None
         return self._file
 
     async def load_stored_tree(self) -> DigestTree | None:
-        """The digest tree of an earlier download, if it belongs to this manifest."""
+        """Return the digest tree saved by an earlier download of the same content, if any."""
         stored = self._store.find(self._signed.task_id)
         if stored is None or stored.signed.manifest.root != self._signed.manifest.root:
             return None
@@ -92,11 +92,11 @@ class PieceWriter:
             return None
 
     async def open(self, tree: DigestTree, *, check_digest: bool) -> PieceSet:
-        """Makes or resumes the partial task. Returns the pieces that were there before.
+        """Create or resume the partial task, and return the pieces that need no download.
 
-        The digest of the whole content is verified if the cid is this digest, or with
-        `check_digest`. Folders are left out: the digests of their files are verified when they are
-        unpacked. Raises the errors of `Store.begin`.
+        The digest of the whole content is verified if `check_digest` is set or the cid is that
+        digest. Directories are exempt, because their files are verified when they are unpacked.
+        Errors from `Store.begin` propagate.
         """
         self._tree = tree
         self._checks_digest = check_digest or self._signed.manifest.is_content_addressed
@@ -110,7 +110,7 @@ class PieceWriter:
             self._store.begin(signed, self._tree)
             stored = self._store.find(signed.task_id)
             if stored is None:
-                raise TaskNotFound("the task was deleted")
+                raise TaskNotFound("the file was deleted during the download")
             resumed, is_complete = stored.have, stored.complete
         self._file = self._into or self._store.open_data(signed)
         if not is_complete:
@@ -121,7 +121,7 @@ class PieceWriter:
         return resumed
 
     def _fill_zero_pieces(self, present: PieceSet) -> PieceSet:
-        """Adds the pieces that have only zeros. They need not be fetched."""
+        """Create the all-zero pieces locally, and return `present` with them added."""
         assert self._tree is not None
         size = self._signed.manifest.piece_size
         holes = [index for index in self._tree.find_zero_pieces(size) if index not in present]
@@ -136,30 +136,33 @@ class PieceWriter:
     def enqueue(
         self, check: CheckPiece, buffer: memoryview, size: int, *, is_priority: bool = False
     ) -> None:
-        """Queues a piece, which is in the first `size` bytes of `buffer`. A piece that a reader
-        waits for (`is_awaited`) comes first."""
+        """Queue the piece in `buffer[:size]` for verification, at the front if `is_priority`."""
         add = self._queue.appendleft if is_priority else self._queue.append
         add(partial(self._check_piece, check, buffer, size))
         self._idle_workers.unpark()
 
     async def run(self) -> None:
-        """Runs one worker until cancelled. Raises the errors of `write`. The worker takes the next
-        piece by itself, since the event loop may be busy."""
+        """Process queued pieces in one worker thread until cancelled or a write fails.
+
+        The thread takes pieces from the queue itself, so a busy event loop does not starve it.
+        """
         while True:
             if not self._queue:
                 await self._idle_workers.park()
             await self._workers.drain_queue(self._queue, self._on_checked)
 
     def clear_queue(self) -> None:
-        """Removes the pieces that no worker has begun."""
+        """Discard the pieces that no worker has started on."""
         self._queue.clear()
 
     def _check_piece(self, check: CheckPiece, buffer: memoryview, size: int) -> PieceCheckResult:
         return PieceCheckResult(check, buffer, self.verify_and_write(check.index, buffer[:size]))
 
     def verify_and_write(self, index: int, data: memoryview) -> bool:
-        """Writes piece `index` if `data` is correct. Returns whether it is. Runs in a worker, also
-        in several at once."""
+        """Write piece `index` if `data` matches its digest, and return whether it did.
+
+        This method blocks, and is safe to call from several threads.
+        """
         assert self._tree is not None
         if not self._tree.verify_piece(index, data):
             return False
@@ -171,8 +174,11 @@ class PieceWriter:
         return True
 
     async def checkpoint(self) -> None:
-        """Makes new pieces durable. Raises `OSError`, `NoSpace`, `TaskNotFound`. After an error
-        nothing more is marked, since a second sync can succeed although data was lost."""
+        """Sync newly written pieces and record them in the store's index.
+
+        After a failure, checkpoints are disabled, because a second fsync can succeed even though
+        data was lost. Raises `OSError`, `NoSpace` or `TaskNotFound`.
+        """
         pieces = list(self._unsynced)
         if not pieces or not self._can_checkpoint:
             return
@@ -184,11 +190,15 @@ class PieceWriter:
             raise
         del self._unsynced[: len(pieces)]
 
-    # The end
+    # Completion
 
     async def finalize(self) -> None:
-        """Makes the task complete, after each piece was written (`Store.accept`). Raises
-        `IntegrityError` if the digest of the whole content is wrong, and `TaskNotFound`."""
+        """Mark the task as complete. Call this after every piece has been written.
+
+        Raises:
+            IntegrityError: If the digest of the whole content does not match the manifest.
+            TaskNotFound: If the task was deleted.
+        """
         await self._workers.run(self._finalize)
 
     def _finalize(self) -> None:
@@ -203,8 +213,10 @@ class PieceWriter:
             )
 
     async def sync(self) -> None:
-        """Makes an accepted task durable. Cannot be cancelled. Raises `OSError`, `TaskNotFound`.
-        Nothing is marked after this; see `mark`."""
+        """Make a finalized task durable, and disable further checkpoints.
+
+        This is shielded from cancellation. Raises `OSError` or `TaskNotFound`.
+        """
         self._can_checkpoint = False
         with trio.CancelScope(shield=True):
             await self._workers.run(self._sync)
@@ -218,8 +230,10 @@ class PieceWriter:
         self._store.withdraw(self._signed.task_id, manifest_name=self._signed.hash)
 
     async def close(self, *, failed: bool) -> None:
-        """Keeps the new pieces, if the task still exists. After a failure, also that of a sync, the
-        task is no longer complete."""
+        """Checkpoint any new pieces and close the file.
+
+        If `failed` is set, as after a failed sync, the task is marked incomplete again.
+        """
         if self._file is None:
             return
         try:
@@ -234,14 +248,13 @@ class PieceWriter:
 
 
 class OutOfOrderHasher:
-    """SHA-256 or BLAKE3 of content whose pieces arrive in any order, in any worker.
+    """Computes the SHA-256 or BLAKE3 of content whose pieces arrive in any order. Thread-safe.
 
-    The next piece in order is hashed while it is in memory. A few early pieces are kept, others are
-    read back from the file later. Folders have another kind of digest (`supports`).
+    A piece that arrives in sequence is hashed from memory. A few early pieces are buffered, and the
+    rest are read back from the file later.
     """
 
     def __init__(self, manifest: Manifest, file: DiskFile) -> None:
-        """`file` must hold each piece before `feed` is called for it."""
         self._manifest = manifest
         self._file = file
         scheme = manifest.digest.partition(":")[0]
@@ -249,28 +262,26 @@ class OutOfOrderHasher:
         self._next_index = 0
         self._pending: set[int] = set()
         self._buffered: dict[int, memoryview] = {}
-        """The content of some early pieces."""
+        """Copies of the pending pieces that fit in the reorder buffer."""
         self._free_buffers: list[memoryview] = []
         self._buffers_available = _REORDER_BUFFER_BYTES // manifest.piece_size
-        """How many more pieces can be kept."""
         self._pending_lock = threading.Lock()
         self._hash_lock = threading.Lock()
-        """Held by the worker that hashes."""
         self._scratch: bytearray | None = None
 
     @staticmethod
     def supports(manifest: Manifest) -> bool:
-        """Whether the digest in the manifest is one over the plain content."""
+        """Return whether the manifest's digest is a hash of the raw bytes (not of a listing)."""
         return manifest.digest.startswith(("sha256:", "blake3:"))
 
     def is_beyond_window(self, index: int) -> bool:
-        """Whether piece `index` is so early that it will be read back from the file."""
+        """Return whether piece `index` is too far ahead to buffer, and must be read back."""
         return index > self._next_index + _REORDER_WINDOW_PIECES
 
     def feed(self, index: int, data: memoryview) -> None:
-        """Piece `index` with the content `data` was verified and written.
+        """Hash or defer a piece that has already been verified and written to the file.
 
-        Waits for another `feed` only if that takes less time than reading the piece back later.
+        This waits for another thread only when that is cheaper than reading the piece back.
         """
         blocking = not self._buffers_available and not self.is_beyond_window(index)
         if not self._hash_lock.acquire(blocking=blocking):
@@ -288,19 +299,19 @@ class OutOfOrderHasher:
             self._hash_lock.release()
 
     def verify(self) -> None:
-        """Call this when the file is complete. Raises `IntegrityError` if the digest is wrong."""
+        """Finish hashing the complete file, and raise `IntegrityError` on a mismatch."""
         with self._hash_lock:
             while self._next_index < self._manifest.piece_count:
                 self._hash_next()
             digest = self._state.hexdigest()
         if digest != self._manifest.digest.partition(":")[2]:
             raise IntegrityError(
-                f"the content is not {self._manifest.digest}, which its manifest says it is",
-                "its publisher made a false statement; name another with --publisher",
+                f"content does not match the digest in its manifest ({self._manifest.digest})",
+                "the publisher signed an incorrect digest; choose another with --publisher",
             )
 
     def add_existing(self, pieces: list[int]) -> None:
-        """`pieces` were in the file before."""
+        """Register pieces that were already in the file when the download started."""
         with self._pending_lock:
             self._pending.update(pieces)
 
@@ -344,6 +355,6 @@ class OutOfOrderHasher:
         while offset < end:
             part = memoryview(self._scratch)[: end - offset]
             if self._file.read_into(offset, part) != len(part):
-                raise IntegrityError("a file is shorter than it was")
+                raise IntegrityError("cannot read the file: it was truncated")
             self._state.update(part)
             offset += len(part)

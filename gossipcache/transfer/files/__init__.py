@@ -1,1 +1,6 @@
-"""Moves content between the user's files and the store."""
+"""Copy content between the user's files and the store.
+
+For imports, start with `ingest` (files) and `ingest_tree` (directories). For exports, start with
+`materialize`, which writes through `atomic_write`. `listing` defines how a directory is encoded as
+a single byte stream. All of this code blocks, so a node runs it in worker threads.
+"""

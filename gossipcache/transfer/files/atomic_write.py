@@ -1,13 +1,13 @@
-"""Writes an output: whole and verified at its place, or not at all.
+"""Write files and directories atomically, by staging them and renaming them into place.
 
-Each output is first written into a hidden folder. The hidden folder stands inside the folder that
-gets the output. So both are on one file system and have one group, and a rename is enough to put
-the output in its place. Nobody else may use the hidden folder, and all names are looked up in open
-folders. So a user who may write to the same folder cannot direct a write to another place.
+The staging directory is created inside the destination directory, so both are on the same file
+system and have the same group. It is private to its owner, and every name is resolved relative to
+an open directory handle, so another user with write access to the destination cannot redirect our
+writes.
 
-An output survives the death of any process. With the option `sync` it also survives a power cut.
-Without it, a file that replaces another one is still synced first, so that one of the two survives.
-If a killed process leaves its staging directory behind, a later export beside it removes it.
+An output survives a crash of the process, and with `sync` also a power failure. Even without
+`sync`, a file that replaces another is synced first, so that one of the two survives. If a killed
+process leaves its staging directory behind, a later export to the same directory removes it.
 """
 
 from __future__ import annotations
@@ -35,8 +35,7 @@ _STAGING_DIR_SUFFIX = ".part"
 _STAGED_ENTRY_PREFIX = "staged-"
 _STALE_AGE_NS = 86400 * 10**9
 _ALWAYS_SCAN_DIR_BYTES = 64 * 1024
-"""Exports always look for stale files in folders up to this size (st_size), which have some
-thousand files."""
+"""Directories up to this `st_size` (a few thousand files) are always scanned for stale entries."""
 _EXCHANGE_UNSUPPORTED_ERRNOS = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
 _PERMISSION_ERRNOS = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
 _MAX_OPEN_DIRS = 32
@@ -44,64 +43,61 @@ _MAX_NAMES_IN_ERROR = 20
 _BULK_SYNC_THRESHOLD = 32
 
 PathParts = tuple[str, ...]
-"""The names on the way from the output's folder to a file or folder in it."""
+"""The components of a path relative to the destination directory."""
 EntryKind = Literal["file", "directory", "link"]
 
 
 @dataclass(frozen=True, slots=True)
 class OutputOptions:
-    """The user's options for an output."""
+    """User options that control how an output is written."""
 
     umask: int = 0o077
     overwrite: bool = False
-    """Files and links of the same name are replaced."""
+    """Replace existing files and symlinks."""
     sync: bool = False
-    """The output is durable when the export ends."""
+    """Make the output durable before returning."""
     times: bool = False
-    """Files keep their modification times."""
+    """Preserve modification times."""
 
     @classmethod
     def from_request(cls, request: ExportRequest) -> OutputOptions:
-        """What `request` asks for."""
         return cls(request.umask, request.overwrite, request.sync, request.times)
 
 
 @dataclass(frozen=True, slots=True)
 class FileAttributes:
-    """The mode and time of a new file."""
+    """The metadata to apply to a new file."""
 
     executable: bool = False
     mtime_ns: int | None = None
-    """When it was changed last, in nanoseconds since 1970. None: now."""
+    """The modification time in nanoseconds since the epoch, or None for the current time."""
 
 
 DEFAULT_ATTRIBUTES = FileAttributes()
 
 
 def staging_dir_name(token: str) -> str:
-    """The name of the hidden folders of an output with this `token`."""
     return f"{_STAGING_DIR_PREFIX}{token}{_STAGING_DIR_SUFFIX}"
 
 
 def is_staging_dir_name(name: str) -> bool:
-    """Whether `staging_dir_name` gives such names."""
     return name.startswith(_STAGING_DIR_PREFIX) and name.endswith(_STAGING_DIR_SUFFIX)
 
 
 def _remove_stale_staging_dirs(directory: DirHandle, now_ns: int, token: str) -> None:
-    """Removes the hidden folders of processes that were killed a day ago or earlier.
+    """Remove staging directories that killed processes left behind at least a day ago.
 
-    A large folder takes long to list. So only some exports look through it, which their random
-    `token` decides.
+    Listing a large directory is slow, so only a sample of exports do it, chosen by their random
+    `token`.
 
-    Another user could give such a name to a folder, a file or a link. So a folder stays if it has
-    another owner or other content, and what cannot be opened or removed holds up nothing.
+    Another user could create an entry with a matching name. We therefore skip directories with a
+    different owner or unexpected contents, and ignore anything that cannot be opened or removed.
     """
     stamp = directory.stat()
     if stamp is not None and crc32(token.encode()) % (stamp.size // _ALWAYS_SCAN_DIR_BYTES + 1):
         return
     names: list[str] = []
-    with suppress(OSError):  # Some folders can be written to, but not listed.
+    with suppress(OSError):  # The directory may be writable but not readable.
         names = directory.list_names()
     for name in filter(is_staging_dir_name, names):
         with suppress(OSError, GossipcacheError):
@@ -119,7 +115,11 @@ def _remove_stale_staging_dirs(directory: DirHandle, now_ns: int, token: str) ->
 
 
 class StagedOutput:
-    """Files and folders that an export puts into one folder. All else in the folder stays."""
+    """A set of files and directories to be added atomically to a destination directory.
+
+    Call `reserve`, create the entries, then call `apply_metadata` and `commit`. Always call
+    `close`, which removes anything uncommitted. Other entries in the destination are left alone.
+    """
 
     def __init__(
         self,
@@ -129,9 +129,10 @@ class StagedOutput:
         *,
         token: str,
     ) -> None:
-        """`token` is a unique text. Always call `close`, which removes unfinished files.
+        """Open the destination. `token` must be unique, as it names the staging directories.
 
-        Raises `UsageError` if there is no such folder.
+        Raises:
+            UsageError: If `directory` does not exist or is not a directory.
         """
         self._disk = disk
         self._path = directory
@@ -139,23 +140,25 @@ class StagedOutput:
         self._dirs = _DirHandleCache(_open_output_dir(disk, directory), directory)
         self._staging_name = staging_dir_name(token)
         self._staging_dirs: dict[PathParts, None] = {}
-        """The hidden folders."""
         self._existing_dirs: dict[PathParts, None] = {(): None}
-        """The folders of the output that existed before."""
+        """Directories of the output that already exist at the destination."""
         self._staged_names: dict[PathParts, str] = {}
-        """For each part of the output, its highest new or replaced path, with its hidden name."""
+        """Maps each path that will be renamed into place to its name in the staging directory."""
         self._replacing: list[PathParts] = []
-        """The claims of existing files, until the first `put`."""
+        """Reserved paths that will replace existing files. Cleared by the first `commit`."""
         self._created: dict[PathParts, EntryKind] = {}
-        """All files, links and folders that were made. Each folder comes before its content."""
+        """Every staged entry, with each directory before its contents."""
         self._pending_modes: dict[PathParts, int] = {}
-        """The modes that are still to be set."""
         self._pending_mtimes: dict[PathParts, int] = {}
-        """The modification times that are still to be set, in nanoseconds since 1970."""
 
     def reserve(self, entries: Iterable[tuple[PathParts, EntryKind]]) -> None:
-        """Finds a place for each entry. A folder comes before its content, or is left out. Raises
-        `Conflict` with the names of all files that are in the way."""
+        """Check `entries` for conflicts, and assign each a location in a staging directory.
+
+        Parent directories may be omitted, but must otherwise precede their contents.
+
+        Raises:
+            Conflict: If existing files are in the way. The message lists them.
+        """
         new: dict[PathParts, None] = {}
         existing: dict[PathParts, None] = {}
         conflicts: dict[PathParts, str] = {}
@@ -179,8 +182,7 @@ class StagedOutput:
         existing: dict[PathParts, None],
         conflicts: dict[PathParts, str],
     ) -> None:
-        """Adds the highest part of the path that does not exist as a folder to `new`, `existing` or
-        `unfit`."""
+        """Add the shortest prefix of `parts` that is not an existing directory to one result."""
         for length in range(1, len(parts) + 1):
             path = parts[:length]
             if path in self._existing_dirs:
@@ -195,11 +197,11 @@ class StagedOutput:
                 self._existing_dirs[path] = None
                 continue
             elif needs_directory:
-                conflicts[path] = "is a link" if found.kind == "link" else "is not a folder"
+                conflicts[path] = "is a symlink" if found.kind == "link" else "is not a directory"
             elif found.kind == "directory":
-                conflicts[path] = "is a folder"
+                conflicts[path] = "is a directory"
             elif found.kind == "other":
-                conflicts[path] = "is not a file"
+                conflicts[path] = "is not a regular file"
             else:
                 existing[path] = None
             return
@@ -218,21 +220,19 @@ class StagedOutput:
                     raise
                 directory = self._path.joinpath(*parts[:-1])
                 raise NotPermitted(
-                    f"{directory} cannot be written to ({error.strerror})",
-                    "check the owner and mode of this folder, or name another output",
+                    f"cannot write to {directory}: {error.strerror}",
+                    "check the directory's owner and permissions, or choose another output path",
                 ) from error
 
     def create(self, parts: PathParts, attributes: FileAttributes = DEFAULT_ATTRIBUTES) -> DiskFile:
-        """Makes a file of the output. The caller writes and closes it. `seal` then sets its mode
-        and modification time."""
+        """Create and open a staged file, which the caller must write and close."""
         directory, name = self._prepare_parent(parts)
         file = directory.open(name, "create")
         self._record_file(parts, attributes)
         return file
 
     def clone(self, source: DiskFile, parts: PathParts, attributes: FileAttributes) -> bool:
-        """Makes a file of the output as a clone (reflink) of `source`. Returns False, and makes no
-        file, if the file system cannot do that."""
+        """Stage a reflink of `source`. Return False if the file system does not support it."""
         directory, name = self._prepare_parent(parts)
         if not directory.clone(source, name):
             return False
@@ -242,8 +242,10 @@ class StagedOutput:
     def link(
         self, existing: DiskFile, parts: PathParts, attributes: FileAttributes | None = None
     ) -> None:
-        """Makes a file of the output as a hard link. Without `attributes`, mode and time stay.
-        Raises `OSError` across file systems."""
+        """Stage a hard link to `existing`, keeping its mode and mtime unless given `attributes`.
+
+        Raises `OSError` if the two are on different file systems.
+        """
         directory, name = self._prepare_parent(parts)
         directory.link(existing, name)
         self._created[parts] = "file"
@@ -257,26 +259,30 @@ class StagedOutput:
             self._pending_mtimes[parts] = attributes.mtime_ns
 
     def create_scratch_file(self) -> DiskFile:
-        """A file on the same file system, which `close` removes."""
+        """Create a temporary file on the destination file system. `close` removes it."""
         staging = (self._staging_name,)
         if staging not in self._staging_dirs:
             self._create_staging_dirs([staging])
         return self._dirs.open(staging).open(f"{_STAGED_ENTRY_PREFIX}spare", "create")
 
     def symlink(self, target: str, parts: PathParts) -> None:
-        """Makes a symbolic link of the output. Raises `NotPermitted`."""
+        """Stage a symlink. Raises `NotPermitted` if the file system does not support them."""
         directory, name = self._prepare_parent(parts)
         try:
             directory.symlink(target, name)
-        except PermissionError as error:  # The hidden folder is this user's own.
+        except (
+            PermissionError
+        ) as error:  # We own the staging directory, so access is not the cause.
             raise NotPermitted(
-                f"{self._path.joinpath(*parts)} is a link, and this disk has no symbolic links",
-                "import the folder again with --follow-links, or name an output on another disk",
+                f"cannot create symlink {self._path.joinpath(*parts)}: the file system does not"
+                " support symlinks",
+                "choose an output path on another file system, or import or send the directory"
+                " with --follow-links",
             ) from error
         self._created[parts] = "link"
 
     def mkdir(self, parts: PathParts) -> None:
-        """Makes a folder of the output, unless it exists."""
+        """Stage a directory, unless it already exists."""
         if parts not in self._existing_dirs and parts not in self._created:
             directory, name = self._prepare_parent(parts)
             directory.make_dir(name).close()
@@ -284,7 +290,7 @@ class StagedOutput:
             self._pending_modes[parts] = 0o777
 
     def _prepare_parent(self, parts: PathParts) -> tuple[DirHandle, str]:
-        """The folder in which this part of the output is written, and its name there."""
+        """Create any missing staged parents of `parts`. Return its directory handle and name."""
         ancestor, missing = parts[:-1], []
         while ancestor not in self._existing_dirs and ancestor not in self._created:
             missing.append(ancestor)
@@ -295,19 +301,18 @@ class StagedOutput:
         return self._dirs.open(staged[:-1]), staged[-1]
 
     def _staged_parts(self, parts: PathParts) -> PathParts:
-        """Where this part of the output is written before it is put."""
+        """Translate a destination path to its location in a staging directory."""
         length = next(n for n in range(1, len(parts) + 1) if parts[:n] in self._staged_names)
         name = self._staged_names[parts[:length]]
         return (*parts[: length - 1], self._staging_name, name, *parts[length:])
 
     def staged_path(self, parts: PathParts) -> PurePath:
-        """The path of this part of the output before it is put."""
+        """Return the full path of an entry while it is staged."""
         return self._path.joinpath(*self._staged_parts(parts))
 
     def apply_metadata(self) -> None:
-        """Sets the modes and times of all that was made. With the option `sync`, makes the content
-        durable first."""
-        # The content of a folder comes first: the umask may forbid this user to use the folder.
+        """Set the modes and mtimes of all staged entries, syncing them first if requested."""
+        # Go bottom-up, because the umask may leave a directory inaccessible to us.
         pending = [(self._staged_parts(parts), parts) for parts in reversed(self._pending_modes)]
         if self._options.sync:
             self._bulk_sync(self._created)
@@ -328,15 +333,17 @@ class StagedOutput:
             files = [
                 self.staged_path(parts) for parts in entries if self._created.get(parts) == "file"
             ]
-            with suppress(OSError):  # The sync of each file reports its error.
+            with suppress(OSError):  # The per-file sync that follows will report the error.
                 self._disk.sync_all(files)
 
     def commit(self, paths: Iterable[PathParts] | None = None) -> None:
-        """Gives what was sealed its place: all of it, or only these claims. If the user asked for
-        that, the names are durable on return.
+        """Rename the staged entries into place: all of them, or only the reserved `paths`.
 
-        Raises `Conflict` if something else has come to a place since the claim, and `OSError`. What
-        was put before is then taken back.
+        With the `sync` option, the new names are durable on return. On any error, the renames done
+        so far are rolled back.
+
+        Raises:
+            Conflict: If a conflicting entry has appeared since `reserve`.
         """
         targets = list(self._staged_names if paths is None else paths)
         self._bulk_sync(self._replacing)
@@ -354,9 +361,9 @@ class StagedOutput:
             raise
 
     def close(self) -> None:
-        """Removes the hidden folders, with everything that was not put or that was replaced."""
+        """Remove the staging directories, including uncommitted entries and replaced files."""
         for staging in self._staging_dirs:
-            # A later export removes what stays.
+            # Anything left over is removed by a later export.
             with suppress(OSError, GossipcacheError):
                 self._dirs.open(staging).clear()
                 self._dirs.open(staging[:-1]).remove(staging[-1])
@@ -367,52 +374,57 @@ class StagedOutput:
             return file_exists_error(self._path.joinpath(*existing[0]))
         names = _format_names("/".join(parts) for parts in existing)
         return Conflict(
-            f"{len(existing)} files exist in {self._path}: {names}",
-            "add --overwrite to replace these files and keep all others, or name another output",
+            f"{len(existing)} files already exist in {self._path}: {names}",
+            "add --overwrite to replace them (other files are kept), or choose another output path",
         )
 
     def _type_conflict_error(self, conflicts: dict[PathParts, str]) -> Conflict:
         names = _format_names(
             f"{self._path.joinpath(*parts)} {why}" for parts, why in conflicts.items()
         )
-        return Conflict(names, "move it away, or name another output")
+        return Conflict(
+            f"cannot write the output: {names}",
+            "move the conflicting paths, or choose another output path",
+        )
 
 
 class _RenameTransaction:
-    """Moves of staged files and folders to their places, which can be taken back."""
+    """A series of renames from staging to the destination that can be rolled back."""
 
     def __init__(self, dirs: _DirHandleCache, path: PurePath, options: OutputOptions) -> None:
         self._dirs = dirs
         self._path = path
         self._options = options
         self._our_inodes: dict[PathParts, int] = {}
-        """The inode number of each file or folder that was put."""
+        """The inode number of each entry that we moved."""
         self._new: dict[PathParts, None] = {}
         self._exchanged: list[tuple[PathParts, PathParts]] = []
         self._mounted: list[tuple[PathParts, PathParts]] = []
 
     def move(self, staged: PathParts, target: PathParts) -> None:
-        """Moves what is `staged` to its place. Raises `Conflict`."""
+        """Rename `staged` to `target`, merging directories. Raises `Conflict`."""
         source, directory = self._dirs.open(staged[:-1]), self._dirs.open(target[:-1])
         ours = source.stat(staged[-1])
         if ours is None:
-            raise Conflict(f"something removed {self._path.joinpath(*staged)}", "run it again")
+            path = self._path.joinpath(*staged)
+            raise Conflict(f"temporary file {path} was removed by another process", "try again")
         self._our_inodes[target] = ours.inode
         with suppress(FileExistsError):
             source.rename(staged[-1], directory, target[-1], "new")
             self._new[target] = None
             return
         theirs = directory.stat(target[-1])
-        if theirs is None:  # It went just now.
+        if theirs is None:  # It was removed just after our rename failed.
             self.move(staged, target)
         elif ours.kind == theirs.kind == "directory":
-            # Another export has made this folder since the claim: both put their files in it.
+            # A concurrent export created this directory, so merge our files into it.
             for name in self._dirs.open(staged).list_names():
                 self.move((*staged, name), (*target, name))
         elif not self._options.overwrite or not _is_replaceable(ours, theirs):
             raise file_exists_error(self._path.joinpath(*target))
         else:
-            # Otherwise a power cut could keep the rename and lose the data: both files are gone.
+            # Sync first, or a power failure could persist the rename but not the data, losing both
+            # the old and the new file.
             _sync_entry(self._dirs, staged, ours.kind)
             self._replace(staged, target)
 
@@ -434,8 +446,10 @@ class _RenameTransaction:
             raise file_exists_error(self._path.joinpath(*target))
 
     def overwrite_mount_points(self) -> None:
-        """Writes into the files that are mount points, since no other file can take their place.
-        This comes last: it cannot be taken back."""
+        """Overwrite bind-mounted target files in place, because they cannot be renamed over.
+
+        Call this last, since it cannot be rolled back.
+        """
         for staged, target in self._mounted:
             with (
                 closing(self._dirs.open(staged[:-1]).open(staged[-1], "read")) as content,
@@ -444,13 +458,13 @@ class _RenameTransaction:
                 overwrite_in_place(content, file, sync=self._options.sync)
 
     def roll_back(self, created: Iterable[PathParts]) -> None:
-        """Restores the replaced files, as far as possible."""
+        """Restore replaced files and remove new ones, on a best-effort basis."""
         for staged, target in reversed(self._exchanged):
             with suppress(OSError, GossipcacheError):
                 source, directory = self._dirs.open(staged[:-1]), self._dirs.open(target[:-1])
                 if self._is_ours(directory, target):
                     source.rename(staged[-1], directory, target[-1], "exchange")
-        # One by one: other programs may have put files into the new folders.
+        # Remove entries individually, since other programs may have added files to our directories.
         for parts in reversed(list(created)):
             if any(parts[:length] in self._new for length in range(1, len(parts) + 1)):
                 with suppress(OSError, GossipcacheError):
@@ -459,7 +473,7 @@ class _RenameTransaction:
                         directory.remove(parts[-1])
 
     def _is_ours(self, directory: DirHandle, target: PathParts) -> bool:
-        """Whether the file at `target` is still the one that this export has written."""
+        """Return whether `target` is still the entry that we wrote."""
         stamp = directory.stat(target[-1])
         return stamp is not None and self._our_inodes.get(target, stamp.inode) == stamp.inode
 
@@ -474,17 +488,17 @@ def _sync_entry(dirs: _DirHandleCache, staged: PathParts, kind: str) -> None:
 
 
 def check_not_directory(disk: Disk, target: PurePath) -> None:
-    """Raises `Conflict` if a folder stands where a file is to be written."""
+    """Raise `Conflict` if `target`, where a file is to be written, is a directory."""
     if not is_directory(disk, target):
         return
     raise Conflict(
-        f"{target} is a folder, and the task is a file",
-        f"name the file in the folder: -O {target / 'NAME'}",
+        f"cannot write a file to {target}: it is a directory",
+        f"include a file name in the output path: -O {target / 'NAME'}",
     )
 
 
 def is_directory(disk: Disk, path: PurePath) -> bool:
-    """Whether `path` leads to a folder; links are followed."""
+    """Return whether `path` is a directory, following symlinks."""
     try:
         disk.open_dir(path).close()
     except OSError:
@@ -493,21 +507,22 @@ def is_directory(disk: Disk, path: PurePath) -> bool:
 
 
 class _DirHandleCache:
-    """The folders below an open one. Each is opened by its name in the one above, without links.
+    """An LRU cache of handles for the directories below a root.
 
-    Raises `Conflict` where another folder stands than before, `OSError`.
+    Each directory is opened relative to its parent, without following symlinks. If one was replaced
+    since we first opened it, `Conflict` is raised.
     """
 
     def __init__(self, root: DirHandle, path: PurePath) -> None:
         self._root = root
         self._path = path
         self._open: dict[PathParts, DirHandle] = {}
-        """The last used ones, in order of use."""
+        """Least recently used first."""
         self._seen: dict[PathParts, tuple[FileId, int]] = {}
-        """Which folder was there, and its owner: a new folder can reuse a removed one's number."""
+        """Includes the owner, because a new directory can reuse a deleted one's inode number."""
 
     def open(self, parts: PathParts) -> DirHandle:
-        """An open folder. It is closed when 32 others were opened."""
+        """Return a handle that stays valid until `_MAX_OPEN_DIRS` others have been opened."""
         length = len(parts)
         while length and parts[:length] not in self._open:
             length -= 1
@@ -522,7 +537,7 @@ class _DirHandleCache:
         return self._add_to_cache(parts, directory) if length < len(parts) else directory
 
     def mkdir(self, parts: PathParts) -> DirHandle:
-        """Makes and opens a folder."""
+        """Create a directory and return its handle."""
         directory = self.open(parts[:-1]).make_dir(parts[-1])
         return self._add_to_cache(parts, self._verify_identity(parts, directory))
 
@@ -532,7 +547,7 @@ class _DirHandleCache:
         if self._seen.setdefault(parts, found) != found:
             directory.close()
             path = self._path.joinpath(*parts)
-            raise Conflict(f"another folder was put at {path} during the export", "run it again")
+            raise Conflict(f"cannot write to {path}: another process replaced it", "try again")
         return directory
 
     def _add_to_cache(self, parts: PathParts, directory: DirHandle) -> DirHandle:
@@ -542,14 +557,13 @@ class _DirHandleCache:
         return directory
 
     def close(self) -> None:
-        """Releases all folders."""
         for directory in (*self._open.values(), self._root):
             directory.close()
         self._open.clear()
 
 
 def overwrite_in_place(content: DiskFile, file: DiskFile, *, sync: bool) -> None:
-    """Replaces the bytes of `file` by those of `content`. Raises `NoSpace` before any change."""
+    """Copy `content` over `file`. If space runs out, raise `NoSpace` before changing any data."""
     size, offset = content.size(), 0
     file.allocate(max(size, file.size()))
     for chunk in read_chunks(content, 0, size, memoryview(bytearray(CHUNK_BYTES))):
@@ -561,9 +575,8 @@ def overwrite_in_place(content: DiskFile, file: DiskFile, *, sync: bool) -> None
 
 
 def file_exists_error(target: PurePath) -> Conflict:
-    """The error for an output whose place is taken."""
     return Conflict(
-        f"{target} exists", "add --overwrite to replace this file, or name another output"
+        f"{target} already exists", "add --overwrite to replace it, or choose another output path"
     )
 
 
@@ -571,9 +584,9 @@ def _open_output_dir(disk: Disk, path: PurePath) -> DirHandle:
     try:
         return disk.open_dir(path)
     except FileNotFoundError as error:
-        raise UsageError(f"the folder {path} does not exist", "make it first") from error
+        raise UsageError(f"directory {path} does not exist", "create it first") from error
     except NotADirectoryError as error:
-        raise UsageError(f"{path} is not a folder", "name another output") from error
+        raise UsageError(f"{path} is not a directory", "choose another output path") from error
 
 
 def _is_replaceable(ours: FileStat, theirs: FileStat) -> bool:

@@ -1,5 +1,4 @@
-"""Puts many small files at their paths at once, with few syncs. Each file is whole at its place or
-not there at all."""
+"""Write many small files, each one atomically, with as few syncs as possible."""
 
 from __future__ import annotations
 
@@ -23,24 +22,23 @@ from gossipcache.transfer.files.mtimes import unpack_mtimes
 
 @dataclass(frozen=True, slots=True)
 class SmallFile:
-    """The content of a small file, and where it goes."""
+    """An in-memory file and its destination."""
 
     data: bytes
     path: PurePath
     options: OutputOptions
     executable: bool = False
     times: bytes = b""
-    """Its modification time, packed."""
+    """The modification time, encoded by `pack_mtimes`."""
 
 
 MAX_OPEN_DIRS = 32
-"""Most folders that are open at a time."""
 
 
 def write_small_files(
     disk: Disk, targets: Mapping[int, SmallFile], token: str
 ) -> dict[int, GossipcacheError]:
-    """Puts each file at its path. Returns the errors by number."""
+    """Write each file to its path. Return the errors, under the same keys as in `targets`."""
     failed: dict[int, GossipcacheError] = {}
     remaining = dict(targets)
     while remaining:
@@ -75,7 +73,7 @@ def _write_batch(
             output = outputs[tokens[index]] = StagedOutput(
                 disk,
                 target.path.parent,
-                replace(target.options, sync=False),  # `sync` below does that for many at once
+                replace(target.options, sync=False),  # We sync the whole batch below.
                 token=tokens[index],
             )
         parts = (target.path.name,)
@@ -117,8 +115,10 @@ def _write_batch(
 
 
 def _assign_tokens(targets: Mapping[int, SmallFile], token: str) -> dict[int, str]:
-    """The token of each target's output. Targets share one if they are in one folder, with the
-    same options and different names."""
+    """Assign each file the token of a `StagedOutput`.
+
+    Files share an output if they have the same directory and options, and distinct names.
+    """
     tokens: dict[tuple[object, ...], str] = {}
     occurrences: Counter[PurePath] = Counter()
     token_by_index = {}

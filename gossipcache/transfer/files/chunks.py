@@ -1,4 +1,4 @@
-"""Reads and writes files in chunks that fit into the processor's cache, in one thread or more."""
+"""Read and write files in chunks small enough to stay in the CPU cache."""
 
 from __future__ import annotations
 
@@ -16,29 +16,31 @@ if TYPE_CHECKING:
 
 CHUNK_BYTES = 2**20
 LARGE_CHUNK_BYTES = 4 * 2**20
-"""For large files that several threads work on: fewer changes of threads."""
+"""Used for multithreaded work on large files, to reduce context switches."""
 MIN_THREADED_BYTES = 16 * 2**20
-"""Several threads work on content from this size on."""
+"""Content smaller than this is processed in a single thread."""
 _HOLE_BYTES = 2**20
 _ZEROS = bytes(_HOLE_BYTES)
 
 OnBytesDone = Callable[[int], None]
-"""Called in the worker with the number of bytes that are done. Its errors end the work."""
+"""Called in the worker thread with the number of bytes processed. It may raise to abort."""
 
 
 def ignore_progress(_done_bytes: int) -> None:
-    """For callers that do not want to know."""
+    """Do nothing. This is the default progress callback."""
 
 
 def read_chunks(
     file: DiskFile, offset: int, count: int, buffer: memoryview
 ) -> Iterator[memoryview]:
-    """Yields `count` bytes from `offset`. Each step overwrites `buffer`. Raises `IntegrityError` if
-    the file ends early."""
+    """Yield `count` bytes from `offset` as views of `buffer`, which is reused for each chunk.
+
+    Raises `IntegrityError` if the file is too short.
+    """
     while count:
         view = buffer[: min(count, len(buffer))]
         if file.read_into(offset, view) != len(view):
-            raise IntegrityError("a file is shorter than it was")
+            raise IntegrityError("cannot read the file: it was truncated")
         yield view
         offset += len(view)
         count -= len(view)
@@ -50,12 +52,14 @@ def write_sparse(
     chunk: memoryview,
     punch: Callable[[int, int], bool] = lambda _offset, _count: True,
 ) -> None:
-    """Writes `chunk` without each MiB that has only zeros. Without `punch` (`DiskFile.punch_hole`), this
-    part of the file must hold zeros before."""
+    """Write `chunk` at `offset`, leaving a hole for each MiB that is all zeros.
+
+    Pass `DiskFile.punch_hole` as `punch` unless the range is known to contain only zeros already.
+    """
     start = 0
     for at in range(0, len(chunk), _HOLE_BYTES):
         part = chunk[at : at + _HOLE_BYTES]
-        # Memoryviews are compared item by item: the first byte decides, or else a copy.
+        # Comparing memoryviews is slow, so test the first byte and then compare a copy.
         is_hole = not part[0] and bytes(part) == _ZEROS[: len(part)]
         if is_hole and punch(offset + at, len(part)):
             if start < at:
@@ -66,17 +70,16 @@ def write_sparse(
 
 
 class InlineWorker:
-    """A `SerialWorker` that does each step at once."""
+    """A `SerialWorker` that runs each job immediately in the calling thread."""
 
     def submit(self, work: Callable[[], object]) -> None:
-        """Does `work`."""
         work()
 
     def wait(self) -> None:
-        """Nothing is left to do."""
+        """Return immediately, since no job is ever pending."""
 
 
 @contextmanager
 def inline_worker() -> Iterator[SerialWorker]:
-    """Where there is no other processor, or little to do."""
+    """Provide an `InlineWorker`, for small jobs and single-CPU machines."""
     yield InlineWorker()

@@ -1,8 +1,8 @@
-"""Reads files into the store, and hashes them at the same time.
+"""Copy a file or stream into the store, hashing it in the same pass.
 
-A file is cloned if the file system can do that, or linked if the user asks for it. Otherwise it is
-copied: one thread reads and hashes pieces, a second one hashes the whole, and a third one writes.
-Zeros are not written, so sparse files stay sparse. A file that changes while it is read is refused.
+We use a hard link if the user asks for one, and otherwise a reflink if the file system supports it.
+A plain copy uses three threads: one reads and hashes pieces, one hashes the whole content, and one
+writes. Sparse files stay sparse. A file that changes while it is being read is rejected.
 """
 
 from __future__ import annotations
@@ -38,31 +38,31 @@ _MAX_SYMLINK_HOPS = 40
 
 @dataclass(frozen=True)
 class IngestResult:
-    """Content in a staging folder, with all values for its manifest."""
+    """The size and digests of staged content, from which its manifest is built."""
 
     size: int
     piece_size: int
     tree: DigestTree
     blake3: str | None
-    """BLAKE3-256 of the whole content in hex. None for folders, and if SHA-256 was asked for."""
+    """The hex BLAKE3-256 of the content. None for a directory, or if SHA-256 was requested."""
     sha256: str | None = None
     listing_size: int = 0
     listing_digest: str | None = None
-    """For a folder: the digest of its listing, in hex."""
+    """The hex digest of the listing, for a directory."""
     method: CopyMethod = "copy"
-    """How the store got the file."""
+    """How the data was placed in the store."""
     linked: LinkStamp | None = None
 
     @property
     def digest(self) -> str:
-        """The digest of the whole content as in a manifest, with its scheme."""
+        """The content digest in the manifest's `scheme:hex` format."""
         if self.listing_digest is not None:
             return f"tree:{self.listing_digest}"
         return f"sha256:{self.sha256}" if self.sha256 else f"blake3:{self.blake3}"
 
 
 class PieceHasher:
-    """Computes the digests of all pieces of a stream."""
+    """Splits a byte stream into pieces and hashes each one."""
 
     def __init__(self, piece_size: int) -> None:
         self._piece_size = piece_size
@@ -71,7 +71,6 @@ class PieceHasher:
         self._digests = bytearray()
 
     def update(self, data: memoryview) -> None:
-        """Adds the next bytes."""
         while data:
             part = data[: self._piece_size - self._piece_bytes]
             self._piece.update(part)
@@ -81,7 +80,7 @@ class PieceHasher:
                 self._end_piece()
 
     def digests(self) -> bytes:
-        """The digests of all pieces. Ends the stream."""
+        """Finish the last piece, and return the concatenated digests."""
         if self._piece_bytes:
             self._end_piece()
         return bytes(self._digests)
@@ -92,8 +91,10 @@ class PieceHasher:
 
 
 class StreamIngester:
-    """Stores a stream of unknown length. `feed` and `finish` run in workers, one at a time. Call
-    `close` in any case."""
+    """Writes a stream of unknown length to a staging area.
+
+    `feed` and `finish` block and must not run concurrently. Always call `close`.
+    """
 
     def __init__(self, disk: Disk, staging: Staging, *, want_sha256: bool, piece_size: int) -> None:
         self._staging = staging
@@ -101,7 +102,7 @@ class StreamIngester:
         self._hasher = _ContentHasher(want_sha256, piece_size)
 
     def feed(self, data: Buffer) -> None:
-        """Adds the next bytes. Raises `NoSpace`."""
+        """Append `data` to the content. Raises `NoSpace` if the store is full."""
         view = memoryview(data).cast("B")
         self._staging.reserve(len(view))
         for at in range(0, len(view), CHUNK_BYTES):
@@ -110,13 +111,13 @@ class StreamIngester:
             self._hasher.update(chunk)
 
     def finish(self) -> IngestResult:
-        """Ends the stream, and returns its values."""
-        self._file.truncate(self._hasher.size)  # Zeros at the end were not written.
+        """Close the file and return its size and digests."""
+        self._file.truncate(self._hasher.size)  # Trailing zeros were skipped.
         self.close()
         return self._hasher.result()
 
     def close(self) -> None:
-        """Releases the file; a second call does nothing."""
+        """Close the file. This is idempotent."""
         self._file.close()
 
 
@@ -165,10 +166,14 @@ def ingest_file(
     new_worker: SerialWorkerFactory = inline_worker,
     progress: OnBytesDone = ignore_progress,
 ) -> IngestResult:
-    """Stores an open file. With `link` the store gets a hard link if that is possible, else a
-    reflink, else a copy. `path` is for messages only.
+    """Place an open file in `staging` and hash it.
 
-    Raises `SourceChanged` and `NoSpace`. Errors of `progress` end the work.
+    Tries a hard link (only if `link` is set), then a reflink, then a copy. `path` is used only in
+    error messages.
+
+    Raises:
+        SourceChanged: If the file was modified while it was being read.
+        NoSpace: If the store is full.
     """
     before = source.stat()
     hasher = _ContentHasher(want_sha256, piece_size)
@@ -193,8 +198,7 @@ def ingest_file(
 
 
 def _try_hard_link(disk: Disk, source: DiskFile, new: PurePath) -> bool:
-    """Makes a hard link. False if the file is on another file system, or belongs to another
-    user."""
+    """Create a hard link. Return False if that fails, as across file systems or users."""
     try:
         disk.link(source, new)
     except OSError:
@@ -203,9 +207,9 @@ def _try_hard_link(disk: Disk, source: DiskFile, new: PurePath) -> bool:
 
 
 def hash_in_memory(data: bytes, *, piece_size: int, want_sha256: bool) -> IngestResult:
-    """The values of a small file that is in memory."""
+    """Compute the digests of a small file that is already in memory."""
     if 0 < len(data) <= piece_size and not want_sha256:
-        # The whole is one piece, and has its digest.
+        # With a single piece, the piece digest is also the content digest.
         digest = blake3(data).digest()
         return IngestResult(len(data), piece_size, DigestTree(digest), digest.hex())
     hasher = _ContentHasher(want_sha256, piece_size)
@@ -229,7 +233,7 @@ def _hash_and_copy(
     with new_worker() as hash_worker, new_worker() as write_worker:
         while hasher.size < size:
             offset = hasher.size
-            # The other buffer is still being hashed and written.
+            # Alternate buffers, because the workers may still be using the previous one.
             buffer = next(buffers)[: min(chunk_bytes, size - offset)]
             chunk = buffer[: file.read_into(offset, buffer)]
             if not chunk:
@@ -244,7 +248,6 @@ def _hash_and_copy(
 
 
 def compute_digest_tree(file: DiskFile, piece_size: int) -> DigestTree:
-    """The digest tree of the file, cut into pieces of `piece_size` bytes."""
     hasher, offset = PieceHasher(piece_size), 0
     buffer = memoryview(bytearray(CHUNK_BYTES))
     while count := file.read_into(offset, buffer):
@@ -254,28 +257,31 @@ def compute_digest_tree(file: DiskFile, piece_size: int) -> DigestTree:
 
 
 def resolve_symlink(disk: Disk, path: PurePath) -> PurePath:
-    """The path that `path` leads to when its last part is a symbolic link."""
+    """Follow `path` for as long as its last component is a symlink."""
     return resolve_and_stat(disk, path)[0]
 
 
 def resolve_and_stat(disk: Disk, path: PurePath) -> tuple[PurePath, FileStat | None]:
-    """The same, with the stamp of the file or folder."""
+    """Follow symlinks as `resolve_symlink` does. Return the path and its stat, if it exists."""
     for _ in range(_MAX_SYMLINK_HOPS):
         stamp = disk.stat(path)
         if stamp is None or stamp.kind != "link":
             return path, stamp
         path = path.parent / disk.read_symlink(path)
-    raise UsageError(f"{path} is a symbolic link that leads nowhere")
+    raise UsageError(f"cannot read {path}: too many levels of symbolic links")
 
 
 def open_source(disk: Disk, path: PurePath, stamp: FileStat | None = None) -> DiskFile:
-    """Opens the file for reading. Raises `NotPermitted`, and `SourceChanged` if it is not the file
-    of `stamp`: who may write to a folder above the file can put a link there."""
+    """Open a file for reading, and check that it is the one that `stamp` describes.
+
+    The check matters because anyone with write access to a parent directory could swap in a
+    symlink. Raises `NotPermitted` or `SourceChanged`.
+    """
     try:
         file = disk.open(path, "read")
     except PermissionError as error:
         raise NotPermitted(
-            f"{path} cannot be read ({error.strerror})", "check its owner and mode"
+            f"cannot read {path}: {error.strerror}", "check its owner and permissions"
         ) from error
     except FileNotFoundError as error:
         raise source_changed_error(path) from error
@@ -286,5 +292,7 @@ def open_source(disk: Disk, path: PurePath, stamp: FileStat | None = None) -> Di
 
 
 def source_changed_error(path: PurePath) -> SourceChanged:
-    """The error for a source that was written to."""
-    return SourceChanged(f"{path} changed while it was read")
+    return SourceChanged(
+        f"{path} changed while it was being read",
+        "wait until nothing is writing to it, then try again",
+    )

@@ -1,6 +1,7 @@
-"""Reads a folder into the store: first the listing, then the files in its order.
+"""Copy a directory into the store as a listing followed by the contents of its files.
 
-The caller of an import reads the folder (`serialize_tree`). The node stores the stream (`TreeStreamIngester`).
+The client reads the directory with its own permissions (`scan_tree`, `serialize_tree`), and the
+node stores the resulting stream (`TreeStreamIngester`).
 """
 
 from __future__ import annotations
@@ -50,14 +51,16 @@ from gossipcache.transfer.store.blobs import Staging
 _PLACEHOLDER_DIGEST = bytes(DIGEST_BYTES)
 _LENGTH_PREFIX_BYTES = 8
 _HOME_MARKER_FILES = frozenset(("node.key", "node.lock"))
-"""A folder with these files is the home of a node. Homes are not imported: the keys are secret, and
-the files change while the import writes to the store."""
-_FOLLOW_LINKS_HINT = "use --follow-links, which stores what links point to"
+"""Files that identify a node's home directory.
+
+We never read a home, because its keys are secret and its files change during an import.
+"""
+_FOLLOW_LINKS_HINT = "add --follow-links to include the targets of symlinks instead"
 
 
 @dataclass(frozen=True)
 class ScannedEntry:
-    """An entry of a folder without its digest, and the path to read it from."""
+    """A listing entry that has no digest yet, with its source path and stat."""
 
     entry: TreeEntry
     path: PurePath
@@ -66,24 +69,24 @@ class ScannedEntry:
 
 @dataclass(frozen=True)
 class ScannedTree:
-    """The content of a folder."""
+    """The result of `scan_tree`."""
 
     entries: dict[bytes, ScannedEntry] = field(default_factory=dict)
-    """By path in the folder."""
+    """Keyed by path relative to the root."""
     skipped: list[str] = field(default_factory=list)
-    """Paths that are not stored: sockets, pipes, devices, unfinished outputs, homes of nodes."""
+    """Omitted paths: sockets, pipes, devices, staging directories and node homes."""
 
     @cached_property
     def draft_listing(self) -> Listing:
-        """The listing without the digests of the files. Raises `UsageError`."""
+        """The listing with placeholder digests. Raises `UsageError` if it is invalid."""
         try:
             return build_listing(found.entry for found in self.entries.values())
         except ProtocolError as error:
-            raise UsageError(f"this folder cannot be imported: {error.message}") from error
+            raise UsageError(f"cannot read the directory: {error.message}") from error
 
     @property
     def packed_mtimes(self) -> bytes:
-        """The modification times of its files, packed."""
+        """The modification times of the files, encoded by `pack_mtimes`."""
         return pack_mtimes(
             [self.entries[entry.path].stamp.mtime_ns for entry in self.draft_listing.files()]
         )
@@ -92,11 +95,15 @@ class ScannedTree:
 def serialize_tree(
     disk: Disk, path: PurePath, tree: ScannedTree, *, follow_links: bool
 ) -> Iterator[bytes]:
-    """The folder at `path` as a stream for `TreeStreamIngester`: names, content, the executable bit, empty
-    folders, and relative links that stay inside. With `follow_links` it has the targets of links
-    instead. Sockets, pipes and devices are left out.
+    """Yield the directory at `path` as a stream for `TreeStreamIngester`.
 
-    Raises `SourceChanged`, and `UsageError` for anything else."""
+    The stream preserves names, contents, executable bits, empty directories, and relative symlinks
+    that stay inside the tree. With `follow_links`, symlinks are replaced by their targets.
+
+    Raises:
+        SourceChanged: If the directory has changed since it was scanned.
+        UsageError: If it cannot be represented as a listing.
+    """
     draft = encode_listing(tree.draft_listing)
     yield len(draft).to_bytes(_LENGTH_PREFIX_BYTES, "big") + draft
     for chunk in read_tree_files(disk, path, tree, follow_links=follow_links):
@@ -104,7 +111,7 @@ def serialize_tree(
 
 
 class TreeIngester:
-    """Stores the files of a folder, and then its listing with their digests."""
+    """Writes a directory's files to a staging area, then the listing with their digests."""
 
     def __init__(
         self,
@@ -113,7 +120,7 @@ class TreeIngester:
         draft: Listing,
         piece_size: int,
     ) -> None:
-        # A digest has the same length whatever it is: so the length of the listing is known.
+        # Digests have a fixed length, so the draft is the same size as the final listing.
         self._listing_size = listing_size = len(encode_listing(draft))
         self._size = size = listing_size + draft.content_size
         staging.reserve(size)
@@ -122,23 +129,23 @@ class TreeIngester:
         self._file.truncate(size)
         self._piece_size = piece_size
         self._head_size = min(-(-listing_size // piece_size) * piece_size, size)
-        """The length of the pieces that overlap the listing. They are written last."""
+        """The total size of the pieces that overlap the listing, which are hashed last."""
         self._offset = listing_size
         self._tail_hasher = PieceHasher(piece_size)
         self._remaining_files = draft.files()
         self._digests: list[bytes] = []
         self._remaining_bytes = 0
-        """Bytes that are missing of the current file."""
+        """Bytes still expected for the current file."""
         self._file_hasher = blake3()
         self._has_file = False
         self._next_file()
 
     def feed(self, data: Buffer) -> None:
-        """Adds the next bytes of the files, in the order of the listing. Raises `ProtocolError`."""
+        """Append file data, in listing order. Raises `ProtocolError` if there is too much."""
         view = memoryview(data).cast("B")
         while view:
             if not self._has_file:
-                raise ProtocolError("a folder that is longer than its listing says")
+                raise ProtocolError("directory content is longer than its listing declares")
             part = view[: min(self._remaining_bytes, CHUNK_BYTES)]
             write_sparse(self._file.write_at, self._offset, part)
             self._file_hasher.update(part)
@@ -151,7 +158,7 @@ class TreeIngester:
                 self._next_file()
 
     def _next_file(self) -> None:
-        """Goes on to the next file that is not empty."""
+        """Advance to the next non-empty file."""
         for entry in self._remaining_files:
             self._has_file, self._remaining_bytes, self._file_hasher = True, entry.size, blake3()
             if entry.size:
@@ -160,9 +167,9 @@ class TreeIngester:
         self._has_file = False
 
     def finish(self) -> IngestResult:
-        """Ends the folder, and returns its values. Raises `ProtocolError` if bytes are missing."""
+        """Write the listing and return the digests. Raises `ProtocolError` if data is missing."""
         if self._has_file:
-            raise ProtocolError("a folder that is shorter than its listing says")
+            raise ProtocolError("directory content is shorter than its listing declares")
         digests = iter(self._digests)
         listing = encode_listing(
             build_listing(
@@ -186,24 +193,28 @@ class TreeIngester:
         )
 
     def close(self) -> None:
-        """Releases the file; a second call does nothing."""
+        """Close the file. This is idempotent."""
         self._file.close()
 
 
 class TreeStreamIngester:
-    """Stores the stream of `serialize_tree`, in parts of any length. Used like `StreamIngester`."""
+    """The counterpart of `StreamIngester` for the output of `serialize_tree`."""
 
     def __init__(self, disk: Disk, staging: Staging, *, piece_size: int) -> None:
         self._disk = disk
         self._staging = staging
         self._piece_size = piece_size
         self._head = bytearray()
-        """The listing, while it arrives."""
+        """Buffers the listing until it is complete."""
         self._ingest: TreeIngester | None = None
 
     def feed(self, data: Buffer) -> None:
-        """Adds the next bytes. Raises `ProtocolError`, and `NoSpace`, after which the same bytes
-        can be given again."""
+        """Consume the next bytes of the stream, which may be split at any point.
+
+        Raises:
+            ProtocolError: If the stream is malformed.
+            NoSpace: If the store is full. The call may be retried with the same data.
+        """
         if self._ingest is not None:
             self._ingest.feed(data)
             return
@@ -214,7 +225,7 @@ class TreeStreamIngester:
             len(self._head) >= _LENGTH_PREFIX_BYTES
             and end > _LENGTH_PREFIX_BYTES + MAX_LISTING_BYTES
         ):
-            raise ProtocolError("the listing of a folder is too long")
+            raise ProtocolError("directory listing is too long")
         if len(self._head) < max(end, _LENGTH_PREFIX_BYTES):
             return
         draft = decode_listing(bytes(self._head[_LENGTH_PREFIX_BYTES:end]))
@@ -227,19 +238,19 @@ class TreeStreamIngester:
         self._head.clear()
 
     def finish(self) -> IngestResult:
-        """Ends the stream, and returns its values."""
+        """Finish the stream and return its size and digests."""
         if self._ingest is None:
-            raise ProtocolError("a folder without a listing")
+            raise ProtocolError("directory stream ended before the end of its listing")
         return self._ingest.finish()
 
     def close(self) -> None:
-        """Releases the file; a second call does nothing."""
+        """Close the file. This is idempotent."""
         if self._ingest is not None:
             self._ingest.close()
 
 
 def scan_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> ScannedTree:
-    """Lists the folder at `path`. Raises `UsageError`, `SourceChanged`."""
+    """List the directory at `path` recursively. Raises `UsageError` or `SourceChanged`."""
     tree = ScannedTree()
     root = resolve_symlink(disk, path)
     pending = [(root, b"", frozenset((_identity(disk.stat(root)),)))]
@@ -249,8 +260,8 @@ def scan_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> ScannedTree:
         if _HOME_MARKER_FILES.issubset(names):
             if not prefix:
                 raise UsageError(
-                    f"{path} is the home of a node, and the keys in it are secret",
-                    "name only the files that others may have",
+                    f"cannot share {path}: it is a node's home directory and contains secret keys",
+                    "specify only the files that you want to share",
                 )
             tree.skipped.append(str(directory))
             continue
@@ -261,7 +272,8 @@ def scan_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> ScannedTree:
                 entry_path, stamp = resolve_and_stat(disk, entry_path)
                 if stamp is None:
                     raise UsageError(
-                        f"the link {directory / name} leads nowhere", "remove the link"
+                        f"cannot follow symlink {directory / name}: its target does not exist",
+                        "remove the symlink",
                     )
             if stamp is None:
                 raise source_changed_error(entry_path)
@@ -272,8 +284,8 @@ def scan_tree(disk: Disk, path: PurePath, *, follow_links: bool) -> ScannedTree:
             if stamp.kind == "directory":
                 if _identity(stamp) in ancestors:
                     raise UsageError(
-                        f"the link {directory / name} leads to a folder that contains the link",
-                        "remove the link, or import without --follow-links",
+                        f"cannot follow symlink {directory / name}: it points to an ancestor",
+                        "remove the symlink, or omit --follow-links",
                     )
                 pending.append((entry_path, relative + b"/", ancestors | {_identity(stamp)}))
             else:
@@ -299,18 +311,20 @@ def _build_entry(disk: Disk, path: PurePath, relative: bytes, stamp: FileStat) -
     try:
         validate_symlink(link)
     except ProtocolError as error:
-        cause = "leads out of the folder that is imported"
-        if link.target.startswith(b"/"):  # It can lead into the folder, but only on this machine.
-            cause = "has an absolute path, which other machines do not have"
-        raise UsageError(f"the link {path} {cause}", _FOLLOW_LINKS_HINT) from error
+        cause = "it points outside the directory"
+        if link.target.startswith(b"/"):  # Even one into the tree is valid only on this machine.
+            cause = "its target is an absolute path"
+        raise UsageError(f"cannot include symlink {path}: {cause}", _FOLLOW_LINKS_HINT) from error
     return link
 
 
 def read_tree_files(
     disk: Disk, path: PurePath, tree: ScannedTree, *, follow_links: bool
 ) -> Iterator[memoryview]:
-    """Yields the content of all files in the order of the listing. Each chunk is valid until the
-    next one. Raises `SourceChanged` if the folder has changed since it was listed."""
+    """Yield the contents of all files in listing order, reusing one buffer for every chunk.
+
+    Raises `SourceChanged` if the directory has changed since it was scanned.
+    """
     buffer = memoryview(bytearray(CHUNK_BYTES))
     for entry in tree.draft_listing.files():
         scanned, done = tree.entries[entry.path], 0

@@ -1,12 +1,12 @@
-"""The listing of a folder: what stands at the head of a tree's content.
+"""Encode and validate the listing that precedes the files in a directory's content.
 
-Content of a tree = listing (canonical CBOR) + the bytes of its files in the order listed.
-Paths are the bytes of the file system, relative, joined by `/`. Entries are sorted by their
-path components, so that one folder has one listing; the tree's digest is that of the listing,
-which holds the digests of the files. Folders are listed only if they are empty.
+The content of a directory is its listing (canonical CBOR) followed by the bytes of its files in
+listing order. Paths are relative, raw file system bytes, separated by `/`. Entries are sorted by
+path component, so each directory has exactly one listing. The listing contains the digest of every
+file, and its own digest identifies the tree. Only empty directories have entries.
 
-A listing comes from a remote: everything that could make an unpacked tree reach outside its
-folder, or two entries meet in one place, is refused here, for both sides.
+Listings are untrusted input. Both encoding and decoding reject any listing that could write outside
+the destination, or in which two entries collide.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from gossipcache.system.filesystem import DiskFile
 
 MAX_ENTRIES = 2**20
 MAX_DIRECTORIES = 2**20
-"""Those on the way to the entries. A short listing could name millions, and fill a disk."""
+"""Limit on implied parent directories, since a short listing could otherwise fill a disk."""
 MAX_PATH_BYTES = 4095
 MAX_NAME_BYTES = 255
 _DECODE_BATCH_ENTRIES = 1000
@@ -36,7 +36,7 @@ RelativePath = Annotated[bytes, Meta(min_length=1, max_length=MAX_PATH_BYTES)]
 
 
 class FileEntry(CompactRecord, frozen=True, tag=0):
-    """A regular file; `digest` is BLAKE3-256 of its bytes."""
+    """A regular file, with the BLAKE3-256 digest of its contents."""
 
     path: RelativePath
     size: Count
@@ -45,13 +45,13 @@ class FileEntry(CompactRecord, frozen=True, tag=0):
 
 
 class DirectoryEntry(CompactRecord, frozen=True, tag=1):
-    """An empty folder."""
+    """An empty directory."""
 
     path: RelativePath
 
 
 class SymlinkEntry(CompactRecord, frozen=True, tag=2):
-    """A symbolic link. `target` is relative and leads to a place inside the tree."""
+    """A symlink, whose `target` is relative and stays inside the tree."""
 
     path: RelativePath
     target: RelativePath
@@ -61,44 +61,46 @@ TreeEntry = FileEntry | DirectoryEntry | SymlinkEntry
 
 
 class Listing(CompactRecord, frozen=True, dict=True):
-    """All entries of a tree."""
+    """The sorted entries of a directory tree."""
 
     version: Literal[1]
     entries: tuple[TreeEntry, ...]
 
     def files(self) -> Iterator[FileEntry]:
-        """The files, in the order of their bytes in the content."""
+        """Iterate over the regular files, in the order in which their data is stored."""
         return (entry for entry in self.entries if isinstance(entry, FileEntry))
 
     @cached_property
     def content_size(self) -> int:
-        """Length of all files together, in bytes."""
+        """The total size of all files in bytes."""
         return sum(entry.size for entry in self.files())
 
 
 def build_listing(entries: Iterable[TreeEntry]) -> Listing:
-    """The one listing with `entries`. Raises `ProtocolError` if they cannot be a tree."""
+    """Sort `entries` into a canonical listing. Raises `ProtocolError` if they are invalid."""
     listing = Listing(1, tuple(sorted(entries, key=_sort_key)))
     _validate_listing(listing)
     return listing
 
 
 def encode_listing(listing: Listing) -> bytes:
-    """The listing's exact bytes. Raises `ProtocolError` if it is too long."""
+    """Serialize a listing. Raises `ProtocolError` if the result is too long."""
     encoded = encode(listing)
     if len(encoded) > MAX_LISTING_BYTES:
-        raise ProtocolError(f"a listing of {len(encoded)} bytes, the limit is {MAX_LISTING_BYTES}")
+        raise ProtocolError(
+            f"listing is too long: {len(encoded)} bytes (limit {MAX_LISTING_BYTES})"
+        )
     return encoded
 
 
 def decode_listing(data: bytes) -> Listing:
-    """The listing in `data`. Raises `ProtocolError` for one that is not canonical or not safe.
+    """Parse a listing, raising `ProtocolError` unless it is canonical and safe to unpack.
 
-    Bytes of the same length can take a hundred times their size once they are decoded, so they
-    are decoded in batches, whose entries are counted and measured before.
+    Malicious CBOR can expand a hundredfold in memory, so we check the structure of each batch of
+    entries before decoding it.
     """
     if len(data) > MAX_LISTING_BYTES:
-        raise ProtocolError(f"a listing of {len(data)} bytes, the limit is {MAX_LISTING_BYTES}")
+        raise ProtocolError(f"listing is too long: {len(data)} bytes (limit {MAX_LISTING_BYTES})")
     entries: list[TreeEntry] = []
     offset = 0
     try:
@@ -107,32 +109,34 @@ def decode_listing(data: bytes) -> Listing:
             batch, start = min(_DECODE_BATCH_ENTRIES, count - len(entries)), offset
             for _ in range(batch):
                 offset = _skip_entry(data, offset)
-            # An array of the batch alone: two bytes always suffice for its length.
+            # Prefix the batch with a CBOR array header, so that it decodes on its own.
             part = encode_plain([0] * batch)[:-batch] + data[start:offset]
             entries += decode(part, list[TreeEntry], MAX_LISTING_BYTES)
     except IndexError:
         offset = -1
     if offset != len(data):
-        raise ProtocolError("a listing that ends too early or too late")
+        raise ProtocolError("listing is truncated or has trailing data")
     listing = Listing(1, tuple(entries))
     _validate_listing(listing)
     return listing
 
 
 def _parse_header(data: bytes) -> tuple[int, int]:
-    """How many entries there are, and where the first begins. Raises `IndexError`."""
+    """Return the entry count and the offset of the first entry. Raises `IndexError` if short."""
     count, offset = _read_cbor_argument(data, 2)
     if data[:2] != b"\x82\x01" or data[2] >> 5 != 4 or count > MAX_ENTRIES:
-        raise ProtocolError("not a listing, or one with too many entries")
+        raise ProtocolError("listing has an invalid header or too many entries")
     return count, offset
 
 
 def _skip_entry(data: bytes, offset: int) -> int:
-    """The end of the entry that begins at `at`. Raises `ProtocolError` for parts that no entry has,
-    and `IndexError`."""
+    """Return the offset just past the entry at `offset`, without decoding it.
+
+    Raises `ProtocolError` if the entry is malformed, and `IndexError` if it is truncated.
+    """
     head, offset = data[offset], offset + 1
     if not 0x82 <= head <= 0x85:
-        raise ProtocolError("a listing with something that is no entry")
+        raise ProtocolError("malformed listing entry")
     for _ in range(head - 0x80):
         kind = data[offset] >> 5
         if kind in (_CBOR_UINT, _CBOR_BYTES):
@@ -141,13 +145,15 @@ def _skip_entry(data: bytes, offset: int) -> int:
         elif data[offset] in (_CBOR_FALSE, _CBOR_TRUE):
             offset += 1
         else:
-            raise ProtocolError("an entry of a listing with a part of another kind")
+            raise ProtocolError("unexpected field type in listing entry")
     return offset
 
 
 def _read_cbor_argument(data: bytes, offset: int) -> tuple[int, int]:
-    """The number in the head (RFC 8949, section 3) at `at`, and where the head ends. Raises
-    `ProtocolError`, `IndexError`."""
+    """Return the argument of the CBOR head at `offset`, and the offset after it.
+
+    See RFC 8949, section 3. Raises `ProtocolError` or `IndexError`.
+    """
     info = data[offset] & 0x1F
     if info < 24:
         return info, offset + 1
@@ -156,30 +162,30 @@ def _read_cbor_argument(data: bytes, offset: int) -> tuple[int, int]:
     end = offset + 1 + _CBOR_ARGUMENT_BYTES[info]
     number = int.from_bytes(data[offset + 1 : end], "big")
     if number < (24 if info == 24 else 1 << 4 * _CBOR_ARGUMENT_BYTES[info]):
-        raise ProtocolError("a number in a listing that is not in its shortest form")
+        raise ProtocolError("non-canonical integer in listing")
     return number, end
 
 
 def listing_digest(data: bytes) -> str:
-    """The hex digits of a tree's digest: BLAKE3-256 of its listing."""
+    """Return the hex BLAKE3-256 of an encoded listing, which is the digest of the tree."""
     return blake3(data).hexdigest()
 
 
 def read_listing(file: DiskFile, manifest: Manifest) -> Listing:
-    """The listing at the head of a tree's content. Raises `IntegrityError`."""
+    """Read and verify the listing at the start of `file`. Raises `IntegrityError`."""
     return verify_listing(file.read_at(0, manifest.listing_size), manifest)
 
 
 def verify_listing(raw: bytes, manifest: Manifest) -> Listing:
-    """The listing in `raw`, if it is the one of the manifest. Raises `IntegrityError`."""
+    """Decode `raw`, raising `IntegrityError` unless it is valid and matches `manifest`."""
     if f"tree:{listing_digest(raw)}" != manifest.digest:
-        raise IntegrityError("a tree's listing is not the one its digest names")
+        raise IntegrityError("directory listing does not match the digest in the manifest")
     try:
         listing = decode_listing(raw)
     except ProtocolError as error:
-        raise IntegrityError(f"a tree's listing is not valid: {error.message}") from error
+        raise IntegrityError(f"invalid directory listing: {error.message}") from error
     if manifest.listing_size + listing.content_size != manifest.size:
-        raise IntegrityError("a tree's listing does not fit its size")
+        raise IntegrityError("directory listing does not match the size in the manifest")
     return listing
 
 
@@ -189,7 +195,7 @@ def _sort_key(entry: TreeEntry) -> list[bytes]:
 
 def _validate_listing(listing: Listing) -> None:
     if len(listing.entries) > MAX_ENTRIES:
-        raise ProtocolError(f"a tree of more than {MAX_ENTRIES} entries")
+        raise ProtocolError(f"too many entries (limit {MAX_ENTRIES})")
     previous: list[bytes] = []
     directories = 0
     for entry in listing.entries:
@@ -199,19 +205,19 @@ def _validate_listing(listing: Listing) -> None:
         for part in parts:
             _validate_name(part, entry.path)
         if previous and parts <= previous:
-            raise ProtocolError(f"a listing out of order, or with {entry.path!r} twice")
-        # Sorted by components, what lies below an entry comes right after it.
+            raise ProtocolError(f"duplicate or out-of-order entry: {entry.path!r}")
+        # Because of the sort order, an entry's descendants would immediately follow it.
         if previous and parts[: len(previous)] == previous:
-            raise ProtocolError(f"{entry.path!r} lies below an entry that is no folder")
+            raise ProtocolError(f"entry is nested under another entry: {entry.path!r}")
         if isinstance(entry, SymlinkEntry):
             validate_symlink(entry)
         previous = parts
     if directories > MAX_DIRECTORIES:
-        raise ProtocolError(f"a tree of more than {MAX_DIRECTORIES} folders")
+        raise ProtocolError(f"too many directories (limit {MAX_DIRECTORIES})")
 
 
 def _count_common_parents(path: list[bytes], other: list[bytes]) -> int:
-    """How many folders two paths begin with in common."""
+    """Return the number of leading directories that two paths share."""
     count = 0
     for name, other_name in zip(path[:-1], other[:-1], strict=False):
         if name != other_name:
@@ -222,16 +228,17 @@ def _count_common_parents(path: list[bytes], other: list[bytes]) -> int:
 
 def _validate_name(name: bytes, path: bytes) -> None:
     if name in (b"", b".", b"..") or b"\0" in name or len(name) > MAX_NAME_BYTES:
-        raise ProtocolError(f"{path!r} is not a plain relative path")
+        raise ProtocolError(f"invalid relative path: {path!r}")
 
 
 def validate_symlink(entry: SymlinkEntry) -> None:
-    """Raises `ProtocolError` unless the link leads to a place inside the tree.
+    """Raise `ProtocolError` unless the symlink's target stays inside the tree.
 
-    `..` may stand at the head of a target only: behind a name, which may be a link itself,
-    it could lead anywhere. So every target lies inside, through whatever links it goes."""
+    We allow `..` only at the start of a target. After a name, which might itself be a symlink, it
+    could lead anywhere. This rule keeps every chain of symlinks inside the tree.
+    """
     if entry.target.startswith(b"/") or b"\0" in entry.target:
-        raise ProtocolError(f"the link {entry.path!r} does not lead to a place inside the tree")
+        raise ProtocolError(f"symlink {entry.path!r} points outside the directory")
     levels_up, has_descended, depth = 0, False, entry.path.count(b"/")
     for part in entry.target.split(b"/"):
         if part in (b"", b"."):
@@ -239,6 +246,6 @@ def validate_symlink(entry: SymlinkEntry) -> None:
         if part != b"..":
             has_descended = True
         elif has_descended or levels_up == depth:
-            raise ProtocolError(f"the link {entry.path!r} does not lead to a place inside the tree")
+            raise ProtocolError(f"symlink {entry.path!r} points outside the directory")
         else:
             levels_up += 1

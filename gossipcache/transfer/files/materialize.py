@@ -1,7 +1,7 @@
-"""Puts the content of a task at a path: whole and at once, or not at all.
+"""Write the content of a task to a path atomically, as a file or a directory.
 
-This runs in the process that asks for an export, with the rights of its user. A node has verified
-the content before, and gives it as an open file.
+This runs in the client process, with the permissions of its user. The content arrives as an open
+file that has already been verified.
 """
 
 from __future__ import annotations
@@ -33,37 +33,36 @@ if TYPE_CHECKING:
     from gossipcache.transfer.files.listing import Listing
 
 COPY_STEP_BYTES = 64 * 2**20
-"""Copied between two reports of progress."""
+"""How much to copy between progress callbacks."""
 _LINK_UNSUPPORTED_ERRNOS = frozenset(
     (errno.EXDEV, errno.EPERM, errno.EACCES, errno.EOPNOTSUPP, errno.EMLINK, errno.ENOENT,
      errno.ENOSYS, errno.EINVAL)
 )  # fmt: skip
-"""With these errors no hard link can be made. The output is then a copy."""
+"""Errors from link(2) after which we fall back to copying."""
 
 CopyMethod = Literal["link", "reflink", "copy"]
-"""How an output came to its place."""
+"""How the data of a file was transferred to its destination."""
 
 
 @dataclass(frozen=True, slots=True)
 class ContentFile:
-    """The whole content of a task in an open file."""
+    """An open file that holds the complete content of a task, and its metadata."""
 
     file: DiskFile
     size: int
     listing_size: int = 0
-    """Of a folder: the length of the listing, which comes before the files."""
+    """For a directory, the size of the listing that precedes the files."""
     is_tree: bool = False
     is_temporary: bool = False
-    """Whether the file is for this output only, so that a link to it costs nothing."""
+    """Whether the file exists only for this output, so that it may be linked or consumed."""
     executable: bool = False
-    """Of a file: whether it is a program."""
     times: bytes = b""
-    """The modification times of the files, packed."""
+    """The modification times of the files, encoded by `pack_mtimes`."""
     verified_mtime_ns: int | None = None
-    """See `FetchResult`."""
+    """The file's mtime when the node verified it, used to detect later writes."""
 
     def mtimes_ns(self, options: OutputOptions, count: int) -> Iterator[int | None]:
-        """The time for each of `count` files. None: the time of the export."""
+        """Return the mtime to set on each of `count` files, with None for the current time."""
         known = unpack_mtimes(self.times, count) if options.times else []
         return iter(known) if known else repeat(None, count)
 
@@ -72,7 +71,7 @@ def check_unmodified(file: DiskFile, verified_mtime_ns: int | None) -> None:
     """Raise `IntegrityError` if `file` was written to since the node verified it."""
     if verified_mtime_ns is not None and file.stat().mtime_ns != verified_mtime_ns:
         raise IntegrityError(
-            "cannot export the content: the cached file was modified during the export",
+            "cannot export: the cached file was modified during the export",
             "do not write to files that were imported or exported with --link, and try again",
         )
 
@@ -87,8 +86,11 @@ def place(
     link: bool = False,
     progress: OnBytesDone = ignore_progress,
 ) -> CopyMethod:
-    """Puts the content at `target`. With `link`: as a hard link if that is possible. Raises
-    `Conflict`, `NoSpace`, `NotPermitted`, `UsageError`. `token` is a unique text."""
+    """Write `content` to `target`, and return the method that was used.
+
+    With `link`, a file is hard-linked if possible. `token` must be unique, as it names the staging
+    directory. Raises `Conflict`, `NoSpace`, `NotPermitted` or `UsageError`.
+    """
     try:
         if content.is_tree:
             _materialize_tree(disk, content, target, options, token=token, progress=progress)
@@ -96,8 +98,8 @@ def place(
         return _materialize_file(disk, content, target, options, token, link, progress)
     except NoSpace as error:
         raise NoSpace(
-            f"{format_size(content.size)} do not fit on the disk of {target.parent}",
-            "free space there, or name an output on another disk",
+            f"cannot write {format_size(content.size)} to {target.parent}: not enough disk space",
+            "free up space, or choose an output path on another disk",
         ) from error
 
 
@@ -155,8 +157,10 @@ def copy_range(
     *,
     move: bool = False,
 ) -> None:
-    """Fills the new `file` with `size` bytes of `source` from `start` on. With `move` the source
-    gives back their room."""
+    """Copy `size` bytes at `start` in `source` to the beginning of `file`.
+
+    With `move`, punch holes in `source` along the way to free its disk space.
+    """
     for at in range(0, size, COPY_STEP_BYTES):
         count = min(COPY_STEP_BYTES, size - at)
         file.copy_from(source, start + at, count, at)
@@ -174,9 +178,11 @@ def _materialize_tree(
     token: str,
     progress: OnBytesDone,
 ) -> None:
-    """Writes a folder into the folder at `target`, links followed. Where there is none, the folder
-    is new. Raises `Conflict` before anything is written."""
-    # Imported here, since commands that export a single file start faster without this module.
+    """Unpack a directory into `target`, which is created unless it resolves to a directory.
+
+    Conflicts are detected before anything is written.
+    """
+    # Imported lazily to speed up the start of single-file exports.
     from gossipcache.transfer.files.listing import (
         DirectoryEntry,
         FileEntry,
@@ -202,12 +208,12 @@ def _materialize_tree(
                 attributes = FileAttributes(entry.executable, next(mtimes_ns))
                 with closing(output.create(parts_of(entry.path), attributes)) as file:
                     file.truncate(entry.size)
-                    # A large folder needs its room only once.
+                    # Consuming a temporary source avoids needing twice the disk space.
                     copy_range(
                         file, content.file, start, entry.size, progress, move=content.is_temporary
                     )
                 start += entry.size
-        # Links come last, so that nothing is written through one.
+        # Create symlinks last, so that we never write through one.
         for entry in entries:
             if isinstance(entry, SymlinkEntry):
                 output.symlink(decode_path(entry.target), parts_of(entry.path))
@@ -219,8 +225,11 @@ def _materialize_tree(
 def reserve_tree(
     disk: Disk, listing: Listing, target: PurePath, options: OutputOptions, *, token: str
 ) -> tuple[StagedOutput, PathParts]:
-    """An output with a place for all that is in a folder, and where the folder stands in it. The
-    caller closes the output. Raises `Conflict` with the names of all files that are in the way."""
+    """Open an output and reserve every path in `listing` under `target`.
+
+    Returns the output, which the caller must close, and the path of the tree's root within it.
+    Raises `Conflict` if existing files are in the way.
+    """
     from gossipcache.transfer.files.listing import DirectoryEntry, FileEntry, SymlinkEntry
 
     kinds: dict[type, EntryKind] = {
@@ -245,7 +254,9 @@ def reserve_tree(
 
 
 def open_scratch_output(disk: Disk, target: PurePath, token: str) -> StagedOutput:
-    """An empty output on the file system of `target`. Its `spare_file` can take content that the
-    node's store has no room for."""
+    """Open an empty output on the file system of `target`.
+
+    Its `create_scratch_file` provides space for a download that is too large for the store.
+    """
     directory = target if is_directory(disk, target) else target.parent
     return StagedOutput(disk, directory, OutputOptions(), token=token)

@@ -1,6 +1,6 @@
-"""The modification times of a task's files, as its manifest has them.
+"""A compact encoding of file modification times for manifests.
 
-They are no part of the digest: the same content with other times is the same task.
+Modification times are not covered by the content digest, so they do not affect a task's identity.
 """
 
 from __future__ import annotations
@@ -16,9 +16,11 @@ _MAX_TIMESTAMP_NS = 2**63
 
 
 def pack_mtimes(times_ns: Sequence[int]) -> bytes:
-    """The times in at most `MAX_PACKED_BYTES`: exact if possible, else in milliseconds or seconds.
-    Empty if that is still too much, as with thousands of files of different age. Also empty if a
-    time is centuries away."""
+    """Encode times in at most `MAX_PACKED_BYTES`, rounding to milliseconds or seconds if needed.
+
+    Returns empty bytes if they are still too large, as with thousands of distinct times, or if any
+    time is outside the 64-bit nanosecond range.
+    """
     if not _are_in_range(times_ns):
         return b""
     for unit_index, unit_ns in enumerate(_UNITS_NS):
@@ -38,8 +40,10 @@ def pack_mtimes(times_ns: Sequence[int]) -> bytes:
 
 
 def unpack_mtimes(packed: bytes, count: int) -> list[int]:
-    """The times of `count` files in nanoseconds since 1970. Empty if they are not known. `packed`
-    may come from anybody."""
+    """Decode `count` times, in nanoseconds since the epoch, from untrusted input.
+
+    Returns an empty list if `packed` is empty or malformed.
+    """
     with suppress(IndexError, ValueError, ZeroDivisionError, zlib.error):
         unit_ns, rest = _UNITS_NS[packed[0]], packed[_HEADER_BYTES:]
         first = int.from_bytes(packed[1:_HEADER_BYTES], "big", signed=True)
@@ -55,5 +59,5 @@ def unpack_mtimes(packed: bytes, count: int) -> list[int]:
 
 
 def _are_in_range(times_ns: Sequence[int]) -> bool:
-    """Whether the system can set these times."""
+    """Return whether every time can be represented as signed 64-bit nanoseconds."""
     return all(-_MAX_TIMESTAMP_NS <= time < _MAX_TIMESTAMP_NS for time in times_ns)

@@ -1,4 +1,4 @@
-"""A folder as a tar archive that is the same for every node."""
+"""Present a stored directory as a reproducible tar archive, without writing one to disk."""
 
 from __future__ import annotations
 
@@ -19,46 +19,46 @@ from gossipcache.transfer.files.listing import (
 )
 
 MAX_USTAR_SIZE_BYTES = 8**11
-"""The size of a larger file does not fit into a plain header."""
+"""Files of this size or more need a pax extended header."""
 MAX_SYMLINK_HOPS = 40
-"""How many links are followed to one file, as in Linux."""
+"""The same limit as in Linux."""
 
 
 @dataclass(frozen=True, slots=True)
 class ContentRange:
-    """`size` bytes of the task's content from `offset` on."""
+    """A byte range within the content of a task."""
 
     offset: int
     size: int
     digest: bytes | None = None
-    """BLAKE3-256 of these bytes, where they are a whole file of a tree."""
+    """The BLAKE3-256 digest, if the range is exactly one file of a directory."""
     file: ContentRange | None = None
-    """The whole file, where these bytes are only a part of a file of a tree."""
+    """The enclosing file, if the range is only part of one."""
 
     @property
     def end(self) -> int:
-        """The offset after the last byte."""
+        """The exclusive end offset."""
         return self.offset + self.size
 
     def subrange(self, start: int, stop: int) -> ContentRange:
-        """The bytes from `start` to before `stop` of this file."""
+        """Return the slice `[start:stop]` of this range."""
         if stop - start == self.size:
             return self
         return ContentRange(self.offset + start, stop - start, file=self)
 
 
 class VirtualTar:
-    """A POSIX (pax) tar archive of a tree, of which any range can be read.
+    """A POSIX (pax) tar archive of a directory that supports random access.
 
-    Times, owners and the umask play no part: every node gives the same bytes.
+    Headers omit times and owners and ignore the umask, so every node produces identical bytes.
     """
 
     def __init__(self, listing: Listing, listing_size: int) -> None:
         self.entries = listing.entries
         self._header_offsets = array("Q")
-        """Where the header of each entry begins in the archive."""
+        """The offset of each entry's header in the archive."""
         self._content_offsets = array("Q")
-        """Where the bytes of each entry begin in the task's content."""
+        """The offset of each entry's data in the task's content."""
         at, content = 0, listing_size
         for entry in self.entries:
             self._header_offsets.append(at)
@@ -67,18 +67,20 @@ class VirtualTar:
             at += _header_size(entry) + size + -size % tarfile.BLOCKSIZE
             content += size
         self.served_file_ends: dict[int, bool] = {}
-        """The files (by their offset in the content) whose end was given as a range. True: the
-        digest of the file was verified before."""
+        """Files whose last byte was served in a range request, keyed by content offset.
+
+        The value is True if the file's digest was verified first.
+        """
         self._end = at
         self.size = at + 2 * tarfile.BLOCKSIZE
         self.size += -self.size % tarfile.RECORDSIZE
 
     def find_file(self, path: str) -> ContentRange | None:
-        """The file at `path` in the tree, links followed. None if there is none."""
+        """Return the range of the file at `path`, following symlinks, or None if not found."""
         parts = normpath(encode_path(path)).split(b"/")
         for _ in range(MAX_SYMLINK_HOPS):
-            # No entry lies below another one. So only the last one up to this path can be on the
-            # way to it.
+            # Entries are sorted and never nested, so only the nearest preceding entry can be a
+            # prefix of this path.
             index = bisect_right(self.entries, parts, key=_split_path) - 1
             if index < 0:
                 return None
@@ -96,8 +98,7 @@ class VirtualTar:
         return None
 
     def iter_range(self, start: int, stop: int) -> Iterator[bytes | ContentRange]:
-        """The bytes from `start` to before `stop`: some as they are, others as ranges of the
-        content."""
+        """Yield the slice `[start:stop]` of the archive as literal bytes and content ranges."""
         for at, part in self._iter_segments(start):
             if at >= stop:
                 return
@@ -111,7 +112,7 @@ class VirtualTar:
                 yield part.subrange(low, high)
 
     def _iter_segments(self, start: int) -> Iterator[tuple[int, bytes | ContentRange]]:
-        """The parts from the entry at `start` on, each with its place in the archive."""
+        """Yield (archive offset, segment) pairs, from the entry that contains `start`."""
         for index in range(
             max(0, bisect_right(self._header_offsets, start) - 1), len(self.entries)
         ):
@@ -130,7 +131,7 @@ def _split_path(entry: TreeEntry) -> list[bytes]:
 
 
 def _header_size(entry: TreeEntry) -> int:
-    """The length of `_header(entry)`, in a fraction of the time."""
+    """Return the size of an entry's header, avoiding the cost of building it if possible."""
     target = entry.target if isinstance(entry, SymlinkEntry) else b""
     size = entry.size if isinstance(entry, FileEntry) else 0
     fits_ustar = (entry.path + target).isascii() and size < MAX_USTAR_SIZE_BYTES

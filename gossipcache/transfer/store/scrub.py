@@ -131,8 +131,8 @@ def check_whole(file: DiskFile, manifest: Manifest) -> None:
         state.update(chunk)
     if state.hexdigest() != expected:
         raise IntegrityError(
-            f"the content is not {manifest.digest}, which its manifest says it is",
-            "its publisher made a false statement; name another with --publisher",
+            f"content does not match the digest in its manifest ({manifest.digest})",
+            "the publisher signed an incorrect digest; choose another with --publisher",
         )
 
 

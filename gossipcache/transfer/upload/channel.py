@@ -1,4 +1,4 @@
-"""One channel to a child, for one task."""
+"""Serve one task to one child over a piece channel."""
 
 from __future__ import annotations
 
@@ -39,35 +39,32 @@ from gossipcache.transfer.store.store import Store
 from gossipcache.transfer.upload.super_seeding import SuperSeeder
 
 CHANNEL_IDLE_TIMEOUT_S = 300.0
-"""A channel without requests and pieces is closed after this time."""
 HAVE_INTERVAL_S = 0.1
-"""New pieces are reported together, at most this often. A child without open requests is told at
-once."""
+"""Minimum interval between `Have` messages, except to a child with no pending requests."""
 HAVE_POLL_INTERVAL_S = 30.0
-"""How often to look at a partial task for which no download runs."""
+"""How often to check a partial task for new pieces when it is not being downloaded."""
 MIN_UPLOAD_BYTES_PER_S = 16 * 1024
-"""The channel to a child that receives more slowly is closed."""
+"""Children that receive more slowly than this are disconnected."""
 
 
 class OfferCoordinator:
-    """An `SuperSeeder`, and the channels to wake when it changes."""
+    """Wraps a `SuperSeeder`, and wakes a child's channel when it is due another offer."""
 
     def __init__(self, piece_count: int, start: int) -> None:
         self.core = SuperSeeder(piece_count, start)
         self._wakeups: dict[NodeId, trio.Event] = {}
 
     def record_request(self, child: NodeId, index: int) -> None:
-        """A child asks for a piece."""
         if self.core.record_request(child, index):
             self._wake(child)
 
     def record_have(self, child: NodeId, pieces: int) -> None:
-        """The child gets these pieces (bitmap) from others."""
+        """Record that `child` is getting the bitmap `pieces` from other parents."""
         if self.core.record_have(child, pieces):
             self._wake(child)
 
     async def wait_until_offer_due(self, child: NodeId) -> None:
-        """Returns when the child should be told of more pieces."""
+        """Wait until `child` has used up its offers, or for at most `HAVE_INTERVAL_S`."""
         due = self._wakeups[child] = trio.Event()
         with trio.move_on_after(HAVE_INTERVAL_S):
             await due.wait()
@@ -80,7 +77,7 @@ class OfferCoordinator:
 
 @dataclass(frozen=True, slots=True)
 class ServedTask:
-    """The task of one channel."""
+    """A task that is open for upload on one channel."""
 
     store: Store
     live_pieces: LivePieces
@@ -89,17 +86,17 @@ class ServedTask:
     tree: DigestTree
     file: DiskFile
     initial_entry: StoredTask
-    """The task as it was when the channel began."""
+    """The store's entry at the time the channel was opened."""
 
     @property
     def task_id(self) -> TaskId:
-        """The task's id."""
         return TaskId(self.manifest.task_id)
 
     def current_entry(self) -> StoredTask | None:
-        """The task as it is in the store. None if it was deleted.
+        """Return the store entry to serve from, or None if the task can no longer be served.
 
-        If it has new content or another file, this channel still serves the file that is open.
+        If the task was replaced or moved, we keep serving the open file, provided that it is
+        complete and not linked to a user's file.
         """
         stored = self.store.named(self.task_id, self.manifest_name)
         if stored is not None and stored.place == self.initial_entry.place:
@@ -110,14 +107,16 @@ class ServedTask:
         return self.initial_entry if is_complete else None
 
     def available_pieces(self, stored: StoredTask) -> int:
-        """The pieces that can be served now (bitmap)."""
+        """Return the bitmap of the pieces that can be served right now."""
         live = None if stored.have.complete else self.live_pieces.get_bitmap(self.task_id)
         return stored.have.bits if live is None else live
 
 
 class UploadSession:
-    """One channel with an open task. One trio task reads the child's messages, another one sends.
-    The queue is limited: a child that asks for more than it may is disconnected."""
+    """Handles the requests on one piece channel, with separate tasks to receive and to send.
+
+    The request queue is bounded: a child that exceeds the protocol's limits is disconnected.
+    """
 
     def __init__(
         self,
@@ -138,16 +137,16 @@ class UploadSession:
         self._metrics = metrics
         self._requested_pages: deque[tuple[int, int]] = deque()
         self._requests: dict[int, int] = {}
-        """The requested pieces by request id, in the order of the requests."""
+        """Maps the ID of each pending request to its piece index, in order of arrival."""
         self._announced = 0
-        """The pieces that the child was told of (bitmap)."""
+        """The bitmap of the pieces advertised to the child."""
         self._work_available = trio.Event()
         self._idle = trio.Event()
-        """Set while the child has no open request."""
+        """Set while the child has no pending requests."""
         self._idle.set()
 
     async def run(self, *, follow: bool) -> None:
-        """Serves until the channel or the task ends."""
+        """Serve requests until the channel closes or the task is deleted."""
         is_complete = self._task.initial_entry.have.complete
         super_seeding = (
             is_complete and self._offers is not None and not self._offers.core.is_task_too_small
@@ -173,7 +172,7 @@ class UploadSession:
                 self._handle_message(await self._channel.receive())
                 continue
             if not self._limits.slots.has_uploads_for(self._child):
-                raise trio.EndOfChannel  # It has no open request on any channel.
+                raise trio.EndOfChannel  # The child is idle on all of its channels.
 
     def _handle_message(self, message: Message) -> None:
         match message:
@@ -189,14 +188,14 @@ class UploadSession:
             case DigestPageRequest(level=level, first=first, count=count):
                 self._queue_page_request(level, range(first, first + count))
             case _:
-                raise ProtocolError(f"{type(message).__name__} has no place on a piece channel")
+                raise ProtocolError(f"unexpected message from child: {type(message).__name__}")
         self._work_available.set()
 
     def _queue_piece_request(self, request_id: int, index: int) -> None:
         if index >= self._task.manifest.piece_count or request_id in self._requests:
-            raise ProtocolError("a request for a piece that is not in the task, or a second time")
+            raise ProtocolError("piece index out of range, or duplicate request ID")
         if len(self._requests) >= MAX_OUTSTANDING_REQUESTS:
-            raise ProtocolError(f"more than {MAX_OUTSTANDING_REQUESTS} requests at once")
+            raise ProtocolError(f"too many pending requests (limit {MAX_OUTSTANDING_REQUESTS})")
         self._requests[request_id] = index
         if self._idle.is_set():
             self._idle = trio.Event()
@@ -204,16 +203,16 @@ class UploadSession:
             self._offers.record_request(self._child, index)
 
     def _finish_request(self, lost: int | None = None) -> None:
-        """A request was answered or cancelled, or its piece was `lost` with the channel."""
+        """Update super-seeding state. `lost` is the piece, if the channel failed to deliver it."""
         if self._offers is not None:
             self._offers.core.finish_request(self._child, lost)
 
     def _queue_page_request(self, level: int, pages: range) -> None:
         tree = self._task.tree
         if level >= tree.levels or pages.stop > page_count(tree.piece_count, level):
-            raise ProtocolError("a request for pages that are not in the digest tree")
+            raise ProtocolError("digest tree page out of range")
         if len(self._requested_pages) + len(pages) > MAX_PAGES_PER_REQUEST:
-            raise ProtocolError(f"more than {MAX_PAGES_PER_REQUEST} pages at once")
+            raise ProtocolError(f"too many pending page requests (limit {MAX_PAGES_PER_REQUEST})")
         self._requested_pages.extend((level, index) for index in pages)
 
     async def _send_loop(self, done: trio.CancelScope) -> None:
@@ -237,7 +236,7 @@ class UploadSession:
 
     async def _serve_next_request(self) -> None:
         async with self._limits.upload_slot(self._child, self._notify_queued):
-            stored = self._task.current_entry()  # The turn can come minutes after the request.
+            stored = self._task.current_entry()  # Check again, since the wait can take minutes.
             if stored is None or not self._requests:
                 return
             request_id, index = next(iter(self._requests.items()))
@@ -260,16 +259,14 @@ class UploadSession:
             await self._send_message(PieceQueued(request_id=request_id, is_over=is_dequeued))
 
     async def _send_message(self, message: Message) -> None:
-        """Sends a message while no piece is on its way. Raises `NodeUnreachable` if the child does
-        not take the message in."""
+        """Send a message between pieces. Raises `NodeUnreachable` if the child is not reading."""
         with trio.move_on_after(PIECE_TIMEOUT_S) as scope:
             await self._channel.send(message)
         if scope.cancelled_caught:
-            raise NodeUnreachable("a child takes in no message")
+            raise NodeUnreachable("timed out sending a message to a child")
 
     async def _is_unmodified(self, stored: StoredTask) -> bool:
-        """Whether a file that is linked to a file of the user has not changed since it was
-        verified."""
+        """Return False if the task is linked to a user's file that changed after verification."""
         if stored.linked is None:
             return True
         try:
@@ -287,19 +284,19 @@ class UploadSession:
             throttle = partial(self._throttle, scope) if self._limiter.is_limited else None
             await self._channel.send_piece(request_id, self._task.file, offset, count, throttle)
         if scope.cancelled_caught:
-            raise NodeUnreachable("a child took a piece in too slowly")
+            raise NodeUnreachable("timed out sending a piece to a child")
         self._limits.slots.record_duration(trio.current_time() - started_at)
         self._metrics.count("pieces_sent")
         self._metrics.count("piece_sent_bytes", count)
 
     async def _throttle(self, scope: trio.CancelScope, size_bytes: int) -> None:
-        """Waits for this node's own rate limit. The child is not blamed for this time."""
+        """Wait for our own rate limit, without counting the wait against the child's timeout."""
         remaining_s, scope.deadline = scope.deadline - trio.current_time(), math.inf
         await self._limits.throttle(self._limiter, size_bytes)
         scope.deadline = trio.current_time() + remaining_s
 
     async def _announce_pieces(self) -> None:
-        """Reports all present and new pieces to the child, until all pieces are reported."""
+        """Advertise current and newly arriving pieces until all have been advertised."""
         task_id, total = self._task.task_id, self._task.manifest.piece_count
         while (
             stored := self._task.current_entry()
@@ -312,12 +309,12 @@ class UploadSession:
             for message in make_have_messages(new_pieces, total):
                 await self._channel.send(message)
             self._announced |= new_pieces
-            if not self._idle.is_set():  # else the loop's next turn would be waited for
+            if not self._idle.is_set():  # Avoid a needless trip through the event loop.
                 with trio.move_on_after(HAVE_INTERVAL_S):
                     await self._idle.wait()
 
     async def _offer_pieces(self) -> None:
-        """Tells the child of this node's pieces, a few at a time."""
+        """Advertise pieces a few at a time, as the super-seeder directs."""
         offers, total = self._offers, self._task.manifest.piece_count
         assert offers is not None
         while (

@@ -1,4 +1,4 @@
-"""The parent's side of piece connections."""
+"""The server side of the piece protocol."""
 
 from __future__ import annotations
 
@@ -20,19 +20,20 @@ from gossipcache.transfer.store.store import Store
 from gossipcache.transfer.upload.channel import OfferCoordinator, ServedTask, UploadSession
 
 OPEN_TASK_TIMEOUT_S = 10.0
-"""A channel is closed if no task is opened on it within this time."""
+"""How long a new channel has to send `OpenTask`."""
 MAX_CHANNELS = 1024
-"""Most channels at a time. This limits the number of waiting requests, and with it the memory.
-Further children are refused as `busy`."""
+"""Bounds the memory used by pending requests. Further channels are refused as `busy`."""
 GUARANTEED_CHANNELS_PER_CHILD = 2
-"""Each child may keep this many channels, however many other children come."""
+"""A child's channels are never evicted below this number."""
 DISK_ERROR_COOLDOWN_S = 10.0
-"""After a disk error, a task is refused for this long, so that its children learn the cause."""
+"""How long a task is refused after a read error, so that reconnecting children learn why."""
 
 
 class PieceServer:
-    """Serves any number of channels. Children take turns, within the limits of uploads. Pieces go
-    from the file to the connection without being held in memory."""
+    """Accepts piece channels and serves stored tasks, sharing upload slots fairly among children.
+
+    Pieces are streamed from the file to the connection rather than loaded into memory.
+    """
 
     def __init__(
         self,
@@ -44,8 +45,11 @@ class PieceServer:
         limits: TransferLimits,
         scheduler_time: Callable[[], float],
     ) -> None:
-        """`arrivals`: of this node's `Downloader`, so that new pieces are served immediately.
-        `scheduler_time` returns the time by which to judge expiry, in seconds since 1970."""
+        """Create a server.
+
+        `live_pieces` comes from the node's `Downloader`, so that pieces are served as they arrive.
+        `scheduler_time` returns the Unix time against which expiry is checked.
+        """
         self._scheduler_time = scheduler_time
         self._node_id = node_id
         self._env = env
@@ -54,14 +58,13 @@ class PieceServer:
         self._live_pieces = live_pieces
         self._limits = limits
         self._offers: dict[bytes, OfferCoordinator] = {}
-        """For each manifest: the offers of a complete task with children."""
+        """Super-seeding state by manifest hash, for complete tasks that have children."""
         self._channels: dict[NodeId, dict[trio.CancelScope, None]] = {}
-        """The channels of each child, the oldest first."""
+        """The cancel scopes of each child's channels, oldest first."""
         self._unreadable_until: dict[TaskId, float] = {}
-        """Until when each task is refused after a disk error."""
 
     async def serve(self, channel: PieceChannel) -> None:
-        """Serves one channel until it ends. A child that breaks the protocol is disconnected."""
+        """Serve a channel until it closes, disconnecting the child on a protocol error."""
         self._metrics.count("piece_channels")
         try:
             await self._admit(channel)
@@ -89,8 +92,11 @@ class PieceServer:
                 self._remove_channel(child, scope)
 
     def _evict_channel_for(self, child: NodeId) -> bool:
-        """Closes the oldest channel of the child with the most channels, if it has many. Otherwise
-        a few nodes could keep all others away with idle channels."""
+        """Try to free a channel for `child` by closing the oldest of the greediest child.
+
+        Without this, a few nodes could lock out all others by holding idle channels. Returns
+        whether a channel was closed.
+        """
         greedy = max(self._channels, key=lambda node: len(self._channels[node]))
         if len(self._channels[greedy]) <= max(
             GUARANTEED_CHANNELS_PER_CHILD, len(self._channels.get(child, ())) + 1
@@ -144,7 +150,7 @@ class PieceServer:
     def _join_super_seeding(
         self, task: ServedTask, child: NodeId, request: OpenTaskRequest
     ) -> Iterator[OfferCoordinator | None]:
-        """How to offer a complete task to this child. None: the child does not follow."""
+        """Register `child` for super-seeding within the block. Yield None if it does not apply."""
         stored, name = task.current_entry(), request.manifest_name
         if stored is None or not stored.have.complete or not task.manifest.piece_count:
             yield None
@@ -154,7 +160,7 @@ class PieceServer:
             yield offers if offers is not None and offers.core.has_child(child) else None
             return
         total = task.manifest.piece_count
-        # The publisher begins with the first piece, so that an only child can hash in order.
+        # The publisher starts at piece 0, so that a sole child can hash the content in order.
         is_publisher = stored.signed.publisher == self._node_id
         start = 0 if is_publisher else self._env.rng.randrange(total)
         offers = self._offers.setdefault(name, OfferCoordinator(total, start))
@@ -167,15 +173,14 @@ class PieceServer:
                 self._offers.pop(name, None)
 
     def _find_task(self, request: OpenTaskRequest) -> StoredTask | None:
-        """The task with the manifest that the child names, also if it was replaced. None if it has
-        expired."""
+        """Look up the requested manifest, even if superseded. Return None if it has expired."""
         stored = self._store.named(TaskId(request.task_id), request.manifest_name)
         return None if stored is None or stored.is_expired(self._scheduler_time()) else stored
 
     async def _open_task(
         self, request: OpenTaskRequest, stack: ExitStack
     ) -> ServedTask | TaskRefusalCode:
-        """Returns the task, or the reason why it cannot be served."""
+        """Open the requested task, or return the code with which to refuse it."""
         task_id = TaskId(request.task_id)
         if trio.current_time() < self._unreadable_until.get(task_id, 0.0):
             return "unreadable"
@@ -193,7 +198,7 @@ class PieceServer:
         except IntegrityError as error:
             current = self._store.find(task_id)
             if current is not None and current.suspect:
-                return "busy"  # The node reads the content again. It may still be good.
+                return "busy"  # The content is being verified again, and may turn out to be intact.
             cause = error.__cause__
             is_disk = isinstance(cause, OSError) and not isinstance(cause, FileNotFoundError)
             return "unreadable" if is_disk else "damaged"
@@ -203,7 +208,7 @@ class PieceServer:
         stack.callback(file.close)
         stored = self._find_task(request)
         if stored is None or stored.place != found.place:
-            # The entry says which pieces we have, so it must be that of the open file.
+            # The entry lists the pieces we have, so it must describe the file that we opened.
             return "not_found"
         manifest, name = stored.signed.manifest, stored.manifest_name
         return ServedTask(self._store, self._live_pieces, manifest, name, tree, file, stored)
@@ -213,6 +218,6 @@ async def _receive_open_task(channel: PieceChannel) -> OpenTaskRequest:
     with trio.move_on_after(OPEN_TASK_TIMEOUT_S):
         message = await channel.receive()
         if not isinstance(message, OpenTaskRequest):
-            raise ProtocolError("a piece channel that does not begin with OpenTask")
+            raise ProtocolError("the first message on a piece channel must be OpenTask")
         return message
     raise trio.EndOfChannel

@@ -1,13 +1,14 @@
-"""Which child is sent a piece next, if more children want one than can be served at once.
+"""Fair allocation of upload slots among children.
 
-Sans-IO; times are monotonic seconds.
-- Few uploads share the link at a time, whatever the limit is. So each one ends soon, and its child
-  can pass the piece on. An upload that takes several times longer than usual has a slow child or a
-  slow path. It does not count among the few.
-- The child with the fewest uploads is next; among equals, the one that has waited longest since its
-  last turn. So many channels bring a child no advantage.
-- A child without any upload only has to wait for uploads to other *children*, not for each of their
-  uploads. So a slow child with many channels blocks nobody.
+This module does no I/O. Times are in seconds on the monotonic clock.
+
+- Only a few uploads share the link at once, whatever the configured limit, so that each finishes
+  quickly and its child can pass the piece on. An upload that takes several times the average is
+  limited by its child or path, and no longer counts as active.
+- The child with the fewest running uploads goes next, with ties broken round-robin. Opening more
+  channels therefore gains a child nothing.
+- For a child with no running upload, we count active children rather than active uploads, so that a
+  slow child with many channels cannot block it.
 """
 
 from __future__ import annotations
@@ -22,48 +23,48 @@ T = TypeVar("T", bound=Hashable)
 
 
 TARGET_CONCURRENT_UPLOADS = 4
-"""How many uploads share the link: enough to fill it, and few enough for each to be fast."""
+"""Enough active uploads to saturate the link, but few enough that each one is fast."""
 MAX_UPLOADS_PER_CHILD = 8
-"""Most uploads to one child. Slow uploads pile up, and would otherwise take all slots."""
+"""Keeps the uploads to a slow child from piling up and occupying every slot."""
 SLOW_UPLOAD_FACTOR = 3.0
 INITIAL_SLOW_THRESHOLD_S = 1.0
-"""Used until the first piece was sent."""
+"""Applies until the first upload has been timed."""
 DURATION_EWMA_WEIGHT = 0.2
-"""Weight of the last piece in the moving average of their duration."""
+"""The weight of the newest sample in the moving average of upload durations."""
 
 
 class UploadSlots(Generic[T]):
-    """`total` slots. `T` names one upload. `grant` says which uploads may begin."""
+    """A fair queue for `capacity` upload slots. A value of type `T` identifies an upload."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
-        """May be changed. Running uploads go on, but none begins above the new limit."""
+        """May be changed at any time. Lowering it does not interrupt running uploads."""
         self.waiting = 0
-        """Number of uploads that wait for a slot."""
+        """The number of uploads waiting for a slot."""
         self._waiting: dict[NodeId, deque[T]] = {}
-        """In the order in which children asked, or had their last turn."""
+        """The queued uploads of each child, with children in round-robin order."""
         self._running: dict[tuple[NodeId, T], float] = {}
-        """When each upload got its slot, the oldest first."""
+        """The start time of each running upload, oldest first."""
         self._average_duration_s: float | None = None
         self._running_by_child: Counter[NodeId] = Counter()
 
     @property
     def running(self) -> int:
-        """Number of uploads that have a slot."""
+        """The number of uploads that hold a slot."""
         return len(self._running)
 
     def request(self, child: NodeId, upload: T) -> None:
-        """`upload`, a piece for `child`, needs a slot."""
+        """Queue `upload` for a slot. Call `grant` afterwards."""
         self._waiting.setdefault(child, deque()).append(upload)
         self.waiting += 1
 
     def grant(self, now: float) -> list[T]:
-        """The uploads that get a slot now."""
+        """Assign free slots, and return the uploads that may start."""
         granted: list[T] = []
         active = self._active_children(now)
         while self._waiting and len(self._running) < self.capacity:
             child = min(self._waiting, key=self._running_by_child.__getitem__)
-            # A child with an upload takes no place from a child without one.
+            # A child's extra uploads must not crowd out a child that has none.
             active_count = len(active) if self._running_by_child[child] else len(set(active))
             if (
                 active_count >= TARGET_CONCURRENT_UPLOADS
@@ -82,26 +83,28 @@ class UploadSlots(Generic[T]):
         return granted
 
     def _active_children(self, now: float) -> list[NodeId]:
-        """The children whose uploads share the link, once for each upload that is not slow."""
+        """Return the child of each running upload that has not become slow, with duplicates."""
         threshold_s = self._slow_threshold_s
         running = self._running.items()
         return [child for (child, _), since in running if now < since + threshold_s]
 
     def next_timeout(self, now: float) -> float | None:
-        """When `grant` may start another upload even if none ends before; None: never."""
+        """Return when a running upload becomes slow and `grant` should be retried, or None."""
         if not self._waiting or len(self._running) >= self.capacity:
             return None
         ends = (since + self._slow_threshold_s for since in self._running.values())
         return min((at for at in ends if at > now), default=None)
 
     def record_duration(self, seconds: float) -> None:
-        """A piece was sent in this time. Small answers do not count, since pieces would look slow
-        beside them."""
+        """Add the duration of a piece upload to the moving average.
+
+        Do not record control messages, because they would make every piece look slow.
+        """
         average_s = seconds if self._average_duration_s is None else self._average_duration_s
         self._average_duration_s = average_s + DURATION_EWMA_WEIGHT * (seconds - average_s)
 
     def release(self, child: NodeId, upload: T) -> None:
-        """`upload` has ended, or no longer needs a slot."""
+        """Free the slot of `upload`, or remove it from the queue."""
         if self._running.pop((child, upload), None) is not None:
             self._running_by_child[child] -= 1
             if not self._running_by_child[child]:
@@ -114,7 +117,7 @@ class UploadSlots(Generic[T]):
             del self._waiting[child]
 
     def has_uploads_for(self, child: NodeId) -> bool:
-        """Whether `child` is being sent a piece, or waits for one."""
+        """Return whether `child` has a running or queued upload."""
         return child in self._waiting or child in self._running_by_child
 
     @property

@@ -1,13 +1,13 @@
-"""Core: which pieces a complete parent offers to which child (super-seeding, BEP 16).
+"""Super-seeding (BEP 16): decide which pieces a seed offers to each child.
 
-If all children ask one parent for the same pieces, they have nothing to exchange, and the parent
-sends each piece many times. So a complete parent first tells each child of a few pieces that no
-other child was told of. It tells the child of more as the child asks for them. Each piece is sent
-once before any is sent twice. After that, the parent offers no piece to several children, since
-these now have all pieces between them.
+If all children request the same pieces from a seed, they have nothing to trade, and the seed
+uploads each piece many times. Instead, the seed offers each child a few pieces that no other child
+was offered, and more as the child requests them. Every piece is thus sent once before any is sent
+twice. After that there is no need to offer a piece again, because the children have a full copy
+between them.
 
-A child asks for pieces that were not offered only if no other parent would soon give them
-(`DownloadCore`).
+Offers are advisory: `DownloadCore` requests other pieces when no parent is delivering. This module
+does no I/O.
 """
 
 from __future__ import annotations
@@ -18,44 +18,41 @@ from dataclasses import dataclass, field
 from gossipcache.model.ids import NodeId
 
 OFFER_BATCH_PIECES = 4
-"""How many pieces a child is told of at first, and again when it has asked for all but one of
-them."""
+"""The size of an offer. The next follows when the child has requested all but one piece."""
 SOLE_CHILD_BATCH_PIECES = 16
-"""The same for an only child after its first pieces: enough to fill a link with a long delay."""
+"""The size of later offers to a sole child, which must fill a high-latency link."""
 
 RECENT_REQUESTS_TRACKED = 8
-"""When a child leaves, it may have been the only one with this many pieces."""
+"""How many of a child's last pieces are offered again when it leaves."""
 SLOW_CHILD_ROUNDS = 12
-"""A child is slow if this many requests for each child were settled since its open request began.
-That is three times what a child has waiting here."""
+"""A request is slow once this many others per child have finished since it was made.
+
+This is three times the number of requests that a child keeps pending.
+"""
 MAX_IDLE_POLLS = 5
-"""After this many silent turns, a child is told of other pieces."""
+"""A child that ignores its offer for this many polls is offered different pieces."""
 
 
 @dataclass(slots=True)
 class _ChildOffers:
-    """The pieces offered to one child, and the pieces requested by this child (bitmaps)."""
+    """Super-seeding state for one child. Sets of pieces are bitmaps."""
 
     start: int
-    """Offers begin with the first piece from here on."""
+    """The piece index at which the search for offers starts."""
     offered: int = 0
     last_offer: int = 0
-    """The last offer."""
     requested: int = 0
     elsewhere: int = 0
-    """Pieces that the child has, or will get, from others."""
+    """Pieces that the child has or is getting from other parents."""
     open_requests: int = 0
-    """Requests that wait for an answer."""
     recent_requests: deque[tuple[int, int]] = field(
         default_factory=lambda: deque(maxlen=RECENT_REQUESTS_TRACKED)
     )
-    """The last pieces that the child asked for. With each: how many requests of all children were
-    settled by then."""
+    """Pairs of piece index and the count of finished requests at the time it was requested."""
     channels: int = 1
-    """On how many channels the child follows. After a reconnect, an old channel can live on for a
-    while."""
+    """The number of subscribed channels. An old one can linger after the child reconnects."""
     idle_polls: int = 0
-    """How many times in a row the child had no open request although it knew of pieces."""
+    """Consecutive polls at which the child had unused offers but no pending request."""
 
     @property
     def known(self) -> int:
@@ -67,38 +64,41 @@ class _ChildOffers:
 
 
 class SuperSeeder:
-    """The offers of one complete task to the children of one parent."""
+    """Distributes the pieces of one complete task among the children of a seed."""
 
     def __init__(self, piece_count: int, start: int) -> None:
-        """`start`: the first piece to offer. Each parent begins with another one."""
+        """Offer pieces from index `start`, which should differ between seeds."""
         self._all_pieces = (1 << piece_count) - 1
         self._start = start
         self._unoffered = self._all_pieces
         self._unsent = self._all_pieces
         self._children: dict[NodeId, _ChildOffers] = {}
         self._reoffered = 0
-        """Pieces that were offered a second time, because a slow child was to get them."""
+        """Pieces that were offered a second time because their first recipient was slow."""
         self._finished_requests = 0
-        """Number of requests that were answered or cancelled."""
+        """The number of requests that were served or cancelled."""
 
     @property
     def is_task_too_small(self) -> bool:
-        """Whether every child is told of every piece at once, since there are few."""
+        """Whether all pieces fit in a single offer, which makes super-seeding pointless."""
         return not self._all_pieces >> OFFER_BATCH_PIECES
 
     @property
     def has_sole_child(self) -> bool:
-        """Whether there is only one child, which cannot exchange pieces with others. Children that
-        start together have all arrived when the first pieces were sent."""
+        """Whether there is just one child, with nobody to trade pieces with.
+
+        This is false until the first pieces are sent, to give children that start together time to
+        connect.
+        """
         return len(self._children) <= 1 and self._finished_requests >= OFFER_BATCH_PIECES
 
     @property
     def is_idle(self) -> bool:
-        """Whether no child follows."""
+        """Whether no children are subscribed."""
         return not self._children
 
     def add_child(self, child: NodeId) -> None:
-        """A child follows on one more channel. Its offers begin anew."""
+        """Subscribe a channel of `child`, and reset its offers."""
         previous = self._children.get(child)
         self._reclaim_offers(child)
         self._children[child] = _ChildOffers(
@@ -106,7 +106,7 @@ class SuperSeeder:
         )
 
     def remove_child(self, child: NodeId) -> None:
-        """A child has closed one of its channels."""
+        """Unsubscribe a channel of `child`, and reclaim its offers if that was the last."""
         state = self._children.get(child)
         if state is not None and state.channels > 1:
             state.channels -= 1
@@ -114,24 +114,24 @@ class SuperSeeder:
             self._reclaim_offers(child)
 
     def _reclaim_offers(self, child: NodeId) -> None:
-        """Frees the offers of a child that left. The last pieces of this child are offered again
-        too, since other nodes may not have got them."""
+        """Forget `child`, and make its unused offers available to others.
+
+        Its most recent pieces are offered again too, since it may not have passed them on.
+        """
         state = self._children.pop(child, _ChildOffers(0))
         for index, _ in state.recent_requests:
             self._unsent |= 1 << index
         self._unoffered |= (state.offered | state.requested) & self._unsent
 
     def has_child(self, child: NodeId) -> bool:
-        """Whether this child follows."""
         return child in self._children
 
     def has_offered_all(self, child: NodeId) -> bool:
-        """Whether this child knows that the parent has every piece."""
+        """Return whether there is nothing left to offer to `child`."""
         return child not in self._children or self._children[child].known == self._all_pieces
 
     def record_request(self, child: NodeId, index: int) -> bool:
-        """A child asks for a piece. Returns whether the child should be told of more pieces at
-        once."""
+        """Record a request for piece `index`. Return whether `child` needs a new offer."""
         self._unsent &= ~(1 << index)
         self._unoffered &= ~(1 << index)
         state = self._children.get(child)
@@ -143,8 +143,7 @@ class SuperSeeder:
         return state.needs_offer
 
     def record_have(self, child: NodeId, pieces: int) -> bool:
-        """A child gets these pieces (bitmap) from others. Returns whether it should be told of more
-        at once."""
+        """Record pieces that `child` gets elsewhere. Return whether it needs a new offer."""
         state = self._children.get(child)
         if state is None:
             return False
@@ -152,20 +151,24 @@ class SuperSeeder:
         return state.needs_offer
 
     def finish_request(self, child: NodeId, lost: int | None = None) -> None:
-        """A request was answered or cancelled. If the connection broke instead, `lost` is the piece
-        that did not arrive; it is offered to others."""
+        """Record that a request was served, was cancelled, or failed.
+
+        If it failed, `lost` is the index of the undelivered piece, which is offered again.
+        """
         self._finished_requests += 1
         if lost is not None:
             self._unsent |= 1 << lost
             self._unoffered |= 1 << lost
         state = self._children.get(child)
-        if state is not None and state.open_requests:  # Else it is from before a reconnect.
+        if state is not None and state.open_requests:  # It may predate a reconnect.
             state.open_requests -= 1
 
     def next_offer(self, child: NodeId) -> int:
-        """The pieces (bitmap) that a child is told of now: after a request, or some time after the
-        last offer. A child that asks for none of the offered pieces does not need them, and is
-        offered others."""
+        """Return the bitmap of the pieces to offer to `child` now, which may be 0.
+
+        Call this after requests and periodically. If a child keeps ignoring its offer, we assume
+        that it does not need those pieces, and offer others.
+        """
         state = self._children.get(child)
         if state is None:
             return 0
@@ -177,7 +180,7 @@ class SuperSeeder:
 
     def _build_offer(self, state: _ChildOffers) -> int:
         if state.last_offer and not state.last_offer & ~state.elsewhere:
-            # Another parent gives the same pieces a moment earlier. So this one goes on elsewhere.
+            # Another seed is offering the same pieces just ahead of us, so jump elsewhere.
             count = self._all_pieces.bit_length()
             state.start = (state.start + count * 2 // 5) % count
         pieces = 0
@@ -194,9 +197,11 @@ class SuperSeeder:
         return pieces
 
     def _find_candidates(self, state: _ChildOffers) -> int:
-        """The pieces that a child may be told of. First come pieces without any offer, then pieces
-        without any request, then pieces that slow children wait for. An only child is offered
-        all."""
+        """Return the pieces that may be offered to a child.
+
+        Prefer pieces that were never offered, then those never requested, then those held up by a
+        slow child. A sole child may be offered any piece.
+        """
         if not self._unoffered & ~state.known:
             self._unoffered |= self._unsent & ~state.known
         candidates = self._unoffered & ~state.known
@@ -206,8 +211,10 @@ class SuperSeeder:
         return self._unoffered & ~state.known
 
     def _reclaim_delayed_pieces(self) -> int:
-        """Pieces (bitmap) that are on their way to slow children, each only once. Others cannot get
-        them from there soon."""
+        """Return the pieces in transit to slow children, which cannot pass them on soon.
+
+        Each piece is returned at most once.
+        """
         threshold = SLOW_CHILD_ROUNDS * len(self._children)
         late = 0
         for state in self._children.values():

@@ -328,14 +328,14 @@ def test_a_pinned_digest_is_checked_also_for_content_that_is_here(
         world.machines["n1"].put_file("other", b"")
         await world.run_on("n1", lambda node: node.export(exporting("report", "unpinned")))
         pinned = ExportRequest(query("report", digest=claimed), DATA_DIR / "pinned")
-        with pytest.raises(IntegrityError, match="which its manifest says it is"):
+        with pytest.raises(IntegrityError, match="does not match the digest"):
             await world.run_on("n1", lambda node: node.export(pinned))
         assert read(world, "n1", "pinned") is None
-        with pytest.raises(IntegrityError, match="which its manifest says it is"):
+        with pytest.raises(IntegrityError, match="does not match the digest"):
             async with world.node("n1").open_reader(pinned.task) as reader:
                 await reader.read(0, 1)
         world.machines["n2"].disk.make_dirs(DATA_DIR)
-        with pytest.raises(IntegrityError, match="which its manifest says it is"):
+        with pytest.raises(IntegrityError, match="does not match the digest"):
             await world.run_on("n2", lambda node: node.export(pinned))
         assert world.node("n2").list_tasks() == (), "such content takes no room"
 
@@ -358,7 +358,7 @@ def test_ranges_come_early_but_never_add_up_to_content_with_another_digest(
                     await reader.read(index * PIECE_BYTES, PIECE_BYTES)
                     got.append(index)
 
-        with pytest.raises(IntegrityError, match="which its manifest says it is"):
+        with pytest.raises(IntegrityError, match="does not match the digest"):
             await read_backwards()
         assert got[:1] == [pieces - 1], "the end of the file came before the rest"
         assert len(got) < pieces

@@ -497,7 +497,7 @@ def test_without_its_index_a_store_still_checks_content_against_its_cid(is_true:
     shop.download(NEW, signed, [0, 1, 2])
     damage_index(shop)
     shop.reopen()
-    with nullcontext() if is_true else pytest.raises(IntegrityError, match="false statement"):
+    with nullcontext() if is_true else pytest.raises(IntegrityError, match="incorrect digest"):
         shop.store.verify(signed.task_id)
     assert shop.store.require(signed.task_id).complete is is_true
 

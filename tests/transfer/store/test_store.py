@@ -255,7 +255,7 @@ def test_a_publisher_that_names_a_false_digest_is_found_out(shop: Shop) -> None:
     lie = manifest_for(content, cid=cid, digest=cid)
     shop.store.begin(lie, tree_of(content))
     shop.download(content, lie, [0, 1])
-    with pytest.raises(IntegrityError, match="which its manifest says it is"):
+    with pytest.raises(IntegrityError, match="does not match the digest"):
         shop.store.finish(lie.task_id)
     assert not shop.store.require(lie.task_id).complete
 
@@ -322,7 +322,7 @@ def test_a_later_manifest_with_another_digest_is_checked_anew(shop: Shop) -> Non
         manifest_for(content, generation=2, digest=f"sha256:{0:064}"), tree_of(content)
     )
     assert not shop.store.require(TASK).complete
-    with pytest.raises(IntegrityError, match="false statement"):
+    with pytest.raises(IntegrityError, match="incorrect digest"):
         shop.store.finish(TASK, check_digest=True)
 
 
