@@ -115,7 +115,7 @@ def test_the_caller_writes_a_folder_too(fake: Served, folder: Path, stands: bool
     assert (target / "sub" / "run").read_bytes() == b"2" * 5000
     assert (target / "sub" / "run").stat().st_mode & 0o777 == 0o750
     assert (target / "sub" / "mine").exists() is stands
-    with pytest.raises(Conflict, match="3 files exist"):
+    with pytest.raises(Conflict, match="3 files already exist"):
         put_out(fake, target)
     assert os.listdir(folder) == ["out"]
     assert sorted(os.listdir(target)) == ["a", "link", "sub"]

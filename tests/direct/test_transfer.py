@@ -8,6 +8,7 @@ import os
 import queue
 import socket
 import ssl
+import struct
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -166,7 +167,7 @@ def test_a_file_arrives_and_the_code_ends(tmp_path: Path, size: int) -> None:
     assert (tmp_path / "copy").stat().st_mode & 0o777 == 0o755
     assert (result["size"], result["resumed_bytes"]) == (size, 0)
     assert sender.result() == "127.0.0.1"
-    with pytest.raises(TaskNotFound, match="nobody waits for this code any more"):
+    with pytest.raises(TaskNotFound, match="expired or was already used"):
         get(sender.code, tmp_path / "second")
     assert sorted(os.listdir(tmp_path)) == ["copy", "program"]
 
@@ -217,7 +218,7 @@ def test_files_in_the_way_are_told_before_the_rest_comes(tmp_path: Path) -> None
     (target / "photos" / "a").write_text("mine")
     (target / "photos" / "b").write_text("mine")
     sender = send(photos)
-    with pytest.raises(Conflict, match="a exists"):
+    with pytest.raises(Conflict, match="a already exists"):
         get(sender.code, target / "photos", stop_at(3), merge=True)
     assert sorted(os.listdir(target / "photos")) == ["a", "b"]
     result = get(sender.code, target / "photos", overwrite=True, merge=True)
@@ -276,7 +277,7 @@ def test_the_receiver_is_told_of_a_changed_file_whose_name_is_no_text(tmp_path: 
             file.write_bytes(b"other")
 
     sender = send(file, change)
-    with pytest.raises(SourceChanged, match=r"caf\? changed while it was read"):
+    with pytest.raises(SourceChanged, match=r"caf\? changed"):
         get(sender.code, tmp_path / "copy")
     with pytest.raises(SourceChanged):
         sender.result()
@@ -310,7 +311,7 @@ def test_a_full_disk_ends_it_and_leaves_nothing(
     made_file(tmp_path / "file", 3 * PART_BYTES)
     sender = send(tmp_path / "file")
     monkeypatch.setattr(OsDisk, "free_bytes", lambda *_: PART_BYTES)
-    with pytest.raises(NoSpace, match=r"12\.0 MiB do not fit"):
+    with pytest.raises(NoSpace, match=r"12\.0 MiB"):
         get(sender.code, tmp_path / "copy")
     assert os.listdir(tmp_path) == ["file"]
     monkeypatch.undo()
@@ -330,7 +331,7 @@ def test_who_has_another_code_gets_nothing(tmp_path: Path) -> None:
     made_file(tmp_path / "file", 10)
     sender = send(tmp_path / "file")
     wrong = TransferCode(bytes(16), sender.code.addresses)
-    with pytest.raises(NotPermitted, match="waits with another one"):
+    with pytest.raises(NotPermitted, match="no longer valid"):
         get(wrong, tmp_path / "copy")
     assert sender.is_waiting
     get(sender.code, tmp_path / "copy")
@@ -395,7 +396,7 @@ def test_no_folder_is_removed_that_another_user_has_put_in_the_way(
     sender = send(tmp_path / "file")
     with monkeypatch.context() as patch:
         patch.setattr(receiving, "staging_dir_name", lambda _token: "moved")
-        with pytest.raises(Conflict, match="in the way"):
+        with pytest.raises(Conflict, match="moved"):
             get(sender.code, tmp_path / "copy")
     assert (tmp_path / "moved" / "work").exists()
     get(sender.code, tmp_path / "copy")
@@ -487,12 +488,12 @@ def test_without_an_output_the_file_keeps_its_name(
     made_file(tmp_path / ".bashrc", 10)
     assert get(send(tmp_path / "file").code, None)["path"] == str(here / "file")
     again = send(tmp_path / "file")
-    with pytest.raises(Conflict, match="file exists"):
+    with pytest.raises(Conflict, match="file already exists"):
         get(again.code, None)
     get(again.code, None, overwrite=True)
     hidden = send(tmp_path / ".bashrc")
     for output in (None, here):
-        with pytest.raises(UsageError, match="hidden name"):
+        with pytest.raises(UsageError, match="hidden file"):
             get(hidden.code, output)
     get(hidden.code, ".bashrc")
     assert sorted(os.listdir(here)) == [".bashrc", "file"]
@@ -504,7 +505,7 @@ def test_a_sender_cannot_write_elsewhere(tmp_path: Path, name: bytes) -> None:
     parcel = SendSource(str(tmp_path / "file"), follow_links=False)
     parcel.offer = msgspec.structs.replace(parcel.offer, name=name)
     sender = Side(partial(run_sender, source=parcel, progress=ignore), ttl_s=0.5)
-    with pytest.raises(ProtocolError, match="a name that no file can have"):
+    with pytest.raises(ProtocolError, match="invalid file name"):
         get(sender.code, tmp_path)
     assert os.listdir(tmp_path) == ["file"]
     with pytest.raises(TimedOut):
@@ -703,7 +704,7 @@ def test_send_keeps_waiting_when_reader_of_pipe_pauses(
     assert sender.said == []
 
 
-@pytest.mark.parametrize(("owner", "step"), [(SendSource, "check"), (receiving, "place")])
+@pytest.mark.parametrize(("owner", "step"), [(SendSource, "check_unchanged"), (receiving, "place")])
 def test_transfer_keeps_connection_when_step_outlasts_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, idle_timeout_s: float, owner: Any, step: str
 ) -> None:
@@ -796,3 +797,18 @@ def test_get_keeps_earlier_output_when_its_cleanup_was_interrupted(
     get(send(tmp_path / "second").code, tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == second
     assert (tmp_path / "moved").read_bytes() == first
+
+
+def test_connect_omits_firewall_hint_when_connection_is_reset(tmp_path: Path) -> None:
+    def accept_and_reset(server: socket.socket) -> None:
+        with server.accept()[0] as connection:
+            connection.recv(1)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+    session = partial(run_receiver, output=str(tmp_path), options=OutputOptions(), progress=ignore)
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
+        pool.submit(accept_and_reset, server)
+        code = TransferCode(bytes(16), (Address(*server.getsockname()),))
+        with pytest.raises(NodeUnreachable) as raised:
+            connect_and_run(code, session, ignore, "check the firewall")
+    assert "firewall" not in raised.value.hint

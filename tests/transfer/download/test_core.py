@@ -174,7 +174,7 @@ def test_a_lone_frozen_parent_is_given_up_at_last_and_tried_again() -> None:
     swarm = Swarm(3, {A: FakeParent(freezes_at=0.15)}).start()
     swarm.at(60.0, ParentsAssigned((A,)))
     swarm.run(until=59.0)
-    assert swarm.dropped == {A: "it stopped sending"}
+    assert swarm.dropped == {A: "stopped sending data"}
 
 
 def test_a_slow_parent_that_keeps_sending_is_not_given_up() -> None:
@@ -592,7 +592,7 @@ def test_a_parent_that_no_longer_says_that_requests_are_queued_has_stalled() -> 
     assert core.next_timeout() == 8.0 + PARENT_STALL_TIMEOUT_S
     assert dropped_by(core.handle_timeout(8.0 + PARENT_STALL_TIMEOUT_S)) == []
     dropped = core.handle_timeout(8.0 + PIECE_TIMEOUT_S)
-    assert dropped_by(dropped) == [DropParent(A, "it stopped sending")]
+    assert dropped_by(dropped) == [DropParent(A, "stopped sending data")]
     assert not any(isinstance(effect, OpenParent) for effect in dropped), "there is a pause"
     assert [fault.cause for fault in core.collect_faults(8.0 + PIECE_TIMEOUT_S)] == ["silent"]
 
@@ -626,7 +626,7 @@ def test_a_parent_that_queues_requests_for_ever_is_given_up() -> None:
     )
     assert swarm.dropped == {}
     swarm.run(until=PARENT_QUEUE_TIMEOUT_S + 3.0)
-    assert swarm.dropped == {A: "requests waited in its queue for too long"}
+    assert swarm.dropped == {A: "timed out waiting for an upload slot"}
 
 
 def test_parents_that_queue_requests_for_ever_delay_nobody_with_an_honest_one() -> None:

@@ -278,7 +278,7 @@ async def test_the_schedulers_hear_of_a_parent_without_the_task_but_not_of_a_bus
     swarm = FakeSwarm(without.node_id, busy.node_id, holder(board, "d").node_id)
     await child.downloader.download(SIGNED, swarm)
     assert is_whole(child)
-    assert set(swarm.failures) == {(without.node_id, "it does not serve the task (not_found)")}
+    assert set(swarm.failures) == {(without.node_id, "refused to serve the task (not_found)")}
 
 
 async def test_a_parent_with_room_for_one_channel_only_gives_all_by_that(
@@ -349,7 +349,7 @@ async def test_when_a_parent_dies_the_rest_comes_from_another(
         swarm.assign(second.node_id)
     assert is_whole(child)
     assert child.metrics.value("pieces_received") == 21
-    assert swarm.failures[0] == (first.node_id, "the connection broke")
+    assert swarm.failures[0] == (first.node_id, "connection lost")
     failed = {report.parent for report in swarm.reports if report.failures}
     assert failed == {first.node_id}, "the schedulers hear of it"
 
@@ -493,7 +493,7 @@ async def test_a_download_that_nobody_gives_anything_ends(
     frozen = Wire(piece_s=0.1)
     parent = holder(board, "a", frozen)
     frozen.frozen = True
-    with pytest.raises(NodeUnreachable, match="gives anything"), trio.fail_after(60):
+    with pytest.raises(NodeUnreachable, match="no node is sending"), trio.fail_after(60):
         await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
 
 

@@ -277,7 +277,7 @@ def test_a_folder_of_another_user_with_the_number_of_the_hidden_one_is_not_used(
     with closing(StagedOutput(os_shop.disk, os_shop.root, options, token="t")) as out:
         out.reserve([((name, "file"), "file") for name in folders])
         os.chown(root / folders[0] / ".gossipcache-t.part", 12345, 12345)
-        with pytest.raises(Conflict, match="another folder was put at"):
+        with pytest.raises(Conflict, match="replaced"):
             out.create((folders[0], "file"))
 
 
@@ -446,11 +446,11 @@ def test_a_folder_and_a_device_are_never_replaced_by_a_file(os_shop: Shop) -> No
     (root / "folder").mkdir()
     (root / "link").symlink_to("folder")
     for name in ("folder", "link"):
-        with pytest.raises(Conflict, match="is a folder, and the task is a file") as raised:
+        with pytest.raises(Conflict, match="is a directory") as raised:
             output(os_shop, name, overwrite=True)
         assert str(root / name / "NAME") in raised.value.hint
     os.mkfifo(root / "pipe")
-    with pytest.raises(Conflict, match="is not a file"):
+    with pytest.raises(Conflict, match="not a regular file"):
         output(os_shop, "pipe", overwrite=True)
     with pytest.raises(UsageError, match="does not exist"):
         output(os_shop, "no/such/folder")

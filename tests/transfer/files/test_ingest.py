@@ -53,7 +53,7 @@ def test_a_large_file_is_read_by_several_threads(os_shop: Shop, want_sha256: boo
         path,
         piece_size=PIECE,
         want_sha256=want_sha256,
-        lanes=ThreadWorkerPool().serial_worker,
+        new_worker=ThreadWorkerPool().serial_worker,
     )
     assert os_shop.read(staging.data) == content
     assert ingested.tree.digests == tree_of(content).digests
@@ -102,7 +102,7 @@ def test_a_disk_that_is_full_at_the_end_of_a_large_file_ends_the_import(
             os_shop.store.stage(),
             path,
             piece_size=PIECE,
-            lanes=ThreadWorkerPool().serial_worker,
+            new_worker=ThreadWorkerPool().serial_worker,
         )
 
 
@@ -142,7 +142,7 @@ def test_a_file_that_changes_while_it_is_read_is_refused(
         while pending:
             pending.pop()(path)
 
-    with pytest.raises(SourceChanged, match="file changed while it was read"):
+    with pytest.raises(SourceChanged, match="file changed"):
         ingest(
             os_shop.disk, os_shop.store.stage(), path, piece_size=PIECE, link=link, progress=meddle
         )

@@ -87,7 +87,7 @@ def test_a_home_is_not_imported_by_its_name(os_shop: Shop, folder: Path) -> None
     ingested, data, _ = take_in(os_shop, folder)
     assert "node.key" in names(ingested, data)
     (folder / "node.lock").touch()
-    with pytest.raises(UsageError, match="is the home of a node"):
+    with pytest.raises(UsageError, match="home directory"):
         take_in(os_shop, folder)
 
 
@@ -127,9 +127,9 @@ def test_what_an_interrupted_export_has_left_is_skipped(os_shop: Shop, folder: P
 @pytest.mark.parametrize(
     ("target", "cause"),
     [
-        ("/etc/passwd", "has an absolute path"),
-        ("../outside", "leads out of the folder"),
-        ("sub/../../outside", "leads out of the folder"),
+        ("/etc/passwd", "absolute path"),
+        ("../outside", "outside the directory"),
+        ("sub/../../outside", "outside the directory"),
     ],
 )
 def test_a_link_that_leads_out_is_refused_with_the_flag_that_helps(
@@ -157,8 +157,8 @@ def test_links_are_followed_if_asked(os_shop: Shop, folder: Path) -> None:
 
 
 def test_links_that_lead_nowhere_or_in_a_circle_are_refused(os_shop: Shop, folder: Path) -> None:
-    circle = "contains the link"
-    for target, why in (("nothing", "leads nowhere"), ("..", circle), (".", circle)):
+    circle = "ancestor"
+    for target, why in (("nothing", "does not exist"), ("..", circle), (".", circle)):
         (folder / "sub" / "bad").symlink_to(target)
         with pytest.raises(UsageError, match=why):
             take_in(os_shop, folder, follow_links=True)

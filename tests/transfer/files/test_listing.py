@@ -164,7 +164,7 @@ def test_a_short_listing_cannot_make_any_number_of_folders(
     if limit == 4:
         build_listing(files)
         return
-    with pytest.raises(ProtocolError, match="more than 3 folders"):
+    with pytest.raises(ProtocolError, match="too many directories"):
         build_listing(files)
 
 

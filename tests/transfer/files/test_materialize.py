@@ -179,7 +179,9 @@ def test_files_in_the_way_are_all_named_and_replaced_only_on_demand(
     for name in ("a file with spaces", "sub/run.sh", "sub/link", "sub/mine"):
         (target / name).write_bytes(b"mine")
     before = seen(target)
-    with pytest.raises(Conflict, match=r"3 files exist in .*: a file .*, sub/link, sub/run\.sh"):
+    with pytest.raises(
+        Conflict, match=r"3 files already exist in .*: a file .*, sub/link, sub/run\.sh"
+    ):
         put_out(os_shop, target)
     assert seen(target) == before
     put_out(os_shop, target, overwrite=True)
@@ -204,7 +206,9 @@ def test_a_folder_and_a_file_never_replace_each_other(
     else:
         (target / "sub").symlink_to("../other")
     before = os.listdir(target)
-    with pytest.raises(Conflict, match=r" is (a folder|a link|not a folder|not a file)\nhint"):
+    with pytest.raises(
+        Conflict, match=r" is (a directory|a symlink|not a directory|not a regular file)\nhint"
+    ):
         put_out(os_shop, target, overwrite=True)
     assert os.listdir(target) == before
     assert os.listdir(other) == []
