@@ -1,6 +1,7 @@
-"""gossipcache: a peer-to-peer file cache with no central index.
+"""A peer-to-peer file cache with no central index.
 
-The library's names are loaded when they are first used, so that the command line starts fast.
+Start with `Cache`, or `AsyncCache` in async programs; `open_node` runs a node inside your process.
+These names are imported lazily, so that the CLI starts quickly.
 """
 
 from __future__ import annotations

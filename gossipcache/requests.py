@@ -1,6 +1,7 @@
-"""The requests of all verbs: the same values in commands, the library, the control API and `Node`.
+"""The request types shared by the CLI, the library, the control API and `Node`.
 
-They are named tuples, since commands load them, and dataclasses take three times as long to load.
+Each option of a file command is declared here, with its default. They are named tuples because the
+CLI imports this module, and dataclasses take three times as long to define.
 """
 
 from __future__ import annotations
@@ -9,75 +10,72 @@ from pathlib import PurePath
 from typing import NamedTuple
 
 MAX_BATCHED_FILE_BYTES = 2**20
-"""Files up to this size can travel together with others."""
+"""Larger files are imported and exported individually rather than in a batch."""
 MAX_BATCH_ENTRIES = 250
-"""So many of them travel together."""
 
 
 class TaskQuery(NamedTuple):
-    """Names a task, and optionally the content that is expected."""
+    """The name of a task, with optional constraints on its content."""
 
     cid: str
     tag: str = ""
     digest: str | None = None
-    """`sha256:…`, `blake3:…` or `tree:…`: only this content is accepted."""
+    """Accept only content with this digest: `sha256:…`, `blake3:…` or `tree:…`."""
     publisher: str | None = None
-    """Node id in hex: only a manifest signed by this node is accepted."""
+    """Accept only a manifest signed by the node with this id, in hex."""
 
 
 class ImportRequest(NamedTuple):
-    """`import`. The content comes as an open file or a stream."""
+    """A request to import content, which is sent separately as a descriptor or a stream."""
 
     path: PurePath | None
-    """What the user calls the source. None for a stream without a name."""
+    """The path of the source as the caller sees it, or None for an anonymous stream."""
     cid: str | None = None
     tag: str = ""
     ttl_s: float | None = None
     copies: int = 1
-    """How many nodes should have all of it, 1 to 1000. The import waits for these copies."""
+    """How many nodes should store a complete copy, from 1 to 1000."""
     pin: bool = False
     link: bool = False
-    """Whether the store may take a hard link to the file, or else a reflink, instead of a copy."""
+    """Whether the store may hard-link or reflink the file instead of copying it."""
     timeout_s: float | None = None
     follow_links: bool = False
-    """Whether links in a folder are replaced by what they point to."""
+    """Whether to import the targets of symlinks in a directory instead of the links."""
     is_tree: bool = False
-    """Whether the stream is a folder (`ingest_tree.tree_parts`)."""
+    """Whether the stream encodes a directory; see `transfer.files.ingest_tree`."""
     replace: bool = False
-    """Whether this content takes the place of other content with the same name."""
+    """Whether to replace different content that has the same name."""
     if_digest: str | None = None
-    """Replace only content with this digest; "none": only if the name is free. Raises `Conflict`
-    otherwise."""
+    """Raise `Conflict` unless the current content has this digest. "none" requires a new name."""
     no_wait: bool = False
-    """Whether to return before there are `copies` copies."""
+    """Whether to return without waiting for `copies` copies."""
     user: int | None = None
-    """The id of the user who asks, if this user may change only what they have published
-    themselves. None for the node's own user and for root."""
+    """The uid of a caller who may modify only their own tasks. None for root and the node's
+    user."""
     executable: bool = False
-    """Whether the file is a program."""
     times: bytes = b""
-    """The modification times of its files, packed by `transfer.files.times`."""
+    """The files' modification times, packed by `transfer.files.mtimes`."""
     needed_by: tuple[bytes, ...] | None = None
-    """As in `signed.manifest.Manifest`."""
+    """The tasks that refer to this one; see `protocol.manifest.Manifest`."""
 
 
 class FetchRequest(NamedTuple):
-    """Asks a node for the whole content of a task, as an open file."""
+    """A request for the complete content of a task as an open file descriptor."""
 
     task: TaskQuery
     local: bool = False
-    """Whether to ask no other node."""
+    """Whether to use only this node's copy."""
     link: bool = False
-    """Whether the caller makes a hard link to the file."""
+    """Whether the caller intends to hard-link the file."""
     umask: int = 0o077
-    """The umask for this link."""
+    """The umask to apply to that link."""
     timeout_s: float | None = None
     sync: bool = False
-    """Whether to wait until the copy of the node is durable."""
+    """Whether to wait until the node's copy is flushed to disk."""
 
 
 class ExportRequest(NamedTuple):
-    """`export` to a path. `path` is absolute; `umask` is that of the user who asks."""
+    """A request to export a task to the absolute `path`, applying the caller's `umask`."""
 
     task: TaskQuery
     path: PurePath
@@ -87,20 +85,23 @@ class ExportRequest(NamedTuple):
     umask: int = 0o077
     timeout_s: float | None = None
     sync: bool = False
-    """Whether to return only when the output would survive a power cut."""
+    """Whether to flush the output to disk before returning."""
     requires_directory: bool = False
-    """Whether the user wrote a slash behind the path. A file is then refused, as by `cp`."""
+    """Whether the path had a trailing slash. Like `cp`, we then refuse to write a file there."""
     times: bool = False
-    """Whether files keep their modification times."""
+    """Whether to restore the files' original modification times."""
 
     @property
     def fetch_request(self) -> FetchRequest:
-        """The node's part of the export."""
+        """The part of the export that the node performs."""
         return FetchRequest(self.task, self.local, self.link, self.umask, self.timeout_s, self.sync)
 
 
 class LimitsChange(NamedTuple):
-    """`limits`: rates in bytes a second, 0 for no limit. What is None stays as it is."""
+    """A change to a node's limits.
+
+    Rates are in bytes per second, and 0 means unlimited. None leaves a limit unchanged.
+    """
 
     upload_rate: int | None = None
     download_rate: int | None = None
@@ -110,7 +111,7 @@ class LimitsChange(NamedTuple):
 
 
 class TaskLimitsChange(NamedTuple):
-    """`limits -i CID`: the same for one task. `reset`: first, what holds for every task."""
+    """A change to one task's limits. `reset` first restores the per-task defaults."""
 
     upload_rate: int | None = None
     download_rate: int | None = None
@@ -118,22 +119,22 @@ class TaskLimitsChange(NamedTuple):
 
 
 class PushRequest(NamedTuple):
-    """`push`: copies a task to chosen nodes."""
+    """A request to copy a task to selected nodes."""
 
     task: TaskQuery
     to: tuple[str, ...]
-    """Names, addresses or ids of nodes, beginnings of ids, `zone=ZONE`, or `all`."""
+    """Node names, addresses, ids or id prefixes, `zone=ZONE`, or `all`."""
     no_wait: bool = False
-    """Whether to return when the nodes have agreed to fetch the content."""
+    """Whether to return as soon as the nodes have agreed to download the content."""
     timeout_s: float | None = None
 
 
 class DeleteRequest(NamedTuple):
-    """`delete`. `force` lets `local` drop the last complete copy of the cluster."""
+    """A request to delete a task. With `local`, `force` allows dropping the last copy."""
 
     task: TaskQuery
     local: bool = False
     force: bool = False
     timeout_s: float = 10.0
     user: int | None = None
-    """As in `ImportRequest`."""
+    """See `ImportRequest.user`."""

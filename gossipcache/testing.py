@@ -1,4 +1,4 @@
-"""Real nodes on this machine, for the tests of programs that use gossipcache."""
+"""Run a real cluster on this machine, to test programs that use gossipcache."""
 
 from __future__ import annotations
 
@@ -23,42 +23,49 @@ from gossipcache.home.directory import Home
 from gossipcache.system.fork_safety import close_in_children, fork_lock
 
 START_TIMEOUT_S = 60.0
-"""How long a start may take on a busy machine."""
+"""Generous, because test machines are often overloaded."""
 LOG_TAIL_BYTES = 2000
 CLEANUP_ATTEMPTS = 100
 
 
 class LocalNode(Cache):
-    """The cache of a node in a process of its own. A test can kill this process."""
+    """A `Cache` whose node runs in a subprocess that tests can kill and restart.
+
+    Attributes:
+        home: The node's home directory, for example to pass to `AsyncCache`.
+        client: A client for the parts of the control API that `Cache` does not cover.
+    """
 
     def __init__(self, home: Path, flags: Mapping[str, object]) -> None:
         super().__init__(home, start=False)
         self.home = home
-        """Its folder, for `AsyncCache(node.home)`."""
         self.client = self._client
-        """Calls what `Cache` does not have; see docs/reference/control-api.md."""
         self._flags = dict(flags)
         self._process: subprocess.Popen[bytes] | None = None
         self._parent_socket: socket.socket | None = None
 
     def __reduce__(self) -> tuple[Callable[..., Cache], tuple[object, ...]]:
-        return Cache, (self.home,)  # another process gets the cache, but not the node's process
+        return Cache, (self.home,)  # The process handle cannot be pickled.
 
     def start(self) -> None:
-        """Starts the node again after `kill`, with the same files, address and members."""
+        """Restart the node after `kill`, with the same files, address and members.
+
+        Raises:
+            NodeUnreachable: If the node does not start.
+        """
         self._spawn()
         self._send_flags()
         self._wait_until_ready()
 
     def kill(self) -> None:
-        """Ends the process at once, as a crash does."""
+        """Kill the node with SIGKILL, to simulate a crash."""
         if self._process is not None and self._parent_socket is not None:
             self._process.kill()
             self._process.wait()
             self._parent_socket.close()
 
     def _spawn(self) -> None:
-        """Starts the process, which loads all modules and then waits for `_run`."""
+        """Start the process, which imports its modules and then waits for `_send_flags`."""
         self.home.mkdir(mode=0o700, exist_ok=True)
         environment = {k: text for k, text in os.environ.items() if not k.startswith("GOSSIPCACHE")}
         command = [sys.executable, "-P", "-m", "gossipcache.testing", str(self.home)]
@@ -79,13 +86,13 @@ class LocalNode(Cache):
         process = self._process
         deadline = time.monotonic() + START_TIMEOUT_S
         while True:
-            running = self._home.read_running_node()  # Written when all of the node has started.
+            running = self._home.read_running_node()  # Written once startup is complete.
             if running is not None and process is not None and running.pid == process.pid:
                 with suppress(NodeUnreachable):
                     return self.client.call("GET", "/v1/status", timeout_s=START_TIMEOUT_S)
             if process is None or process.poll() is not None or time.monotonic() > deadline:
                 log = (self.home / "node.log").read_text(errors="replace")
-                raise NodeUnreachable(f"the node did not start: {log[-LOG_TAIL_BYTES:]}")
+                raise NodeUnreachable(f"cannot start the node: {log[-LOG_TAIL_BYTES:]}")
             time.sleep(0.01)
 
 
@@ -93,22 +100,29 @@ class LocalNode(Cache):
 def cluster(
     nodes: int = 2, settings: Mapping[str, object] | None = None
 ) -> Iterator[list[LocalNode]]:
-    """Starts real nodes on 127.0.0.1 that know each other, and gives the cache of each.
+    """Start a cluster on 127.0.0.1 for the duration of a `with` block.
 
-        with cluster(nodes=2) as (one, two):
-            one.import_bytes(b"data", "name")
-            assert two.read("name") == b"data"
+        with cluster(nodes=2) as (first, second):
+            first.import_bytes(b"data", "name")
+            assert second.read("name") == b"data"
 
-    nodes     How many.
-    settings  Keys as in `config.toml`, as {"store.quota_bytes": "1GiB"}.
+    The nodes and their files are removed afterwards, even if this process is killed.
 
-    The nodes and their files are gone after the block, and also if this process is killed in it.
+    Args:
+        nodes: The number of nodes.
+        settings: Settings for all nodes, by key, such as `{"store.quota_bytes": "1GiB"}`.
+
+    Yields:
+        One `LocalNode` for each node, once all nodes have discovered each other.
+
+    Raises:
+        NodeUnreachable: If a node does not start.
     """
     directory = Path(tempfile.mkdtemp(prefix="gossipcache-cluster-"))
     started: list[LocalNode] = []
     try:
         for number in range(nodes):
-            # Without `min_free`, a test does not depend on how full the disk is.
+            # Disable `min_free`, so that tests do not depend on how full the disk is.
             flags = {"name": f"node-{number + 1}", "store.min_free": "0", **(settings or {})}
             started.append(LocalNode(directory / f"node-{number + 1}", flags))
             started[-1]._spawn()
@@ -133,18 +147,17 @@ def cluster(
 
 
 def _wait_for_ring(node: LocalNode, schedulers: int) -> None:
-    """Waits until all schedulers keep records. Until then, the first node may be the only one that
-    knows of an import."""
+    """Wait until all schedulers are in the ring, so that imports are replicated to them."""
     deadline = time.monotonic() + START_TIMEOUT_S
     while len(node.client.call("GET", "/v1/ring")["schedulers"]) < schedulers:
         if time.monotonic() > deadline:
-            raise NodeUnreachable("the nodes did not agree on who keeps the records")
+            raise NodeUnreachable("timed out waiting for all schedulers to join the ring")
         time.sleep(0.02)
 
 
 def _exit_with_parent(home: Path) -> None:
-    """Ends the node if the test's process was killed, and removes the files of the cluster."""
-    sys.stdin.read()  # until that process ends, and with it the other end of this socket
+    """Exit and remove the cluster's files once the test process has died."""
+    sys.stdin.read()  # Returns when the parent's end of the socket is closed.
     for _ in range(CLEANUP_ATTEMPTS):
         shutil.rmtree(home.parent, ignore_errors=True)  # Other nodes may still write there.
         if not home.parent.exists():
@@ -154,7 +167,7 @@ def _exit_with_parent(home: Path) -> None:
 
 def _main() -> None:
     with freeze_gc_after_imports():
-        from gossipcache.daemon.process import run_foreground  # no test needs this itself
+        from gossipcache.daemon.process import run_foreground  # Only the subprocess needs this.
 
     home = Path(sys.argv[1])
     flags = json.loads(sys.stdin.readline() or "{}")

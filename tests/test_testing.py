@@ -80,6 +80,6 @@ def test_a_node_that_ends_at_the_last_step_of_its_start_is_told_with_its_cause(
         home.log_path.write_text("cannot read the tokens")
         node = LocalNode(home.path, {})
         node._process = subprocess.Popen(["sleep", "0.1"])
-        with pytest.raises(NodeUnreachable, match="did not start: cannot read the tokens"):
+        with pytest.raises(NodeUnreachable, match="cannot start the node: cannot read the tokens"):
             node._wait_until_ready()
         node.close()

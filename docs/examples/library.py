@@ -1,4 +1,4 @@
-"""The library in one sitting: `python docs/examples/library.py`."""
+"""A tour of the library. Run it with `python docs/examples/library.py`."""
 
 import tempfile
 from pathlib import Path
@@ -10,7 +10,7 @@ from gossipcache.errors import Conflict, TaskNotFound
 
 
 async def main(directory: Path) -> None:
-    """Two nodes inside this program, one file, and a look through the other node's socket."""
+    """Start two nodes in this process, import a file on one and export it on the other."""
     (directory / "model.bin").write_bytes(b"weights " * 100_000)
 
     async with (
@@ -25,7 +25,7 @@ async def main(directory: Path) -> None:
 
         exported = await b.export("model", directory / "copy.bin", "v1")
         print("b fetched it from", exported.bytes_by_source)
-        print("a range of it:", await b.read("model", "v1", offset=8, count=7))
+        print("a byte range:", await b.read("model", "v1", offset=8, count=7))
 
         try:
             await b.import_bytes(b"something else", "model", "v1")
@@ -40,14 +40,14 @@ async def main(directory: Path) -> None:
 
 
 async def get_listen_address(cache: AsyncCache) -> str:
-    """Where the cache's own node listens: another node joins there."""
+    """Return the address of a node that is still the only member of its cluster."""
     (member,) = await cache.members()
     return member.address
 
 
 def use_background_node() -> None:
-    """The same verbs, synchronous, on a node that runs as a process of its own."""
-    cache = Cache()  # starts a lone node if none runs
+    """Use the synchronous API, with a node that runs in its own process."""
+    cache = Cache()  # Starts a standalone node if none is running.
     name = cache.import_bytes(b"hello").cid
     with cache.open(name) as file:
         print(file.read())

@@ -1,12 +1,12 @@
-"""Loads the tensors of a safetensors file while the file arrives.
+"""Load the tensors of a safetensors file while it is still downloading.
 
-    python docs/examples/tensors.py CID [TENSOR…]
+    python docs/examples/tensors.py NAME [TENSOR...]
 
-The header at the start of the file says where each tensor is. So a tensor can be used as soon as
-its own bytes are here, long before the rest of the file. With names, only these are fetched.
+The file's header lists the offset of each tensor, so a tensor is usable as soon as its own bytes
+have arrived. If you name tensors, only those are downloaded.
 
-This needs no package but gossipcache. For an array, pass the bytes on, for example
-`numpy.frombuffer(data, dtype="<f4").reshape(shape)`.
+This example depends only on gossipcache. To get an array, use for example `numpy.frombuffer(data,
+dtype="<f4").reshape(shape)`.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from gossipcache import Cache
 
 
 class Tensor(NamedTuple):
-    """One tensor, as it is in the file."""
+    """One tensor in its serialized form."""
 
     name: str
     dtype: str
-    """The name of the number format, as `F32` or `BF16`."""
+    """The element type, such as `F32` or `BF16`."""
     shape: tuple[int, ...]
     data: bytes
-    """Little-endian numbers, row by row."""
+    """The elements in little-endian, row-major order."""
 
 
 def load(file: BinaryIO, names: Collection[str] = ()) -> Iterator[Tensor]:
-    """The tensors with these names, or all, in the order of the file."""
+    """Yield the named tensors, or all of them, in file order."""
     header_bytes = int.from_bytes(file.read(8), "little")
     header = json.loads(file.read(header_bytes))
     header.pop("__metadata__", None)
@@ -45,7 +45,7 @@ def load(file: BinaryIO, names: Collection[str] = ()) -> Iterator[Tensor]:
 
 
 def main(cid: str, *names: str) -> None:
-    """Prints each tensor as soon as it is here."""
+    """Print each tensor as soon as it arrives."""
     with Cache() as cache, cache.open(cid, whole=not names) as file:
         for tensor in load(file, names):
             shape = "x".join(map(str, tensor.shape))

@@ -1,8 +1,7 @@
-"""The client of a running node: HTTP over its Unix socket, with the standard library only.
+"""A synchronous client for a node's control API, over its Unix socket.
 
-Each call has its own connection. Closing it, also by Ctrl-C, cancels the work in the node. After
-the answer, the connection is used for later calls. Errors of the node are raised as the classes of
-`gossipcache.errors`.
+A call has exclusive use of one pooled connection. Closing that connection, as Ctrl-C does, cancels
+the work in the node. Error responses are raised as the matching class in `gossipcache.errors`.
 """
 
 from __future__ import annotations
@@ -51,37 +50,36 @@ NDJSON_TYPE = "application/x-ndjson"
 OCTET_STREAM_TYPE = "application/octet-stream"
 FRAMED_TYPE = "application/vnd.gossipcache.framed"
 RESPONSE_GRACE_S = 5.0
-"""The client waits this much longer for an answer than the node's own time limit."""
+"""Added to the node's own timeout, so that the node gets to report the timeout first."""
 LONG_POLL_TIMEOUT_S = 30.0
-"""How long one request waits for a later version."""
 RECONNECT_DELAY_S = 0.5
 COPY_BUFFER_BYTES = 1024 * 1024
 MAX_SEND_ATTEMPTS = 10
-"""How many times a request is sent if the node closes the connection without reading it."""
+"""How often to send a request if the node keeps closing the connection without reading it."""
 
 
 class ControlClient:
-    """Calls the node that runs on `home`, or the node of the machine (`Connection.connect`).
-    Several threads may use it."""
+    """A thread-safe client for the node on `home`, or for the system-wide node.
+
+    `HttpConnection.connect` chooses between the two. Clients of one home may share a `pool`.
+    """
 
     def __init__(self, home: Home, pool: ConnectionPool | None = None) -> None:
-        """`connections` can be shared with other clients of this home."""
         self.home = home
         self._pool = pool if pool is not None else ConnectionPool(home)
         self._active: list[HttpConnection] = []
         self.is_aborted = False
         self.uses_system_node = False
-        """Whether the last call went to the node of the machine, since the user has named no home
-        and no node runs on the user's own one."""
+        """Whether the last call fell back to the system-wide node."""
 
     def abort(self) -> None:
-        """Ends the calls of other threads. These and all later calls raise `NodeUnreachable`."""
+        """Cancel the calls in other threads. They and all later calls raise `NodeUnreachable`."""
         self.is_aborted = True
         for connection in list(self._active):
             connection.shut_down()
 
     def is_listening(self) -> bool:
-        """Whether a node listens on the home's socket; the next call uses the same connection."""
+        """Return whether a node accepts connections. The connection is kept for the next call."""
         if self.is_connected():
             return True
         connection = HttpConnection(self.home)
@@ -95,7 +93,7 @@ class ControlClient:
         return True
 
     def is_connected(self) -> bool:
-        """Whether a connection from an earlier call is still good. Never blocks."""
+        """Return whether the pool has a usable connection, without blocking."""
         connection = self._pool.acquire()
         if connection is None:
             return False
@@ -103,7 +101,7 @@ class ControlClient:
         return True
 
     def close(self) -> None:
-        """Closes idle connections."""
+        """Close the idle connections."""
         self._pool.close()
 
     def call(
@@ -115,14 +113,15 @@ class ControlClient:
         body: Fields | None = None,
         timeout_s: float | None = None,
     ) -> dict[str, Any]:
-        """Sends one request and returns its JSON answer. `timeout_s`: the node's own limit, None
-        for none."""
+        """Send one request and return its JSON response.
+
+        `timeout_s` is the time that the node may take, or None to wait indefinitely.
+        """
         with closing(self._send(method, path, query, body, timeout_s=timeout_s)) as response:
             return _parse_json_object(response.read())
 
     def list_cluster(self, prefix: str) -> dict[str, Any]:
-        """The `tasks` of the whole cluster whose cid begins with `prefix`, and the schedulers that
-        were `silent`."""
+        """List the cluster's `tasks` under `prefix`, and the `silent` schedulers."""
         tasks: list[dict[str, Any]] = []
         silent: dict[str, dict[str, Any]] = {}
         for page in self.iter_cluster_pages(prefix):
@@ -131,7 +130,7 @@ class ControlClient:
         return {"tasks": tasks, "silent": list(silent.values())}
 
     def iter_cluster_pages(self, prefix: str = "") -> Iterator[dict[str, Any]]:
-        """The same page by page, as the caller asks for the next one."""
+        """Yield the pages of `list_cluster`, requesting each one on demand."""
         after = None, None
         while after is not None:
             query = {"all": True, "prefix": prefix, "after_cid": after[0], "after_tag": after[1]}
@@ -147,8 +146,10 @@ class ControlClient:
         on_progress: RawProgressCallback | None = None,
         file: int | None = None,
     ) -> dict[str, Any]:
-        """Runs a long verb and returns its result. Calls `on_progress` with each progress line. An
-        open `file` goes along with the request."""
+        """Run a long operation, reporting its progress, and return its result.
+
+        The descriptor `file`, if any, is passed to the node with the request.
+        """
         with closing(self._send("POST", path, None, body, file=file)) as response:
             return _unwrap_result(response.read_final_line(on_progress))
 
@@ -158,11 +159,10 @@ class ControlClient:
         on_progress: RawProgressCallback | None = None,
         scratch_fd: int | None = None,
     ) -> tuple[dict[str, Any], int | None]:
-        """The whole content of a task in an open file, which the caller closes. Also returns the
-        fields of a `FetchResult`.
+        """Fetch a complete task. Return the `FetchResult` fields and a descriptor to close.
 
-        If the store has no room, no file is returned: the content is in the file `room` of the
-        caller. Raises `NoSpace` without `room`.
+        If the store is full, the node writes the content to `scratch_fd` instead and no descriptor
+        is returned. Without `scratch_fd`, this raises `NoSpace`.
         """
         path = task_path(request.task.cid, "fetch")
         with closing(
@@ -173,8 +173,11 @@ class ControlClient:
     def import_path(
         self, request: ImportRequest, on_progress: RawProgressCallback | None = None
     ) -> dict[str, Any]:
-        """Imports the file or folder that this process sees at the path: a plain file as an open
-        one, everything else as a stream. Raises `UsageError` if nothing is there."""
+        """Import the file or directory at `request.path`, as this process sees it.
+
+        A regular file is passed as a descriptor, and anything else is streamed. Raises `UsageError`
+        if the path does not exist.
+        """
         source, fields = ImportSource.from_path(str(request.path)), request_fields(request)
         if source.is_regular_file:
             with source.open() as file:
@@ -188,8 +191,7 @@ class ControlClient:
     def run_batch(
         self, path: str, entries: Iterable[tuple[Fields, bytes]]
     ) -> Iterator[tuple[dict[str, Any], bytes]]:
-        """Runs a verb for many entries, each with its content. Yields the result of each entry,
-        and the content that came with it."""
+        """Send a batch of (fields, content) entries, and yield each entry's result and content."""
         data = b"".join(
             json.dumps(_encode_fields(fields)).encode() + b"\n" + content
             for fields, content in entries
@@ -209,14 +211,16 @@ class ControlClient:
         parts: Iterable[Part],
         on_progress: RawProgressCallback | None = None,
     ) -> dict[str, Any]:
-        """The same with the content in `parts`, which are sent as they come."""
+        """Run a long operation like `run`, streaming `parts` as the request body."""
         headers = {"Content-Type": OCTET_STREAM_TYPE}
         with closing(self._send("POST", path, query, parts, headers)) as response:
             return _unwrap_result(response.read_final_line(on_progress))
 
     def wait_for_version(self, task: TaskQuery, after: int) -> dict[str, Any]:
-        """The fields of the newest `TaskVersion` of the task, as soon as it is later than `after`; 0:
-        any. If the node ends meanwhile, waits until it is back."""
+        """Wait until the task has a version newer than `after`, and return the newest one.
+
+        Pass 0 to accept any version. Keeps waiting across restarts of the node.
+        """
         query = task_query_fields(task) | {"after": after, "timeout_s": LONG_POLL_TIMEOUT_S}
         path = task_path(task.cid, "next")
         while True:
@@ -242,9 +246,10 @@ class ControlClient:
         digest: str | None = None,
         on_progress: RawProgressCallback | None = None,
     ) -> ContentStream:
-        """A task's content in order, from `start` to before `stop` or the end. The node verifies
-        each part, and an error ends the content. With `digest`, raises `Conflict` if the task has
-        other content by now."""
+        """Stream the bytes `[start, stop)` of a task, which the node verifies as it sends them.
+
+        Raises `Conflict` if `digest` is given and the task now has different content.
+        """
         headers = {"Accept": FRAMED_TYPE}
         if start or stop is not None:
             headers["Range"] = f"bytes={start}-{'' if stop is None else stop - 1}"
@@ -268,8 +273,11 @@ class ControlClient:
         timeout_s: float | None = None,
         file: int | None = None,
     ) -> _ApiResponse:
-        """Sends a request. `body` is bytes, parts that are sent as they come, or the fields of a
-        JSON object. Raises the node's error if it answers with one, and errors of the parts."""
+        """Send a request, retrying on stale connections, and raise if the response is an error.
+
+        `body` is bytes, a mapping to send as JSON, or an iterable of chunks. Exceptions from that
+        iterable propagate unchanged.
+        """
         if isinstance(body, Mapping):
             body, headers = json.dumps(_encode_fields(body)).encode(), {"Content-Type": JSON_TYPE}
         socket_timeout_s = None if timeout_s is None else timeout_s + RESPONSE_GRACE_S
@@ -280,7 +288,7 @@ class ControlClient:
             self.uses_system_node = connection.uses_system_node
             try:
                 if self.is_aborted:
-                    raise NodeUnreachable("the call was broken off")
+                    raise NodeUnreachable("the request was cancelled")
                 http_response = _send_request(
                     connection, method, target, body, headers, socket_timeout_s, file
                 )
@@ -295,8 +303,10 @@ class ControlClient:
                     return response
                 with closing(response):
                     _unwrap_result(_parse_json_object(response.read()))
-                raise NodeUnreachable(f"the node answered with HTTP status {http_response.status}")
-        raise Busy("the node closes each connection at once, since too many programs call it")
+                raise NodeUnreachable(
+                    f"unexpected HTTP status from the node: {http_response.status}"
+                )
+        raise Busy("cannot send the request: the node has too many client connections")
 
     def _release(self, connection: HttpConnection, reusable: bool) -> None:
         if connection in self._active:
@@ -320,14 +330,15 @@ class ControlClient:
             connection.connect(timeout_s)
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError) as error:
             self.home.check_host()
-            raise NodeUnreachable(f"no node runs on the home {self.home.path}") from error
+            raise NodeUnreachable(f"no node is running on the home {self.home.path}") from error
         except PermissionError as error:
             raise NotPermitted(
-                f"the home {self.home.path} belongs to another user", "give a --home of your own"
+                f"cannot use the home {self.home.path}: it belongs to another user",
+                "pass a --home that you own",
             ) from error
         except OSError as error:
             raise NodeUnreachable(
-                f"the node on {self.home.path} cannot be reached ({error.strerror or error})"
+                f"cannot connect to the node on {self.home.path}: {error.strerror or error}"
             ) from error
 
 
@@ -358,20 +369,23 @@ def _send_request(
 
 @contextmanager
 def _map_connection_errors() -> Iterator[None]:
-    """Raises errors of a connection as errors of this package."""
+    """Translate socket and HTTP errors into `TimedOut` and `NodeUnreachable`."""
     try:
         yield
     except TimeoutError as error:
-        raise TimedOut("the node did not answer in time") from error
+        raise TimedOut("timed out waiting for the node to respond") from error
     except (OSError, MalformedResponse, ValueError) as error:
         raise NodeUnreachable(
-            "the connection to the node broke before its answer was whole",
-            "see `gossipcache node status` and the node's log",
+            "lost the connection to the node before its response was complete",
+            "run 'gossipcache node logs'",
         ) from error
 
 
 class _ApiResponse:
-    """The answer on a connection."""
+    """A response from the control API.
+
+    Closing it calls `release` once, with the connection and whether it can be reused.
+    """
 
     def __init__(
         self,
@@ -379,14 +393,13 @@ class _ApiResponse:
         response: HttpResponse,
         release: Callable[[HttpConnection, bool], None],
     ) -> None:
-        """`end` is called once, with the connection and whether it can be used again."""
         self._connection = connection
         self._response = response
         self._release = release
         self._is_open = True
 
     def take_fd(self) -> int | None:
-        """The descriptor that came with the answer, for the caller to close."""
+        """Return the descriptor sent with the response, if any. The caller must close it."""
         return self._connection.received_fds.pop(0) if self._connection.received_fds else None
 
     def read(self, count: int | None = None) -> bytes:
@@ -394,26 +407,26 @@ class _ApiResponse:
             return self._response.read(count)
 
     def iter_bytes(self, count: int) -> Iterator[bytes]:
-        """The next `count` bytes."""
+        """Yield the next `count` bytes in chunks."""
         while count:
             part = self.read(min(count, COPY_BUFFER_BYTES))
             if not part:
-                raise NodeUnreachable("the node ended in the middle of its answer")
+                raise NodeUnreachable("the node stopped in the middle of its response")
             count -= len(part)
             yield part
 
     def read_json_line(self) -> dict[str, Any]:
-        """The JSON object in the next line."""
         with _map_connection_errors():
             text = self._response.read_line()
         if not text.endswith(b"\n"):
             raise NodeUnreachable(
-                "the node ended while it worked on this", "start it again and repeat the command"
+                "the node stopped while handling the request",
+                "run 'gossipcache node start' and try again",
             )
         return _parse_json_object(text)
 
     def read_final_line(self, on_progress: RawProgressCallback | None) -> dict[str, Any]:
-        """The line after those with progress."""
+        """Pass progress lines to `on_progress`, and return the line that follows them."""
         while "progress" in (line := self.read_json_line()):
             if on_progress is not None:
                 on_progress(line["progress"])
@@ -422,8 +435,8 @@ class _ApiResponse:
         return line
 
     def finish(self) -> None:
-        """Reads the end of the answer, so that the connection can be used again."""
-        with suppress(OSError, MalformedResponse):  # what was asked for is here
+        """Consume the end of the response, so that the connection can be reused."""
+        with suppress(OSError, MalformedResponse):  # We already have the result.
             self._response.finish()
 
     def close(self) -> None:
@@ -435,7 +448,7 @@ class _ApiResponse:
 
 
 class ContentStream:
-    """The content of a task, in verified parts. Read to the end, or use a `with` block."""
+    """An iterator over the verified content of a task. Exhaust it, or use it in a `with` block."""
 
     def __init__(self, response: _ApiResponse, on_progress: RawProgressCallback | None) -> None:
         self._response = response
@@ -446,9 +459,9 @@ class ContentStream:
             _unwrap_result(self._frame)
         first = self._frame.get("result", self._frame)
         self.kind: str = first["kind"]
-        """`file`, or `tree`: the content is then a tar archive of the folder."""
+        """`file`, or `tree` if the content is a tar archive of a directory."""
         self.size = int(first["total"])
-        """Length in bytes."""
+        """The length in bytes."""
         self._parts = self._iter_chunks()
 
     def __enter__(self) -> ContentStream:
@@ -461,8 +474,7 @@ class ContentStream:
         return self._parts
 
     def finish(self) -> dict[str, Any]:
-        """Reads the rest, and returns the result at the end. Raises the node's error if the content
-        is not whole."""
+        """Discard the remaining content, and return the final result or raise the node's error."""
         for _ in self._parts:
             pass
         return _unwrap_result(self._frame)
@@ -489,8 +501,7 @@ class ContentStream:
 
 
 def request_fields(request: ImportRequest | FetchRequest) -> dict[str, object]:
-    """The fields of a request in the control API. Those of the task stand beside the others,
-    without the cid, which is in the path."""
+    """Flatten a request into control API fields. A fetch's cid goes in the URL path instead."""
     fields = request._asdict()
     if isinstance(request, FetchRequest):
         del fields["task"]
@@ -502,13 +513,13 @@ def request_fields(request: ImportRequest | FetchRequest) -> dict[str, object]:
 
 
 def task_query_fields(task: TaskQuery) -> dict[str, object]:
-    """What names a task besides its cid."""
+    """Return the fields of `task` other than its cid, which goes in the URL path."""
     return {"tag": task.tag, "digest": task.digest, "publisher": task.publisher}
 
 
 def task_path(cid: str, *parts: str) -> str:
-    """The path of a task in the control API, with more `parts` behind it. Raises `UsageError` if no
-    task can have this cid."""
+    """Return the URL path of a task, followed by `parts`. Raise `UsageError` if `cid` is
+    invalid."""
     encode_task_name(cid, "")
     return "/".join(("/v1/tasks", quote(cid, safe=""), *parts))
 
@@ -520,11 +531,11 @@ def _build_target(path: str, query: Fields | None) -> str:
     try:
         return f"{path}?{urlencode(params)}" if params else path
     except UnicodeEncodeError as error:
-        raise UsageError(f"{error.object!a} is not valid Unicode text") from error
+        raise UsageError(f"invalid Unicode text: {error.object!a}") from error
 
 
 def _encode_fields(fields: Fields) -> dict[str, object]:
-    """The fields without None and False. Bytes are written as base64."""
+    """Drop the fields that are None or False, and encode bytes as base64."""
     return {
         name: b2a_base64(value, newline=False).decode() if isinstance(value, bytes) else value
         for name, value in fields.items()
@@ -540,27 +551,25 @@ def _parse_json_object(text: bytes) -> dict[str, Any]:
     try:
         value = json.loads(text)
     except ValueError as error:
-        raise NodeUnreachable(
-            "what answers on the control socket is no gossipcache node"
-        ) from error
+        raise NodeUnreachable("invalid response on the control socket: not JSON") from error
     if not isinstance(value, dict):
-        raise NodeUnreachable("what answers on the control socket is no gossipcache node")
+        raise NodeUnreachable("invalid response on the control socket: not a JSON object")
     return value
 
 
 def decode_error(fields: Mapping[str, object]) -> GossipcacheError:
-    """The node's error in these fields."""
+    """Convert an error object from the control API to an exception."""
     return from_code(
         str(fields.get("code")), str(fields.get("message")), str(fields.get("hint") or "")
     )
 
 
 def _unwrap_result(line: dict[str, Any]) -> dict[str, Any]:
-    """The result in `line`. Raises the error in it."""
+    """Return the result in a response line, or raise the error in it."""
     error = line.get("error")
     if isinstance(error, dict):
         raise decode_error(error)
     result = line.get("result")
     if not isinstance(result, dict):
-        raise NodeUnreachable("the node gave an answer without a result")
+        raise NodeUnreachable("invalid response from the node: it has no result")
     return result

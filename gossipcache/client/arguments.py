@@ -1,4 +1,4 @@
-"""The arguments of the library, for one file or many, and the results of many."""
+"""Validate the library's arguments and convert them to requests and byte streams."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, Union
 from gossipcache.client.exports import get_umask
 from gossipcache.errors import GossipcacheError, UsageError, WrongType
 from gossipcache.home.directory import Home, absolute_path, can_create_directory
-from gossipcache.home.directory import resolve_home as chosen_home
 from gossipcache.model.results import ExportResult, ImportResult
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
 
@@ -22,34 +21,33 @@ if TYPE_CHECKING:
 
 AnyPath = str | os.PathLike[str]
 AnyContent = Union["ReadableBuffer", IO[bytes], Iterable["ReadableBuffer"]]
-"""Content that is no file on disk: `bytes` or any other buffer, an open binary file, or buffers."""
+"""Any buffer such as `bytes`, a binary file object, or an iterable of buffers."""
 CHUNK_BYTES = 2**20
-"""What is read of a file at once, and how much of small parts is sent at once."""
+"""The size of each read from a file, and of a run of coalesced small chunks."""
 COALESCE_BELOW_BYTES = 64 * 1024
 MAX_PENDING_REQUESTS = 10_000
-"""How many files are asked for in one exchange with the node; more are never in memory."""
+"""Bounds the memory that `import_files` and `export_files` use for a long iterable."""
+
+_BINARY_MODE_HINT = 'open the file with mode "rb"'
 
 T = TypeVar("T")
 R = TypeVar("R", ImportResult, ExportResult)
 Importable = AnyPath | tuple[AnyPath, str] | ImportRequest
-"""A path, a path with a cid, or a request with all options of `import`."""
+"""A path, a (path, cid) pair, or a complete request."""
 Exportable = tuple[str, AnyPath] | ExportRequest
-"""A cid with the output path, or a request with all options of `export`."""
-
-
-def home_of(home: AnyPath | None) -> Home:
-    """The home given, that of `GOSSIPCACHE_HOME`, or this user's own."""
-    return chosen_home(None if home is None else os.fspath(home))
+"""A (cid, output path) pair, or a complete request."""
 
 
 def find_checkout_root(home: Home) -> Path:
-    """Where `Cache.get` keeps its outputs. If the user chose the home, they are on the disk of the
-    home, so that they can be hard links."""
-    # Hosts must not share outputs, because each node prunes them according to its own store.
+    """Return the directory in which `Cache.get` keeps its checkouts.
+
+    With an explicit home it is inside that home, so that checkouts can be hard links to the store.
+    """
+    # Hosts must not share checkouts, because each node prunes them according to its own store.
     if home.is_default and not home.is_per_host:
         import platformdirs
 
-        with suppress(RuntimeError):  # neither HOME nor an entry in the list of users
+        with suppress(RuntimeError):  # There is neither $HOME nor a passwd entry.
             directory = platformdirs.user_cache_dir("gossipcache", appauthor=False)
             if can_create_directory(directory):
                 return Path(directory)
@@ -57,23 +55,25 @@ def find_checkout_root(home: Home) -> Path:
 
 
 def to_absolute_path(path: AnyPath) -> PurePath:
-    """`path` from the root on; `~` is the user's folder, and links are kept. Raises `WrongType`."""
+    """Expand `~` and make `path` absolute, keeping symlinks. Raise `WrongType` for a non-path."""
     if not isinstance(path, str | os.PathLike):
         raise WrongType(
-            f"the path is of type {type(path).__name__}", "give a path; import_bytes takes content"
+            f"invalid path: expected str or os.PathLike, not {type(path).__name__}",
+            "pass a path, or use import_bytes() for content in memory",
         )
     return PurePath(absolute_path(os.path.expanduser(path)))
 
 
 def iter_content_chunks(content: AnyContent) -> Iterator[ReadableBuffer]:
-    """`content` as buffers of bytes, of which small ones are put together. A file is read from its
-    present place on. Raises `WrongType`, for an item of an iterable only when its turn comes."""
+    """Return an iterator over `content` as byte buffers, coalescing small ones.
+
+    A file is read from its current position. Raises `WrongType` immediately for unsupported
+    content, and during iteration for an unsupported item.
+    """
     if isinstance(content, str):
-        raise WrongType("the content is a str", "encode the text; import_file takes a path")
-    if isinstance(content, os.PathLike):
-        raise WrongType("the content is a path", "give the path to import_file")
+        raise WrongType("invalid content: expected bytes, not str", "encode the text first")
     if isinstance(content, io.TextIOBase):
-        raise WrongType("the content is a file in text mode", 'open the file with mode "rb"')
+        raise WrongType("invalid content: the file is in text mode", _BINARY_MODE_HINT)
     view = _as_byte_view(content)
     if view is not None:
         return iter((view,))
@@ -83,32 +83,35 @@ def iter_content_chunks(content: AnyContent) -> Iterator[ReadableBuffer]:
     if isinstance(content, Iterable) and not isinstance(content, Mapping):
         return _coalesce_chunks(map(_require_byte_view, content))
     raise WrongType(
-        f"the content is of type {type(content).__name__}",
-        "give bytes, as from pickle.dumps, or another buffer, a file, or an iterable of buffers",
+        f"invalid content: expected bytes, not {type(content).__name__}",
+        "pass a buffer, a binary file or an iterable of buffers",
     )
 
 
 def _as_byte_view(value: object) -> memoryview | None:
-    """The bytes of a buffer in the order of its items, copied only if they do not stand in one
-    piece; None for what is no buffer."""
+    """Return a flat byte view of `value`, or None if it does not support the buffer protocol.
+
+    The data is copied only if it is not C-contiguous.
+    """
     try:
         view = memoryview(value)  # type: ignore[arg-type]
     except TypeError:
         return None
-    except (ValueError, BufferError) as error:  # as numpy does for dates
+    except (ValueError, BufferError) as error:  # NumPy raises this for datetime arrays.
         raise WrongType(
-            f"the {type(value).__name__} does not give its bytes ({error})",
+            f"cannot read the bytes of the {type(value).__name__}: {error}",
             "convert it to bytes first",
         ) from error
-    if "O" in "".join(view.format.split(":")[::2]):  # names of fields stand between colons
+    if "O" in "".join(view.format.split(":")[::2]):  # Skip field names, which colons enclose.
         raise WrongType(
-            f"the {type(value).__name__} holds Python objects", "pickle it, or choose a plain type"
+            f"invalid content: the {type(value).__name__} holds Python objects",
+            "serialize it to bytes first",
         )
     if not view.c_contiguous:
         return memoryview(view.tobytes())
     with suppress(TypeError, ValueError):
         return view.cast("B")
-    from pickle import PickleBuffer  # it knows items of any format, which `cast` does not
+    from pickle import PickleBuffer  # Unlike `cast`, it handles every item format.
 
     # Not from `view`: CPython can crash when it collects an exported memoryview in a cycle.
     return PickleBuffer(value).raw()  # type: ignore[arg-type]
@@ -118,8 +121,8 @@ def _require_byte_view(chunk: object) -> memoryview:
     view = _as_byte_view(chunk)
     if view is None:
         raise WrongType(
-            f"the content has a part of type {type(chunk).__name__}",
-            "give bytes or parts that are bytes, as from pickle.dumps",
+            f"invalid chunk of content: expected bytes, not {type(chunk).__name__}",
+            "pass an iterable of buffers",
         )
     return view
 
@@ -127,11 +130,17 @@ def _require_byte_view(chunk: object) -> memoryview:
 def _iter_file_chunks(file: Any, read: Callable[[int], object]) -> Iterator[memoryview]:
     is_first = True
     while True:
-        chunk = read(CHUNK_BYTES)
+        try:
+            chunk = read(CHUNK_BYTES)
+        except ValueError as error:  # Includes `io.UnsupportedOperation`.
+            _check_readable(file, error)
+            raise
         if isinstance(chunk, str):
-            raise WrongType("the file gives text", 'open the file with mode "rb"')
+            raise WrongType("invalid content: the file is in text mode", _BINARY_MODE_HINT)
         if chunk is None:
-            raise WrongType("the file has no bytes yet", "open the file in blocking mode")
+            raise WrongType(
+                "invalid content: the file is non-blocking", "open the file in blocking mode"
+            )
         view = _require_byte_view(chunk)
         if not view:
             if is_first:
@@ -139,6 +148,16 @@ def _iter_file_chunks(file: Any, read: Callable[[int], object]) -> Iterator[memo
             return
         is_first = False
         yield view
+
+
+def _check_readable(file: Any, cause: ValueError) -> None:
+    """Raise `UsageError` if reading `file` failed because it is closed or write-only."""
+    if getattr(file, "closed", False):
+        raise UsageError("cannot import the file: it is closed", _BINARY_MODE_HINT) from cause
+    if isinstance(cause, io.UnsupportedOperation):
+        raise UsageError(
+            "cannot import the file: it is not open for reading", _BINARY_MODE_HINT
+        ) from cause
 
 
 def _check_not_at_end(file: Any) -> None:
@@ -153,7 +172,7 @@ def _check_not_at_end(file: Any) -> None:
 
 
 def _coalesce_chunks(chunks: Iterable[memoryview]) -> Iterator[ReadableBuffer]:
-    """`parts` in order, the small ones put together: one message for each line would be slow."""
+    """Join consecutive small chunks, because sending each one separately would be slow."""
     pending = bytearray()
     for chunk in chunks:
         is_small = len(chunk) < COALESCE_BELOW_BYTES
@@ -169,15 +188,15 @@ def _coalesce_chunks(chunks: Iterable[memoryview]) -> Iterator[ReadableBuffer]:
 
 @dataclass(frozen=True, slots=True)
 class BatchResult(Generic[R]):
-    """The result or the error of one of many imports or exports."""
+    """The outcome of one file in `import_files` or `export_files`: a result or an error."""
 
     path: PurePath
-    """Its file, as an absolute path."""
+    """The absolute path of the file."""
     result: R | None
     error: GossipcacheError | None
 
     def get(self) -> R:
-        """The result. Raises the error."""
+        """Return the result, or raise the error."""
         if self.error is not None:
             raise self.error
         assert self.result is not None
@@ -185,7 +204,7 @@ class BatchResult(Generic[R]):
 
 
 def to_import_requests(files: Iterable[Importable]) -> Iterator[ImportRequest]:
-    """What each of `files` asks for."""
+    """Convert the argument of `Cache.import_files` to requests, lazily."""
     for file in files:
         if isinstance(file, ImportRequest):
             yield file
@@ -196,8 +215,10 @@ def to_import_requests(files: Iterable[Importable]) -> Iterator[ImportRequest]:
 
 
 def build_export_request(task: TaskQuery, path: AnyPath, **options: Any) -> ExportRequest:
-    """The request of this process to export `task` to `path`. `options` are fields of
-    `ExportRequest`."""
+    """Build a request to export `task` to `path` with this process's umask.
+
+    `options` are further fields of `ExportRequest`.
+    """
     absolute, umask = to_absolute_path(path), get_umask()
     requires_directory = os.fspath(path).endswith("/")
     return ExportRequest(
@@ -205,19 +226,17 @@ def build_export_request(task: TaskQuery, path: AnyPath, **options: Any) -> Expo
     )
 
 
-def to_export_requests(
-    tasks: Iterable[Exportable], *, overwrite: bool, sync: bool
-) -> Iterator[ExportRequest]:
-    """What each of `tasks` asks for."""
+def to_export_requests(tasks: Iterable[Exportable], **options: Any) -> Iterator[ExportRequest]:
+    """Convert the argument of `Cache.export_files` to requests, applying `options` to pairs."""
     for task in tasks:
         if isinstance(task, ExportRequest):
             yield task
         else:
-            yield build_export_request(TaskQuery(task[0]), task[1], overwrite=overwrite, sync=sync)
+            yield build_export_request(TaskQuery(task[0]), task[1], **options)
 
 
 def split_into_batches(items: Iterable[T]) -> Iterator[list[T]]:
-    """Cuts `items` into batches, in order. Items are read only when they are needed."""
+    """Lazily split `items` into lists of at most `MAX_PENDING_REQUESTS`."""
     batch: list[T] = []
     for item in items:
         batch.append(item)

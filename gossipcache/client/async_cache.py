@@ -1,4 +1,4 @@
-"""The library for programs that run on Trio or asyncio."""
+"""The async version of `Cache`, for Trio and asyncio."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 MAX_CONCURRENT_CALLS = 40
-"""Each call has a thread. More calls wait for their turn."""
+"""Each call occupies a worker thread. Further calls wait."""
 
 _limiter: RunVar[CapacityLimiter] = RunVar("gossipcache")
-"""Of each event loop. A node in the same program needs the threads of the usual limiter."""
+"""One per event loop. We avoid the default limiter because an embedded node needs its threads."""
 
 
 def _make_async(
     sync_method: Callable[Concatenate[Cache, P], R],
 ) -> Callable[Concatenate[AsyncCache, P], Coroutine[Any, Any, R]]:
-    """A method of `Cache` as one of `AsyncCache`."""
+    """Wrap a `Cache` method so that it runs in a worker thread."""
 
     @wraps(sync_method)
     async def method(self: AsyncCache, /, *args: P.args, **options: P.kwargs) -> R:
@@ -51,14 +51,20 @@ def _make_async(
 
 
 class AsyncCache:
-    """`Cache` for programs that run on Trio or asyncio: the same methods, to be awaited.
+    """`Cache` for Trio and asyncio programs, with the same methods as coroutines.
 
-    A cancelled call ends its work in the node. `progress` is called in the thread of the event
-    loop. For `open`, use a `Cache` in a thread.
+        async with AsyncCache() as cache:
+            path = await cache.get("model", "v1")
+
+    Cancelling a call also cancels its work in the node. `progress` callbacks run in the event
+    loop's thread. There is no async `open`; use a `Cache` in a thread instead.
+
+    Args:
+        home: The node's home directory; see `Cache`.
+        start: Whether to start a node if none is running; see `Cache`.
     """
 
     def __init__(self, home: AnyPath | None = None, *, start: bool = True) -> None:
-        """As of `Cache`."""
         self._cache = Cache(home, start=start)
 
     async def __aenter__(self) -> Self:
@@ -78,6 +84,7 @@ class AsyncCache:
     export = _make_async(Cache.export)
     exists = _make_async(Cache.exists)
     stat = _make_async(Cache.stat)
+    history = _make_async(Cache.history)
     push = _make_async(Cache.push)
     follow = _make_async(Cache.follow)
     unfollow = _make_async(Cache.unfollow)
@@ -90,28 +97,37 @@ class AsyncCache:
     members = _make_async(Cache.members)
 
     def watch(self, cid: str, tag: str = "") -> AsyncIterator[TaskVersion]:
-        """As `Cache.watch`, for `async for`."""
+        """Return an async iterator over the versions of an entry; see `Cache.watch`."""
         return _VersionIterator(self, TaskQuery(cid, tag))
 
     async def import_files(
         self, files: Iterable[Importable]
     ) -> AsyncIterator[BatchResult[ImportResult]]:
-        """As `Cache.import_files`, for `async for`."""
+        """Import many files, yielding the outcome of each; see `Cache.import_files`."""
         for batch in split_into_batches(to_import_requests(files)):
             for result in await self._run_in_thread(partial(_run_batch, import_files, batch)):
                 yield result
 
     async def export_files(
-        self, tasks: Iterable[Exportable], *, overwrite: bool = False, sync: bool = False
+        self,
+        tasks: Iterable[Exportable],
+        *,
+        overwrite: bool = False,
+        sync: bool = False,
+        times: bool = False,
     ) -> AsyncIterator[BatchResult[ExportResult]]:
-        """As `Cache.export_files`, for `async for`."""
-        for batch in split_into_batches(to_export_requests(tasks, overwrite=overwrite, sync=sync)):
+        """Export many entries, yielding the outcome of each; see `Cache.export_files`."""
+        requests = to_export_requests(tasks, overwrite=overwrite, sync=sync, times=times)
+        for batch in split_into_batches(requests):
             for result in await self._run_in_thread(partial(_run_batch, export_files, batch)):
                 yield result
 
     async def _run_in_thread(self, work: Callable[[Cache], R]) -> R:
-        """Runs `work` in a thread. A cancellation closes the connection to the node, and both the
-        node and the thread end their work."""
+        """Run `work` in a worker thread.
+
+        On cancellation we shut down its connection, which stops both the node's work and the
+        thread.
+        """
         try:
             limiter = _limiter.get()
         except LookupError:
@@ -126,7 +142,7 @@ class AsyncCache:
 
 
 class _VersionIterator(AsyncIterator[TaskVersion]):
-    """Not a generator, since Trio warns of one that a `break` leaves unfinished."""
+    """The iterator of `watch`, as a class because Trio warns about abandoned async generators."""
 
     def __init__(self, cache: AsyncCache, task: TaskQuery) -> None:
         self._cache, self._task, self._last = cache, task, 0

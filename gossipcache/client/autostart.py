@@ -1,8 +1,7 @@
-"""Starts a node in the background, and finds the node that a command talks to.
+"""Find the node that a client should use, starting one in the background if necessary.
 
-Standard library only. The new process inherits nothing from its caller: `_environment` chooses the
-variables, and `inherited.py` undoes the rest. The process reports over a socket whether it has
-started.
+The new process inherits as little as possible from its caller: `_build_node_environment` filters
+the variables, and `system.daemonize` resets the rest. It reports success or failure over a socket.
 """
 
 from __future__ import annotations
@@ -36,35 +35,34 @@ if TYPE_CHECKING:
 
 START_TIMEOUT_S = 30.0
 SYSTEM_NODE_RESTART_TIMEOUT_S = 10.0
-"""How long commands wait for the node of the machine. Its socket stays while the node starts
-again."""
+"""How long to wait for the system-wide node, whose socket stays in place while it restarts."""
 MAX_REPORT_BYTES = 64 * 1024
 LIVE_SETTINGS = {f"transfer.{name}": name for name in LimitsChange._fields}
 """The settings that a running node can change, with their names in `/v1/limits`."""
 _INHERITED_VARIABLES = frozenset((
     "HOME", "LANG", "LANGUAGE", "LD_LIBRARY_PATH", "LOGNAME", "PATH", "PYTHONDONTWRITEBYTECODE",
     "PYTHONHOME", "PYTHONPYCACHEPREFIX", "TZ", "USER",
-    # The way to the internet, for `gateway.hub_origin`:
+    # Needed to reach `gateway.hub_origin`:
     "ALL_PROXY", "HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY",
     "all_proxy", "https_proxy", "http_proxy", "no_proxy",
 ))  # fmt: skip
 _INHERITED_PATH_VARIABLES = frozenset(("PYTHONPATH", "SSL_CERT_DIR", "SSL_CERT_FILE"))
-"""Variables with paths. They become absolute, since the node works in another folder."""
+"""These are made absolute, because the node has a different working directory."""
 
 
 class StartupPipe:
-    """The one message from a background node to the command that started it."""
+    """The channel on which a background node sends one startup report to its launcher."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor: int | None = descriptor
         os.set_inheritable(descriptor, False)
 
     def report_ready(self, line: str) -> None:
-        """The node is ready."""
+        """Report a successful start, with the node's ready line."""
         self._send({"ready": line})
 
     def report_error(self, error: GossipcacheError) -> None:
-        """The node cannot start. Later errors are only in its log."""
+        """Report a failed start. Does nothing after the first report."""
         self._send({"code": error.code, "message": error.message, "hint": error.hint})
 
     def _send(self, message: Mapping[str, str]) -> None:
@@ -77,8 +75,8 @@ class StartupPipe:
 
 
 def read_settings(home: Home, flags: dict[str, object]) -> Settings:
-    """The settings of `home`, with `flags` before environment and config file."""
-    from gossipcache.home.settings import load_settings  # not needed where a node runs already
+    """Load the settings of `home` from `flags`, the environment and `config.toml`."""
+    from gossipcache.home.settings import load_settings  # Not needed if a node is running.
 
     return load_settings(flags, os.environ, read_config_text(home), str(home.config_path))
 
@@ -96,8 +94,10 @@ def fetch_running_settings(home: Home) -> dict[str, Any]:
 
 @contextmanager
 def freeze_gc_after_imports() -> Iterator[None]:
-    """For the import of a node's modules. What they make stays as long as the process, and nobody
-    looks for garbage in it: that took an eighth of the time of a start and an end."""
+    """Suspend garbage collection while importing a node's modules, then freeze the objects.
+
+    They live as long as the process, and scanning them took an eighth of startup and shutdown time.
+    """
     gc.disable()
     try:
         yield
@@ -107,20 +107,19 @@ def freeze_gc_after_imports() -> Iterator[None]:
 
 
 def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -> str:
-    """Starts a node on `home` and returns its ready line. Raises the error of the node if it cannot
-    start."""
+    """Start a node on `home` and return its ready line, or raise the node's startup error."""
     import subprocess
 
     home.prepare()
     home.warn_if_store_is_remote()
-    with fork_lock:  # a forked child with a copy of `theirs` would hide that the node has ended
+    with fork_lock:  # A forked child holding `theirs` would hide the node's exit from us.
         ours, theirs = socket.socketpair()
         close_in_children(ours)
         close_in_children(theirs)
     with ours:
         with theirs, _open_log(home) as log:
             log_size = os.fstat(log).st_size
-            # Other users can read a command line. No flag is a secret.
+            # Other users can read the command line, which is fine because no flag is secret.
             arguments = {
                 "home": str(home.path),
                 "mode": mode,
@@ -134,7 +133,7 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
                 pass_fds=(theirs.fileno(),), start_new_session=True,
             )  # fmt: skip
         report = _read_startup_report(ours)
-    child.wait()  # it has handed its work to a child of its own (`detach`)
+    child.wait()  # It exits as soon as it has forked the real node.
     if "ready" in report:
         return report["ready"]
     if "code" in report:
@@ -142,13 +141,16 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
     new_log = b""
     with suppress(OSError):
         new_log = home.log_path.read_bytes()[log_size:].strip()
-    reason = new_log.rpartition(b"\n")[2].decode(errors="replace") or "it gave no reason"
-    raise GossipcacheError(f"the node ended while it started ({reason})", f"see {home.log_path}")
+    reason = new_log.rpartition(b"\n")[2].decode(errors="replace") or "it exited without a message"
+    raise GossipcacheError(f"cannot start the node: {reason}", f"see {home.log_path}")
 
 
 def find_matching_node(home: Home, settings: Settings) -> str | None:
-    """The ready line of the node that runs on `home`. None if there is none, or only a lone one
-    that will make room. Raises `HomeInUse` if `settings` has other flags."""
+    """Return the ready line of the node on `home`, if it runs with the flags in `settings`.
+
+    Returns None if there is no node, or only an auto-started one, which can be replaced. Raises
+    `HomeInUse` if the flags differ.
+    """
     home.check_node_can_be_stopped()
     running = home.read_running_node()
     if running is None or running.mode == "auto" or not home.is_locked():
@@ -159,8 +161,9 @@ def find_matching_node(home: Home, settings: Settings) -> str | None:
         f"{key}={json.dumps(new)}" for key, new in flags.items() if new != current.get(key)
     ]:
         raise HomeInUse(
-            f"process {running.pid} runs a node on {home.path} without {', '.join(differing)}",
-            "run `gossipcache node restart` with these flags, or leave them out",
+            f"process {running.pid} is already running a node on {home.path}"
+            f" without {', '.join(differing)}",
+            "run 'gossipcache node restart' with these flags, or omit them",
         )
     return running.ready
 
@@ -168,12 +171,16 @@ def find_matching_node(home: Home, settings: Settings) -> str | None:
 def find_node(
     client: ControlClient, *, start: bool, announce: Callable[[str], None]
 ) -> ControlClient:
-    """Returns `client` when a node answers it: the one on its home, or else that of the machine if
-    the user has named no home. With `start`, starts a lone node if none answers and the home names
-    no cluster, and calls `announce` with a message for the user. Raises `NodeUnreachable`,
-    `HomeInUse`.
+    """Return `client` once a node is listening for it. Both the CLI and the library use this.
 
-    Commands and the library find their node by this function and `Connection.connect`.
+    Args:
+        client: Connects to its home's node or, for the default home, to the system-wide node.
+        start: Whether to start a standalone node if none is running and the home is in no cluster.
+        announce: Called with a message for the user before a node is started.
+
+    Raises:
+        NodeUnreachable: If no node is running and none may be started.
+        HomeInUse: If the home's node runs on another host.
     """
     home = client.home
     if client.is_listening() or wait_for_starting_node(client):
@@ -181,7 +188,7 @@ def find_node(
             return client
     elif not (start and _can_autostart(home)):
         raise NodeUnreachable(
-            f"no node runs on the home {home.path}{explain_system_node_access(home)}"
+            f"no node is running on the home {home.path}{explain_system_node_access(home)}"
         )
     home.prepare()
     with home.lock_startup():
@@ -200,7 +207,6 @@ def find_node(
 
 
 def _stop_if_idle(home: Home) -> None:
-    """Ends a lone node, unless it is busy."""
     body = {"if_idle": True}
     response = ControlClient(Home(home.path)).call(
         "POST", "/v1/stop", body=body, timeout_s=START_TIMEOUT_S
@@ -210,10 +216,9 @@ def _stop_if_idle(home: Home) -> None:
 
 
 def explain_system_node_access(home: Home) -> str:
-    """Why a user who has named no home does not use the node of the machine; empty if there is no
-    such node."""
+    """Return a message suffix that says why the system-wide node is not used, if there is one."""
     if _can_use_system_socket(home):
-        return "; the node of this machine does not answer"
+        return "; the system-wide node is not responding"
     if not home.is_default or not os.path.lexists(SYSTEM_SOCKET):
         return ""
     import grp
@@ -221,13 +226,13 @@ def explain_system_node_access(home: Home) -> str:
 
     try:
         group, user = grp.getgrgid(os.lstat(SYSTEM_SOCKET).st_gid), pwd.getpwuid(os.geteuid())
-    except (OSError, KeyError):  # a user or group without a name
-        return "; the node of this machine is for other users"
+    except (OSError, KeyError):  # The user or the group has no name.
+        return "; the system-wide node is reserved for other users"
     if group.gr_gid in os.getgrouplist(user.pw_name, user.pw_gid):
-        remedy = f"log in again, since you are new in its group {group.gr_name}"
+        remedy = f"log in again to activate your membership of the group {group.gr_name}"
     else:
-        remedy = f"ask its administrator to run `usermod -aG {group.gr_name} {user.pw_name}`"
-    return f"; to use the node of this machine, {remedy}"
+        remedy = f"ask an administrator to run 'usermod -aG {group.gr_name} {user.pw_name}'"
+    return f"; to use the system-wide node, {remedy}"
 
 
 def _can_use_system_socket(home: Home) -> bool:
@@ -235,7 +240,7 @@ def _can_use_system_socket(home: Home) -> bool:
 
 
 def _can_autostart(home: Home) -> bool:
-    """Whether a lone node may be started: the home names no cluster."""
+    """Return whether the home is in no cluster, so that a standalone node may be started."""
     if home.read_credentials() is not None or home.has_saved_members():
         return False
     settings = read_settings(home, {})
@@ -261,23 +266,23 @@ def wait_for_starting_node(client: ControlClient) -> bool:
 
 
 def wait_until_listening(client: ControlClient, timeout_s: float) -> None:
-    """Waits for a node to listen on the client's home. Raises `NodeUnreachable`."""
+    """Wait for a node to listen on the client's home, or raise `NodeUnreachable`."""
     deadline = time.monotonic() + timeout_s
     while not client.is_listening():
         if time.monotonic() >= deadline:
-            raise NodeUnreachable(f"no node answers on the home {client.home.path}")
+            raise NodeUnreachable(f"no node is responding on the home {client.home.path}")
         time.sleep(0.02)
 
 
 @contextmanager
 def _open_log(home: Home) -> Iterator[int]:
-    """Opens the node's log for appending."""
+    """Open the node's log for appending, or /dev/null if the home is read-only."""
     try:
         descriptor = open_private(home.log_path, os.O_WRONLY | os.O_APPEND)
     except OSError as error:
         if error.errno != errno.EROFS:
             raise
-        descriptor = os.open(os.devnull, os.O_WRONLY)  # a node without a log serves all the same
+        descriptor = os.open(os.devnull, os.O_WRONLY)
     try:
         yield descriptor
     finally:
@@ -285,14 +290,14 @@ def _open_log(home: Home) -> Iterator[int]:
 
 
 def _build_node_environment() -> dict[str, str]:
-    """The variables that a node needs. Others may hold secrets and are left out."""
+    """Return only the environment variables that a node needs, as others may hold secrets."""
     environment = {
         name: value
         for name, value in os.environ.items()
         if name in _INHERITED_VARIABLES or name.startswith(("GOSSIPCACHE_", "LC_"))
     }
     if not any(os.access(directory, os.W_OK) for directory in ("/tmp", "/var/tmp")):
-        # As a rule this is left out, since the folder of a job goes with the job.
+        # Only a last resort, because a batch job's TMPDIR is removed when the job finishes.
         environment |= {name: value for name, value in os.environ.items() if name == "TMPDIR"}
     for name in _INHERITED_PATH_VARIABLES & os.environ.keys():
         if paths := os.environ[name]:
@@ -301,7 +306,7 @@ def _build_node_environment() -> dict[str, str]:
 
 
 def _read_startup_report(report: socket.socket) -> dict[str, str]:
-    """The report of the new node. Empty if it ended without one. Raises `TimedOut`."""
+    """Return the new node's report, which is empty if it exited without one."""
     data = b""
     deadline = time.monotonic() + START_TIMEOUT_S
     while len(data) < MAX_REPORT_BYTES:
@@ -310,8 +315,8 @@ def _read_startup_report(report: socket.socket) -> dict[str, str]:
             part = report.recv(MAX_REPORT_BYTES)
         except TimeoutError:
             raise TimedOut(
-                "the node did not start in time",
-                "run `gossipcache node status` in a moment; `gossipcache node logs` may say more",
+                "timed out waiting for the node to start",
+                "run 'gossipcache node logs'",
             ) from None
         if not part:
             break

@@ -1,5 +1,4 @@
-"""Imports and exports of many files. The contents of small ones travel together, which costs a
-fraction of one request for each."""
+"""Import and export many files, packing the small ones into batch requests."""
 
 from __future__ import annotations
 
@@ -32,13 +31,12 @@ Q = TypeVar("Q", ImportRequest, ExportRequest)
 B = TypeVar("B", ImportResult, ExportResult)
 MAX_BATCH_BYTES = 16 * 2**20
 MAX_CONCURRENT_REQUESTS = 4
-"""Requests that run side by side."""
 
 
 def import_files(
     client: ControlClient, requests: Sequence[ImportRequest]
 ) -> list[BatchResult[ImportResult]]:
-    """Imports the paths of the requests. Returns how each import ended, in the same order."""
+    """Run the imports and return their outcomes, in the order of `requests`."""
     results: dict[int, BatchResult[ImportResult]] = {}
     attributes: dict[int, dict[str, object]] = {}
 
@@ -56,7 +54,7 @@ def import_files(
             (request_fields(requests[index]) | attributes.pop(index) | {"bytes": len(data)}, data)
             for index, data in batch
         ]
-        with suppress(GossipcacheError):  # `_run_remaining` finds the entry that is to blame.
+        with suppress(GossipcacheError):  # `_run_remaining` retries the entries individually.
             for line, _ in client.run_batch("/v1/imports", entries):
                 index = batch[line["entry"]][0]
                 results[index] = _parse_import_result(requests[index].path, line)
@@ -71,7 +69,7 @@ def import_files(
 def export_files(
     client: ControlClient, requests: Sequence[ExportRequest]
 ) -> list[BatchResult[ExportResult]]:
-    """The same for exports."""
+    """Run the exports and return their outcomes, in the order of `requests`."""
     from gossipcache.system.disk import OsDisk
     from gossipcache.transfer.files.atomic_write import OutputOptions
     from gossipcache.transfer.files.batch import SmallFile, write_small_files
@@ -123,7 +121,7 @@ def _run_remaining(
     results: dict[int, BatchResult[B]],
     work: Callable[[Q], B],
 ) -> list[BatchResult[B]]:
-    """Also runs, one by one, the requests that have not ended."""
+    """Run the requests that have no result yet individually, and return all results in order."""
 
     def run(index: int) -> None:
         path = requests[index].path
@@ -138,14 +136,16 @@ def _run_remaining(
 
 
 def _run_concurrently(client: ControlClient, work: Callable[[T], None], items: Iterable[T]) -> None:
-    """Runs `work` for each item, a few at the same time. Items are drawn when they are needed. An
-    error, or Ctrl-C, ends all calls of the client."""
+    """Run `work` on each item in a small thread pool, consuming `items` lazily.
+
+    Any exception, including `KeyboardInterrupt`, aborts all calls of the client.
+    """
     running: deque[Future[None]] = deque()
     with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as threads:
         try:
             for item in items:
-                if client.is_aborted:  # Nobody waits for the rest.
-                    raise NodeUnreachable("the call was broken off")
+                if client.is_aborted:
+                    raise NodeUnreachable("the request was cancelled")
                 running.append(threads.submit(work, item))
                 if len(running) == MAX_CONCURRENT_REQUESTS:
                     running.popleft().result()
@@ -157,7 +157,7 @@ def _run_concurrently(client: ControlClient, work: Callable[[T], None], items: I
 
 
 def _pack_batches(items: Iterable[tuple[int, bytes]]) -> Iterator[list[tuple[int, bytes]]]:
-    """Cuts numbered contents into batches that one request can carry."""
+    """Group (index, content) pairs into batches that fit in one request."""
     batch: list[tuple[int, bytes]] = []
     size = 0
     for index, data in items:

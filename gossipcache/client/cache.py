@@ -1,4 +1,4 @@
-"""The library for any Python program: the cache of a node that runs on this machine."""
+"""The synchronous library API."""
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ from gossipcache.client.arguments import (
     Importable,
     build_export_request,
     find_checkout_root,
-    home_of,
     iter_content_chunks,
     split_into_batches,
     to_absolute_path,
@@ -39,13 +38,15 @@ from gossipcache.client.checkout_cache import CheckoutCache, look_up_tasks
 from gossipcache.client.exports import export
 from gossipcache.client.file import OFFSET_PAST_END, ContentInfo, TaskFile, read_range
 from gossipcache.client.http import ConnectionPool
-from gossipcache.errors import Conflict, GossipcacheError, TaskNotFound, UsageError
+from gossipcache.errors import Conflict, TaskNotFound, UsageError
+from gossipcache.home.directory import resolve_home
 from gossipcache.model.results import (
     ClusterTasks,
     DeleteResult,
     DirectoryFile,
     ExportResult,
     FollowedTask,
+    HistoryResult,
     ImportResult,
     LocalTask,
     MemberInfo,
@@ -66,16 +67,6 @@ REPLACE_PROPAGATION_TIMEOUT_S = 5.0
 """So long after a task got other content, a node may still tell the old digest."""
 R = TypeVar("R")
 ProgressCallback = Callable[[Progress], None]
-
-_OTHER_NAMES = {
-    "import_file": ("add", "put", "save", "upload", "upload_file"),
-    "import_bytes": ("dump", "set", "write"),
-    "get": ("download", "fetch", "load", "path"),
-    "delete": ("remove", "rm"),
-    "tasks": ("keys", "list", "ls"),
-    "stat": ("info", "status"),
-}
-"""Names that people try first, by the method that they look for."""
 
 
 class Cache:
@@ -106,7 +97,7 @@ class Cache:
         start  Whether to start a node in the background if none runs, and if the home belongs to
                no cluster. With False, calls raise `NodeUnreachable` instead.
         """
-        self._home = home_of(home)
+        self._home = resolve_home(None if home is None else os.fspath(home))
         self._checkout_root = find_checkout_root(self._home)
         self._start = start
         self._use_pool(ConnectionPool(self._home))
@@ -132,18 +123,9 @@ class Cache:
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         if self._home.is_default:  # We may be on another host, which has its own default home.
-            self._home = home_of(None)
+            self._home = resolve_home(None)
             self._checkout_root = find_checkout_root(self._home)
         self._use_pool(ConnectionPool(self._home))
-
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name: str) -> object:
-            text = f"{type(self).__name__!r} object has no attribute {name!r}"
-            for method, others in _OTHER_NAMES.items():
-                if name in others:
-                    text += f"; use {method!r}"
-            raise AttributeError(text, name=name, obj=self)
 
     def import_file(
         self,
@@ -153,6 +135,7 @@ class Cache:
         *,
         ttl_s: float | None = None,
         copies: int = 1,
+        no_wait: bool = False,
         pin: bool = False,
         link: bool = False,
         follow_links: bool = False,
@@ -169,6 +152,7 @@ class Cache:
         copies        How many nodes should have all of it. With 2, any machine may die. The import
                       waits for these copies. If other nodes cannot take them now, `warnings` of the
                       result says why, and `copies` how many there are.
+        no_wait       Whether to return without waiting for the additional copies.
         pin           Whether this node keeps its copy also if it needs room. See `pin`.
         link          Whether the node may share the disk space of the file, by a link to it. The
                       file must not change later.
@@ -190,17 +174,12 @@ class Cache:
             link,
             timeout_s,
             follow_links=follow_links,
+            no_wait=no_wait,
             replace=replace,
             if_digest=if_digest,
         )
-        try:
-            return _convert(
-                self._ensure_node().import_path(request, _adapt_progress(progress)), ImportResult
-            )
-        except UsageError as error:
-            if cid and os.path.exists(cid) and not os.path.exists(path):
-                error.hint = f"the path comes first: import_file({cid!r}, {os.fspath(path)!r})"
-            raise
+        result = self._ensure_node().import_path(request, _adapt_progress(progress))
+        return _convert(result, ImportResult)
 
     def import_bytes(
         self,
@@ -210,6 +189,7 @@ class Cache:
         *,
         ttl_s: float | None = None,
         copies: int = 1,
+        no_wait: bool = False,
         pin: bool = False,
         replace: bool = False,
         if_digest: str | None = None,
@@ -237,6 +217,7 @@ class Cache:
             False,
             timeout_s,
             replace=replace,
+            no_wait=no_wait,
             if_digest=if_digest,
         )
         query, on_event = request_fields(request), _adapt_progress(progress)
@@ -405,6 +386,7 @@ class Cache:
         overwrite: bool = False,
         link: bool = False,
         sync: bool = False,
+        times: bool = False,
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
     ) -> ExportResult:
@@ -417,6 +399,7 @@ class Cache:
         link       Whether the output may share the disk space of the node's copy. It is then
                    read-only. `method` of the result says how the output was made.
         sync       Whether to return only when the output would survive a power cut.
+        times      Whether to restore the files' original modification times.
 
         Raises `TaskNotFound`, `Conflict` if files exist and not `overwrite`, `NodeUnreachable`,
         `IntegrityError`, `NoSpace`, `NotPermitted`, `TimedOut`.
@@ -430,20 +413,18 @@ class Cache:
             link=link,
             timeout_s=timeout_s,
             sync=sync,
+            times=times,
         )
-        try:
-            return _convert(
-                export(self._ensure_node(), request, _adapt_progress(progress)), ExportResult
-            )
-        except TaskNotFound as error:
-            other = os.fspath(path)
-            with suppress(GossipcacheError):
-                if tag and self.exists(cid, other):
-                    error.hint = f"the tag comes last: export({cid!r}, {tag!r}, {other!r})"
-            raise
+        result = export(self._ensure_node(), request, _adapt_progress(progress))
+        return _convert(result, ExportResult)
 
     def export_files(
-        self, tasks: Iterable[Exportable], *, overwrite: bool = False, sync: bool = False
+        self,
+        tasks: Iterable[Exportable],
+        *,
+        overwrite: bool = False,
+        sync: bool = False,
+        times: bool = False,
     ) -> Iterator[BatchResult[ExportResult]]:
         """Exports many tasks, as `import_files` imports many files.
 
@@ -451,7 +432,8 @@ class Cache:
 
         All other arguments are those of `export`.
         """
-        for batch in split_into_batches(to_export_requests(tasks, overwrite=overwrite, sync=sync)):
+        requests = to_export_requests(tasks, overwrite=overwrite, sync=sync, times=times)
+        for batch in split_into_batches(requests):
             yield from export_files(self._clone()._ensure_node(), batch)
 
     def exists(self, cid: str, tag: str = "", *, timeout_s: float = 10.0) -> bool:
@@ -498,6 +480,19 @@ class Cache:
             version = self._wait_for_version(TaskQuery(cid, tag), after)
             yield version
             after = version.version
+
+    def history(self, cid: str, tag: str = "", *, timeout_s: float = 10.0) -> HistoryResult:
+        """Return the most recent versions of an entry, oldest first.
+
+        Raises:
+            TaskNotFound: If the entry does not exist.
+            TimedOut: If the lookup takes longer than `timeout_s`.
+        """
+        query = {"tag": tag, "timeout_s": timeout_s}
+        response = self._ensure_node().call(
+            "GET", task_path(cid, "history"), query=query, timeout_s=timeout_s or None
+        )
+        return _convert(response, HistoryResult)
 
     def _wait_for_version(self, task: TaskQuery, after: int) -> TaskVersion:
         # Only the first call starts a node: a later one waits until the node is back.

@@ -1,13 +1,13 @@
 """The read-only files and directories that `Cache.get` returns, shared by all programs of a user.
 
 ```
-TASK_ID/DIGEST-SIZE/NAME       the output
+TASK_ID/DIGEST-SIZE/NAME       the checkout
 TASK_ID/DIGEST-SIZE/.lock      held while it is written or removed; its mtime is the last `get`
-TASK_ID/DIGEST-SIZE/.mtime     the output's modification time when it was created
+TASK_ID/DIGEST-SIZE/.mtime     the checkout's modification time when it was created
 TASK_ID/DIGEST-SIZE/.orphaned  its mtime is when we noticed that the store lacks the content
 ```
 
-docs/how-to/python.md says how long an output stays. Outputs are removed by their owner's processes,
+`Cache.get` documents how long a checkout stays. Checkouts are removed by their owner's processes,
 because a system-wide node runs as another user.
 """
 
@@ -47,7 +47,7 @@ LookUpTasks = Callable[[Sequence[str]], StoreLookup]
 
 @dataclass(frozen=True, slots=True)
 class Checkout:
-    """One version of one task."""
+    """One version of one task, as `Cache.get` wrote it to disk."""
 
     directory: Path
     task_id: str
@@ -58,7 +58,7 @@ class Checkout:
 
 
 class CheckoutCache:
-    """The outputs in one directory."""
+    """The checkouts under one root directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -71,7 +71,7 @@ class CheckoutCache:
         look_up: LookUpTasks,
         timeout_s: float | None,
     ) -> Path:
-        """Return the output with `task.digest`, and prune the others.
+        """Return the checkout with `task.digest`, and prune expired ones.
 
         If it does not exist, `write(path)` must create it durably. Other processes and threads
         wait for that, up to `timeout_s`. Raises `TimedOut` and the errors of `write`.
@@ -93,11 +93,16 @@ class CheckoutCache:
                 with suppress(OSError):
                     _touch(directory / ".lock")
                     (directory / ".orphaned").unlink()
-        except NoSpace:
+        except (NoSpace, OSError) as error:
+            failure = from_os_error(error) if isinstance(error, OSError) else error
+            if not isinstance(failure, NoSpace):
+                raise failure from error
             self._prune_after_get(task_id, look_up, is_new=True)
-            raise
-        except OSError as error:
-            raise from_os_error(error) from error
+            raise NoSpace(
+                failure.message,
+                f"free up space on the disk that holds {self.path},"
+                " or use export() with a path on another disk",
+            ) from error
         self._prune_after_get(task_id, look_up, is_new=is_new)
         return path
 
@@ -117,7 +122,7 @@ class CheckoutCache:
             self.prune(checkouts, look_up(list_task_ids(checkouts)))
 
     def scan(self) -> list[Checkout]:
-        """Return all outputs, including those that are still being written."""
+        """Return all checkouts, including those that are still being written."""
         task_ids = (
             name for name in _list_directory(self.path) if re.fullmatch("[0-9a-f]{64}", name)
         )
@@ -138,11 +143,11 @@ class CheckoutCache:
         return checkouts
 
     def prune(self, checkouts: Sequence[Checkout], store: StoreLookup) -> None:
-        """Remove those of `outputs` that have expired. Look up `store` after the scan."""
+        """Remove those of `checkouts` that have expired. `store` must be newer than the scan."""
         self._remove_checkouts(_select_expired(checkouts, store))
 
     def remove_orphans(self, look_up: LookUpTasks, *, dry_run: bool = False) -> list[Checkout]:
-        """Remove and return all outputs whose content is not in the store."""
+        """Remove and return all checkouts whose content is not in the store."""
         checkouts = self.scan()
         store = look_up(list_task_ids(checkouts))
         orphans = [checkout for checkout in checkouts if not _is_stored(checkout, store)]
@@ -156,7 +161,7 @@ class CheckoutCache:
         self._remove_checkouts(self._scan_task(derive_task_id(task.cid, task.tag).hex()))
 
     def _remove_checkouts(self, checkouts: Iterable[Checkout]) -> list[Checkout]:
-        """Remove and return those outputs that no `get` has used since the scan."""
+        """Remove and return those checkouts that no `get` has used since the scan."""
         removed = []
         for checkout in checkouts:
             directory = checkout.directory
@@ -191,7 +196,7 @@ def look_up_tasks(client: ControlClient, task_ids: Sequence[str]) -> StoreLookup
 
 
 def _select_expired(checkouts: Sequence[Checkout], store: StoreLookup) -> Iterator[Checkout]:
-    """Yield the outputs to remove, and start the clock for new orphans."""
+    """Yield the checkouts to remove, and start the clock for new orphans."""
     versions = Counter[str]()
     over_quota: set[str] = set()
     free_bytes = store.quota_bytes
@@ -231,7 +236,7 @@ def _is_stored(checkout: Checkout, store: StoreLookup) -> bool:
 
 
 def list_task_ids(checkouts: Iterable[Checkout]) -> list[str]:
-    """Return the task ids of these outputs, each once."""
+    """Return the distinct task ids of these checkouts."""
     return list(dict.fromkeys(checkout.task_id for checkout in checkouts))
 
 
@@ -241,7 +246,7 @@ def _shorten_digest(digest: str) -> str:
 
 @contextmanager
 def _lock(directory: Path, timeout_s: float) -> Iterator[None]:
-    """Create and lock the directory of an output. Raises `TimedOut`."""
+    """Create and lock the directory of a checkout, or raise `TimedOut`."""
     deadline = time.monotonic() + timeout_s
     while True:
         try:
@@ -278,13 +283,13 @@ def _age_s(path: Path) -> float:
 
 
 def _file_name(cid: str) -> str:
-    """The last part of `cid` as the name of a file. Programs go by its extension."""
+    """Derive a safe file name from `cid`, keeping the extension because programs rely on it."""
     name = re.sub(r"[^\w.+=@-]", "-", cid.rstrip("/").rpartition("/")[2]).lstrip(".")
     return name.encode()[-200:].decode(errors="ignore") or "content"
 
 
 def _is_intact(path: Path) -> bool:
-    """Return whether the output exists, and was not written to through another hard link."""
+    """Return whether the checkout exists, and was not modified through another hard link."""
     try:
         return path.is_dir() or path.with_name(".mtime").read_text() == str(path.stat().st_mtime_ns)
     except FileNotFoundError:
@@ -292,8 +297,7 @@ def _is_intact(path: Path) -> bool:
 
 
 def _make_read_only(checkout: Path) -> None:
-    """Makes all files of an output read-only, but not the folders, so that users can delete the
-    output."""
+    """Make a checkout's files read-only. Directories stay writable so that users can delete it."""
     for path in checkout.rglob("*") if checkout.is_dir() else (checkout,):
         mode = path.lstat().st_mode
         if path.is_file() and not path.is_symlink() and mode & _WRITE_BITS:

@@ -1,6 +1,6 @@
-"""How a machine gets into a cluster: makes one, or asks a scheduler by a code.
+"""Exchange an invite token for cluster credentials.
 
-The command line does this before the node starts, with plain sockets.
+The CLI does this before the node starts, so it uses blocking sockets.
 """
 
 from __future__ import annotations
@@ -57,17 +57,19 @@ from gossipcache.protocol.signing import Identity, Signed
 REQUEST_TIMEOUT_S = 5.0
 BUSY_RETRY_TIMEOUT_S = 60.0
 _MAX_REPORTED_FAILURES = 3
-"""Most addresses in one message."""
 ALPN = "gossipcache-join/1"
 _MAX_RESPONSE_BYTES = MAX_POLICY_BYTES + MAX_ENROLLMENT_MESSAGE_BYTES
 M = TypeVar("M", bound=Message)
 
 
 def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, list[str]]:
-    """Gets the credentials for the node of `home`, and the addresses of members.
+    """Obtain credentials for the node on `home`, and the addresses of some members.
 
-    Raises `NotPermitted` if the scheduler refuses, `NodeUnreachable` if none of the addresses in
-    the code answers. If too many machines join at once, waits up to a minute for its turn.
+    Retries for up to a minute while the schedulers are busy with other joining nodes.
+
+    Raises:
+        NotPermitted: If a scheduler rejects the invite.
+        NodeUnreachable: If none of the invite's addresses responds.
     """
     identity, deadline = Identity(home.ensure_node_seed()), time.monotonic() + BUSY_RETRY_TIMEOUT_S
     while True:
@@ -77,7 +79,7 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
                 credentials, members = _enroll_with(address, invite, identity)
                 return credentials, list(members or map(str, invite.addresses))
             except (OSError, ProtocolError, ClusterMismatch, Busy, NodeUnreachable) as error:
-                failures[address] = error  # Only a scheduler of the cluster can refuse a code.
+                failures[address] = error  # Only a verified scheduler's rejection is final.
         is_busy = any(isinstance(error, Busy) for error in failures.values())
         if not is_busy or time.monotonic() > deadline:
             break
@@ -92,16 +94,17 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
         else []
     )
     raise NodeUnreachable(
-        f"no scheduler of the cluster answers ({'; '.join(reasons[:_MAX_REPORTED_FAILURES] + more)})",
-        "check that a node runs there, and that the firewall lets its port through (TCP and UDP)",
+        f"cannot reach a scheduler: {'; '.join(reasons[:_MAX_REPORTED_FAILURES] + more)}",
+        "check that a node is running there and that the firewall allows its port (TCP and UDP)",
     )
 
 
 def join_before_start(home: Home, invite: InviteToken) -> list[str]:
-    """Joins a cluster before the node of `home` starts. Returns the addresses of members.
+    """Join a cluster before the node on `home` starts, and return the addresses of members.
 
-    A home that is in this cluster already needs the code no more. But another code than the last
-    one may be there since the signing key was replaced while the node was away. So it is tried."""
+    A home that is already a member needs no invite. We still try a token that differs from the last
+    one, because the signing key may have been rotated while the node was offline.
+    """
     home.check_host()
     current = read_credentials_for_invite(home, invite)
     if current is not None and current.code == _fingerprint_invite(invite):
@@ -126,21 +129,23 @@ def _fingerprint_invite(invite: InviteToken) -> bytes:
 
 
 def read_credentials_for_invite(home: Home, invite: InviteToken) -> Credentials | None:
-    """Those of this home in the cluster of the code. Raises `Conflict` if it is in another one."""
+    """Return the home's credentials, if any. Raise `Conflict` if they are for another cluster."""
     home.prepare()
     current = home.read_credentials()
     if current is not None and not invite.root_hash.startswith(current.cluster_id):
         raise Conflict(
-            f"the home {home.path} belongs to another cluster",
-            f"give another --home, or remove {home.cluster_path} to leave that cluster: what"
-            " this machine has published comes along",
+            f"cannot join: the home {home.path} belongs to another cluster",
+            f"pass a different --home, or remove {home.cluster_path} to leave that cluster"
+            " (files published from this machine move to the new one)",
         )
     return current
 
 
 def can_keep_credentials(issued: Credentials, current: Credentials, node: NodeId) -> bool:
-    """Whether the `present` credentials of this `node` still count, with all roles of those that a
-    scheduler has just `given`. Then the node has to keep them: they may hold the signing key."""
+    """Return whether the `current` credentials are still valid and cover the `issued` roles.
+
+    If so, the node must keep them, because they may include the cluster's signing key.
+    """
     trust = TrustStore(ClusterIdentity(issued.cluster_id, issued.root_key))
     trust.apply_update(decode(issued.signing_keys, Signed), decode(issued.policy, Signed))
     try:
@@ -151,13 +156,12 @@ def can_keep_credentials(issued: Credentials, current: Credentials, node: NodeId
 
 
 def _resolve_addresses(addresses: Iterable[Address]) -> Iterator[Address]:
-    """The addresses that these have now. A name may stand for all nodes of a cluster, and only some
-    of them are schedulers."""
+    """Yield every IP address of each name, since only some of them may be schedulers."""
     for address in addresses:
         try:
             infos = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
         except OSError:
-            yield address  # The error is told when it is dialled.
+            yield address  # Connecting will report the error.
         else:
             yield from {Address(str(host), address.port): None for *_, (host, *_) in infos}
 
@@ -165,24 +169,24 @@ def _resolve_addresses(addresses: Iterable[Address]) -> Iterator[Address]:
 def _enroll_with(
     address: Address, invite: InviteToken, identity: Identity
 ) -> tuple[Credentials, tuple[str, ...]]:
-    # The root certificate is no secret, and its hash stands in the code. So the first connection
-    # needs no trust. The token goes out on the second one only, to a scheduler that has proved
-    # itself by this certificate.
+    # The root certificate is public and the invite has its hash, so the first connection can be
+    # unauthenticated. We send the token only on the second one, after verifying the scheduler
+    # against that certificate.
     with _connect_tls(address, None) as stream:
         try:
             root = _call(stream, RootCertificateRequest(), RootCertificateResponse).certificate
             full_hash = hash_root_certificate(root)
         except (GossipcacheError, ValueError) as error:
-            raise ProtocolError("the node there shows no cluster") from error
+            raise ProtocolError("the node is not part of a cluster") from error
     if not full_hash.startswith(invite.root_hash):
         raise ClusterMismatch(
-            f"the node at {address} belongs to another cluster than the code",
-            "get a new code: run `gossipcache cluster invite` on a scheduler",
+            f"the node at {address} belongs to another cluster than the invite token",
+            _NEW_INVITE_HINT,
         )
     with _connect_tls(address, root) as stream:
         _, scheduler = parse_node_certificate(stream.getpeercert(binary_form=True))
         if "scheduler" not in scheduler.roles:
-            raise ProtocolError(f"the node at {address} is no scheduler")
+            raise ProtocolError(f"the node at {address} is not a scheduler")
         request = EnrollmentClaim(invite.token, full_hash)
         signed = identity.sign(JOIN_DOMAIN, encode(request))
         response = _call(stream, EnrollmentRequest(request=signed), EnrollmentResponse)
@@ -202,7 +206,7 @@ def _enroll_with(
 
 @contextmanager
 def _connect_tls(address: Address, root: str | None) -> Iterator[ssl.SSLSocket]:
-    """A connection of a newcomer. With `root`, the other side must be a member of that cluster."""
+    """Open an enrollment connection, verifying the server against `root` if that is given."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -223,17 +227,17 @@ def _call(stream: ssl.SSLSocket, request: Message, response_type: type[M]) -> M:
     stream.sendall(len(data).to_bytes(LENGTH_PREFIX_BYTES) + data)
     size = int.from_bytes(_receive_exactly(stream, LENGTH_PREFIX_BYTES, deadline))
     if size > _MAX_RESPONSE_BYTES:
-        raise ProtocolError("an answer that is too long")
+        raise ProtocolError("the response is too large")
     kinds: Any = response_type | HandshakeRefusal
     response = decode(_receive_exactly(stream, size, deadline), kinds, _MAX_RESPONSE_BYTES)
     if isinstance(response, HandshakeRefusal):
         raise from_code(response.code, response.message, _NEW_INVITE_HINT)
     if not isinstance(response, response_type):
-        raise IntegrityError("an answer to another question")
+        raise IntegrityError("unexpected response type")
     return response
 
 
-_NEW_INVITE_HINT = "get a new code: run `gossipcache cluster invite` on a scheduler"
+_NEW_INVITE_HINT = "run 'gossipcache cluster invite' on a scheduler to get a new invite token"
 
 
 def _receive_exactly(stream: ssl.SSLSocket, size: int, deadline: float) -> bytes:
@@ -253,7 +257,7 @@ def _describe_failure(error: OSError | GossipcacheError) -> str:
     if isinstance(error, GossipcacheError):
         return error.message
     if isinstance(error, ssl.SSLCertVerificationError):
-        return "the node there has no certificate of the cluster"
+        return "the node's certificate was not issued by this cluster"
     if isinstance(error, ssl.SSLError):
-        return "no node of gossipcache answers there"
+        return "not a gossipcache node"
     return error.strerror or str(error)

@@ -1,9 +1,9 @@
-"""Exports a task to a path of the caller.
+"""Export a task to a path in the caller's file system.
 
-The node gives the content as an open file, whole and verified. The caller puts it at its place,
-with the caller's own rights. So it does not matter which files the node sees.
+The node passes a descriptor for the complete, verified content, and the caller writes the output
+with its own permissions. The node therefore needs no access to the destination.
 
-Pipes, devices and open descriptors are never replaced: the content is written into them.
+Pipes, devices and open descriptors are written to, never replaced.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from gossipcache.system.filesystem import DiskFile
 
 NO_TIMES_WARNING = (
-    "the files have the present time, since their own one is not known: the content came from a"
-    " stream, or has too many files"
+    "modification times were not restored: none were recorded, because the content was imported"
+    " from a stream or has too many files"
 )
 _MAX_SYMLINK_DEPTH = 40
 
@@ -43,10 +43,10 @@ _MAX_SYMLINK_DEPTH = 40
 def export(
     client: ControlClient, request: ExportRequest, on_progress: RawProgressCallback | None = None
 ) -> dict[str, Any]:
-    """Writes a task to the path of the request; `-` is stdout. Returns the fields of an
-    `ExportResult`.
+    """Write a task to `request.path` (`-` for stdout), and return the `ExportResult` fields.
 
-    Raises the errors of the node, `Conflict`, `UsageError`, `NotPermitted` and `NoSpace`.
+    Raises the node's errors, and `Conflict`, `UsageError`, `NotPermitted` or `NoSpace` if the
+    destination is unusable.
     """
     started = time.monotonic()
     target = f"{request.path}/" if request.requires_directory else str(request.path)
@@ -85,13 +85,13 @@ def _export_to_path(
     request: ExportRequest,
     on_progress: RawProgressCallback | None,
 ) -> tuple[dict[str, Any], str]:
-    """Puts the content at `path`. Returns what the node told, and how the output was made."""
+    """Write the content to `path`. Return the node's result and the method used, such as `copy`."""
     mounted = _open_for_in_place_overwrite(path, overwrite=request.overwrite)
     if mounted is not None:
         with mounted:
             return _overwrite_in_place(client, mounted, path, request, on_progress), "copy"
     check_destination(path, overwrite=request.overwrite)
-    # These modules load while the node works.
+    # Import these modules while we wait for the node.
     Thread(
         target=import_module, args=("gossipcache.transfer.files.materialize",), daemon=True
     ).start()
@@ -124,7 +124,7 @@ def _export_to_path(
             times=a2b_base64(result["times"]),
             verified_mtime_ns=result["verified_mtime_ns"],
         )
-        # The owner of a linked file could change the output later.
+        # If another user owned the linked file, they could modify the output later.
         is_owned = fd is None or os.fstat(fd).st_uid == os.geteuid()
         link, options = result["may_link"] and is_owned, OutputOptions.from_request(request)
         method = place(disk, content, target, options, token=token, link=link)
@@ -134,14 +134,16 @@ def _export_to_path(
 
 
 def _content_query(request: ExportRequest) -> dict[str, object]:
-    """What the control API has to know to find and read the content."""
+    """Return the query parameters for reading the content of `request`."""
     limits = {"local": request.local, "timeout_s": request.timeout_s}
     return task_query_fields(request.task) | limits
 
 
 def _check_task_is_directory(client: ControlClient, target: str, request: ExportRequest) -> None:
-    """Raises `Conflict` if the task is a file, before its content is fetched. `target` is a folder,
-    or ends with a slash: like `cp`, an export writes no file to `folder/`."""
+    """Raise `Conflict` before downloading if the task is a file.
+
+    `target` is a directory or ends with a slash. Like `cp`, we never write a file named `dir/`.
+    """
     if (
         client.call("GET", task_path(request.task.cid), query=_content_query(request))["kind"]
         == "file"
@@ -151,42 +153,46 @@ def _check_task_is_directory(client: ControlClient, target: str, request: Export
 
         check_not_directory(OsDisk(), PurePath(absolute_path(target)))
         raise Conflict(
-            f"there is no folder {target}, and the task is a file",
-            f"make the folder first, or leave out the slash: -O {target.rstrip('/')}",
+            f"cannot export a file to {target}: no such directory",
+            f"create the directory, or omit the slash: -O {target.rstrip('/')}",
         )
 
 
 def check_destination(path: str, *, overwrite: bool) -> None:
-    """Raises errors that can be found before the content is fetched."""
+    """Raise the errors about `path` that can be detected before downloading."""
     directory = path if os.path.isdir(path) else os.path.dirname(path)
     if not os.path.isdir(directory):
         if os.path.lexists(directory):
-            raise UsageError(f"{directory} is not a folder", "name another output")
-        raise UsageError(f"the folder {directory} does not exist", "make it first")
+            raise UsageError(
+                f"cannot write to {directory}: not a directory", "choose a different output path"
+            )
+        raise UsageError(
+            f"cannot write to {directory}: the directory does not exist", "create it first"
+        )
     if directory != path and os.path.lexists(path) and not overwrite:
         raise Conflict(
-            f"{path} exists", "add --overwrite to replace this file, or name another output"
+            f"{path} already exists", "add --overwrite to replace it, or choose a different path"
         )
     if not os.access(directory, os.W_OK | os.X_OK, effective_ids=True):
         raise NotPermitted(
-            f"{directory} cannot be written to",
-            "check the owner and mode of this folder, or name another output",
+            f"cannot write to {directory}: permission denied",
+            "check the directory's owner and mode, or choose a different output path",
         )
 
 
 def get_umask() -> int:
-    """The umask of this process."""
+    """Return the umask of this process, without changing it if `/proc` is available."""
     with suppress(OSError), open("/proc/self/status", encoding="ascii", errors="replace") as status:
         for line in status:
             if line.startswith("Umask:"):
                 return int(line.split()[1], 8)
-    umask = os.umask(0o077)  # other threads would see this umask for a moment
+    umask = os.umask(0o077)  # Other threads briefly see this value, so it is a strict one.
     os.umask(umask)
     return umask
 
 
 def is_stdout(target: str) -> bool:
-    """Whether what is written to `target` goes to this process's stdout."""
+    """Return whether writing to `target` writes to this process's stdout."""
     try:
         return target == "-" or os.path.samestat(os.stat(target), os.fstat(1))
     except OSError:
@@ -194,7 +200,7 @@ def is_stdout(target: str) -> bool:
 
 
 def is_regular_destination(path: str) -> bool:
-    """Whether `path` is a place for a file or folder: no pipe, device or open descriptor."""
+    """Return whether `path` is missing, a file or a directory, rather than a stream."""
     may_be_descriptor = path.startswith(("/dev/", "/proc/")) or os.path.islink(path)
     if may_be_descriptor and _resolve_fd_path(path) is not None:
         return False
@@ -211,13 +217,13 @@ def _export_to_stream(
     request: ExportRequest,
     on_progress: RawProgressCallback | None,
 ) -> dict[str, Any]:
-    """Writes the content, a folder as a tar archive. Returns what the node told."""
+    """Write the content to `file`, as a tar archive for a directory. Return the node's result."""
     path = task_path(request.task.cid, "content")
     try:
         content = client.stream_content(
             path, query=_content_query(request), on_progress=on_progress
         )
-    except NoSpace:  # of the node's store; nothing has been written yet
+    except NoSpace:  # The store is full. We have written nothing yet, so we can fall back.
         from gossipcache.system.disk import OsFile
         from gossipcache.transfer.files.materialize import check_unmodified
 
@@ -241,8 +247,7 @@ def _overwrite_in_place(
     request: ExportRequest,
     on_progress: RawProgressCallback | None,
 ) -> dict[str, Any]:
-    """Replaces the bytes of an open file. This cannot be taken back. So the node first gets and
-    verifies all of the content."""
+    """Overwrite an open file. This cannot be undone, so we fetch and verify all content first."""
     from gossipcache.system.disk import OsFile
     from gossipcache.transfer.files.atomic_write import overwrite_in_place
     from gossipcache.transfer.files.materialize import check_unmodified
@@ -250,7 +255,10 @@ def _overwrite_in_place(
     result, fd = _fetch_to_file(client, _unlinked_fetch_request(request), on_progress)
     with closing(OsFile(fd, PurePath(path))) as content:
         if result["digest"].startswith("tree:"):
-            raise Conflict(f"{path} is a file, and the task is a folder", "name another output")
+            raise Conflict(
+                f"cannot export a directory to {path}: it is a file",
+                "choose a different output path",
+            )
         with closing(OsFile(os.dup(file.fileno()), PurePath(path))) as output:
             overwrite_in_place(content, output, sync=request.sync)
         check_unmodified(content, result["verified_mtime_ns"])
@@ -260,7 +268,7 @@ def _overwrite_in_place(
 def _fetch_to_file(
     client: ControlClient, request: FetchRequest, on_progress: RawProgressCallback | None
 ) -> tuple[dict[str, Any], int]:
-    """The whole content in an open file, which the caller closes, and what the node told."""
+    """Fetch the content, into a scratch file if the store is full. The caller closes the fd."""
     try:
         result, fd = client.fetch(request, on_progress)
         assert fd is not None
@@ -273,20 +281,20 @@ def _fetch_to_file(
 
 
 def _unlinked_fetch_request(request: ExportRequest) -> FetchRequest:
-    """Asks for the content, and for no link to it."""
+    """Return a fetch request that does not ask for a hard link."""
     return FetchRequest(request.task, local=request.local, timeout_s=request.timeout_s)
 
 
 def open_scratch_file() -> BinaryIO:
-    """A temporary file without a name, for content that has no other place."""
+    """Open an anonymous temporary file for content that does not fit in the store."""
     import tempfile
 
-    # In /tmp, large content would often lie in memory.
+    # Avoid /tmp, which is often backed by memory.
     return tempfile.TemporaryFile(dir=os.environ.get("TMPDIR") or "/var/tmp", buffering=0)
 
 
 def _iter_content(file: DiskFile, result: dict[str, Any]) -> Iterator[bytes]:
-    """The content in `file` as a stream."""
+    """Yield the fetched content in chunks, as a tar archive for a directory."""
     if not result["listing_size"]:
         yield from _iter_range(file, 0, result["size"])
         return
@@ -309,27 +317,42 @@ def _iter_range(file: DiskFile, start: int, size: int) -> Iterator[bytes]:
 
 
 def open_output_stream(target: str, *, overwrite: bool) -> int | None:
-    """A new descriptor that writes into `target`; `-` is stdout. None for a place for a file or
-    folder. Raises `UsageError`, and `Conflict` for a disk without `overwrite`."""
+    """Open `target` for writing if it is a pipe, a device, a descriptor or `-` for stdout.
+
+    Returns:
+        A new descriptor, or None if `target` is a regular destination.
+
+    Raises:
+        UsageError: For a socket or a closed descriptor.
+        Conflict: For a block device, unless `overwrite` is set.
+    """
     if target != "-" and is_regular_destination(target):
         return None
     descriptor = 1 if target == "-" else _resolve_fd_path(target)
     if descriptor is not None:
         try:
-            # The same open file: what was written to it before stays.
+            # Reopening the path would lose the file offset and overwrite earlier output.
             return os.dup(descriptor)
         except OSError as error:
-            raise UsageError(f"{target} is not open", "name another output") from error
+            raise UsageError(
+                f"cannot write to {target}: the descriptor is not open",
+                "choose a different output path",
+            ) from error
     mode = os.stat(target).st_mode
     if stat.S_ISSOCK(mode):
-        raise UsageError(f"{target} is a socket", "name a file, a folder or a pipe")
+        raise UsageError(
+            f"cannot write to {target}: it is a socket", "choose a file, a directory or a pipe"
+        )
     if stat.S_ISBLK(mode) and not overwrite:
-        raise Conflict(f"{target} is a disk", "add --overwrite to replace what is on it")
+        raise Conflict(
+            f"cannot write to {target}: it is a block device",
+            "add --overwrite to replace its contents",
+        )
     return _open_checking_type(target, os.O_WRONLY, stat.S_IFMT(mode))
 
 
 def _resolve_fd_path(path: str) -> int | None:
-    """The number of the open descriptor that `path` names, as /dev/stdout and /dev/fd/3 do."""
+    """Return the descriptor that a path such as /dev/stdout or /dev/fd/3 refers to, or None."""
     fd_directory = f"/proc/{os.getpid()}/fd"
     for _ in range(_MAX_SYMLINK_DEPTH):
         directory, name = os.path.split(path)
@@ -344,10 +367,10 @@ def _resolve_fd_path(path: str) -> int | None:
 
 
 def _open_for_in_place_overwrite(path: str, *, overwrite: bool) -> BinaryIO | None:
-    """The file at `path`, if it is to be overwritten in a folder that this user cannot write to.
+    """Open the file at `path` if it must be overwritten but its directory is not writable.
 
-    So a single file can be mounted into a container whose other files are read-only. The file stays
-    open during the export: the owner of the folder could put a link to another file there.
+    This supports a single file mounted into a read-only container. We hold it open throughout the
+    export, because the directory's owner could replace it with a symlink.
     """
     directory = os.path.dirname(path)
     if not overwrite or os.access(directory, os.W_OK, effective_ids=True):
@@ -358,9 +381,9 @@ def _open_for_in_place_overwrite(path: str, *, overwrite: bool) -> BinaryIO | No
 
 
 def _open_checking_type(path: str, flags: int, file_type: int) -> int:
-    """A descriptor of what stands at `path`. Raises `Conflict` if that is of another `kind`."""
+    """Open `path`, and raise `Conflict` if it no longer has the expected `file_type`."""
     descriptor = os.open(path, flags | os.O_CLOEXEC | os.O_NOCTTY)
     if stat.S_IFMT(os.fstat(descriptor).st_mode) != file_type:
         os.close(descriptor)
-        raise Conflict(f"something else was put at {path} just now", "run it again")
+        raise Conflict(f"cannot write to {path}: it was replaced during the export", "try again")
     return descriptor

@@ -1,4 +1,4 @@
-"""A task as an open file."""
+"""A seekable file object that reads a task through range requests."""
 
 from __future__ import annotations
 
@@ -14,15 +14,13 @@ if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
 MIN_READAHEAD_BYTES = 256 * 1024
-"""How much is read for the first small read."""
 MAX_READAHEAD_BYTES = 8 * 2**20
-"""How much is read ahead for small reads in a row."""
 OFFSET_PAST_END = 2**62
-"""No content is this long."""
+"""A range that starts here returns a task's size and digest without downloading any content."""
 
 
 class ContentInfo(NamedTuple):
-    """What a range was read from."""
+    """The size and digest of the content that a range was read from."""
 
     size: int
     digest: str
@@ -37,8 +35,11 @@ def read_range(
     stop: int | None,
     digest: str | None = None,
 ) -> ContentInfo:
-    """Hands the bytes from `start` to before `stop` to `write`, part by part. `query`: see
-    docs/reference/control-api.md. Raises `Conflict` if the content of the task does not have this `digest`."""
+    """Pass the bytes `[start, stop)` of a task to `write`, in chunks.
+
+    `query` holds the parameters of the control API's content route. Raises `Conflict` if `digest`
+    is given and does not match.
+    """
     path = task_path(cid, "content")
     with client.stream_content(path, query=query, start=start, stop=stop, digest=digest) as content:
         for part in content:
@@ -48,10 +49,11 @@ def read_range(
 
 
 class TaskFile(io.RawIOBase):
-    """A task of a node as a file.
+    """The raw file behind `Cache.open`, which describes `path` and `whole`.
 
-    A long read is one request. For small reads a window of the content is kept in memory, which
-    grows while the reads follow each other. No connection is held between two reads.
+    A large read is a single request. Small reads are served from a readahead window that grows
+    while access is sequential. No connection is held between reads, and `find_node` is called for
+    each request because an idle node may have exited.
     """
 
     def __init__(
@@ -62,8 +64,6 @@ class TaskFile(io.RawIOBase):
         *,
         whole: bool = True,
     ) -> None:
-        """`find_node` is asked before each request: a node that idled may have ended meanwhile.
-        For `path` and `whole` see `Cache.open`."""
         super().__init__()
         self._whole = whole
         self._path = path
@@ -73,31 +73,30 @@ class TaskFile(io.RawIOBase):
         self._window = memoryview(b"")
         self._window_start = 0
         self._window_bytes = MIN_READAHEAD_BYTES
-        """How much the next window holds."""
+        """The size of the next readahead window."""
         self._last_request_end = 0
-        """Where the last request ended."""
         self._content: ContentInfo | None = None
         self._is_version_pinned = False
-        """Whether the user knows the size or any byte. Until then the task may be replaced."""
-        if whole:  # This begins to fetch the content. The first read waits for it.
+        """Whether the caller has seen the size or any data. Until then, a new version is fine."""
+        if whole:  # Start the download now; the first read waits for it.
             self._load_window(at_once=True)
-        else:  # A range after the end tells the size, and nothing has to be fetched for it.
+        else:
             self._request(lambda _part: None, OFFSET_PAST_END, OFFSET_PAST_END + 1)
 
     def readable(self) -> bool:
-        """True."""
+        """Return True."""
         return True
 
     def seekable(self) -> bool:
-        """True."""
+        """Return True."""
         return True
 
     def fileno(self) -> int:
-        """Raises `io.UnsupportedOperation`."""
-        raise io.UnsupportedOperation("no descriptor; for mmap and the like, use the path of `get`")
+        """Raise `io.UnsupportedOperation`, because there is no underlying descriptor."""
+        raise io.UnsupportedOperation("no file descriptor; use Cache.get() if you need a real file")
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Moves to `offset` from the start, the place reached, or the end."""
+        """Change the position, and return the new one."""
         bases = {os.SEEK_SET: 0, os.SEEK_CUR: self._offset, os.SEEK_END: self._size}
         if whence not in bases or bases[whence] + offset < 0:
             raise ValueError(f"cannot seek to {offset} with whence {whence}")
@@ -106,11 +105,11 @@ class TaskFile(io.RawIOBase):
         return self._offset
 
     def tell(self) -> int:
-        """The place reached."""
+        """Return the current position."""
         return self._offset
 
     def readinto(self, buffer: WriteableBuffer) -> int:
-        """Fills `buffer` as far as there is content. Raises errors of the node."""
+        """Read into `buffer`, and return the number of bytes read."""
         view = memoryview(buffer).cast("B")
         count = max(0, min(len(view), self._size - self._offset))
         if not count:
@@ -128,8 +127,8 @@ class TaskFile(io.RawIOBase):
         return self._advance(len(data))
 
     def readall(self) -> bytes:
-        """All from the place reached to the end."""
-        buffer = io.BytesIO()  # it gives its bytes away without a copy
+        """Read from the current position to the end."""
+        buffer = io.BytesIO()  # getvalue() does not copy the data.
         if self._offset < self._size:
             self._request(buffer.write, self._offset, None)
             self._advance(buffer.tell())
@@ -170,7 +169,7 @@ class TaskFile(io.RawIOBase):
         *,
         at_once: bool = False,
     ) -> None:
-        """Reads from `start` to before `stop` or the end. All requests read the same content."""
+        """Read `[start, stop)`, raising `Conflict` if the pinned version has been replaced."""
         previous = self._content
         digest = previous.digest if self._is_version_pinned and previous else None
         query = task_query_fields(self._task)
@@ -178,5 +177,5 @@ class TaskFile(io.RawIOBase):
         client, cid = self._find_node(), self._task.cid
         self._content = read_range(client, write, cid, query, start, stop, digest)
         if previous is not None and previous.digest != self._content.digest:
-            self._window = memoryview(b"")  # of the replaced content
+            self._window = memoryview(b"")  # It holds data of the previous version.
         self._last_request_end = self._size if stop is None else stop

@@ -1,8 +1,7 @@
-"""`gossipcache://CID?tag=TAG` for pandas, pyarrow, dask, zarr and all others that use fsspec.
+"""An fsspec file system, for `gossipcache://NAME?tag=TAG` URLs in pandas, pyarrow, zarr and others.
 
-fsspec finds `CacheFileSystem` by the entry point in `pyproject.toml`. A path names a task, or a
-file in a folder: `gossipcache://dataset/part-1` is the task of this name, or else the file `part-1`
-of the folder `dataset`.
+It is registered through an entry point in `pyproject.toml`. `gossipcache://dataset/part-1` is the
+task with that name or, failing that, the file `part-1` in the directory task `dataset`.
 """
 
 from __future__ import annotations
@@ -30,7 +29,10 @@ _log = logging.getLogger("gossipcache.fsspec")
 
 
 class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
-    """The tasks of the cluster as files. A new file replaces the task with the same name."""
+    """The cluster's tasks as a file system. Writing a file replaces the task with that name.
+
+    See `Cache` for `home` and `start`, and `Cache.open` for `whole`.
+    """
 
     protocol = "gossipcache"
     root_marker = ""
@@ -38,21 +40,20 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
     def __init__(
         self, home: str | None = None, *, start: bool = True, whole: bool = False, **options: Any
     ) -> None:
-        """`home`, `start`: see `Cache`. `whole`: see `Cache.open`."""
         super().__init__(**options)
         self._cache = Cache(home, start=start)
         self._whole = whole
         self._known_directories: set[tuple[str, str]] = set()
-        """The cids and tags of folders that were read. Their files are looked for there first."""
+        """The (cid, tag) of the directory tasks seen so far, which `_resolve` tries first."""
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
-        """Some libraries put a `/` before the name."""
+        """Strip leading slashes too, because some libraries add one."""
         stripped = super()._strip_protocol(path)
         return stripped.lstrip("/") if isinstance(stripped, str) else stripped
 
     def ls(self, path: str, detail: bool = True, **_options: Any) -> list[Any]:
-        """The files and folders in `path`, a folder or the beginning of names up to a `/`."""
+        """List the children of `path`, which is a directory task or a prefix of task names."""
         path = self._strip_protocol(path)
         base, tag = _split_tag(path)
         sizes: dict[str, int] = {}
@@ -73,7 +74,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         return [entries[name] if detail else name for name in sorted(entries)]
 
     def info(self, path: str, **_options: Any) -> dict[str, Any]:
-        """The size and type of `path`, and for a task its digest. Raises `FileNotFoundError`."""
+        """Return the size, type and digest of `path`, or raise `FileNotFoundError`."""
         path = self._strip_protocol(path)
         name, tag = _split_tag(path)
         directory = {"name": path, "size": 0, "type": "directory"}
@@ -91,8 +92,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         return directory | {"digest": task.digest}
 
     def ukey(self, path: str) -> str:
-        """Changes with the content, and with that of the whole folder if `path` is in one. fsspec's
-        file cache compares it."""
+        """Return a key for fsspec's file cache that changes whenever the containing task does."""
         name, tag = _split_tag(self._strip_protocol(path))
         try:
             task, member = self._resolve(name, tag)
@@ -103,7 +103,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
     def cat_file(
         self, path: str, start: int | None = None, end: int | None = None, **_options: Any
     ) -> bytes:
-        """The bytes from `start` to before `end`. Negative places count from the end."""
+        """Return the bytes `[start, end)`. Negative offsets count from the end."""
         if (start or 0) < 0 or (end or 0) < 0:
             # One open file, so that the size and the bytes belong to the same version.
             with self._open(self._strip_protocol(path)) as file, _map_not_found(path):
@@ -118,32 +118,35 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             return self._cache.read(task.cid, tag, path=member or None, offset=first, count=count)
 
     def put_file(self, lpath: str, rpath: str, **_options: Any) -> None:
-        """Imports a file."""
+        """Import the local file `lpath` as `rpath`."""
         if os.path.isdir(lpath):
-            return  # fsspec puts the files in it one by one
+            return  # fsspec calls us again for each file in it.
         name, tag = _split_tag(self._strip_protocol(rpath))
         self._cache.import_file(lpath, name, tag, replace=True)
 
     def cp_file(self, path1: str, path2: str, **_options: Any) -> None:
-        """Gives the content another name too."""
+        """Copy the content of `path1` to the name `path2`."""
         if self.isdir(path1):
-            return  # fsspec copies the files in it one by one
+            return  # fsspec calls us again for each file in it.
         with self.open(path1) as source, self.open(path2, "wb") as copy:
             while part := source.read(BUFFER_BYTES):
                 copy.write(part)
 
     def mkdir(self, path: str, create_parents: bool = True, **_options: Any) -> None:
-        """Nothing: a folder is there as long as something is in it."""
+        """Do nothing, because directories exist implicitly, as in an object store."""
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
-        """Nothing; see `mkdir`."""
+        """Do nothing; see `mkdir`."""
 
     def rmdir(self, path: str) -> None:
-        """Nothing; see `mkdir`."""
+        """Do nothing; see `mkdir`."""
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
-        """Deletes tasks on all nodes; with `recursive` also those below `path`. A file in a folder
-        cannot be deleted alone. Raises `FileNotFoundError`."""
+        """Delete tasks on all nodes, including those under `path` if `recursive`.
+
+        A single file in a directory task cannot be deleted. Raises `FileNotFoundError` if no task
+        matches.
+        """
         paths = [path] if isinstance(path, str) else path
         for target in [match for pattern in paths for match in self._expand_glob(pattern)]:
             name, tag = _split_tag(self._strip_protocol(target))
@@ -155,13 +158,13 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 self._cache.delete(cid, tag)
 
     def rm_file(self, path: str) -> None:
-        """See `rm`."""
+        """Delete one task on all nodes."""
         self.rm(path)
 
     def expand_path(
         self, path: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
     ) -> list[str]:
-        """As in fsspec, which takes the `?` of a tag for a pattern."""
+        """Expand globs and directories, without treating the `?` of `?tag=` as a wildcard."""
         paths = [path] if isinstance(path, str) else list(path)
         tagged = {
             self._strip_protocol(item) for item in paths if "?tag=" in item and "*" not in item
@@ -185,14 +188,13 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             is_new = mode == "xb"
             return _StagedUpload(self._cache, name, tag, is_new=is_new, autocommit=autocommit)
         if mode != "rb":
-            raise UsageError(f"the cache has no mode {mode!r}", "use rb, wb or xb")
+            raise UsageError(f"invalid mode: {mode!r}", "use 'rb', 'wb' or 'xb'")
         task, member = self._resolve(name, tag)
         with _map_not_found(path):
             return self._cache.open(task.cid, tag, path=member or None, whole=self._whole)
 
     def _resolve(self, name: str, tag: str) -> tuple[StatResult, str]:
-        """Splits `whole` into a task and, for a folder, the path inside. Raises
-        `FileNotFoundError`."""
+        """Split `name` into a task and the path within it, or raise `FileNotFoundError`."""
         parts = name.split("/")
         cuts = sorted(
             range(len(parts), 0, -1),
@@ -215,11 +217,13 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             if not member:
                 return task, member
         path = name if not tag else f"{name}?tag={tag}"
-        raise FileNotFoundError(errno.ENOENT, str(cause or "no such task"), path)
+        raise FileNotFoundError(errno.ENOENT, str(cause or os.strerror(errno.ENOENT)), path)
 
     def _file_sizes(self, task: StatResult, member: str) -> dict[str, int]:
-        """The sizes of the files at `inner` in a task, by their paths from there on. "" is the file
-        that stands at `inner` itself."""
+        """Return the sizes of the files under `member`, by relative path.
+
+        If `member` is itself a file, its key is the empty string.
+        """
         if task.kind == "file":
             return {"": task.size}
         files = self._cache.files(task.cid, task.tag)
@@ -236,20 +240,20 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         if listing.silent:
             names = ", ".join(node.name for node in listing.silent)
             raise TimedOut(
-                f"cannot list {prefix!r}: the schedulers {names} do not respond",
-                "see `gossipcache members`, and try again when they are back",
+                f"cannot list {prefix!r}: the schedulers {names} are not responding",
+                "run 'gossipcache members', and try again when they are back",
             )
         return listing.tasks
 
     def _task_sizes_under(self, name: str, tag: str) -> dict[str, int]:
-        """The sizes of all tasks whose names begin with `whole` and a `/`, by the rest of them."""
+        """Return the sizes of the tasks whose names start with `name/`, by relative name."""
         prefix = f"{name}/" if name else ""
         tasks = self._list_tasks(prefix)
         return {task.cid.removeprefix(prefix): task.size for task in tasks if task.tag == tag}
 
 
 class _StagedUpload(io.BufferedRandom):
-    """A file that is being written. `close` imports the content, unless a transaction does that."""
+    """A temporary file that is imported on `close`, or when its fsspec transaction commits."""
 
     def __init__(self, cache: Cache, cid: str, tag: str, *, is_new: bool, autocommit: bool) -> None:
         descriptor, self._path = tempfile.mkstemp(prefix="gossipcache-")
@@ -260,8 +264,10 @@ class _StagedUpload(io.BufferedRandom):
         self._error_at_open = sys.exc_info()[1]
 
     def close(self) -> None:
-        """Imports the content, or drops it if an error ends the `with` block: fsspec closes a file
-        without a word about that. Raises the errors of `Cache.import_file`."""
+        """Import the content, or discard it if an exception is leaving the `with` block.
+
+        fsspec does not pass that exception to us, so we inspect `sys.exc_info()`.
+        """
         if self.closed:
             return
         error = sys.exc_info()[1]
@@ -271,15 +277,15 @@ class _StagedUpload(io.BufferedRandom):
             self.discard()
             raise
         if error is not None and error is not self._error_at_open:
-            # A file that is closed in an `except` block looks the same. There the error goes no
-            # further, so the user has to be told here.
-            _log.warning("%r was not imported, since an error came: %r", self._cid, error)
+            # Closing the file inside an `except` block looks the same, but then the exception may
+            # never reach the user, so we log it.
+            _log.warning("not importing %r because of an exception: %r", self._cid, error)
             self.discard()
         elif self._autocommit:
             self.commit()
 
     def commit(self) -> None:
-        """Imports the content, unless it was dropped. A transaction of fsspec calls this."""
+        """Import the content unless it was discarded. Called by fsspec transactions."""
         if not os.path.exists(self._path):
             return
         try:
@@ -295,7 +301,7 @@ class _StagedUpload(io.BufferedRandom):
             self.discard()
 
     def discard(self) -> None:
-        """Drops the content."""
+        """Delete the temporary file without importing it."""
         with suppress(FileNotFoundError):
             os.unlink(self._path)
 
@@ -307,7 +313,8 @@ def _file_info(path: str, task: StatResult, size: int) -> dict[str, Any]:
 
 @contextmanager
 def _map_not_found(path: str) -> Iterator[None]:
-    """Libraries look for the missing files of their formats by `FileNotFoundError`."""
+    """Translate `TaskNotFound` to `FileNotFoundError`, which libraries expect for optional
+    files."""
     try:
         yield
     except TaskNotFound as error:
@@ -315,7 +322,7 @@ def _map_not_found(path: str) -> Iterator[None]:
 
 
 def _split_tag(path: str) -> tuple[str, str]:
-    """The name of the task, with the path in it if it is a folder, and the tag."""
+    """Split `NAME?tag=TAG/MEMBER` into `NAME/MEMBER` and the tag."""
     name, separator, rest = path.partition("?tag=")
     tag, _, member = rest.partition("/")
     return (f"{name}/{member}" if member else name), unquote(tag) if separator else ""

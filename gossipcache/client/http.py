@@ -1,7 +1,7 @@
-"""HTTP/1.1 (RFC 9112) over the Unix socket of a node, as far as the client needs it.
+"""A minimal HTTP/1.1 client (RFC 9112) for a node's Unix socket, with descriptor passing.
 
-Connections are used again (`ConnectionPool`), so a call costs little. Only small parts of the standard
-library are used: `http.client` would load the e-mail parser into every command.
+We do not use `http.client`, because it imports the email parser, which would slow down every
+command.
 """
 
 from __future__ import annotations
@@ -36,52 +36,53 @@ MAX_HEAD_LINE_BYTES = 64 * 1024
 MAX_HEADERS = 100
 MAX_IDLE_CONNECTIONS = 8
 KEEPALIVE_TIMEOUT_S = 30.0
-"""How long an idle connection can be used again. A node closes idle connections after 60 s."""
+"""How long we reuse an idle connection. The node closes it after 60 s."""
 CONTINUE = 100
 REQUEST_TIMEOUT = 408
-"""The node closes an idle connection and has read no request (RFC 9110, 15.5.9)."""
+"""The node closed an idle connection without reading a request (RFC 9110, section 15.5.9)."""
 SEND_BUFFER_BYTES = 2**20
-"""What the kernel takes while the node is busy. Client and node then wait for each other less."""
+"""A large socket buffer lets the client keep sending while the node is busy."""
 MAX_COPIED_CHUNK_BYTES = 64 * 1024
-"""Up to this size, a part of a body is copied and sent in one call with its length."""
+"""A chunk up to this size is joined with its framing, to send it in one system call."""
 
 
 class MalformedResponse(Exception):
-    """The answer is not HTTP/1.1, or ended early."""
+    """The response is truncated or is not valid HTTP/1.1."""
 
 
 class StaleConnection(Exception):
-    """The node closed the connection and did not read the request. The client can send the request
-    again over a new connection."""
+    """The node closed the connection without reading the request, so a retry is safe."""
 
 
 class PipeChunk(NamedTuple):
-    """A part of a body that waits in a pipe. The kernel moves it to the node without a copy."""
+    """A chunk of a request body that is waiting in a pipe, to be sent with splice(2)."""
 
     pipe: int
     size_bytes: int
 
 
 class HttpConnection:
-    """One connection, for one request at a time. Forked children do not use it."""
+    """A connection that carries one request at a time and is closed in forked children."""
 
     def __init__(self, home: Home) -> None:
         self._home = home
         self._socket: socket.socket | None = None
         self._reader: BufferedReader | None = None
         self.received_fds: list[int] = []
-        """Descriptors that came with an answer, for the caller to take and close."""
+        """Descriptors received with a response. The caller must close those that it removes."""
         self.reusable = True
-        """Whether another request can follow this answer."""
+        """Whether another request may follow the current response."""
         self.uses_system_node = False
-        """Whether the node of the machine is on the other side, and not the one of the home."""
+        """Whether the peer is the system-wide node rather than the home's node."""
         self._uid = os.geteuid()
         self.idle_since: float | None = None
-        """When the connection was kept for a later request; None for a new connection."""
+        """When the connection was returned to the pool, or None if it is new."""
 
     def connect(self, timeout_s: float | None) -> None:
-        """Connects to the node of the home. If none runs there, and the user has named no home,
-        connects to the node of the machine. Raises `OSError`, `NotPermitted`."""
+        """Connect to the home's node or, for an unused default home, to the system-wide node.
+
+        Raises `OSError`, or `NotPermitted` if the node belongs to another user.
+        """
         try:
             self._connect(self._home.control_path, timeout_s)
             if self._home.is_default:
@@ -90,7 +91,7 @@ class HttpConnection:
             if not self._home.is_default or self._home.is_locked():
                 raise
             self.close()
-            with suppress(OSError):  # None runs, or it does not serve this user.
+            with suppress(OSError):  # It is not running, or this user may not use it.
                 self._connect(SYSTEM_SOCKET, timeout_s)
                 self.uses_system_node = True
                 return
@@ -108,28 +109,29 @@ class HttpConnection:
                 try:
                     sock.connect(name)
                     break
-                except BlockingIOError:  # many connect at this moment (unix(7): EAGAIN)
+                except BlockingIOError:  # The listen backlog is full; see EAGAIN in unix(7).
                     if time.monotonic() >= deadline:
                         raise
                     time.sleep(0.01)
         self._reader = io.BufferedReader(_FdReceivingReader(sock, self.received_fds))
 
     def _check_peer_uid(self) -> None:
-        """Raises `NotPermitted` if the node belongs to a user who is neither root nor this one.
+        """Raise `NotPermitted` unless the node runs as this user or as root.
 
-        `sudo -E` and `su -p` keep the variables that lead to the home. Root would then hand files
-        to a process of the user who ran `sudo`.
+        `sudo -E` and `su -p` preserve the variables that locate the home, so root would otherwise
+        pass its files to a process of the invoking user.
         """
         assert self._socket is not None
         user = get_peer_uid(self._socket.getsockopt)
         if user not in (0, self._uid):
             raise NotPermitted(
-                f"the node on {self._home.path} is that of user {user}, and you are {self._uid}",
-                "set HOME to your own folder, as `sudo -H` does, or give --home",
+                f"cannot use the node on {self._home.path}: it runs as user {user},"
+                f" but you are user {self._uid}",
+                "set HOME to your own home directory, as 'sudo -H' does, or pass --home",
             )
 
     def is_usable(self) -> bool:
-        """Whether the node still waits for a request on it, and knows this process by its user."""
+        """Return whether this idle connection is still open and was made under our current uid."""
         if self._socket is None or self.idle_since is None or self._uid != os.geteuid():
             return False
         if time.monotonic() - self.idle_since > KEEPALIVE_TIMEOUT_S:
@@ -154,13 +156,13 @@ class HttpConnection:
         file: int | None = None,
         expect_continue: bool = False,
     ) -> HttpResponse:
-        """Sends a request, with the open `file`, and returns the head of its answer. `timeout_s`
-        limits each pause.
+        """Send a request, passing the descriptor `file`, and read the head of the response.
 
-        With `parts_follow`, status 100 means that `send_chunked_body` is next. Any other status is the
-        final answer (RFC 9110, 10.1.1). So no part of a body is lost that can be read only once.
+        `timeout_s` applies to each socket operation. With `expect_continue`, status 100 means that
+        the caller should call `send_chunked_body`, and any other status is final (RFC 9110, section
+        10.1.1). A body that can be read only once is therefore never lost to a stale connection.
 
-        Raises `OSError`, `MalformedResponse`, `StaleConnection`.
+        Raises `OSError`, `MalformedResponse` or `StaleConnection`.
         """
         assert self._socket is not None
         self._socket.settimeout(timeout_s)
@@ -174,10 +176,10 @@ class HttpConnection:
         head = "\r\n".join((*lines, "", "")).encode("ascii")
         is_sent = self._send(head + (body or b""), file=file)
         if self._is_at_eof():
-            # The node may have begun to work on a complete request.
+            # If it was sent completely, the node may have acted on it, so only a GET is retried.
             if self.idle_since is not None and (method == "GET" or not is_sent):
                 raise StaleConnection
-            raise MalformedResponse("the connection ended without an answer")
+            raise MalformedResponse("connection closed without a response")
         response = self.read_response(expect_continue=expect_continue)
         if response.status == REQUEST_TIMEOUT:
             raise StaleConnection
@@ -185,8 +187,10 @@ class HttpConnection:
         return response
 
     def send_chunked_body(self, parts: Iterable[Part]) -> None:
-        """Sends the parts of a body as they come. Call `answer` next. An empty part means that the
-        next one is not here yet."""
+        """Send `parts` with chunked encoding. Call `read_response` afterwards.
+
+        A slow source can yield empty parts, which let us notice that the node has disconnected.
+        """
         for part in parts:
             size = part.size_bytes if isinstance(part, PipeChunk) else memoryview(part).nbytes
             if not size:
@@ -203,8 +207,10 @@ class HttpConnection:
         self._send(b"0\r\n\r\n")
 
     def _send(self, *parts: Part, file: int | None = None) -> bool:
-        """Returns False if the other side reads no more. Its answer may say why. An open `file`
-        goes along with the first part, which is bytes."""
+        """Send `parts`, attaching the descriptor `file` to the first one, which must be bytes.
+
+        Returns False if the peer has stopped reading; its response may give the reason.
+        """
         assert self._socket is not None
         try:
             for part in parts:
@@ -222,10 +228,10 @@ class HttpConnection:
         return True
 
     def _has_peer_closed(self) -> bool:
-        """Whether the node has closed the connection. Its answer can still be read."""
+        """Return whether the node has closed the connection, without consuming its response."""
         assert self._socket is not None
         poller = select.poll()
-        poller.register(self._socket, 0)  # poll(2) always tells of POLLHUP.
+        poller.register(self._socket, 0)  # poll(2) always reports POLLHUP.
         return bool(poller.poll(0))
 
     def _is_at_eof(self) -> bool:
@@ -236,8 +242,10 @@ class HttpConnection:
             return True
 
     def read_response(self, *, expect_continue: bool = False) -> HttpResponse:
-        """The head of the answer. With `parts_follow` it can have status 100. Raises `OSError`,
-        `MalformedResponse`."""
+        """Read the head of the next response, skipping interim ones.
+
+        With `expect_continue`, status 100 is returned instead of skipped.
+        """
         assert self._reader is not None
         while True:
             response = HttpResponse(self._reader)
@@ -248,16 +256,15 @@ class HttpConnection:
                 return response
 
     def shut_down(self) -> None:
-        """Ends the use of this connection by other threads and by the other side."""
+        """Shut down the socket, which wakes up the threads that are blocked on it."""
         if self._socket is not None:
             try:
                 self._socket.shutdown(socket.SHUT_RDWR)
-            except OSError:  # closed already, or this is a forked child
+            except OSError:  # It is already closed, for example in a forked child.
                 pass
 
     def close(self) -> None:
-        """Ends the connection at once, even if a child process has a copy of the socket. A second
-        call does nothing."""
+        """Close the connection, even if a child process has a copy of the socket. Idempotent."""
         self.shut_down()
         while self.received_fds:
             os.close(self.received_fds.pop())
@@ -267,18 +274,16 @@ class HttpConnection:
 
 
 class _FdReceivingReader(io.RawIOBase):
-    """What comes over a Unix socket. Open files that come along are added to `files`."""
+    """A raw reader for a Unix socket that appends the descriptors it receives to `fds`."""
 
     def __init__(self, source: socket.socket, fds: list[int]) -> None:
         self._socket = source
         self._fds = fds
 
     def readable(self) -> bool:
-        """True."""
         return True
 
     def readinto(self, buffer: WriteableBuffer) -> int:
-        """As of any stream. Raises `OSError`, and `TimeoutError` as the socket does."""
         flags = socket.MSG_CMSG_CLOEXEC
         count, ancillary, _, _ = self._socket.recvmsg_into([buffer], FD_ANCILLARY_BYTES, flags)
         self._fds += unpack_fds(ancillary)
@@ -286,33 +291,35 @@ class _FdReceivingReader(io.RawIOBase):
 
 
 class HttpResponse:
-    """The answer to a request: status and body."""
+    """The status and streaming body of a response.
+
+    Reading may raise `OSError` or `MalformedResponse`.
+    """
 
     def __init__(self, reader: BufferedReader) -> None:
         self._reading = reader
         words = _read_crlf_line(reader).split(b" ", 2)
         if len(words) < 2 or words[0] != b"HTTP/1.1" or not words[1].isdigit():
-            raise MalformedResponse("a status line of another kind")
+            raise MalformedResponse("invalid status line")
         self.status = int(words[1])
         headers = _read_headers(reader)
         self.will_close = headers.get(b"connection", b"").lower() == b"close"
         self._chunked = headers.get(b"transfer-encoding", b"").lower() == b"chunked"
         self._remaining_bytes = 0
-        """Missing bytes of the body, or of its current chunk."""
+        """The unread bytes of the body, or of its current chunk."""
         self.is_complete = False
-        """Whether the whole body was read."""
+        """Whether the entire body has been read."""
         if self.status < 200:
             return
         if not self._chunked:
             length = headers.get(b"content-length", b"")
             if not length.isdigit():
-                raise MalformedResponse("an answer of unknown length")
+                raise MalformedResponse("missing or invalid Content-Length")
             self._remaining_bytes = int(length)
             self.is_complete = self._remaining_bytes == 0
 
     def read(self, count: int | None = None) -> bytes:
-        """The rest of the body, or up to `count` bytes; b"" at the end. Raises `OSError`,
-        `MalformedResponse`."""
+        """Read up to `count` bytes, or the rest of the body. Return `b""` at the end."""
         if count is None:
             return b"".join(iter(lambda: self.read(MAX_LINE_BYTES), b""))
         if not self._has_more_body():
@@ -320,24 +327,24 @@ class HttpResponse:
         return self._consume(self._reading.read(min(count, self._remaining_bytes)))
 
     def read_line(self) -> bytes:
-        """One line with its end. The last line may have none. Raises `OSError`, `MalformedResponse`."""
+        """Read one line, including its newline if it has one."""
         line = b""
         while not line.endswith(b"\n") and self._has_more_body():
             line += self._consume(
                 self._reading.readline(min(self._remaining_bytes, MAX_LINE_BYTES))
             )
             if len(line) > MAX_LINE_BYTES:
-                raise MalformedResponse("a line that is too long")
+                raise MalformedResponse("line too long")
         return line
 
     def _has_more_body(self) -> bool:
-        """Whether more bytes of the body follow. Begins the next chunk if needed."""
+        """Return whether more of the body follows, reading the next chunk header if necessary."""
         if self._chunked and not self._remaining_bytes and not self.is_complete:
             size = _read_crlf_line(self._reading).partition(b";")[0]
             try:
                 self._remaining_bytes = int(size, 16)
             except ValueError as error:
-                raise MalformedResponse("a chunk of unknown length") from error
+                raise MalformedResponse("invalid chunk size") from error
             if self._remaining_bytes == 0:
                 _read_headers(self._reading)
                 self.is_complete = True
@@ -345,36 +352,36 @@ class HttpResponse:
 
     def _consume(self, data: bytes) -> bytes:
         if not data:
-            raise MalformedResponse("the answer ended early")
+            raise MalformedResponse("truncated response")
         self._remaining_bytes -= len(data)
         if self._remaining_bytes == 0:
             if not self._chunked:
                 self.is_complete = True
             elif _read_crlf_line(self._reading):
-                raise MalformedResponse("a chunk longer than it said")
+                raise MalformedResponse("chunk exceeds its declared size")
         return data
 
     def finish(self) -> None:
-        """Reads the end mark after the content."""
+        """Consume the terminating chunk, if it is next."""
         if not self.is_complete and not self._remaining_bytes:
             self._has_more_body()
 
 
 class ConnectionPool:
-    """Idle connections to the node of one home. Threads may share it."""
+    """A thread-safe pool of idle connections to the node of one home."""
 
     def __init__(self, home: Home) -> None:
         self.home = home
         self._idle: list[HttpConnection] = []
-        # Before the garbage collector closes them one by one, each with a warning.
+        # Otherwise the garbage collector would close each socket with a ResourceWarning.
         finalize(self, _close_all, self._idle)
 
     def acquire(self) -> HttpConnection | None:
-        """An idle connection that still works, or None."""
+        """Remove and return a usable idle connection, or return None."""
         while self._idle:
             try:
                 connection = self._idle.pop()
-            except IndexError:  # another thread was faster
+            except IndexError:  # Another thread took the last one.
                 break
             if connection.is_usable():
                 return connection
@@ -382,8 +389,7 @@ class ConnectionPool:
         return None
 
     def release(self, connection: HttpConnection) -> None:
-        """Keeps a connection for the next request. The last answer must have been read to the
-        end."""
+        """Return a connection to the pool. Its last response must have been read completely."""
         if len(self._idle) >= MAX_IDLE_CONNECTIONS:
             connection.close()
             return
@@ -391,7 +397,7 @@ class ConnectionPool:
         self._idle.append(connection)
 
     def close(self) -> None:
-        """Closes all idle connections."""
+        """Close all idle connections."""
         _close_all(self._idle)
 
 
@@ -401,8 +407,10 @@ def _close_all(connections: list[HttpConnection]) -> None:
 
 
 def _splice_to_socket(part: PipeChunk, sock: socket.socket) -> None:
-    """Sends all of `part` over a socket without a timeout. Raises `OSError` if the other side reads
-    no more, and `SourceChanged`."""
+    """Move `part` from its pipe to `sock`, which must not have a timeout.
+
+    Raises `OSError` if the peer has stopped reading, and `SourceChanged` if the data is gone.
+    """
     remaining = part.size_bytes
     while remaining:
         try:
@@ -410,7 +418,7 @@ def _splice_to_socket(part: PipeChunk, sock: socket.socket) -> None:
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
-            data = os.read(part.pipe, remaining)  # This kernel can only copy.
+            data = os.read(part.pipe, remaining)  # This kernel cannot splice to a Unix socket.
             sock.sendall(data)
             moved = len(data)
         if not moved:
@@ -421,7 +429,7 @@ def _splice_to_socket(part: PipeChunk, sock: socket.socket) -> None:
 def _read_crlf_line(reader: BufferedReader) -> bytes:
     line = reader.readline(MAX_HEAD_LINE_BYTES)
     if not line.endswith(b"\r\n"):
-        raise MalformedResponse("the answer ended early")
+        raise MalformedResponse("truncated response")
     return line[:-2]
 
 

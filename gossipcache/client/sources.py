@@ -1,7 +1,7 @@
-"""Opens the source of an import in the caller's process.
+"""Open the source of an import in the caller's process.
 
-Caller and node can have different mounts, users and open files. So the node gets an open file, and
-the content of everything else.
+The node may have different mounts and permissions than the caller, so it never opens the path
+itself. It receives a descriptor for a regular file, and a stream for anything else.
 """
 
 from __future__ import annotations
@@ -19,47 +19,51 @@ READ_CHUNK_BYTES = 1024 * 1024
 
 
 class ImportSource(NamedTuple):
-    """A file or folder as the caller sees it. Links are followed."""
+    """A file or directory to import, as the caller sees it after following symlinks."""
 
     path: str
     is_directory: bool
     is_regular_file: bool
-    """Whether it is a regular file. False also for files of /proc and /sys, whose length differs
-    from the one in stat(2)."""
+    """False also for files in /proc and /sys, for which stat(2) reports the wrong size."""
 
     @classmethod
     def from_path(cls, path: str) -> ImportSource:
-        """The file or folder at `path`. Raises `UsageError` if there is none, `NotPermitted`."""
+        """Inspect `path`. Raise `UsageError` if it is missing or a socket, or `NotPermitted`."""
         try:
             status = os.stat(path)
             if stat.S_ISSOCK(status.st_mode):
-                raise UsageError(f"{path} is a socket", "name a file or folder, or `-` for stdin")
+                raise UsageError(
+                    f"cannot import {path}: it is a socket",
+                    "pass a file, a directory, or '-' for stdin",
+                )
             is_directory = stat.S_ISDIR(status.st_mode)
             is_regular_file = stat.S_ISREG(status.st_mode) and _has_accurate_size(path, status)
         except (FileNotFoundError, NotADirectoryError) as error:
-            problem = "is a link that leads nowhere" if os.path.islink(path) else "does not exist"
-            raise UsageError(f"{path} {problem}", "check the path") from error
+            problem = "is a broken symlink" if os.path.islink(path) else "does not exist"
+            raise UsageError(f"cannot import {path}: it {problem}", "check the path") from error
         except OSError as error:
             raise from_os_error(error) from error
         return cls(path, is_directory, is_regular_file)
 
     def open(self) -> BinaryIO:
-        """The file, open for reading. Raises `NotPermitted`."""
+        """Open the file for reading, or raise `NotPermitted`."""
         try:
             return open(self.path, "rb", buffering=0)
         except PermissionError as error:
             raise NotPermitted(
-                f"{self.path} cannot be read ({error.strerror})", "check its owner and mode"
+                f"cannot read {self.path}: {error.strerror}", "check its owner and mode"
             ) from error
         except OSError as error:
             raise from_os_error(error) from error
 
     def open_stream(self, *, follow_links: bool) -> SourceStream:
-        """The content as a stream. Raises `SourceChanged`, `NotPermitted`, `UsageError`, also while
-        the stream is read."""
+        """Return the content as a stream.
+
+        Both this call and iteration may raise `SourceChanged`, `NotPermitted` or `UsageError`.
+        """
         if not self.is_directory:
             return SourceStream(_map_os_errors(self._iter_file_chunks()))
-        # Only these imports need the modules that hash and encode.
+        # Imported here because only directories need the slow hashing and encoding modules.
         from pathlib import PurePath
 
         from gossipcache.system.disk import OsDisk
@@ -80,7 +84,7 @@ class ImportSource(NamedTuple):
 
 
 def _map_os_errors(parts: Iterator[bytes]) -> Iterator[bytes]:
-    """The same parts. Raises what the system refuses as an error of this package."""
+    """Yield `parts`, translating `OSError` into the matching gossipcache error."""
     try:
         yield from parts
     except OSError as error:
@@ -88,13 +92,13 @@ def _map_os_errors(parts: Iterator[bytes]) -> Iterator[bytes]:
 
 
 class SourceStream(NamedTuple):
-    """The content of a folder, a pipe or a device."""
+    """The streamed content of a directory, a pipe or a device."""
 
     parts: Iterator[bytes]
     times: bytes = b""
-    """The modification times of the files in a folder, packed."""
+    """The packed modification times of a directory's files."""
     skipped: Sequence[str] = ()
-    """The paths that were left out of a folder."""
+    """The paths in a directory that could not be included."""
 
 
 def check_stdin_position() -> None:
@@ -109,7 +113,7 @@ def check_stdin_position() -> None:
 
 
 def file_attribute_fields(status: os.stat_result) -> dict[str, object]:
-    """The mode and time of a file, as fields of an `ImportRequest`."""
+    """Return a file's executable bit and modification time, as `ImportRequest` fields."""
     return {
         "executable": bool(status.st_mode & stat.S_IXUSR),
         "times": pack_mtimes([status.st_mtime_ns]),
@@ -117,12 +121,15 @@ def file_attribute_fields(status: os.stat_result) -> dict[str, object]:
 
 
 def read_small_file(path: str, limit_bytes: int) -> tuple[bytes, dict[str, object]] | None:
-    """The content of a small regular file, and its `attributes`. None for everything else, and for
-    a file that changes or cannot be read: `Source` then says why."""
+    """Return the content and attribute fields of a regular file of at most `limit_bytes`.
+
+    Returns None for anything else, and if the file changes or cannot be read. The caller then falls
+    back to `ImportSource`, which reports the error.
+    """
     try:
         before = os.stat(path)
         if not stat.S_ISREG(before.st_mode) or before.st_size > limit_bytes:
-            return None  # Even to open a pipe would change something: its writer goes on.
+            return None  # Even opening a FIFO has a side effect: it unblocks the writer.
         with open(path, "rb", buffering=0) as file:
             data = file.read(before.st_size + 1)
             after = os.fstat(file.fileno())
@@ -133,11 +140,11 @@ def read_small_file(path: str, limit_bytes: int) -> tuple[bytes, dict[str, objec
 
 
 def _has_accurate_size(path: str, status: os.stat_result) -> bool:
-    """Whether a regular file is as long as stat(2) says."""
+    """Return whether a regular file has the size that stat(2) reports."""
     if status.st_blocks or status.st_size > READ_CHUNK_BYTES:
         return True
     try:
         with open(path, "rb", buffering=0) as file:
             return len(file.read(status.st_size + 1)) == status.st_size
     except OSError:
-        return True  # The node says why it cannot be read.
+        return True  # The import will report why it is unreadable.

@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING
 import trio
 
 from gossipcache.auth.credentials import Credentials
-from gossipcache.client.arguments import AnyPath, home_of
+from gossipcache.client.arguments import AnyPath
 from gossipcache.client.autostart import read_settings
 from gossipcache.client.checkout_cache import CheckoutCache, list_task_ids
 from gossipcache.daemon.listeners import ControlServer
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError, from_os_error
-from gossipcache.home.directory import Home, RunningNode
+from gossipcache.home.directory import Home, RunningNode, resolve_home
 from gossipcache.home.settings import Settings, check_exposure
 from gossipcache.model.ids import Address, parse_address
 from gossipcache.node.node import Node
@@ -199,7 +199,7 @@ async def open_node(
     """
     from gossipcache.client.async_cache import AsyncCache  # The daemon does not need this import.
 
-    node_home = home_of(home)
+    node_home = resolve_home(None if home is None else os.fspath(home))
     flags = {"listen": listen, "join": join, "name": name, **(settings or {})}
     resolved = read_settings(node_home, flags)
     node_home.prepare()

@@ -20,9 +20,11 @@ def read_config_text(home: Home) -> str:
     except FileNotFoundError:
         return ""
     except NotADirectoryError as error:
-        raise UsageError(f"{home.path} is not a folder", "give another --home") from error
+        raise UsageError(
+            f"invalid home: {home.path} is not a directory", "pass a different --home"
+        ) from error
     except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"cannot read {home.config_path} ({error})", "correct the file") from error
+        raise UsageError(f"cannot read {home.config_path}: {error}", "correct the file") from error
 
 
 def update_config(

@@ -1,6 +1,6 @@
-"""The home folder of a node: files, access rights, and the running process.
+"""The home directory of a node: its location, its files and its locks.
 
-Standard library only, since the command line uses it before any node runs.
+The CLI uses this module before any node runs, so it must stay quick to import.
 """
 
 from __future__ import annotations
@@ -48,53 +48,53 @@ HOME_VERSION = 1
 SEED_BYTES = 32
 CONTROL_SOCKET = "control.sock"
 SYSTEM_SOCKET = Path("/run/gossipcache/control.sock")
-"""The socket of the node that serves all users of this machine; see docs/how-to/system-wide-node.md."""
+"""The control socket of the system-wide node, which serves all users of this machine."""
 MAX_SOCKET_PATH_BYTES = 100
 _PER_HOST_PREFIX = "host-"
+_OTHER_HOME_HINT = "pass a different --home"
 NODE_LOCK_TIMEOUT_S = 0.2
-"""A look at who holds a home takes its lock for a moment. A starting node waits for that."""
+"""How long a starting node waits for its lock, which `Home.is_locked` briefly takes too."""
 COMMAND_LOCK_TIMEOUT_S = 60.0
-"""A start takes up to 30 s. This is enough for two."""
+"""Long enough for two starts, each of which may take 30 s."""
 
 NOBODY_UID = 65534
-"""The owner of files whose user does not exist in this container."""
+"""The apparent owner of files whose real owner is not mapped into this container."""
 EMPTY_VOLUME_ENTRIES = frozenset(
     ("lost+found", ".snapshot", ".snapshots", ".Trash-0", ".Trash-1000")
 )
-"""Names that file systems and their servers put into empty volumes."""
+"""Entries that file systems and file servers create in otherwise empty volumes."""
 
 RunMode = Literal["auto", "background", "foreground", "embedded"]
-"""`auto`: a command started the node. `embedded`: it runs inside a program."""
+"""How a node was started. `auto`: on demand, by a command. `embedded`: inside another program."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunningNode:
-    """The file `node.json`, which a running node keeps in the home folder."""
+    """The contents of `node.json`, in which a running node describes itself."""
 
     pid: int
     mode: RunMode
     ready: str = ""
-    """Its ready line."""
+    """The `ready ...` line that the node printed at startup."""
     settings: dict[str, Any] = field(default_factory=dict)
-    """The settings that it started with; see `Settings.to_json`."""
+    """The settings at startup, from `Settings.to_json`."""
     limits: dict[str, int] = field(default_factory=dict)
-    """The result of `inherited.lasting_limits` in its process."""
+    """The resource limits that the process inherited and cannot raise."""
 
 
 def parse_ready_line(ready: str) -> dict[str, str]:
-    """What a ready line says of a node, such as the address for `listen` and for `gateway`."""
+    """Parse the `key=value` fields of a ready line, such as `listen` and `gateway`."""
     fields = re.findall(r' (\w+)=(?:"((?:[^"\\]|\\.)*)"|(\S*))', ready)
     return {name: re.sub(r"\\(.)", r"\1", quoted) or plain for name, quoted, plain in fields}
 
 
 class Home:
-    """The home folder of one node. It is made by `prepare`."""
+    """The home directory of one node, which `prepare` creates."""
 
     def __init__(self, path: Path, *, is_default: bool = False) -> None:
         self.path = Path(absolute_path(str(path)))
         self.is_default = is_default
-        """Whether the user has named no home. While no node runs here, clients then call the node
-        of the machine."""
+        """Whether the user chose no home. If so, clients fall back to the system-wide node."""
         self.config_path = self.path / "config.toml"
         self.key_path = self.path / "node.key"
         self.cluster_path = self.path / CREDENTIALS_FILE_NAME
@@ -102,9 +102,10 @@ class Home:
         self.token_path = self.path / "http.token"
         self.checkouts_path = self.path / "files"
         self.checkouts_link_path = self.path / "files.link"
-        """A symlink to the outputs of `Cache.get` if they are elsewhere, for the node to prune."""
+        """A symlink to the checkouts of `Cache.get` if they are elsewhere, for the node to
+        prune."""
         self.members_path = self.path / "members.json"
-        """The members of the last run; see `gossipcache.dht.membership.snapshot`."""
+        """The members known in the last run; see `gossipcache.dht.membership.snapshot`."""
         self._port_path = self.path / "node.port"
         self._seeds_path = self.path / "node.seeds"
         self._config_lock_path = self.path / "config.lock"
@@ -122,22 +123,25 @@ class Home:
 
     @property
     def control_path(self) -> Path:
-        """The socket of the node. If the home is on a read-only disk, the socket is among the
-        temporary files, unless another user took that place."""
+        """The path of the node's control socket.
+
+        If the home is read-only, the socket is in a temporary directory, which is ignored if
+        another user owns it.
+        """
         with suppress(FileNotFoundError, NotPermitted):
             if (fallback := self._fallback_control_path()).exists():
                 return fallback
         return self.path / CONTROL_SOCKET
 
     def prepare_control_path(self) -> Path:
-        """Where a starting node makes its socket. Removes the socket of an earlier node."""
+        """Remove any stale control socket, and return the path that a starting node should bind."""
         default = self.path / CONTROL_SOCKET
         if not os.statvfs(self.path).f_flag & os.ST_RDONLY:
             self.control_path.unlink(missing_ok=True)
             default.unlink(missing_ok=True)
             return default
         make_private_directories(self._fallback_control_path().parent)
-        # Only now no other user can make this folder any more.
+        # Check the owner again, because another user could have created the directory first.
         fallback = self._fallback_control_path()
         fallback.unlink(missing_ok=True)
         return fallback
@@ -148,23 +152,27 @@ class Home:
         return Path(directory, f"{status.st_dev:x}-{status.st_ino:x}")
 
     def prepare(self) -> None:
-        """Makes the folder (0700) and its version file, or checks them.
+        """Create the directory (mode 0700) and its version file, or validate existing ones.
 
-        Raises `NotPermitted` if the folder belongs to another user or has another purpose,
-        `NoSpace`, `UnsupportedVersion` if a newer program made it, `UsageError` if it is not a
-        folder.
+        Raises:
+            NotPermitted: If the directory belongs to another user or is not a home.
+            NoSpace: If the disk is full.
+            UnsupportedVersion: If a newer release created it.
+            UsageError: If the path is not a directory.
         """
         if self.is_per_host and not self.path.exists():
             warn_once(f"creating the home {self.path} for this host, as other hosts share $HOME")
         try:
             make_private_directories(self.path)
         except (FileExistsError, NotADirectoryError) as error:
-            raise UsageError(f"{self.path} is not a folder", "give another --home") from error
+            raise UsageError(
+                f"invalid home: {self.path} is not a directory", _OTHER_HOME_HINT
+            ) from error
         except OSError as error:
             if isinstance(typed := from_os_error(error), NoSpace):
                 raise typed from error
             raise NotPermitted(
-                f"cannot make the home folder {self.path} ({error.strerror})", "give another --home"
+                f"cannot create the home {self.path}: {error.strerror}", _OTHER_HOME_HINT
             ) from error
         self._check_owner()
         self.check_version()
@@ -178,31 +186,31 @@ class Home:
             if error.errno != errno.EROFS:
                 raise
             raise NotPermitted(
-                f"the home {self.path} is read-only, and a new node has to write to it",
-                "give a --home that can be written; config.toml alone may be read-only in it",
+                f"cannot initialize the home {self.path}: the file system is read-only",
+                "pass a writable --home; only config.toml may be read-only",
             ) from error
 
     def check_version(self) -> None:
-        """Raises `UnsupportedVersion` if the home was made by a newer program."""
+        """Raise `UnsupportedVersion` if a newer release created the home."""
         try:
             text = self._version_path.read_text().strip()
         except FileNotFoundError:
             return
         if not text.isdigit() or int(text) > HOME_VERSION:
             raise UnsupportedVersion(
-                f"the home {self.path} has format version {text!r},"
-                f" this program knows up to {HOME_VERSION}"
+                f"cannot use the home {self.path}: it has format version {text!r},"
+                f" but this release supports up to {HOME_VERSION}"
             )
 
     def _check_owner(self) -> None:
-        """Checks the owner, and closes the folder to other users if that is possible."""
+        """Verify the owner, and remove other users' access to the directory if possible."""
         status = self.path.stat()
         if not stat.S_ISDIR(status.st_mode):
-            raise UsageError(f"{self.path} is not a folder", "give another --home")
+            raise UsageError(f"invalid home: {self.path} is not a directory", _OTHER_HOME_HINT)
         if not self._is_usable(status):
             raise NotPermitted(
-                f"the home {self.path} belongs to another user",
-                "give a --home of your own, or run the command as that user",
+                f"cannot use the home {self.path}: it belongs to another user",
+                "pass a --home that you own, or run the command as that user",
             )
         if not status.st_mode & 0o077:
             return
@@ -210,14 +218,14 @@ class Home:
         with suppress(OSError):
             os.chmod(self.path, 0o700)
         if self.path.stat().st_mode & 0o077:
-            warn_once(f"other users may open the home {self.path}: its mode cannot be changed")
+            warn_once(f"cannot change the mode of the home {self.path}: other users can open it")
 
     def _is_usable(self, directory: os.stat_result) -> bool:
-        """Whether this user may run a node here.
+        """Return whether this user may run a node in a directory with this status.
 
-        A container's volume often belongs to root or to an earlier container's user, but its group
-        or mode lets this user in. Root may use any new folder, but not the home of another user:
-        this user could no longer use it.
+        A container's volume often belongs to root or to the user of an earlier container, and
+        grants access through its group or mode. Root may use any new directory but not another
+        user's home, because the files that root creates would lock that user out.
         """
         uid = os.geteuid()
         if directory.st_uid == uid:
@@ -231,41 +239,48 @@ class Home:
             *os.getgroups(),
         )
         if self.path.parent.stat().st_mode & stat.S_ISVTX:
-            is_group_writable = False  # in /tmp any user of the group can make such a folder
+            is_group_writable = False  # Any member of the group could have planted it in /tmp.
         is_provided = is_group_writable or directory.st_uid in (0, NOBODY_UID)
         return bool(is_provided) and os.access(self.path, os.W_OK | os.X_OK)
 
     def _check_looks_like_home(self) -> None:
-        """Raises `NotPermitted` for a folder with unknown files that other users can open."""
+        """Raise `NotPermitted` if the directory has files but none of ours.
+
+        This keeps us from changing the mode of an unrelated, shared directory.
+        """
         names = set(os.listdir(self.path)) - EMPTY_VOLUME_ENTRIES
         files = [path for path in vars(self).values() if isinstance(path, Path)]
         expected = {path.name for path in files if path != self.path}
         if names and not names & {"store", *expected}:
             raise NotPermitted(
-                f"others can open {self.path}, and it is not a home of gossipcache",
-                "give a --home that is empty or new",
+                f"cannot use {self.path} as a home: it is shared and holds unrelated files",
+                "pass a --home that is empty or does not exist yet",
             )
 
     def ensure_node_seed(self) -> bytes:
-        """The secret half of the node's key (32 bytes). The first call makes it.
+        """Return the 32-byte seed of the node's private key, generating it on first use.
 
-        Raises `NotPermitted` if other users can read the key, `IntegrityError` for a damaged one.
+        Raises:
+            NotPermitted: If other users can read the key.
+            IntegrityError: If the key file is corrupt.
         """
         if not self.key_path.exists():
             write_private(self.key_path, os.urandom(SEED_BYTES).hex().encode() + b"\n")
         return read_seed(
-            self.key_path, "put it back from a backup, or remove it to become a new node"
+            self.key_path, "restore it from a backup, or remove it to get a new node identity"
         )
 
     def read_credentials(self) -> Credentials | None:
-        """The credentials of this node in the cluster, or None."""
+        """Return the node's cluster credentials, or None if it has not joined a cluster."""
         if not self.cluster_path.exists():
             return None
         return decode_credentials(read_private(self.cluster_path), str(self.cluster_path))
 
     def write_credentials(self, credentials: Credentials) -> None:
-        """Stores `credentials` (0600). The next start uses them. A node that was in no cluster
-        forgets the known nodes on loopback."""
+        """Save `credentials` for the next start.
+
+        When the node first joins a cluster, this also forgets the loopback nodes that it knew.
+        """
         is_new = not self.cluster_path.exists()
         write_private(self.cluster_path, encode_credentials(credentials))
         if is_new:
@@ -277,7 +292,7 @@ class Home:
         self._seeds_path.unlink(missing_ok=True)
 
     def ensure_http_token(self) -> str:
-        """The token for the HTTP port on TCP. The first call makes it."""
+        """Return the bearer token for the control API over TCP, generating it on first use."""
         if not self.token_path.exists():
             write_private(self.token_path, os.urandom(32).hex().encode())
         return read_private(self.token_path).decode().strip()
@@ -303,19 +318,20 @@ class Home:
         write_private(self._seeds_path, json.dumps({"seeds": seeds}).encode())
 
     def has_saved_members(self) -> bool:
-        """Whether the next start can call members of the last run."""
+        """Return whether the last run saved members that the next start can connect to."""
         return bool(_read_json_object(self.members_path).get("members"))
 
     @contextmanager
     def lock_node(self) -> Iterator[None]:
-        """Locks the home for one node process. Raises `HomeInUse`."""
+        """Lock the home for the lifetime of a node, or raise `HomeInUse`."""
         with FileLock(self._lock_path) as lock:
             if not lock.acquire(NODE_LOCK_TIMEOUT_S):
                 self.check_host()
                 running = self.read_running_node()
                 holder = f"process {running.pid}" if running else "another process"
-                raise HomeInUse(f"{holder} runs a node on {self.path}")
-            self._remove_running_file()  # A killed node has left it. Another process may have its id.
+                raise HomeInUse(f"{holder} is already running a node on {self.path}")
+            # A killed node leaves this file behind, and its pid may have been reused.
+            self._remove_running_file()
             with suppress(OSError):  # A node also runs on a full or read-only disk.
                 self._record_lock_holder({})
                 if not self.has_run_on_this_host():
@@ -324,36 +340,37 @@ class Home:
             try:
                 yield
             finally:
-                if lock.is_open:  # a forked child that leaves this block never held the home
+                if lock.is_open:  # A forked child that leaves this block never held the lock.
                     self._remove_running_file()
 
     def _remove_running_file(self) -> None:
-        with suppress(OSError):  # on a read-only disk
+        with suppress(OSError):  # The disk may be read-only.
             self._running_path.unlink(missing_ok=True)
 
     @contextmanager
     def lock_startup(self) -> Iterator[None]:
-        """Locks the start of a node, so that two commands do not start two. Raises `TimedOut` if
-        another process holds this lock for too long."""
+        """Serialize node startup, so that concurrent commands start only one node.
+
+        Raises `TimedOut` if another process holds the lock for too long.
+        """
         with FileLock(self._start_lock_path) as lock:
             if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
                 raise TimedOut(
-                    f"another process has been starting a node on {self.path}"
-                    f" for {COMMAND_LOCK_TIMEOUT_S:.0f} s",
-                    f"look at {self.log_path}, or give another --home",
+                    f"timed out after {COMMAND_LOCK_TIMEOUT_S:.0f} s waiting for another process"
+                    f" to start a node on {self.path}",
+                    f"see {self.log_path}, or pass a different --home",
                 )
             yield
 
     def is_locked(self) -> bool:
-        """Whether a node process uses this home now."""
+        """Return whether a node process currently holds this home."""
         if not self._lock_path.exists():
             return False
         with FileLock(self._lock_path) as lock:
-            return not lock.acquire(0.0, shared=True)  # Others may look at the same moment.
+            return not lock.acquire(0.0, shared=True)  # Shared, so that checks do not collide.
 
     def wait_until_unlocked(self, timeout_s: float) -> bool:
-        """Waits until no process uses the home. Returns False if one still does after
-        `timeout_s`."""
+        """Wait until no node holds the home. Return False on timeout."""
         deadline = time.monotonic() + timeout_s
         while self.is_locked():
             if time.monotonic() >= deadline:
@@ -363,20 +380,22 @@ class Home:
 
     @contextmanager
     def lock_enrollment(self) -> Iterator[None]:
-        """Locks the cluster of this home, so that of two commands one does not remove or replace
-        what the other one has made. Raises `TimedOut` as `starting` does."""
+        """Serialize creating and joining a cluster, so that commands do not undo each other.
+
+        Raises `TimedOut` if another process holds the lock for too long.
+        """
         with FileLock(self._cluster_lock_path) as lock:
             if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
                 raise TimedOut(
-                    f"another command has been putting the node on {self.path} into a cluster"
-                    f" for {COMMAND_LOCK_TIMEOUT_S:.0f} s",
-                    "wait for its end, and run this one again",
+                    f"timed out after {COMMAND_LOCK_TIMEOUT_S:.0f} s waiting for another command"
+                    f" that is adding the node on {self.path} to a cluster",
+                    "wait for that command, then run this one again",
                 )
             yield
 
     @contextmanager
     def lock_config(self) -> Iterator[None]:
-        """Lock `config.toml` against other commands. Raise `TimedOut` as `starting` does."""
+        """Serialize edits of `config.toml`. Raise `TimedOut` if the lock is held for too long."""
         with FileLock(self._config_lock_path) as lock:
             if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
                 raise TimedOut(
@@ -386,7 +405,7 @@ class Home:
             yield
 
     def write_running_node(self, node: RunningNode) -> None:
-        """Notes which node uses this home. Only the holder of the lock calls this."""
+        """Write `node.json`. The caller must hold `lock_node`."""
         self._record_lock_holder(asdict(node))
 
     def _record_lock_holder(self, details: dict[str, Any]) -> None:
@@ -436,7 +455,7 @@ class Home:
             )
 
     def read_running_node(self) -> RunningNode | None:
-        """What the last node noted. It may have ended (see `is_suspended`)."""
+        """Return what the last node recorded, even if it has exited since (see `is_locked`)."""
         record = _read_json_object(self._running_path)
         try:
             return RunningNode(*(record[item.name] for item in fields(RunningNode)))
@@ -450,12 +469,14 @@ class Home:
         if running is not None and running.mode == "embedded" and self.is_locked():
             raise HomeInUse(
                 f"the node on {self.path} runs inside another program (process {running.pid})",
-                "end that program, or give another --home",
+                "stop that program, or pass a different --home",
             )
 
     def has_lower_process_limits(self) -> bool:
-        """Whether a lone node runs here with lower limits than this process has, since it could not
-        raise the limits of the program that started it."""
+        """Return whether an auto-started node has lower resource limits than this process.
+
+        A node inherits hard limits from the program that started it and cannot raise them.
+        """
         running = self.read_running_node()
         if running is None or running.mode != "auto" or not running.limits:
             return False
@@ -467,7 +488,7 @@ class Home:
 
 
 def _read_json_object(path: Path) -> dict[str, Any]:
-    """The JSON object in a file; empty if the file is missing or damaged."""
+    """Return the JSON object in a file, or an empty one if the file is missing or corrupt."""
     try:
         fields = json.loads(path.read_bytes())
     except (OSError, ValueError):
@@ -476,8 +497,10 @@ def _read_json_object(path: Path) -> dict[str, Any]:
 
 
 def resolve_home(path: str | None) -> Home:
-    """The home in the folder `given`, in `GOSSIPCACHE_HOME`, or this user's default one. `~` is the
-    user's folder: shells leave it in `--home=~/x`."""
+    """Return the home at `path`, else the one in `GOSSIPCACHE_HOME`, else the default one.
+
+    We expand `~` ourselves because shells do not in `--home=~/x`.
+    """
     if chosen := path or os.environ.get("GOSSIPCACHE_HOME"):
         return Home(Path(os.path.expanduser(chosen)))
     return _choose_default_home()
@@ -509,8 +532,10 @@ def _per_host_home_name() -> str:
 
 
 def absolute_path(path: str) -> str:
-    """`path` from the root on. As for the system, `link/..` is the folder above the one that the
-    link leads to. Links after the last `..` are kept."""
+    """Make `path` absolute, resolving only the symlinks that precede a `..`.
+
+    The kernel treats `link/..` as the parent of the link's target, unlike `os.path.abspath`.
+    """
     parts = Path(path).parts
     if ".." in parts:
         end = len(parts) - parts[::-1].index("..")
@@ -519,11 +544,10 @@ def absolute_path(path: str) -> str:
 
 
 def _default_home_path() -> str:
-    """The platform's folder for this user's data, or a temporary folder for a user without a home
-    folder, as in some containers."""
+    """Return the user's data directory, or a temporary one if the user has no home directory."""
     import platformdirs
 
-    with suppress(RuntimeError):  # neither HOME nor an entry in the list of users
+    with suppress(RuntimeError):  # There is neither $HOME nor a passwd entry.
         directory = platformdirs.user_data_dir("gossipcache", appauthor=False)
         if os.path.isabs(directory) and (
             os.path.isdir(directory) or can_create_directory(directory)
@@ -533,7 +557,7 @@ def _default_home_path() -> str:
 
 
 def _user_temp_path() -> str:
-    """The path of a folder for this user, perhaps not made yet, where all users may write."""
+    """Return this user's path in a world-writable temporary directory, without creating it."""
     for parent in ("/var/tmp", "/tmp", "/dev/shm"):
         if os.access(parent, os.W_OK | os.X_OK):
             break
@@ -545,16 +569,20 @@ def _user_temp_path() -> str:
 
 
 def _require_owned(directory: str) -> str:
-    """`folder`. Raises `NotPermitted` if another user has made it."""
+    """Return `directory`, or raise `NotPermitted` if it exists and another user owns it."""
     with suppress(FileNotFoundError):
         if os.lstat(directory).st_uid != os.geteuid():
-            raise NotPermitted(f"{directory} belongs to another user", "give a --home of your own")
+            raise NotPermitted(
+                f"cannot use {directory}: it belongs to another user", "pass a --home that you own"
+            )
     return directory
 
 
 def can_create_directory(directory: str) -> bool:
-    """Whether this user can make `folder`, or it is there. False for a relative path: it would name
-    another folder wherever a program runs."""
+    """Return whether this user can create `directory`, or write to it if it exists.
+
+    A relative path is refused because it would depend on the working directory.
+    """
     if not os.path.isabs(directory):
         return False
     while not os.path.lexists(directory):
@@ -563,12 +591,12 @@ def can_create_directory(directory: str) -> bool:
 
 
 def make_private_directories(path: Path) -> None:
-    """Makes `path` and its missing parents, 0700 whatever the umask is."""
+    """Create `path` and its missing parents with mode 0700, regardless of the umask."""
     if path.is_dir():
         return
     if path != path.parent:
         make_private_directories(path.parent)
-    with suppress(FileExistsError):  # another command made it just now, or it is a file
+    with suppress(FileExistsError):  # We lost a race, or it is a file.
         os.mkdir(path, 0o700)
         os.chmod(path, 0o700)
     if not path.is_dir():
@@ -576,7 +604,7 @@ def make_private_directories(path: Path) -> None:
 
 
 def open_private(path: Path, flags: int) -> int:
-    """Opens a file of the node, or makes it, 0600 whatever the umask is."""
+    """Open a file without following symlinks, creating it with mode 0600 if it is missing."""
     descriptor = os.open(path, flags | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     if os.fstat(descriptor).st_mode & 0o600 != 0o600:
         with suppress(OSError):
@@ -586,10 +614,10 @@ def open_private(path: Path, flags: int) -> int:
 
 @contextmanager
 def short_socket_path(path: Path) -> Iterator[str]:
-    """A name for the Unix socket at `path` that is short enough to bind or connect.
+    """Yield a name for the Unix socket at `path` that is short enough to bind or connect to.
 
-    A socket address holds 107 bytes on Linux and 103 elsewhere. A longer path is reached through a
-    descriptor of its folder, or through a short link if there is no `/proc`.
+    `sun_path` holds 107 bytes on Linux and 103 elsewhere. A longer path is reached through a
+    descriptor of its directory, or through a temporary symlink if `/proc` is unavailable.
     """
     if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
         yield str(path)
@@ -609,13 +637,13 @@ def short_socket_path(path: Path) -> Iterator[str]:
 
 
 def write_private(path: Path, data: bytes) -> None:
-    """Writes a file with mode 0600, durable, and whole or not at all."""
+    """Write a file atomically and durably, with mode 0600."""
     # The name is random because thread ids repeat across the hosts that share a directory.
     staged = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
     descriptor = os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as file:
-            with suppress(PermissionError):  # on a file system without modes
+            with suppress(PermissionError):  # Some file systems do not support modes.
                 os.fchmod(descriptor, 0o600)
             file.write(data)
             file.flush()
@@ -625,7 +653,7 @@ def write_private(path: Path, data: bytes) -> None:
         staged.unlink(missing_ok=True)
         error.filename = error.filename or str(path)
         raise
-    with suppress(OSError):  # Some file systems cannot do this, and some folders cannot be opened.
+    with suppress(OSError):  # Not every directory can be opened or synced.
         directory = os.open(path.parent, os.O_RDONLY | os.O_CLOEXEC)
         try:
             os.fsync(directory)
@@ -634,13 +662,15 @@ def write_private(path: Path, data: bytes) -> None:
 
 
 def read_private(path: Path) -> bytes:
-    """Reads a secret file, and takes the access of other users away. Raises `NotPermitted` if any
-    user of the machine can read the file and this cannot be changed."""
+    """Read a secret file, and restrict its mode to 0600.
+
+    Raises `NotPermitted` if it is unreadable, or world-readable with a mode that we cannot change.
+    """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
         raise NotPermitted(
-            f"cannot read {path} ({error.strerror})", "check the file's owner and mode"
+            f"cannot read {path}: {error.strerror}", "check the file's owner and mode"
         ) from error
     with os.fdopen(descriptor, "rb") as file:
         if os.fstat(descriptor).st_mode & 0o077:
@@ -649,24 +679,25 @@ def read_private(path: Path) -> bytes:
 
 
 def _restrict_secret_mode(descriptor: int, path: Path) -> None:
-    """Kubernetes opens all files of a volume to a group (`fsGroup`) each time it mounts it."""
+    # Kubernetes makes all files in a volume group-readable (`fsGroup`) on every mount.
     with suppress(OSError):
         os.fchmod(descriptor, 0o600)
     mode = os.fstat(descriptor).st_mode
     if not mode & 0o077:
-        warn_once(f"other users could read the secret {path}: its mode is 600 now")
+        warn_once(f"the secret {path} was readable by other users; changed its mode to 600")
     elif mode & 0o004 and path.parent.stat().st_mode & 0o001 and _supports_file_modes(path.parent):
         raise NotPermitted(
-            f"others can read the secret {path}",
-            f"run: chmod 600 {path}; a Kubernetes secret needs defaultMode 0440 and an fsGroup",
+            f"cannot use the secret {path}: other users can read it",
+            f"run 'chmod 600 {path}'; a Kubernetes secret needs defaultMode 0440 and an fsGroup",
         )
     else:
-        warn_once(f"other users may be able to read the secret {path}: its mode cannot be changed")
+        warn_once(
+            f"cannot change the mode of the secret {path}: other users may be able to read it"
+        )
 
 
 def _supports_file_modes(directory: Path) -> bool:
-    """Whether the file system of `folder` keeps the modes of files; some volumes have one mode
-    for all."""
+    """Return whether the file system stores per-file modes, rather than one mode for all files."""
     probe = directory / f".mode.{os.getpid()}"
     try:
         descriptor = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -681,17 +712,18 @@ def _supports_file_modes(directory: Path) -> bool:
 
 @cache
 def warn_once(warning: str) -> None:
-    """Logs a warning, but each one only once in this process."""
-    import logging  # takes a moment, and most commands have nothing to warn of
+    """Log `warning` at most once per process."""
+    import logging  # Slow to import, and most commands never warn.
 
     logging.getLogger("gossipcache.home").warning(warning)
 
 
 def read_seed(path: Path, hint: str) -> bytes:
-    """The secret half of a key (32 bytes). Raises `NotPermitted`, `IntegrityError`."""
+    """Read the 32-byte seed of a private key. Raise `IntegrityError` with `hint` if it is
+    corrupt."""
     seed = _from_hex(read_private(path).decode("ascii", "replace").strip())
     if seed is None or len(seed) != SEED_BYTES:
-        raise IntegrityError(f"{path} is not a key", hint)
+        raise IntegrityError(f"invalid key file: {path}", hint)
     return seed
 
 
@@ -703,11 +735,11 @@ def _from_hex(text: str) -> bytes | None:
 
 
 class FileLock:
-    """An exclusive lock (flock(2)) on a file. The lock ends with this block or this process, and
-    never lives on in a forked child.
+    """An flock(2) lock that is released when the `with` block or the process exits.
 
-    Record locks (fcntl(2)) are not inherited either. But they end as soon as any part of the
-    program closes the same file, and two nodes in one process would not see each other's lock.
+    Forked children close their copy of the descriptor, so they never keep the lock alive. fcntl(2)
+    locks would not be inherited either, but they are released when any part of the program closes
+    the file, and two nodes in one process would not exclude each other.
     """
 
     def __init__(self, path: Path) -> None:
@@ -718,24 +750,23 @@ class FileLock:
             except OSError as error:
                 if error.errno == errno.EACCES:
                     raise NotPermitted(
-                        f"the home {path.parent} belongs to another user",
-                        "give a --home of your own, or run this as that user",
+                        f"cannot use the home {path.parent}: it belongs to another user",
+                        "pass a --home that you own, or run the command as that user",
                     ) from error
                 if error.errno != errno.EROFS:
                     raise
-                # Without a lock file, and on a read-only disk, the folder is locked instead.
+                # A lock file cannot be created on a read-only disk, so lock the directory instead.
                 target = path if path.exists() else path.parent
                 self._descriptor = os.open(target, os.O_RDONLY | os.O_CLOEXEC)
             close_in_children(self)
 
     @property
     def is_open(self) -> bool:
-        """False after the block, and in a forked child."""
+        """Whether we hold the descriptor: False after the block, and in a forked child."""
         return self._descriptor >= 0
 
     def acquire(self, timeout_s: float, *, shared: bool = False) -> bool:
-        """Tries to get the lock within `wait_s` seconds. Returns whether it did. Several processes
-        can have a `shared` lock."""
+        """Try to take the lock, exclusively unless `shared`. Return False on timeout."""
         operation = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
         deadline = time.monotonic() + timeout_s
         while True:
@@ -755,7 +786,7 @@ class FileLock:
             return False
 
     def detach(self) -> int:
-        """Gives up the descriptor, without a change to the lock."""
+        """Return the descriptor and give up ownership of it, without releasing the lock."""
         descriptor, self._descriptor = self._descriptor, -1
         return descriptor
 

@@ -185,7 +185,7 @@ def check_exposure(settings: Settings, *, in_cluster: bool) -> None:
     if exposed and not in_cluster:
         raise NotPermitted(
             f"cannot use {exposed[0]}: a node outside a cluster is limited to loopback addresses",
-            "run 'gossipcache cluster init' on one machine and 'gossipcache join TOKEN' on the rest",
+            "run 'gossipcache cluster init' on one machine, 'gossipcache join TOKEN' on the rest",
         )
     own: Address = settings["advertise"] or settings["listen"]
     # A plain host name may resolve to this machine, whereas `dns:` implies several machines.

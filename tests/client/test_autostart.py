@@ -17,5 +17,7 @@ def test_the_last_words_of_a_node_that_cannot_start_are_told(
     home = Home(tmp_path)
     home.log_path.write_text("of an earlier node\n")
     monkeypatch.setattr("gossipcache.client.autostart.json.dumps", lambda _order: "no JSON")
-    with pytest.raises(GossipcacheError, match=r"while it started \(json.decoder.JSONDecodeError"):
+    with pytest.raises(
+        GossipcacheError, match=r"cannot start the node: json.decoder.JSONDecodeError"
+    ):
         autostart.start_background_node(home, "auto", {})

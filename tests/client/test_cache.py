@@ -123,14 +123,14 @@ async def test_content_may_be_any_buffer_file_or_iterable(
 @pytest.mark.parametrize(
     ("content", "why"),
     [
-        ("text", "a str"),
+        ("text", "not str"),
         (io.StringIO("text"), 'mode "rb"'),
-        (Path("file"), "give the path to import_file"),
-        (["text"], "a part of type str"),
-        ([1, 2], "a part of type int"),
-        (5, "type int"),
-        ({b"a": 1}, "type dict"),
-        (None, "type NoneType"),
+        (Path("file"), "not PosixPath"),
+        (["text"], "chunk of content: expected bytes, not str"),
+        ([1, 2], "chunk of content: expected bytes, not int"),
+        (5, "not int"),
+        ({b"a": 1}, "not dict"),
+        (None, "not NoneType"),
     ],
 )
 def test_what_is_no_content_is_refused(
@@ -145,7 +145,7 @@ def test_what_is_no_content_is_refused(
 
 def test_content_is_no_path(cache: Cache) -> None:
     for content in (b"data", GRID):
-        with pytest.raises(TypeError, match="import_bytes takes content"):
+        with pytest.raises(TypeError, match="invalid path"):
             cache.import_file(content)  # type: ignore[arg-type]
 
 
@@ -163,18 +163,6 @@ def test_hints_name_arguments_of_the_library(cache: Cache, tmp_path: Path) -> No
     with pytest.raises(Conflict, match=f"{tmp_path}/NAME"):
         cache.export("x", tmp_path)
     assert "name the tag: tag=v1" in str(TaskNotFound("no task", "name the tag: -t v1"))
-
-
-def test_arguments_in_the_wrong_order_are_put_right(
-    cache: Cache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    Path("weights.bin").write_bytes(b"data")
-    with pytest.raises(UsageError, match=r"import_file\('weights.bin', 'model'\)"):
-        cache.import_file("model", "weights.bin")
-    cache.import_file("weights.bin", "model", "v1")
-    with pytest.raises(TaskNotFound, match=r"export\('model', 'out.bin', 'v1'\)"):
-        cache.export("model", "v1", "out.bin")
 
 
 def test_an_error_in_the_middle_of_the_content_imports_nothing(fake: Served, cache: Cache) -> None:
@@ -220,12 +208,6 @@ def test_errors_say_what_to_do_next_and_go_to_other_processes(cache: Cache) -> N
     for again in (copy.copy(caught.value), loads(dumps(caught.value))):
         assert isinstance(again, TaskNotFound)
         assert (str(again), again.hint) == (str(caught.value), caught.value.hint)
-
-
-def test_a_wrong_name_leads_to_the_right_one(cache: Cache) -> None:
-    with pytest.raises(AttributeError, match="no attribute 'put'; use 'import_file'"):
-        cache.put("file")  # type: ignore[attr-defined]
-    assert not hasattr(cache, "other")
 
 
 def test_a_look_at_a_task(cache: Cache) -> None:
@@ -287,7 +269,7 @@ def test_like_cp_an_export_writes_no_file_to_a_new_folder(cache: Cache, tmp_path
     cache.import_bytes(b"data", "x")
     (many,) = cache.export_files([("x", f"{tmp_path}/new/")])
     assert isinstance(many.error, Conflict)
-    with pytest.raises(Conflict, match="there is no folder"):
+    with pytest.raises(Conflict, match="no such directory"):
         cache.export("x", f"{tmp_path}/new/")
     assert not (tmp_path / "new").exists()
 
@@ -307,7 +289,7 @@ def test_a_cache_that_nobody_closes_causes_no_warnings(fake: Served) -> None:
 
 
 def test_without_a_node_it_says_so(tmp_path: Path) -> None:
-    with pytest.raises(NodeUnreachable, match="no node runs"):
+    with pytest.raises(NodeUnreachable, match="no node is running"):
         Cache(tmp_path / "nowhere", start=False).tasks()
 
 
@@ -466,7 +448,7 @@ def test_a_cancelled_import_of_many_files_leaves_the_rest(fake: Served, tmp_path
     (tmp_path / "f").write_text("content")
     client = ControlClient(fake.home)
     client.abort()
-    with pytest.raises(NodeUnreachable, match="broken off"):
+    with pytest.raises(NodeUnreachable, match="cancelled"):
         import_files(client, [ImportRequest(tmp_path / "f")])
 
 
@@ -540,8 +522,8 @@ def test_import_bytes_refuses_stream_when_positioned_at_end(
 
 def test_content_parts_do_not_crash_interpreter_when_collected_in_cycle() -> None:
     code = (
-        "import gc, pickle; from gossipcache.client.arguments import content_parts;"
-        "part = next(content_parts(b'x')); cycle = [part]; cycle.append(cycle);"
+        "import gc, pickle; from gossipcache.client.arguments import iter_content_chunks;"
+        "part = next(iter_content_chunks(b'x')); cycle = [part]; cycle.append(cycle);"
         "del cycle, part; gc.collect()"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, check=False)

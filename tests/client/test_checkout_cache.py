@@ -16,12 +16,12 @@ import trio
 
 from gossipcache import AsyncCache, open_node
 from gossipcache.client.api import ControlClient
-from gossipcache.client.arguments import find_checkout_root, home_of
+from gossipcache.client.arguments import find_checkout_root
 from gossipcache.client.checkout_cache import ORPHAN_TTL_S, CheckoutCache
 from gossipcache.client.exports import get_umask
 from gossipcache.daemon import embedded
 from gossipcache.errors import Conflict, TaskNotFound, TimedOut, UsageError
-from gossipcache.home.directory import FileLock, Home
+from gossipcache.home.directory import FileLock, Home, resolve_home
 from gossipcache.home.host import get_host_name
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import StoreLookup
@@ -157,7 +157,9 @@ def test_the_name_is_the_last_part_of_the_cid(tmp_path: Path, cid: str, name: st
 
 
 def test_without_a_chosen_home_it_is_the_user_s_cache_folder(tmp_path: Path) -> None:
-    code = "from gossipcache import Cache; print(Cache()._outputs, Cache('/h')._outputs)"
+    code = (
+        "from gossipcache import Cache; print(Cache()._checkout_root, Cache('/h')._checkout_root)"
+    )
     environment = {"XDG_CACHE_HOME": str(tmp_path), "HOME": str(tmp_path)}
     done = subprocess.run(
         [sys.executable, "-c", code],
@@ -222,7 +224,7 @@ async def test_node_removes_outputs_when_another_client_deletes_task(
     monkeypatch.delenv("GOSSIPCACHE_HOME", raising=False)
     for name in ("XDG_DATA_HOME", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, str(tmp_path / name))
-    home = home_of(None)
+    home = resolve_home(None)
     async with open_node(home.path) as node:
         cache = AsyncCache(start=False) if is_default_home else node
         await cache.import_bytes(b"weights", "policy")

@@ -63,8 +63,8 @@ def stranger(folder: Path, answer: Message, *, pause_s: float = 0.0) -> Iterator
     ("answer", "pause_s", "reason"),
     [
         (OTHER, 0.0, "another cluster"),
-        (HandshakeRefusal(code="not_permitted", message="go away"), 0.0, "shows no cluster"),
-        (RootCertificateResponse(certificate="made up"), 0.0, "shows no cluster"),
+        (HandshakeRefusal(code="not_permitted", message="go away"), 0.0, "not part of a cluster"),
+        (RootCertificateResponse(certificate="made up"), 0.0, "not part of a cluster"),
         (OTHER, 0.05, "timed out"),
     ],
 )
@@ -86,6 +86,6 @@ def test_who_has_only_an_address_of_another_cluster_hears_so(tmp_path: Path) -> 
     home.prepare()
     with (
         stranger(tmp_path, OTHER) as address,
-        pytest.raises(ClusterMismatch, match="than the code"),
+        pytest.raises(ClusterMismatch, match="than the invite token"),
     ):
         request_admission(home, InviteToken(b"r" * 16, bytes(TOKEN_BYTES), (address,)))

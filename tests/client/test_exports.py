@@ -72,7 +72,7 @@ def keep_tree(fake: Served, **files: bytes) -> None:
 
 
 def test_a_file_goes_into_no_folder_that_does_not_exist(fake: Served, folder: Path) -> None:
-    with pytest.raises(Conflict, match="there is no folder"):
+    with pytest.raises(Conflict, match="no such directory"):
         put_out(fake, f"{folder}/new/")
     assert not list(folder.iterdir())
 
@@ -82,7 +82,7 @@ def test_the_caller_writes_the_output_with_its_own_umask(fake: Served, folder: P
     assert (folder / "out").read_bytes() == CONTENT
     assert (folder / "out").stat().st_mode & 0o777 == 0o640
     assert (result["path"], result["size"]) == (str(folder / "out"), len(CONTENT))
-    with pytest.raises(Conflict, match="out exists"):
+    with pytest.raises(Conflict, match="out already exists"):
         put_out(fake, folder / "out")
     fake.node.tasks["x", ""] = b"new"
     put_out(fake, folder / "out", overwrite=True, sync=True)
@@ -93,7 +93,9 @@ def test_the_caller_writes_the_output_with_its_own_umask(fake: Served, folder: P
 def test_what_is_sure_to_fail_is_not_fetched(fake: Served, folder: Path) -> None:
     (folder / "file").touch()
     for name in ("none", "file"):
-        with pytest.raises(UsageError, match=f"{name} (does not exist|is not a folder)"):
+        with pytest.raises(
+            UsageError, match=f"{name}: (the directory does not exist|not a directory)"
+        ):
             put_out(fake, folder / name / "out")
     with pytest.raises(Conflict):
         put_out(fake, folder / "file")
@@ -311,6 +313,6 @@ def test_what_the_caller_may_not_do_is_said(
     fake: Served, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("os.access", lambda *_path, **_how: False)
-    with pytest.raises(NotPermitted, match="cannot be written to"):
+    with pytest.raises(NotPermitted, match="permission denied"):
         put_out(fake, folder / "out")
     assert fake.node.requests == []

@@ -40,7 +40,7 @@ def test_what_is_written_can_be_read_on_any_node(files: Any, node: LocalNode) ->
         assert file.readlines() == [b"x,y\n", b"1,2\n"]
     assert files.cat_file("tables/a.csv?tag=v1", 4, -3) == b"1"
     assert not files.exists("tables/a.csv"), "the tag belongs to the name"
-    with pytest.raises(FileNotFoundError, match=r"has tag v1.*tag=v1"):
+    with pytest.raises(FileNotFoundError, match=r"(?s)has tag v1.*tag=v1"):
         files.open("tables/a.csv")
 
 
@@ -102,7 +102,7 @@ def test_half_a_file_is_not_imported(files: Any, caplog: pytest.LogCaptureFixtur
     with pytest.raises(ZeroDivisionError), files.open("half", "w") as file:
         file.writelines(lines)
     assert not files.exists("half")
-    assert "'half' was not imported" in caplog.text
+    assert "not importing 'half'" in caplog.text
 
 
 def test_a_transaction_imports_all_files_at_its_end_or_none(files: Any) -> None:

@@ -233,7 +233,7 @@ def test_a_node_that_was_started_again_is_found(tmp_path: Path) -> None:
     for _ in range(2):
         with served(home):
             client.call("GET", "/health")
-    with pytest.raises(NodeUnreachable, match="no node runs"):
+    with pytest.raises(NodeUnreachable, match="no node is running"):
         client.call("GET", "/health")
 
 

@@ -70,7 +70,7 @@ def test_what_is_not_there_is_named(tmp_path: Path) -> None:
     (tmp_path / "dangling").symlink_to("nothing")
     with pytest.raises(UsageError, match="does not exist"):
         ImportSource.from_path(str(tmp_path / "missing"))
-    with pytest.raises(UsageError, match="leads nowhere"):
+    with pytest.raises(UsageError, match="broken symlink"):
         ImportSource.from_path(str(tmp_path / "dangling"))
 
 

@@ -461,7 +461,7 @@ def test_the_file_of_a_caller_is_closed_before_the_answer(
 def test_stop_is_asked_over_the_api(fake: Served, client: ControlClient) -> None:
     assert client.call("POST", "/v1/stop") == {"stopping": True}
     assert fake.stopped.wait(10)
-    with pytest.raises(NodeUnreachable, match="no node runs"):
+    with pytest.raises(NodeUnreachable, match="no node is running"):
         client.call("GET", "/health")
 
 

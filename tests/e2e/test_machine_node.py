@@ -216,7 +216,7 @@ def test_a_user_outside_the_group_learns_how_to_get_in(shared: Shared, tmp_path:
     for warning in warnings(""):
         assert "ask its administrator to run `usermod -aG cache carol`" in warning
     for warning in warnings("carol"):
-        assert "log in again, since you are new in its group cache" in warning
+        assert "log in again to activate your membership of the group cache" in warning
 
 
 def test_a_user_changes_only_what_this_user_has_published(shared: Shared) -> None:

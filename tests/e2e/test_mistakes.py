@@ -55,7 +55,7 @@ MISTAKES = [
     ("--home new node start --join http://127.0.0.1:1", 2, "is not an address"),
     ("--home new join 127.0.0.1:7101", 2, "gossipcache cluster invite"),
     ("--home new join missing.txt", 2, "this is no code and no file with one"),
-    ("--home weights.bin ls", 2, "weights.bin is not a folder"),
+    ("--home weights.bin ls", 2, "weights.bin is not a directory"),
     ("--home /proc/new ls", 10, "cannot make the home folder /proc/new"),
 ]
 

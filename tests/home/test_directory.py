@@ -63,7 +63,7 @@ def test_a_folder_with_another_purpose_is_left_alone(tmp_path: Path) -> None:
     shared.mkdir()
     shared.chmod(0o755)
     (shared / "thesis.tex").touch()
-    with pytest.raises(NotPermitted, match="not a home"):
+    with pytest.raises(NotPermitted, match="unrelated files"):
         Home(shared).prepare()
     assert mode(shared) == 0o755
     (shared / "config.toml").touch()
@@ -113,7 +113,7 @@ def test_a_secret_that_all_can_read_is_refused_if_it_cannot_be_closed(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     open_for_good(home, monkeypatch)
-    with pytest.raises(NotPermitted, match="others can read") as caught:
+    with pytest.raises(NotPermitted, match="other users can read") as caught:
         home.ensure_node_seed()
     assert "chmod 600" in caught.value.hint
 
@@ -202,7 +202,7 @@ def test_the_home_of_another_user_is_named(home: Home, monkeypatch: pytest.Monke
     with home.lock_node():
         pass
     monkeypatch.setattr("gossipcache.home.directory.open_private", refuse)
-    with pytest.raises(NotPermitted, match=f"the home {home.path} belongs to another user"):
+    with pytest.raises(NotPermitted, match=f"the home {home.path}: it belongs to another user"):
         home.is_locked()
 
 
@@ -270,7 +270,7 @@ def test_a_newer_home_is_refused(home: Home) -> None:
 
 def test_a_file_is_no_home(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(UsageError, match="not a folder"):
+    with pytest.raises(UsageError, match="not a directory"):
         Home(tmp_path / "file").prepare()
 
 

@@ -1,7 +1,5 @@
 """Tests for the declaration, precedence and validation of settings."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import dataclass

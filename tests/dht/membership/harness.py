@@ -305,4 +305,4 @@ class VirtualCluster:
 
 
 def config(**changes: float) -> SwimConfig:
-    return replace(SwimConfig(), **changes)  # type: ignore[arg-type]
+    return replace(SwimConfig(), **changes)
