@@ -1,7 +1,8 @@
-"""When to compare the whole member list with another node, and with which one (push/pull).
+"""Decide when, and with which node, to run a push/pull state sync.
 
-Gossip can miss a node. Pings show whether two lists differ, and a push/pull makes them equal. Dead
-members and seeds are tried again without end, so that partitions heal by themselves.
+Gossip is probabilistic and can miss a node. Pings therefore carry a digest of the member list, and
+a mismatch triggers a push/pull. Seeds and dead members are retried periodically, so partitions heal
+without intervention.
 """
 
 from __future__ import annotations
@@ -18,23 +19,29 @@ from gossipcache.model.config import SwimConfig
 from gossipcache.model.ids import Address, NodeId
 
 SYNC_PERIODS = 20
-"""The time between routine push-pull exchanges, in probe intervals."""
+"""The time between routine push/pulls, in probe intervals."""
 RECONNECT_PERIODS = 5
 """The time between attempts to reach dead members and seeds, in probe intervals."""
 MAX_GOSSIP_BACKLOG = 24
-"""With this much news at once (many joins, a healed partition), push/pull is faster than gossip,
-since it sends only what the other side lacks."""
+"""Above this many updates (a mass join, a healed partition), push/pull converges faster than gossip
+because it transfers only the difference."""
 _RESYNC_COOLDOWN_INTERVALS = 1
-"""Probe intervals between two push/pulls because of different lists."""
+"""The minimum time between push/pulls triggered by a digest mismatch, in probe intervals."""
 _RECONNECT_FANOUT = 4
-"""About this many members try one dead member again in each reconnect interval."""
+"""The expected number of members that retry a given dead member per reconnect interval."""
 _CATCH_UP_THRESHOLD = 4
-"""If a push/pull brings more records than this, this node is behind, and asks again soon."""
+"""Pulling more records than this suggests that we are still behind, so we sync again soon."""
 
 
 class AntiEntropy:
-    """The push/pulls to start. Its timers are "sync-tick", "reconnect-tick", "resync" and
-    "catch-up"."""
+    """The scheduling policy for push/pulls and join attempts.
+
+    Owns the timers "sync-tick", "reconnect-tick", "resync" and "catch-up".
+
+    Members saved by the previous run are contacted until they respond. If `is_authenticated`, any
+    node that accepts a connection at a saved address must belong to our cluster, so we join by
+    address. Otherwise we only accept the saved node ID.
+    """
 
     def __init__(
         self,
@@ -50,9 +57,6 @@ class AntiEntropy:
         is_authenticated: bool,
         now: float,
     ) -> None:
-        """`take_snapshot` are called until they answer. With `requires_admission`, any node that answers
-        at such an address belongs to this cluster. Without it, only the remembered node itself
-        does."""
         self._config = config
         self._table = table
         self._queue = queue
@@ -67,55 +71,58 @@ class AntiEntropy:
         self._is_authenticated = is_authenticated
         self._has_tried_seeds = not seeds
         self._has_digest_matched = False
-        """Whether another node had the same list since the last sync tick."""
+        """Whether another node's digest has matched ours since the last sync tick."""
         timers.set("sync-tick", now + rng.random() * SYNC_PERIODS * config.probe_interval_s)
         timers.set("reconnect-tick", now)
 
     def record_seed_node(self, address: Address, node: NodeId) -> None:
-        """`node` has the address of a seed. The seed is not tried again while that node is live."""
+        """Remember which node is behind a seed address, so we skip that seed while it is live."""
         self._seed_nodes[address] = node
         if not self._is_authenticated and node != self._table.me.node_id:
-            # On loopback anybody may join anybody. This node may have moved to another cluster:
-            # then its last members must not be joined to the new ones.
+            # Loopback clusters are unauthenticated, and this seed may belong to a different one
+            # than last time. Contacting our saved members would merge the two.
             self._missing_members.clear()
 
     @property
     def missing_members(self) -> tuple[SavedMember, ...]:
-        """The members of the last run that have not answered since."""
+        """The members saved by the previous run that we have not heard from yet."""
         return tuple(
             saved for node, saved in self._missing_members.items() if self._table.get(node) is None
         )
 
     def get_saved_address(self, node: NodeId) -> Address | None:
-        """The last address of such a member."""
+        """Return the address saved for `node` by the previous run, if any."""
         member = self._missing_members.get(node)
         return None if member is None else member.address
 
     @property
     def needs_push_pull(self) -> bool:
-        """Whether gossip cannot make different lists equal: there is none, or too much."""
+        """Whether the gossip queue is empty or overloaded, and so cannot resolve a mismatch."""
         return not 0 < self._queue.count <= MAX_GOSSIP_BACKLOG
 
     def on_digest_match(self) -> None:
-        """Another node has the same list."""
+        """Skip the next periodic sync, unless we still have updates to gossip."""
         self._has_digest_matched |= not self._queue.count
 
     def on_digest_mismatch(self, node: NodeId, now: float) -> None:
-        """`node` has a different list, so a push/pull need not wait for the next tick."""
+        """Start a push/pull with `node` now, unless gossip is likely to resolve the mismatch."""
         if self._table.get(node) is None or not self.needs_push_pull or "resync" in self._timers:
             return
         self._timers.set("resync", now + _RESYNC_COOLDOWN_INTERVALS * self._config.probe_interval_s)
         self._emit(StartPushPull(node))
 
     def on_records_pulled(self, record_count: int, now: float) -> None:
-        """A push/pull brought this many records. After many there may be more soon."""
+        """Schedule a follow-up sync if a push/pull returned many records."""
         if record_count > _CATCH_UP_THRESHOLD and "catch-up" not in self._timers:
             wait_s = self._config.probe_interval_s * (0.25 + self._rng.random() / 2)
             self._timers.set("catch-up", now + wait_s)
 
     def catch_up(self) -> None:
-        """Asks a seed, which hears of all joins, or another member. So they share the load of many
-        joins."""
+        """Sync with either a seed or a random member.
+
+        Seeds see every join first. Choosing them only half of the time spreads the load of a mass
+        join.
+        """
         seeds = [node for node in self._seed_nodes.values() if self._is_live_remote(node)]
         if seeds and self._rng.random() < 0.5:
             self._emit(StartPushPull(self._rng.choice(seeds)))
@@ -123,17 +130,17 @@ class AntiEntropy:
             self._sync_with_random_member()
 
     def on_sync_tick(self, now: float) -> None:
-        """Starts a push/pull if no ping has compared the lists since the last tick."""
+        """Start a push/pull unless a digest has matched since the last tick."""
         self._timers.set("sync-tick", now + SYNC_PERIODS * self._config.probe_interval_s)
         has_matched, self._has_digest_matched = self._has_digest_matched, False
         if not has_matched:
             self._sync_with_random_member()
 
     def on_reconnect_tick(self, now: float, *, is_isolated: bool = False) -> None:
-        """Tries the dead and the seeds again, so that partitions heal by themselves.
+        """Retry dead members, saved members and seeds.
 
-        A peer that `is_cut_off` also calls schedulers that it takes for alive. New ones may have
-        their addresses, and nobody else would tell it.
+        An isolated peer also dials the addresses of schedulers that it believes to be alive,
+        because replacement nodes may have taken those addresses and nothing else would reveal it.
         """
         phase = self._table.me.phase
         is_alone, is_joining = self._table.is_alone, phase == "joining"
@@ -145,7 +152,7 @@ class AntiEntropy:
             return
         self._retry_dead_member(now)
         if is_joining:
-            # A node that was called by others knows all seeds, and can join through any member.
+            # If others contacted us first, every seed already looks live and none would be dialed.
             self._sync_with_random_member()
         if self._has_tried_seeds:
             self._rejoin_saved_members(now, is_alone=is_alone)
@@ -159,8 +166,7 @@ class AntiEntropy:
             self._emit(StartJoin(seed))
 
     def _rejoin_saved_members(self, now: float, *, is_alone: bool) -> None:
-        """Calls members of the last run that have not answered since. Calls all of them while this
-        node is alone, otherwise one from time to time."""
+        """Contact missing saved members: all of them while alone, otherwise one occasionally."""
         self._missing_members = {member.node_id: member for member in self.missing_members}
         if not is_alone and now > self._missing_members_expire_at:
             self._missing_members.clear()
@@ -179,8 +185,10 @@ class AntiEntropy:
                 self._emit(StartPushPull(member.node_id))
 
     def _retry_dead_member(self, now: float) -> None:
-        """All schedulers together try each dead one a few times in an interval. A peer does so only
-        if it knows no live scheduler."""
+        """Probe a random dead scheduler, at a rate independent of the cluster size.
+
+        Peers leave this to the schedulers unless they know no live one.
+        """
         if not self._table.me.is_scheduler and self._table.live_count > 1:
             return
         probability = _RECONNECT_FANOUT * self._table.dead_count / self._table.live_count

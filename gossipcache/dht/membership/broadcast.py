@@ -1,7 +1,4 @@
-"""The queue of news that travels in datagrams.
-
-Writes datagrams: the header, news about the recipient, then other news.
-"""
+"""Queue membership updates and piggyback them on outgoing datagrams."""
 
 from __future__ import annotations
 
@@ -21,26 +18,25 @@ GOSSIP_PERIODS = 0.2
 MAX_DATAGRAM_BYTES = 1400
 """Small enough to avoid IP fragmentation on most networks."""
 ENCRYPTION_OVERHEAD_BYTES = 72
-"""What sealing adds to a datagram (`gossipcache.net.datagram_crypto`)."""
+"""The bytes that `gossipcache.net.datagram_crypto` adds to each datagram."""
 MAX_HEADER_BYTES = 112
-"""More than any datagram takes without its gossip."""
+"""An upper bound on the size of a datagram that carries no updates."""
 RECORD_OVERHEAD_BYTES = 1 + 3 + 34 + 66
-"""What a signed record adds to its payload: array head, length, key and signature."""
+"""The CBOR array header, payload length, key and signature of a signed record."""
 ACCUSATION_BYTES = 1 + 17 + 9 + 8 + 17 + 66
 _MAX_OVERSIZED_SKIPS = 8
 _RETRANSMIT_FACTOR = 4
 _TRANSMITS_PER_ECHO = 2
-"""An item heard from others counts as at least this many transmissions. So they cannot silence a
-node."""
+"""We send an update at least this often per echo counted, so echoes cannot suppress it."""
 
 
 def retransmit_limit(live_count: int) -> int:
-    """How many times a node sends one item so that `live_count` members hear it (SWIM, 4.1)."""
+    """Return how often to send an update to reach `live_count` members (SWIM, section 4.1)."""
     return math.ceil(_RETRANSMIT_FACTOR * math.log10(live_count + 1))
 
 
 def max_encoded_size(item: Signed | Accusation) -> int:
-    """The most bytes that `item` takes in a datagram."""
+    """Return an upper bound on the encoded size of `item`, in bytes."""
     if isinstance(item, Signed):
         return len(item.payload) + RECORD_OVERHEAD_BYTES
     return ACCUSATION_BYTES
@@ -63,12 +59,12 @@ class _Broadcast:
 
 
 class BroadcastQueue:
-    """News by member: the newest record, and the accusations against it.
+    """The updates waiting to be gossiped: each member's latest record and its accusations.
 
-    The item with the fewest transmissions goes first, among equals the newer one. An item is
-    dropped after `retransmit_limit` transmissions, or when newer news replaces it. If others are
-    heard to send the same item, up to a third of the transmissions is left to them (feedback, as in
-    Demers et al., 1987).
+    As in memberlist's TransmitLimitedQueue, the least transmitted update goes first and ties go to
+    the newest. An update is dropped after `retransmit_limit` transmissions or when superseded.
+    Echoes from other nodes can replace up to a third of the transmissions (rumor mongering with
+    feedback, Demers et al., 1987).
     """
 
     def __init__(self) -> None:
@@ -76,43 +72,42 @@ class BroadcastQueue:
         self._entries: dict[Signed | Accusation, _Broadcast] = {}
         self._by_subject: dict[NodeId, dict[bytes, _Broadcast]] = {}
         self.count = 0
-        """The number of waiting items."""
+        """The number of queued updates."""
         self._order = 0
 
     def __len__(self) -> int:
         return self.count
 
     def has_record(self, subject: NodeId) -> bool:
-        """Whether the record of `subject` still waits for transmissions."""
+        """Return whether a record of `subject` is still queued."""
         return b"" in self._by_subject.get(subject, {})
 
     def add_record(self, subject: NodeId, record: Signed) -> None:
-        """Adds a new record. All waiting news about this member is void."""
+        """Queue a record, superseding all queued updates about the same member."""
         self.discard(subject)
         self._add(subject, b"", record)
 
     def add_accusation(self, accusation: Accusation) -> None:
-        """Adds an accusation. It replaces a weaker one by the same accuser."""
+        """Queue an accusation, superseding an earlier one by the same accuser."""
         self._add(NodeId(accusation.subject), accusation.accuser, accusation)
 
     def discard(self, subject: NodeId) -> None:
-        """Removes all news about `subject`."""
+        """Remove all queued updates about `subject`."""
         for entry in self._by_subject.pop(subject, {}).values():
             self._invalidate(entry)
 
     def discard_all_except(self, subject: NodeId) -> None:
-        """Removes all news about others."""
         for other in [node for node in self._by_subject if node != subject]:
             self.discard(other)
 
     def discard_suspicions(self, subject: NodeId) -> None:
-        """Removes suspicions against `subject`, since its death is proven."""
+        """Remove the "suspect" accusations against `subject`, keeping the "dead" ones."""
         for entry in list(self._by_subject.get(subject, {}).values()):
             if isinstance(entry.item, Accusation) and entry.item.verdict != "dead":
                 self._remove(entry)
 
     def count_echo(self, item: Signed | Accusation) -> bool:
-        """Another node has sent `item`. Returns whether it waits here too, and so is not new."""
+        """Record that another node sent us `item`, and return whether it is already queued."""
         entry = self._entries.get(item)
         if entry is None:
             return False
@@ -124,7 +119,7 @@ class BroadcastQueue:
     def get_broadcasts(
         self, available_bytes: int, max_transmits: int
     ) -> tuple[list[Signed], list[Accusation]]:
-        """As many items as fit into `free_window_bytes`. Each counts as transmitted."""
+        """Select updates that fit in `available_bytes`, and count them as transmitted."""
         records: list[Signed] = []
         accusations: list[Accusation] = []
         selected: list[_Broadcast] = []
@@ -183,7 +178,7 @@ class BroadcastQueue:
 
 
 class DatagramWriter:
-    """Fills each datagram with gossip, up to its size limit."""
+    """Builder of outgoing datagrams that fills their spare space with queued updates."""
 
     def __init__(
         self,
@@ -211,14 +206,16 @@ class DatagramWriter:
         records: tuple[Signed, ...] = (),
         **fields: object,
     ) -> None:
-        """Sends a datagram of `kind`, with `records` first. If the recipient is suspect or dead, it
-        gets its own record and the accusations, so that it can refute them (Lifeguard's buddy
-        system)."""
+        """Emit a datagram that carries `records`, followed by as many updates as fit.
+
+        A suspect or dead recipient is also sent its own record and the accusations against it, so
+        that it can refute them (Lifeguard's buddy system).
+        """
         accusations: tuple[Accusation, ...] = ()
         if recipient is not None and recipient.state in ("suspect", "dead"):
             records += (recipient.record,)
             accusations = self._get_accusations(recipient.node_id)[:2]
-        # Each item is sent a few times only, so none is sent to unknown nodes.
+        # Transmissions are limited, so don't waste them on non-members.
         if recipient is not None and self._queue.count:
             available_bytes = self._gossip_capacity_bytes - ACCUSATION_BYTES * len(accusations)
             available_bytes -= sum(max_encoded_size(record) for record in records)

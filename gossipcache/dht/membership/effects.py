@@ -1,7 +1,7 @@
-"""The effects that the membership core returns.
+"""The effects that `SwimCore` returns for its driver to perform.
 
-They are not dataclasses, since a simulation makes millions of them, and a frozen dataclass takes
-ten times as long.
+These are msgspec structs because a simulation creates millions of them, and frozen dataclasses are
+ten times slower to construct.
 """
 
 from __future__ import annotations
@@ -14,17 +14,16 @@ from gossipcache.protocol.messages.membership import Datagram
 
 
 class SendDatagram(msgspec.Struct, frozen=True):
-    """Encode, seal and send `message`. It fits the size limit."""
+    """Encode, encrypt and send `message`, which is known to fit in one datagram."""
 
     address: Address
     message: Datagram
     key: bytes | None = None
-    """The public key of the recipient. None: it is no member, and has just sent a datagram from
-    this address."""
+    """The recipient's public key, or None when replying to a non-member at `address`."""
 
 
 class SendTcpPing(msgspec.Struct, frozen=True):
-    """Ping `node` over a connection. If it answers, call `SwimCore.handle_tcp_ack(sequence)`."""
+    """Ping `node` over TCP, and call `SwimCore.handle_tcp_ack` if it responds."""
 
     node: NodeId
     sequence: int
@@ -43,20 +42,22 @@ class StartJoin(msgspec.Struct, frozen=True):
 
 
 class RenewLease(msgspec.Struct, frozen=True):
-    """Send `SwimCore.build_lease_request()` to the scheduler `node`. Then call `SwimCore.handle_lease_response`, or
-    `on_lease_failure`."""
+    """Renew this peer's lease with the scheduler `node`.
+
+    Send `SwimCore.build_lease_request()`, then call `handle_lease_response` or `on_lease_failure`.
+    """
 
     node: NodeId
 
 
 class MemberChanged(msgspec.Struct, frozen=True):
-    """`member` is new, or its state, record or address has changed."""
+    """Notification that a member was added, or that its state or record changed."""
 
     member: Member
 
 
 class MemberReaped(msgspec.Struct, frozen=True):
-    """The member was dead or gone for so long that it was removed from the list."""
+    """Notification that a dead, departed or revoked member was removed from the table."""
 
     node_id: NodeId
 

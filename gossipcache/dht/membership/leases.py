@@ -1,8 +1,8 @@
-"""How schedulers know which peers are alive, while the peers take no part in gossip (core).
+"""Track the liveness of peers with leases, so that peers need not gossip.
 
-Each peer has three contacts: the schedulers whose ids follow its own. It renews a lease with one of
-them after the other. A contact that hears nothing for a while probes the peer, and accuses it if
-that fails too. So the rules for the death of a scheduler and of a peer are the same.
+A peer's lease schedulers are the three whose IDs follow its own. It renews its lease with them in
+round-robin order. When a lease expires, the scheduler probes the peer and accuses it if the probe
+fails, so peers and schedulers are declared dead by the same rules.
 """
 
 from __future__ import annotations
@@ -13,32 +13,32 @@ from gossipcache.dht.membership.table import MemberTable
 from gossipcache.model.ids import NodeId
 
 LEASE_DURATION_INTERVALS = 4
-"""A lease ends after this many probe intervals. Each contact hears the peer every third one."""
+"""The lease duration in probe intervals. Each scheduler sees a renewal every third interval."""
 CHANGE_RETENTION_INTERVALS = 12
-"""What changed in so many probe intervals is sent with the answer to a renewal."""
+"""How long a change is included in lease responses, in probe intervals."""
 MAX_DIGEST_MISMATCHES = 3
-"""After so many renewals that left the member lists different, a peer compares them as a whole."""
+"""A peer falls back to a full push/pull after this many consecutive mismatched renewals."""
 
 
 class LeaseTable:
-    """The leases that this scheduler has given, and what it tells their peers."""
+    """The leases granted by this scheduler, and the recent changes to report to their holders."""
 
     def __init__(self, table: MemberTable, interval_s: float) -> None:
         self._table = table
         self._interval_s = interval_s
         self._renewed_at: dict[NodeId, float] = {}
-        """The peers that have this scheduler as a contact, and when they last renewed."""
+        """The last renewal time of each peer that we are a lease scheduler for."""
         self._table_version = -1
         self._changed_at: OrderedDict[NodeId, float] = OrderedDict()
-        """When each member last changed, the latest at the end."""
+        """The time of each member's last change, oldest first."""
 
     def renew(self, peer: NodeId, now: float) -> None:
-        """`peer` is alive. Does nothing if others are its contacts."""
+        """Extend the lease of `peer`, if we are one of its lease schedulers."""
         if peer in self._renewed_at:
             self._renewed_at[peer] = now
 
     def is_valid(self, peer: NodeId, now: float) -> bool:
-        """Whether the lease of `peer` is valid."""
+        """Return whether `peer` holds an unexpired lease."""
         renewed_at = self._renewed_at.get(peer)
         return (
             renewed_at is not None
@@ -46,8 +46,10 @@ class LeaseTable:
         )
 
     def find_expired(self, now: float) -> list[NodeId]:
-        """The live peers whose lease has ended. A peer that is new here has the time of a lease to
-        renew its own."""
+        """Return the live peers whose lease has expired.
+
+        A peer that was just assigned to this scheduler starts with a full lease.
+        """
         if self._table_version != self._table.topology_version:
             self._table_version, me = self._table.topology_version, self._table.me.node_id
             peers = [
@@ -59,13 +61,12 @@ class LeaseTable:
         return [peer for peer in self._renewed_at if not self.is_valid(peer, now)]
 
     def record_change(self, node: NodeId, now: float) -> None:
-        """A member has changed."""
         self._changed_at[node] = now
         self._changed_at.move_to_end(node)
         self._prune_changes(now)
 
     def list_recent_changes(self, now: float) -> list[NodeId]:
-        """The members that changed lately, the latest first."""
+        """Return the recently changed members, newest first."""
         self._prune_changes(now)
         return list(reversed(self._changed_at))
 

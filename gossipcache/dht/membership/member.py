@@ -1,4 +1,4 @@
-"""A member, and the signed record that describes it."""
+"""Cluster members, and the signing and verification of their records and accusations."""
 
 from __future__ import annotations
 
@@ -29,8 +29,10 @@ T = TypeVar("T")
 
 DIGEST_BYTES = 16
 RoleAuthorizer = Callable[[NodeId, frozenset[str], bytes], frozenset[str]]
-"""Returns the roles that a node may have, from the roles it claims and its admission. Raises
-`NotPermitted` if it may not be here."""
+"""Maps a node ID, its claimed roles and its admission to the roles that it is granted.
+
+Raises `NotPermitted` if the node is not allowed in the cluster.
+"""
 
 COUNTER_BITS = 32
 EPOCH_ORIGIN_S = 1_704_067_200
@@ -39,97 +41,98 @@ MAX_INCARNATION = 2**63 - 1
 MAX_NAME_BYTES = 64
 MAX_SAVED_MEMBERS = 32
 MAX_PAYLOAD_BYTES = 384
-"""Most bytes of a member record's payload, so that two records always fit into a datagram."""
+"""The payload limit for a member record, chosen so that two records fit in one datagram."""
 
 
 def boot_incarnation(wall_time: float) -> int:
-    """The first incarnation of a node that starts at `wall_time` (seconds since 1970). It is finer
-    than a second, so that a quick restart gets a higher one."""
+    """Return the initial incarnation of a node started at Unix time `wall_time`.
+
+    The low bits hold the fraction of a second, so even a quick restart yields a higher number.
+    """
     since_origin_s = min(max(wall_time - EPOCH_ORIGIN_S, 1.0), float(2**31 - 2))
     return int(since_origin_s * (1 << COUNTER_BITS))
 
 
 def next_boot_incarnation(incarnation: int) -> int:
-    """The first incarnation in the boot epoch after `incarnation`."""
+    """Return the first incarnation of the boot epoch that follows `incarnation`."""
     return ((incarnation >> COUNTER_BITS) + 1) << COUNTER_BITS
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A node of the cluster: its own signed record, and its state as seen by others."""
+    """A cluster node: the contents of its signed record, plus our view of its state."""
 
     node_id: NodeId
     public_key: bytes
     name: str
     address: Address
     roles: frozenset[str]
-    """The roles that it claims and may have."""
+    """The subset of `claimed_roles` that the node is authorized for."""
     incarnation: int
     phase: MemberPhase
     protocol_min: int
     protocol_max: int
     zone: str
-    """Where the node stands. Traffic within a zone is cheap. Empty: no zone."""
+    """The node's network zone, within which traffic is cheap. Empty if unset."""
     record: Signed
     claimed_roles: frozenset[str]
-    """The roles that it claims."""
     admission: bytes
-    """Proves that the schedulers have admitted the node. Empty on loopback."""
+    """Signed proof that a scheduler admitted the node. Empty in a loopback cluster."""
     invite: bytes
-    """The invite by which the node came. Empty on loopback."""
+    """The ID of the invite that the node joined with. Empty in a loopback cluster."""
     digest_term: int
-    """16 bytes that stand for id and incarnation in the digest of a member list."""
+    """A 128-bit hash of the ID and incarnation. The table digest is the sum of these."""
     state: MemberState = "alive"
 
     @property
     def is_scheduler(self) -> bool:
-        """Whether it takes part in gossip and keeps records."""
+        """Whether the member has the scheduler role, and so gossips and stores records."""
         return "scheduler" in self.roles
 
     @property
     def is_live(self) -> bool:
-        """Whether it is alive or suspect."""
+        """Whether the member is alive or suspect."""
         return self.state in ("alive", "suspect")
 
     @property
     def is_dead(self) -> bool:
-        """Whether it has ended without a goodbye, as far as is known."""
+        """Whether the member was declared dead, as opposed to leaving gracefully."""
         return self.state == "dead"
 
     @property
     def is_on_ring(self) -> bool:
-        """Whether it is on the ring: a live and active scheduler."""
+        """Whether the member is a live, active scheduler."""
         return self.is_live and self.phase == "active" and "scheduler" in self.roles
 
     def with_state(self, state: MemberState) -> Member:
-        """The same member in another state."""
+        """Return a copy with `state` replaced."""
         return replace(self, state=state)
 
 
 @dataclass(frozen=True, slots=True)
 class SavedMember:
-    """Another node of the cluster, as it was last known."""
+    """A member as persisted in the snapshot, for rejoining after a restart."""
 
     node_id: NodeId
     address: Address
     was_alive: bool
-    """Whether it was alive then. If so, a restarted node waits for it."""
+    """Whether the member was live when saved. A restarted node waits only for those."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberProfile:
-    """What a node says about itself and does not change while it runs."""
+    """The fields of this node's own member record, apart from incarnation and phase."""
 
     cluster_id: bytes
     name: str
     address: Address
-    """The address for other nodes. Port 0 for a node without a network port."""
+    """The advertised address. The port is 0 if the node does not listen on the network."""
     roles: frozenset[str]
     admission: bytes = b""
     zone: str = ""
 
     def sign_record(self, identity: Identity, incarnation: int, phase: MemberPhase) -> Member:
-        """This node's own signed record at `incarnation`."""
+        """Sign a record for this node and return the resulting member."""
         payload = MemberRecord(
             cluster_id=self.cluster_id,
             incarnation=incarnation,
@@ -149,11 +152,12 @@ class MemberProfile:
 def select_members_to_save(
     me: NodeId, members: Iterable[Member], missing_members: Iterable[SavedMember]
 ) -> tuple[SavedMember, ...]:
-    """Up to 32 other members for the next start: first live ones, among them first schedulers.
+    """Choose up to `MAX_SAVED_MEMBERS` members for the snapshot.
 
-    Dead members and members that left come after them, since after a power loss all seem dead.
-    `unmet` are members of the last run that have not answered since. In a large cluster each node
-    remembers the ids that follow its own, so that all members are remembered by some node.
+    Live members come first, schedulers before peers. Dead and departed members are kept too,
+    because during a power failure everyone appears dead. `missing_members` fill any remaining
+    slots. Ties go to the IDs that follow our own, so that in a large cluster every member is saved
+    by some node.
     """
 
     def rank(member: Member) -> tuple[bool, bool, bool, NodeId]:
@@ -169,10 +173,10 @@ def select_members_to_save(
 
 
 class GossipVerifier:
-    """Checks signatures of member records and accusations for one cluster.
+    """A caching verifier for the member records and accusations of one cluster.
 
-    Remembers the last good ones by their exact bytes. One verifier can serve many cores of a
-    simulation.
+    Results are cached by exact content, so simulated nodes can share one instance. Without
+    `authorize_roles`, every node is granted the roles that it claims.
     """
 
     def __init__(
@@ -181,25 +185,26 @@ class GossipVerifier:
         cache_size: int = 4096,
         authorize_roles: RoleAuthorizer | None = None,
     ) -> None:
-        """Without `grant`, each node has the roles that it claims."""
         self.cluster_id = cluster_id
         self._authorize_roles = authorize_roles
         self._verified_accusations: dict[tuple[Accusation, bytes], None] = {}
         self._verified_members: dict[Signed, Member] = {}
         self._cache_size = cache_size
         self.verify_count = 0
-        """Number of signatures that were computed."""
+        """The number of signature verifications performed, excluding cache hits."""
 
     def verify(self, signed: Signed, domain: bytes) -> None:
-        """Checks one signature. Raises `IntegrityError`."""
+        """Verify one signature, raising `IntegrityError` if it is invalid."""
         self.verify_count += 1
         verify_signature(signed, domain)
 
     def verify_record(self, signed: Signed) -> Member:
-        """The member that the record `signed` describes, alive or left.
+        """Verify a member record and return the member, in state "alive" or "left".
 
-        Raises `IntegrityError` for a wrong signature, cluster or address, `ProtocolError` if the
-        payload cannot be decoded, `NotPermitted` if the node may not be a member.
+        Raises:
+            IntegrityError: The signature, cluster ID, address or name is invalid.
+            ProtocolError: The payload cannot be decoded.
+            NotPermitted: The node is not allowed in the cluster.
         """
         member = self._verified_members.get(signed)
         if member is None:
@@ -211,29 +216,29 @@ class GossipVerifier:
         self.verify(signed, MEMBER_DOMAIN)
         payload = decode(signed.payload, MemberRecord, MAX_PAYLOAD_BYTES)
         if payload.cluster_id != self.cluster_id:
-            raise IntegrityError("a member record of another cluster")
+            raise IntegrityError("member record belongs to another cluster")
         if not payload.port or not is_unicast(payload.host):
-            raise IntegrityError("a member record without a numeric address")
+            raise IntegrityError("invalid member record: address must be a unicast IP and port")
         if not (payload.name + payload.zone).isprintable():
-            raise IntegrityError("a member record with a name that cannot be printed")
+            raise IntegrityError("invalid member record: name or zone is not printable")
         return _build_member(signed, payload)
 
     def authorize(self, member: Member) -> Member:
-        """`member` with the roles that it may have now. Raises `NotPermitted`."""
+        """Return `member` with its currently granted roles, or raise `NotPermitted`."""
         if self._authorize_roles is None:
             return member
         roles = self._authorize_roles(member.node_id, member.claimed_roles, member.admission)
         return member if roles == member.roles else replace(member, roles=roles)
 
     def authorize_self(self, me: Member) -> Member:
-        """The same for this node, which may no longer be allowed here."""
+        """Authorize this node, leaving it without roles instead of raising if it was revoked."""
         try:
             return self.authorize(me)
         except NotPermitted:
             return replace(me, roles=frozenset())
 
     def verify_accusation(self, accusation: Accusation, accuser_key: bytes) -> None:
-        """Raises `IntegrityError` unless the accusation has a valid signature of `accuser_key`."""
+        """Raise `IntegrityError` unless `accusation` was signed with `accuser_key`."""
         cache_key = accusation, accuser_key
         if cache_key not in self._verified_accusations:
             payload = _encode_accusation(
@@ -252,7 +257,7 @@ def _put_bounded(cache: dict[K, T], key: K, value: T, limit: int) -> None:
 def sign_accusation(
     identity: Identity, cluster_id: bytes, subject: NodeId, incarnation: int, verdict: Verdict
 ) -> Accusation:
-    """`identity`'s signed statement that `subject` is suspect or dead at `incarnation`."""
+    """Sign a statement that `subject` is suspect or dead at `incarnation`."""
     signed = identity.sign(
         ACCUSATION_DOMAIN, _encode_accusation(cluster_id, subject, incarnation, verdict)
     )
@@ -266,7 +271,7 @@ def _encode_accusation(
 
 
 def parse_unverified_address(record: Signed) -> Address:
-    """The address in a member record whose signature was not checked. Raises `ProtocolError`."""
+    """Return the address in a member record without verifying its signature."""
     payload = decode(record.payload, MemberRecord, MAX_PAYLOAD_BYTES)
     return Address(payload.host, payload.port)
 

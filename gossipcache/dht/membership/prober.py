@@ -1,8 +1,7 @@
-"""Failure detection: direct, indirect and connection probes, and help with the probes of others.
+"""Detect failures with direct, indirect and TCP probes.
 
-SWIM (Das et al., 2002), with nacks and local health (Lifeguard, Dadgar et al., 2018).
-
-Local health: whether this node itself is slow (Lifeguard, LHA-Probe).
+This is the SWIM failure detector (Das et al., 2002) with memberlist's TCP fallback, and with the
+nacks and local health multiplier of Lifeguard (Dadgar et al., 2018, LHA-Probe).
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ INDIRECT_PROBES = 3
 """How many members are asked to probe a target that missed a direct probe."""
 MAX_RELAYS = 256
 _NACK_TIMEOUT_FRACTION = 0.8
-"""A helper gives up after this fraction of the probe timeout, so that its nack arrives in time."""
+"""A relay waits this fraction of the probe timeout, so that its nack arrives in time."""
 
 
 class LocalHealth:
-    """A score from 0 (healthy) to `limit`. Probe intervals and timeouts grow with it."""
+    """Lifeguard's estimate of how slow this node itself is, from 0 (healthy) to `max_score`."""
 
     def __init__(self, max_score: int) -> None:
         self._max_score = max_score
@@ -36,15 +35,15 @@ class LocalHealth:
 
     @property
     def multiplier(self) -> int:
-        """The factor for probe intervals and timeouts."""
+        """The factor by which to scale probe intervals and timeouts."""
         return self.score + 1
 
     def record_failure(self, count: int = 1) -> None:
-        """A probe failed, helpers stayed silent, or this node was suspected or delayed."""
+        """Raise the score after a failed probe, a missing nack, a refutation or a late timer."""
         self.score = min(self.score + count, self._max_score)
 
     def record_success(self) -> None:
-        """A probe was answered in time."""
+        """Lower the score after a successful probe."""
         if self.score:
             self.score -= 1
 
@@ -54,7 +53,7 @@ class _Probe:
     target: NodeId
     deadline: float
     indirect_timeout_s: float
-    """The time that is left after the direct ping."""
+    """The minimum time allowed for the indirect phase."""
     timer: TimerKey
     relays: tuple[NodeId, ...] = ()
     nacks: tuple[NodeId, ...] = ()
@@ -70,8 +69,11 @@ class _RelayedPing:
 
 
 class Prober:
-    """The current probes. Its timers are ("direct" | "probe" | "relay", sequence). The timer of a
-    probe first ends the direct ping, then the whole probe."""
+    """The probes in flight, both our own and those that we relay for other nodes.
+
+    Owns the timers `(kind, sequence)`, where "direct" ends the direct phase of a probe, "probe"
+    ends the whole probe, and "relay" ends a relayed ping.
+    """
 
     def __init__(
         self,
@@ -95,8 +97,10 @@ class Prober:
         self._relayed_pings: dict[int, _RelayedPing] = {}
 
     def start_probe(self, target: Member, now: float, *, urgent: bool = False) -> None:
-        """Pings `target`, unless a probe of it runs. `urgent`: also asks helpers and tries a
-        connection at once."""
+        """Ping `target` unless a probe is already in flight.
+
+        If `urgent`, start the indirect and TCP probes without waiting for the ping to time out.
+        """
         sequence = self._sequences.get(target.node_id)
         if sequence is None:
             sequence = self._start_direct_probe(target, now)
@@ -104,9 +108,11 @@ class Prober:
             self._escalate(sequence, now)
 
     def on_port_unreachable(self, target: Member, now: float) -> None:
-        """The host of `target` refused a datagram, so a connection is tried at once. The first
-        member that notices this also asks helpers. If these are refused too, there are several
-        accusers at once."""
+        """Escalate a probe immediately after an ICMP port unreachable error from `target`.
+
+        Only the first member to notice uses relays. If their pings are rejected too, they probe
+        over TCP themselves, which quickly produces several independent accusations.
+        """
         relayed = [
             sequence
             for sequence, relay in self._relayed_pings.items()
@@ -120,8 +126,7 @@ class Prober:
         self._escalate(self._sequences[target.node_id], now, tcp_only=tcp_only)
 
     def start_indirect_probe(self, sequence: int, now: float, *, tcp_only: bool = False) -> None:
-        """The direct ping was not answered in time. Tries a connection, and asks helpers unless
-        `alone`."""
+        """Ping the target over TCP and, unless `tcp_only`, through relays."""
         probe = self._probes[sequence]
         probe.timer = ("probe", sequence)
         self._timers.set(probe.timer, max(probe.deadline, now + probe.indirect_timeout_s))
@@ -137,7 +142,7 @@ class Prober:
         self._emit(SendTcpPing(probe.target, sequence))
 
     def on_probe_timeout(self, sequence: int) -> NodeId | None:
-        """The time of a probe is over. Returns its target, and updates the local health."""
+        """Fail a probe, update the local health score and return the target."""
         probe = self._finish_probe(sequence)
         if probe is None:
             return None
@@ -149,7 +154,7 @@ class Prober:
     def relay_ping(
         self, request: IndirectPing, origin: NodeId, source: Address, now: float
     ) -> None:
-        """Pings the target of `request` on behalf of `origin`."""
+        """Ping the target of `request` on behalf of `origin`."""
         target = self._table.get(NodeId(request.target))
         if target is None or not target.is_live or len(self._relayed_pings) >= MAX_RELAYS:
             self._reply(Nack, source, origin, request.sequence)
@@ -164,13 +169,12 @@ class Prober:
         )
 
     def on_relay_timeout(self, sequence: int) -> None:
-        """The target did not answer this helper in time."""
+        """Send a nack to the origin of a relayed ping that timed out."""
         relay = self._relayed_pings.pop(sequence)
         self._reply(Nack, relay.origin_address, relay.origin, relay.origin_sequence)
 
     def handle_ack(self, sequence: int, sender: NodeId) -> NodeId | None:
-        """`sender` has sent an ack: the target itself, or a helper that reached it. Returns the
-        target of the probe that this ends."""
+        """Handle an ack from a target or relay, and return the target if it completes our probe."""
         relay = self._relayed_pings.get(sequence)
         if relay is not None and relay.target == sender:
             del self._relayed_pings[sequence]
@@ -185,14 +189,16 @@ class Prober:
         return probe.target
 
     def handle_nack(self, sequence: int, sender: NodeId) -> None:
-        """A helper says that it did not reach the target either."""
+        """Record that a relay could not reach the target either."""
         probe = self._probes.get(sequence)
         if probe is not None and sender in probe.relays and sender not in probe.nacks:
             probe.nacks += (sender,)
 
     def handle_tcp_ack(self, sequence: int) -> NodeId | None:
-        """The target answered over a connection. So it is alive, though its datagrams may be
-        blocked. Returns the target of the probe that this ends."""
+        """Complete a probe that succeeded over TCP, and return its target.
+
+        The target is alive, although UDP traffic to it may be blocked.
+        """
         probe = self._finish_probe(sequence)
         return None if probe is None else probe.target
 
@@ -211,7 +217,7 @@ class Prober:
         return sequence
 
     def _escalate(self, sequence: int, now: float, *, tcp_only: bool = False) -> None:
-        """Ends the time of the direct ping now."""
+        """Move a probe to its indirect phase now, if it is still in the direct phase."""
         key = self._probes[sequence].timer
         if key[0] == "direct":
             self._timers.cancel(key)
@@ -242,7 +248,7 @@ class Prober:
 
     def _allocate_sequence(self) -> int:
         while True:
-            # Random, so that nobody who does not see the ping can forge its ack.
+            # Unpredictable, so that an off-path attacker cannot forge the ack.
             sequence = self._rng.getrandbits(32)
             if sequence not in self._probes and sequence not in self._relayed_pings:
                 return sequence

@@ -1,4 +1,4 @@
-"""Runs push/pulls over connections, for this node and for others that ask it."""
+"""Synchronize full member lists over TCP (push/pull), which is also how a node joins."""
 
 from __future__ import annotations
 
@@ -41,33 +41,32 @@ from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import TokenBucket
 
 MAX_CONCURRENT_SYNCS = 8
-"""With so many nodes at a time this one compares its list. Joins are always allowed."""
+"""The limit on outgoing push/pulls. Joins are exempt."""
 SYNC_REQUEST_TIMEOUT_S = 5.0
-"""Timeout of each answer."""
 SYNC_TOTAL_TIMEOUT_S = 60.0
-"""Timeout of all answers together. Otherwise a member that sends tiny ranges could occupy a place
-for ever."""
+"""Bounds the whole exchange, so that a member cannot hold a slot by sending tiny ranges."""
 JOIN_GRACE_PERIOD_S = 3.0
-"""A starting node tries for this long to reach others before it reports a problem. Nodes are often
-started together, and one of them must be the first."""
+"""How long a starting node retries before it reports a join failure. Nodes are often started
+together, and one of them has to come up first."""
 KEY_CHECK_TIMEOUT_S = 1.5
-"""How long a member may take to show that it still runs at its old address."""
+"""How long to wait for a response from a member's previous address."""
 KEY_CONFLICT_TTL_S = 60.0
-"""A copied key is reported for this long after its last sign."""
+"""How long a duplicate key is reported after it was last observed."""
 FAILED_KEY_CHECKS_PER_S, FAILED_KEY_CHECKS_BURST = 10.0, 100.0
-"""How many of these calls may lead to no node. A member could name the address of somebody else."""
+"""Limits failed dials, because a malicious member could advertise a third party's address."""
 MAX_KEY_CONFLICTS = 16
-"""Most copied keys that are reported."""
 _MAX_REPORTED_ADDRESSES = 3
-"""Most addresses in one message."""
 _PERMANENT_ERRORS = (NotPermitted, DuplicateNodeKey, UnsupportedVersion)
-"""Errors that waiting cannot solve."""
+"""Join errors that retrying will not fix."""
 
 _log = logging.getLogger(__name__)
 
 
 class PushPull:
-    """Both sides of the push/pulls of one node."""
+    """The client and server sides of push/pull, and the join status derived from them.
+
+    The constructor registers RPC handlers, so call it before the transport starts serving.
+    """
 
     def __init__(
         self,
@@ -78,7 +77,6 @@ class PushPull:
         apply_effects: Callable[[Iterable[SwimEffect]], None],
         network: Network,
     ) -> None:
-        """Make this before `links` serves. `act` carries out the effects of the core."""
         self._trust = trust
         self._links = links
         self._metrics = metrics
@@ -87,21 +85,20 @@ class PushPull:
         self._network = network
         self._core: SwimCore | None = None
         self._in_flight: set[NodeId | Address] = set()
-        """The nodes with which this one compares its list now."""
         self._seeds: tuple[Address, ...] = ()
         self._join_targets: dict[NodeId | Address, Address] = {}
-        """The addresses to join: seeds, and members that were alive in the last run."""
+        """The seeds, and the saved members that were alive during the previous run."""
         self._join_errors: dict[NodeId | Address, GossipcacheError] = {}
         self._grace_deadline = 0.0
         self._key_check_limiter = TokenBucket(FAILED_KEY_CHECKS_PER_S, FAILED_KEY_CHECKS_BURST)
         self._key_conflicts: dict[str, float] = {}
-        """The copied keys that were found, and until when to report them."""
+        """Maps each duplicate-key message to the time at which it expires."""
         self.rejection: NotPermitted | None = None
-        """Why the member that was asked last does not admit this node."""
+        """The error from the last member contacted, if it refused to admit this node."""
         self.joined = trio.Event()
-        """Set when another member has answered. Set at once if this node expects no others."""
+        """Set after the first successful push/pull, or immediately if there is nobody to join."""
         self.join_attempted = trio.Event()
-        """Set when the node has joined, or when no expected member has answered for a while."""
+        """Set once this node has joined, or the initial attempts have all failed."""
         links.register_handler(SyncOpenRequest, self._handle_open)
         links.register_handler(SyncRangeRequest, self._handle_range)
         links.register_handler(SyncPush, self._handle_push)
@@ -112,10 +109,10 @@ class PushPull:
         seeds: tuple[Address, ...],
         saved_members: tuple[SavedMember, ...] = (),
     ) -> None:
-        """This node now has a member list, and joins through `seeds` or `take_snapshot`."""
+        """Attach the core and record which nodes we expect to join."""
         self._core = core
         self._seeds = seeds
-        # Users often start all nodes with one list of seeds. So a node can be its own seed.
+        # Operators often give every node the same seed list, so it may include us.
         self._join_targets = {seed: seed for seed in seeds if seed != core.me.address}
         for saved in saved_members:
             if saved.was_alive:
@@ -126,28 +123,29 @@ class PushPull:
             self._mark_joined()
 
     async def sync(self, node: NodeId) -> None:
-        """Compares the member lists with a member. After a failure the next comparison makes up for
-        it."""
+        """Run a push/pull with a member. Failures are left for the next sync to repair."""
         if len(self._in_flight) < MAX_CONCURRENT_SYNCS:
             await self._push_pull(node)
 
     async def join(self, seed: Address) -> None:
-        """The same with the node at the address of a seed."""
+        """Run a push/pull with the node or nodes at a seed address."""
         if seed.is_dns:
             await self._join_dns_seed(seed)
         else:
             await self._push_pull(seed)
 
     async def _join_dns_seed(self, seed: Address) -> None:
-        """The same with each node that a name stands for now, except members. The core asks for
-        this again and again, so nodes that get the name later are found too."""
+        """Resolve a DNS seed and join every address that is not already a live member.
+
+        The core retries DNS seeds periodically, so addresses added later are discovered too.
+        """
         core = self._running_core
         try:
             addresses = await self._network.resolve(
                 Address(seed.host.removeprefix(DNS_PREFIX), seed.port)
             )
         except OSError as error:
-            message = f"{seed} has no address ({error.strerror or error})"
+            message = f"cannot resolve {seed}: {error.strerror or error}"
             self._record_failure(seed, NodeUnreachable(message))
             return
         others = [address for address in addresses if address != core.me.address]
@@ -156,15 +154,15 @@ class PushPull:
             if member is None or not member.is_live:
                 await self._push_pull(address, seed)
         if not others:
-            self._remove_join_target(seed)  # this node is the first
+            self._remove_join_target(seed)  # We are the first node behind this name.
 
     async def _push_pull(self, target: NodeId | Address, seed: Address | None = None) -> None:
-        """`seed`: the name that stands for `target`."""
+        """Sync with `target`, attributing failures to the DNS `seed` it came from, if any."""
         core = self._running_core
         if target in self._in_flight:
             return
         self._in_flight.add(target)
-        # A node that joins learns only what the others know.
+        # Everything that a joining node pulls is already known to the cluster.
         rebroadcast = not (isinstance(target, Address) and core.table.is_alone)
         try:
             request = self._build_open_request(core)
@@ -197,8 +195,7 @@ class PushPull:
     async def _exchange_ranges(
         self, core: SwimCore, node: NodeId, opened: SyncOpenResponse, *, rebroadcast: bool
     ) -> None:
-        """Exchanges what one of the two lists lacks, range by range. `spread`: what `node` sends
-        may be new to other members."""
+        """Exchange the differences between the two member lists, one ID range at a time."""
 
         def merge(records: Iterable[Signed], accusations: Iterable[Accusation]) -> None:
             now = trio.current_time()
@@ -222,11 +219,11 @@ class PushPull:
                 for push in push_pull_codec.iter_pushes(core.state, response.wanted):
                     await self._links.notify(node, push)
                 if response.until and response.until <= start:
-                    raise ProtocolError("a comparison of member lists that does not advance")
+                    raise ProtocolError("push/pull range cursor did not advance")
                 start = response.until or None
             self._metrics.count("syncs_done")
             return
-        raise TimedOut(f"the views were not compared within {SYNC_TOTAL_TIMEOUT_S:g} s")
+        raise TimedOut(f"push/pull timed out after {SYNC_TOTAL_TIMEOUT_S:g} s")
 
     def _build_open_request(
         self, core: SwimCore, conflicting_record: Signed | None = None
@@ -235,10 +232,10 @@ class PushPull:
             core.state, self._trust.cluster.cluster_id, self._trust.version, conflicting_record
         )
 
-    # Joining
+    # Join status
 
     def list_problems(self) -> tuple[JoinFailure, ...]:
-        """Why this node is alone unexpectedly, and which nodes use the same key."""
+        """Return the duplicate keys detected, or else the reason why we have not joined."""
         now = trio.current_time()
         conflicts = [
             DuplicateNodeKey(message)
@@ -252,14 +249,13 @@ class PushPull:
 
     @property
     def has_duplicate_key(self) -> bool:
-        """Whether other members refuse this node, since another one runs with its key."""
+        """Whether the cluster rejects this node because another one is using its key."""
         return self._is_join_pending and any(
             isinstance(e, DuplicateNodeKey) for e in self._join_errors.values()
         )
 
     @property
     def _is_join_pending(self) -> bool:
-        """Whether no expected member has answered yet."""
         core = self._core
         return core is not None and core.table.is_alone and not self.joined.is_set()
 
@@ -268,7 +264,7 @@ class PushPull:
         self.join_attempted.set()
 
     def _mark_own_address(self, seed: Address) -> None:
-        """Whether a seed is this node itself, under another name."""
+        """Stop trying to join a seed address that turned out to be our own."""
         if self._core is not None:
             self._core.record_seed_node(seed, self._core.me.node_id)
         self._remove_join_target(seed)
@@ -302,7 +298,7 @@ class PushPull:
                 _log.warning("%s; hint: %s", problem.message, problem.hint)
 
     def _build_join_error(self) -> GossipcacheError:
-        """The error of the nodes to join. Errors of seeds come first."""
+        """Summarize why joining has failed, reporting on the seeds if there are any."""
         seeds = [seed for seed in self._seeds if seed in self._join_targets]
         targets: list[NodeId | Address] = [*(seeds or self._join_targets)]
         errors = [self._join_errors.get(target) for target in targets]
@@ -315,16 +311,16 @@ class PushPull:
             summary += f", and {len(reasons) - _MAX_REPORTED_ADDRESSES} more"
         permanent = [error for error in errors if isinstance(error, _PERMANENT_ERRORS)]
         if len(permanent) == len(errors):
-            message = f"could not join the cluster, the node runs alone: {summary}"
+            message = f"cannot join the cluster, running standalone: {summary}"
             return type(permanent[0])(message, permanent[0].hint)
-        message = f"could not join the cluster yet, the node runs alone and keeps trying: {summary}"
+        message = f"cannot join the cluster yet, running standalone and retrying: {summary}"
         if seeds:
-            hint = "start a node there, or check the address and the firewall (TCP and UDP)"
+            hint = "start a node at that address, or check the firewall (TCP and UDP)"
         else:
             hint = "start the other nodes, or restart this one with --forget-members"
         return NodeUnreachable(message, hint)
 
-    # Copied keys
+    # Duplicate keys
 
     def _record_key_conflict(self, conflict: DuplicateNodeKey) -> None:
         now = trio.current_time()
@@ -338,10 +334,10 @@ class PushPull:
         self._key_conflicts[conflict.message] = now + KEY_CONFLICT_TTL_S
 
     def _check_conflict_report(self, peer: Peer, record: Signed) -> None:
-        """Names a copied key if the record that `peer` shows proves it.
+        """Record a duplicate key if the record that `peer` forwarded is proof of one.
 
-        The key must have signed this record later than the one that this node knows, and with
-        another address. The old records of a node that has moved prove nothing.
+        The record must have a different address and a higher incarnation than the one we know.
+        Older records prove nothing, because the node may simply have moved.
         """
         core = self._core
         reported = (
@@ -354,8 +350,10 @@ class PushPull:
             self._record_key_conflict(_duplicate_key_error(known.address, reported.address))
 
     async def _check_duplicate_key(self, peer: Peer, record: Signed) -> None:
-        """Raises `DuplicateNodeKey` if `peer` has the key of a member that runs elsewhere. If no node
-        answers at the old address, the node has only moved."""
+        """Raise `DuplicateNodeKey` if another live node is using the key of `peer`.
+
+        We dial the member's previous address. If nothing responds there, the node has moved.
+        """
         core = self._core
         member = None if core is None else core.table.get(peer.node_id)
         if core is None or member is None or not member.is_live:
@@ -382,18 +380,18 @@ class PushPull:
             self._record_key_conflict(conflict)
             raise conflict
 
-    # Push/pulls of other nodes
+    # Server side
 
     @property
     def _running_core(self) -> SwimCore:
         if self._core is None:
-            raise NotReady("the node is starting")
+            raise NotReady("node is starting")
         return self._core
 
     def merge_remote_state(
         self, sender: NodeId, records: Iterable[Signed], accusations: Iterable[Accusation]
     ) -> SwimCore:
-        """Handles the records that `payer` has sent. Raises `NotReady`."""
+        """Apply updates from `sender` and return the core, or raise `NotReady` during startup."""
         core = self._running_core
         self._apply_effects(
             core.merge_remote_state(records, accusations, trio.current_time(), sender=sender)
@@ -402,9 +400,9 @@ class PushPull:
 
     async def _handle_open(self, peer: Peer, message: SyncOpenRequest) -> SyncOpenResponse:
         if message.cluster_id != self._trust.cluster.cluster_id:
-            raise NotPermitted("the nodes belong to different clusters")
+            raise NotPermitted("nodes belong to different clusters")
         if message.record.signer != peer.node_id:
-            raise ProtocolError("a member record that is not of the node that sent it")
+            raise ProtocolError("member record was not signed by its sender")
         if message.copy is not None:
             self._check_conflict_report(peer, message.copy)
         await self._check_duplicate_key(peer, message.record)
@@ -419,18 +417,17 @@ class PushPull:
 
 
 def _describe_join_failure(address: Address, error: GossipcacheError | None) -> str:
-    """Why no node at `address` could be joined."""
     if error is None:
-        return f"{address} has not answered yet"
+        return f"no response from {address} yet"
     message = error.message.removeprefix(REFUSAL_PREFIX)
     if isinstance(error, ProtocolError):
-        message = f"it is no node of gossipcache ({message})"
+        message = f"it is not a gossipcache node ({message})"
     if str(address) in message:
         return message
     if isinstance(error, _PERMANENT_ERRORS):
-        return f"{address} does not admit this node ({message})"
-    return f"{address} answers, but {message}"
+        return f"{address} rejected this node ({message})"
+    return f"{address} is reachable, but {message}"
 
 
 def _duplicate_key_error(first: Address, second: Address) -> DuplicateNodeKey:
-    return DuplicateNodeKey(f"{min(first, second)} and {max(first, second)} run with the same key")
+    return DuplicateNodeKey(f"{min(first, second)} and {max(first, second)} use the same key")

@@ -1,7 +1,7 @@
-"""The messages of push/pulls.
+"""Build the messages of the push/pull and lease protocols.
 
-First the digests are compared. If they differ, the asker goes through its member list page by page,
-by id. Each side gets only the records and accusations that it lacks.
+The two sides first compare digests. On a mismatch, the initiator sends a summary of its member list
+in pages ordered by ID, and each side receives only the records and accusations it is missing.
 """
 
 from __future__ import annotations
@@ -38,8 +38,10 @@ def build_open_request(
     policy_number: int = 0,
     conflicting_record: Signed | None = None,
 ) -> SyncOpenRequest:
-    """The first message of a push/pull. `decision` is the number of this node's decision. `copy`:
-    see `SyncOpenRequest`."""
+    """Build the message that opens a push/pull.
+
+    `conflicting_record` warns the recipient that another node is using its key.
+    """
     return SyncOpenRequest(
         cluster_id=cluster_id,
         digest=membership.table.digest(),
@@ -52,7 +54,7 @@ def build_open_request(
 def build_open_response(
     membership: MembershipState, message: SyncOpenRequest, policy_number: int = 0
 ) -> SyncOpenResponse:
-    """The answer, after the asker's record was handled."""
+    """Build the response to `message`. Apply the initiator's record before calling this."""
     equal = message.digest == membership.table.digest()
     return SyncOpenResponse(equal=equal, record=membership.me.record, decision=policy_number)
 
@@ -63,7 +65,7 @@ def build_lease_response(
     message: LeaseRenewalRequest,
     changes: Iterable[NodeId],
 ) -> LeaseRenewalResponse:
-    """The answer to a renewal by `peer`. `changes`: the members that changed lately."""
+    """Build the response to a lease renewal, including `changes` if the digests differ."""
     peer_member, batch = membership.table.get(peer), _RecordBatch(membership)
     if peer_member is not None and peer_member.state != "alive":
         batch.add(peer_member)
@@ -81,7 +83,7 @@ def build_lease_response(
 
 
 def build_range_request(membership: MembershipState, start: bytes) -> SyncRangeRequest:
-    """The page of this list that begins at the id `start`."""
+    """Summarize one page of our member list, starting at the ID `start`."""
     members = list(islice(membership.table.iter_from(start), MAX_PAGE_ENTRIES + 1))
     return SyncRangeRequest(
         start=start,
@@ -94,7 +96,7 @@ def build_range_request(membership: MembershipState, start: bytes) -> SyncRangeR
 
 
 def diff_range(membership: MembershipState, request: SyncRangeRequest) -> SyncRangeResponse:
-    """What the asker lacks in this range, and what this list lacks."""
+    """Return the updates that the initiator is missing, and the IDs that we want from it."""
     remote_entries = {NodeId(entry.node_id): entry for entry in request.entries}
     batch = _RecordBatch(membership)
     wanted: list[NodeId] = []
@@ -107,16 +109,15 @@ def diff_range(membership: MembershipState, request: SyncRangeRequest) -> SyncRa
             until = member.node_id
             break
         if entry is None:
-            # Dead members that the asker does not know are left out.
+            # There is no point in introducing a member that is already dead.
             if member.is_live:
                 batch.add(member)
-        elif _precedence(member.incarnation, member.state) > _precedence(
-            entry.incarnation, entry.state
-        ):
+            continue
+        ours = _precedence(member.incarnation, member.state)
+        theirs = _precedence(entry.incarnation, entry.state)
+        if ours > theirs:
             batch.add(member)
-        elif _precedence(member.incarnation, member.state) < _precedence(
-            entry.incarnation, entry.state
-        ):
+        elif ours < theirs:
             wanted.append(member.node_id)
     wanted += [
         node
@@ -132,7 +133,7 @@ def diff_range(membership: MembershipState, request: SyncRangeRequest) -> SyncRa
 
 
 def iter_pushes(membership: MembershipState, wanted: Iterable[bytes]) -> Iterator[SyncPush]:
-    """The records that the other side wanted, in messages of limited size."""
+    """Yield the requested records, split into messages of bounded size."""
     batch = _RecordBatch(membership)
     for node in wanted:
         member = membership.table.get(NodeId(node))
@@ -147,7 +148,10 @@ def iter_pushes(membership: MembershipState, wanted: Iterable[bytes]) -> Iterato
 
 
 class _RecordBatch:
-    """Records and their accusations, up to a size at which one more still fits into a message."""
+    """The records and accusations for one message.
+
+    The thresholds of `is_full` leave enough headroom for the member that crosses them.
+    """
 
     def __init__(self, membership: MembershipState) -> None:
         self._membership = membership

@@ -1,7 +1,4 @@
-"""Shell: runs `SwimCore` on Trio.
-
-Keeps connections to three schedulers, so that they can reach this node behind a firewall.
-"""
+"""Drive `SwimCore` on Trio, and expose the member list to the rest of the node."""
 
 from __future__ import annotations
 
@@ -68,16 +65,16 @@ from gossipcache.system.rate_limit import PerSourceRateLimiter
 
 LEAVE_TIMEOUT_S = 1.5
 LEAVE_LINGER_S = 0.25
-"""How long a leaving node still answers after its goodbye. To members that have not received the
-goodbye yet, a closed port looks like a crash."""
+"""How long to keep responding after announcing a leave. To members that have not received the
+announcement yet, a closed port would look like a crash."""
 LEASE_REQUEST_TIMEOUT_S = 2.0
 KEEPALIVE_INTERVAL_S = 20.0
-"""Often enough for a firewall, which forgets connections that carry nothing."""
+"""Short enough that firewalls and NATs do not drop the connection as idle."""
 KEEPALIVE_TIMEOUT_S = 5.0
 ISOLATED_PROBLEM = JoinFailure(
     NodeUnreachable.code,
-    "no scheduler of the cluster answers this node, so its list of members may be old",
-    "check the network of this machine, and whether the schedulers run",
+    "cannot reach any scheduler, so the member list may be out of date",
+    "check this machine's network connection and that the schedulers are running",
 )
 M = TypeVar("M", bound=Message)
 
@@ -90,25 +87,28 @@ _MAX_CACHED_SENDER_KEYS = 1024
 
 
 class DatagramTransport:
-    """Sends and receives messages as sealed datagrams, for membership and for others."""
+    """Encrypted messaging over UDP, shared by membership and other services."""
 
     def __init__(self, security: TransportSecurity, metrics: Metrics) -> None:
         self._security, self._metrics = security, metrics
         self._message_types: Any = Datagram
         self._handlers: dict[type, Callable[[Any], None]] = {}
         self._sender_keys: OrderedDict[Address, PublicKey] = OrderedDict()
-        """The keys of the last senders, since an answer can go to a node that is no member yet."""
+        """The keys of recent senders, needed to reply to nodes that are not members yet."""
         self.datagrams: DatagramSocket | None = None
-        """None while the node has no network. Messages are then lost."""
+        """None while the node is offline, in which case outgoing messages are dropped."""
 
     def register_handler(self, message_type: type[M], handler: Callable[[M], None]) -> None:
-        """Sets the handler for messages of `kind`, which do not belong to membership."""
+        """Route datagrams of a non-membership `message_type` to `handler`."""
         self._handlers[message_type] = handler
         self._message_types |= message_type
 
     def send(self, address: Address, message: Message, key: PublicKey | None = None) -> None:
-        """Sends `message` to the owner of `key`, or to the last sender at this address. It can be
-        lost. (Members cannot be told apart by address: anybody may name any.)"""
+        """Encrypt `message` for `key` and send it on a best-effort basis.
+
+        `key` defaults to that of the last sender from `address`. We cannot look it up in the member
+        table, because any member can advertise any address.
+        """
         key = key or self._sender_keys.get(address)
         if self.datagrams is None or key is None:
             return
@@ -121,8 +121,11 @@ class DatagramTransport:
             self._metrics.count("datagram_errors")
 
     async def receive(self, datagrams: DatagramSocket) -> tuple[Datagram, Address]:
-        """The next message for membership, and its source. Other messages go to their handlers.
-        Raises `DatagramRefused`."""
+        """Return the next membership message and its source, dispatching others to handlers.
+
+        Raises:
+            DatagramRefused: An earlier datagram caused an ICMP port unreachable error.
+        """
         while True:
             try:
                 data, source = await datagrams.receive()
@@ -143,11 +146,11 @@ class DatagramTransport:
         self._metrics.count("datagrams_received")
         try:
             if len(data) > _MAX_INCOMING_DATAGRAM_BYTES:
-                raise ProtocolError("a datagram that is too large")
+                raise ProtocolError("datagram is too large")
             key, plaintext = self._security.decrypt_datagram(data)
             message = decode(plaintext, self._message_types)
             if isinstance(message, Gossip) and message.sender != derive_node_id(key):
-                raise IntegrityError("a datagram in the name of another node")
+                raise IntegrityError("datagram sender does not match its key")
         except IntegrityError:
             self._metrics.count("datagrams_unsealed")
         except ProtocolError:
@@ -162,7 +165,14 @@ class DatagramTransport:
 
 
 class MembershipService:
-    """The members of the cluster with their addresses and states, and the ring of schedulers."""
+    """This node's view of the cluster: members, their states, and the ring of schedulers.
+
+    Args:
+        trust: Decides which roles each member is granted.
+        admission: Proof of this node's own roles.
+        on_policy_number: Called during a push/pull with the other node and its policy version.
+        verify_limiter: Limits the signature verifications that each sender can cause.
+    """
 
     def __init__(
         self,
@@ -177,9 +187,6 @@ class MembershipService:
         on_policy_number: Callable[[NodeId, int], Awaitable[None]] | None = None,
         verify_limiter: PerSourceRateLimiter | None = None,
     ) -> None:
-        """`trust` says which roles members may have. `admission` proves this node's own.
-        `on_decision` is called with a node and the number of the last decision that it knows.
-        `budget` limits the signatures checked for one node."""
         self._verify_limiter = verify_limiter
         self._trust = trust
         self._admission = admission
@@ -192,7 +199,7 @@ class MembershipService:
         self._nursery: trio.Nursery | None = None
         self._transport = DatagramTransport(security, metrics)
         self._timer_scope = trio.CancelScope()
-        """The timer loop sleeps in this scope until `_due`."""
+        """The scope in which the timer loop sleeps. Changing its deadline reschedules the loop."""
         self._timer_deadline = math.inf
         self._ring_members: set[NodeId] = set()
         self._roles = frozenset[str](config.roles)
@@ -202,16 +209,15 @@ class MembershipService:
         self._changed = trio.Event()
         self._changed_at = 0.0
         self._down_since: dict[NodeId, float] = {}
-        """When members died or left (seconds since 1970)."""
         self._push_pull = PushPull(
             trust, links, metrics, on_policy_number, self._apply_effects, env.network
         )
         self.version = 0
-        """Grows with each change of the member list."""
+        """Incremented whenever the member list changes."""
         self.joined = self._push_pull.joined
-        """Set when another member has answered. Set at once if this node expects no others."""
+        """Set after the first successful push/pull, or immediately if there is nobody to join."""
         self.join_attempted = self._push_pull.join_attempted
-        """Set when the node has joined, or when no expected member has answered for a while."""
+        """Set once this node has joined, or the initial attempts have all failed."""
         links.register_handler(TcpPingRequest, self._handle_tcp_ping)
         links.register_handler(LeaseRenewalRequest, self._handle_lease_renewal)
 
@@ -223,10 +229,14 @@ class MembershipService:
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Takes part in the cluster until cancelled. Started when this node is a member.
+        """Run the membership protocol until cancelled.
 
-        `advertise` is the address for others. Without `datagrams` the node stays alone.
-        `take_snapshot` are called like seeds.
+        The task reports itself started once the member list exists, which is before it has joined.
+
+        Args:
+            datagrams: The UDP socket, or None for a standalone node.
+            advertise: The address at which other nodes reach this one.
+            saved_members: Members from the previous run, contacted in addition to the seeds.
         """
         profile = MemberProfile(
             self._trust.cluster.cluster_id,
@@ -264,32 +274,31 @@ class MembershipService:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 timer_loop = partial(self._timer_loop, core)
-                nursery.start_soon(supervise, self._metrics, "the membership's clock", timer_loop)
+                nursery.start_soon(supervise, self._metrics, "membership timer loop", timer_loop)
                 if datagrams is not None:
                     receive_loop = partial(self._receive_loop, core, datagrams)
-                    nursery.start_soon(supervise, self._metrics, "the datagrams", receive_loop)
+                    nursery.start_soon(supervise, self._metrics, "UDP receive loop", receive_loop)
                 task_status.started()
         finally:
             self._nursery = self._transport.datagrams = None
 
     def set_active(self) -> None:
-        """This node is ready. If it is a scheduler, it joins the ring."""
+        """Announce that this node is ready, which puts a scheduler on the ring."""
         self._set_phase("active")
 
     def reauthorize_members(self) -> None:
-        """The rights of nodes have changed. Nodes that may no longer be here are removed."""
+        """Recheck every member's roles after a policy change, and remove revoked nodes."""
         if self._core is not None:
             self._apply_effects(self._core.reauthorize_members(trio.current_time()))
 
     def update_admission(self, admission: bytes) -> None:
-        """This node has a new certificate. All members hear of it."""
+        """Announce this node's renewed admission to the cluster."""
         self._admission = admission
         if self._core is not None:
             self._apply_effects(self._core.update_admission(admission, trio.current_time()))
 
     def preload_members(self, members: Sequence[Member]) -> None:
-        """Knows all these live members at once, as after push/pulls that are long over. For large
-        simulated clusters."""
+        """Add live members directly, so that large simulations can skip the join phase."""
         assert self._core is not None
         self._core.table.bulk_add(members)
         self._core.state.queue.discard(self._identity.node_id)
@@ -298,12 +307,12 @@ class MembershipService:
         self._notify_changed()
 
     def update_address(self, address: Address) -> None:
-        """This node has another address. All members hear of it."""
+        """Announce this node's new address to the cluster."""
         if self._core is not None:
             self._apply_effects(self._core.update_address(address, trio.current_time()))
 
     async def leave(self) -> None:
-        """Says goodbye. Returns when enough members know it, or after 1.5 s."""
+        """Announce a graceful leave, and wait up to `LEAVE_TIMEOUT_S` for it to propagate."""
         self._set_phase("left")
         core = self._core
         if self._nursery is None or core is None or core.is_own_record_flushed:
@@ -314,51 +323,52 @@ class MembershipService:
             await trio.sleep(LEAVE_LINGER_S)
 
     def members(self) -> tuple[Member, ...]:
-        """All known members by id, with this node and dead ones."""
+        """Return all known members sorted by ID, including this node and dead members."""
         if self._cached_members is None:
             self._cached_members = () if self._core is None else tuple(self._core.table)
         return self._cached_members
 
     def schedulers(self) -> list[NodeId]:
-        """The schedulers that are alive or suspect, with this node if it is one."""
+        """Return the alive and suspect schedulers, including this node if it is one."""
         return [
             member.node_id for member in self.members() if member.is_live and member.is_scheduler
         ]
 
     @property
     def me(self) -> Member:
-        """This node, while it runs."""
+        """This node's own member entry. Only available once `run` has started."""
         assert self._core is not None
         return self._core.me
 
     @property
     def digest(self) -> bytes:
-        """See `MemberTable.digest`."""
+        """The digest of the member list, or empty before `run` has started."""
         return b"" if self._core is None else self._core.table.digest()
 
     def get_member(self, node_id: NodeId) -> Member | None:
-        """One member, in any state."""
+        """Return the member in whatever state it is, or None if it is unknown."""
         return None if self._core is None else self._core.table.get(node_id)
 
     def is_alive(self, node_id: NodeId) -> bool:
-        """Whether it is alive, or suspect."""
+        """Return whether the member is alive or suspect."""
         member = self.get_member(node_id)
         return member is not None and member.is_live
 
     def down_since(self, node_id: NodeId) -> float | None:
-        """When this node noticed that a member died or left (seconds since 1970). None: it is live,
-        or this is not known."""
+        """Return the Unix time at which we saw the member die or leave, or None if we have not."""
         return self._down_since.get(node_id)
 
     def zone_of(self, node_id: NodeId) -> str:
-        """The zone that a member names, or an empty text."""
+        """Return the member's zone, or an empty string if it is unset or unknown."""
         member = self.get_member(node_id)
         return "" if member is None else member.zone
 
     def lease_schedulers(self, node_id: NodeId) -> list[NodeId]:
-        """The three schedulers to which a node keeps connections: of a peer those with which it has
-        a lease, of a scheduler the next ones on the ring. None if all nodes are on one machine,
-        where no firewall stands between them."""
+        """Return the schedulers that a node keeps connections open to.
+
+        For a scheduler, which holds no lease, these are its successors on the ring. The list is
+        empty in a loopback cluster, where there are no firewalls to traverse.
+        """
         if not self._trust.cluster.requires_admission:
             return []
         member = self.get_member(node_id)
@@ -367,39 +377,38 @@ class MembershipService:
         return self._core.table.get_lease_schedulers(node_id)
 
     def ring(self) -> Ring:
-        """The ring of the active schedulers that are alive or suspect."""
+        """Return the hash ring of the live, active schedulers."""
         if self._is_ring_stale:
             self._ring = Ring(self._ring_members)
             self._is_ring_stale = False
         return self._ring
 
     def resolve(self, node_id: NodeId) -> Address | None:
-        """The address of a member: from its own signed record, or from the last run."""
+        """Return a member's address from its signed record, falling back to the snapshot."""
         member = self.get_member(node_id)
         if member is None:
             return None if self._core is None else self._core.get_saved_address(node_id)
         return None if member.address.port == 0 else member.address
 
     def list_problems(self) -> tuple[JoinFailure, ...]:
-        """Why this node is alone unexpectedly, whether it has lost its schedulers, and which nodes
-        use the same key."""
+        """Return current join failures, duplicate keys and loss of contact with the schedulers."""
         if self._core is None:
             return ()
         problems, rejection = self._push_pull.list_problems(), self._push_pull.rejection
         is_isolated = self._core.is_isolated(trio.current_time())
         if rejection is not None and not problems and (is_isolated or self._core.table.is_alone):
             reason = rejection.message.removeprefix(REFUSAL_PREFIX)
-            message = f"the cluster does not admit this node any more ({reason})"
+            message = f"the cluster no longer admits this node: {reason}"
             return (JoinFailure(rejection.code, message, rejection.hint),)
         return (*problems, ISOLATED_PROBLEM) if is_isolated else problems
 
     @property
     def has_duplicate_key(self) -> bool:
-        """See `PushPull.has_duplicate_key`."""
+        """Whether the cluster rejects this node because another one is using its key."""
         return self._push_pull.has_duplicate_key
 
     def take_snapshot(self) -> tuple[SavedMember, ...]:
-        """The other members that the next start should call."""
+        """Return the members to contact after a restart."""
         if self._core is None:
             return ()
         return select_members_to_save(
@@ -407,17 +416,16 @@ class MembershipService:
         )
 
     def on_connection_refused(self, node_id: NodeId) -> None:
-        """A connection to the node was refused or broke. Its process may have ended."""
+        """Report a refused or reset connection, which suggests that the node has crashed."""
         if self._core is not None:
             self._apply_effects(self._core.on_connection_refused(node_id, trio.current_time()))
 
     @property
     def time_since_change_s(self) -> float:
-        """How long ago the member list last changed."""
         return trio.current_time() - self._changed_at
 
     async def wait_for_change(self, last_version: int) -> int:
-        """Waits until `version` differs from `seen`, and returns it."""
+        """Wait until `version` differs from `last_version`, and return the new value."""
         while self.version == last_version:
             await self._changed.wait()
         return self.version
@@ -452,7 +460,7 @@ class MembershipService:
     def _spawn(self, async_fn: Callable[..., Awaitable[None]], *args: object) -> None:
         if self._nursery is not None:
             self._nursery.start_soon(
-                run_and_log_errors, self._metrics, "a word with a member", async_fn, *args
+                run_and_log_errors, self._metrics, "membership request", async_fn, *args
             )
 
     def _on_member_changed(self, member: Member) -> None:
@@ -467,10 +475,10 @@ class MembershipService:
             self._roles = member.roles
             if missing := sorted(member.claimed_roles - member.roles):
                 _log.warning(
-                    "this node may not be %s; the schedulers have not admitted it as such",
+                    "ignoring configured role %s: this node was not admitted with it",
                     " and ".join(missing),
                 )
-        _log.info("member %s (%s) is %s", member.name, member.node_id.hex(), member.state)
+        _log.info("member %s (%s) marked %s", member.name, member.node_id.hex(), member.state)
         self._notify_changed()
 
     def _notify_changed(self) -> None:
@@ -480,7 +488,7 @@ class MembershipService:
         self._changed.set()
         self._changed = trio.Event()
 
-    # Time and datagrams
+    # Background loops
 
     async def _timer_loop(self, core: SwimCore) -> None:
         while True:
@@ -499,14 +507,14 @@ class MembershipService:
             except DatagramRefused as refusal:
                 self._apply_effects(core.on_port_unreachable(refusal.address, trio.current_time()))
             else:
-                # A bug in the handling of one datagram must not stop the others.
-                with log_errors(self._metrics, f"a datagram from {source}"):
+                # A bug triggered by one datagram must not take down the loop.
+                with log_errors(self._metrics, f"handling datagram from {source}"):
                     self._apply_effects(core.handle_datagram(message, source, trio.current_time()))
 
-    # Datagrams of other services
+    # Datagrams for other services
 
     def send_datagram(self, node: NodeId, message: Message) -> None:
-        """Sends `message` to a member as a datagram, if its address is known."""
+        """Send `message` to a member over UDP, or drop it if the address is unknown."""
         address, member = self.resolve(node), self.get_member(node)
         if address is not None:
             self._transport.send(address, message, None if member is None else member.public_key)
@@ -514,10 +522,10 @@ class MembershipService:
     def register_datagram_handler(
         self, message_type: type[M], handler: Callable[[M], None]
     ) -> None:
-        """Sets the handler for datagrams of `kind`."""
+        """Route incoming datagrams of `message_type` to `handler`."""
         self._transport.register_handler(message_type, handler)
 
-    # Connections
+    # RPC
 
     async def _send_tcp_ping(self, node: NodeId, sequence: int) -> None:
         timeout_s = self._config.swim.probe_interval_s
@@ -547,7 +555,7 @@ class MembershipService:
         self, peer: Peer, message: LeaseRenewalRequest
     ) -> LeaseRenewalResponse:
         if self._core is None:
-            raise NotReady("the node is starting")
+            raise NotReady("node is starting")
         response, effects = self._core.handle_lease_request(
             peer.node_id, message, trio.current_time()
         )
@@ -559,8 +567,11 @@ class MembershipService:
 
 
 async def keepalive_loop(links: RpcTransport, membership: MembershipService, me: NodeId) -> None:
-    """Pings the contacts of this node over connections, until cancelled. This happens at once if
-    the contacts or the address of this node have changed."""
+    """Keep connections open to this node's lease schedulers until cancelled.
+
+    This lets them reach the node through a firewall. They are pinged periodically, and immediately
+    when the set of schedulers or our own address changes.
+    """
 
     def get_endpoints() -> tuple[Address | None, list[NodeId]]:
         return membership.resolve(me), membership.lease_schedulers(me)

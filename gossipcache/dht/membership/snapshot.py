@@ -1,7 +1,7 @@
-"""The members of last time: a small file in a node's home, by which a restart finds the cluster.
+"""Persist known members in the node's home directory, so that a restart can rejoin the cluster.
 
-Without this file a node would depend on its seeds. A seed may be retired, and after a power loss
-no node runs that the others could join. With the file each node calls those that it knew.
+Seeds alone are not enough: they may have been decommissioned, or may still be down after a power
+failure.
 """
 
 from __future__ import annotations
@@ -21,11 +21,9 @@ from gossipcache.system.filesystem import write_file_atomically
 
 SNAPSHOT_FILE_NAME = "members.json"
 DEBOUNCE_S = 0.2
-"""Wait this long after a change, since news of several members often comes together."""
+"""The delay between a change and the write, because changes tend to arrive in bursts."""
 MIN_WRITE_INTERVAL_S = 2.0
-"""The file is not written more often than this."""
 WRITE_RETRY_INTERVAL_S = 30.0
-"""Pause after a failed write."""
 _FORMAT_VERSION = 1
 _MAX_FILE_BYTES = 64 * 1024
 
@@ -41,27 +39,26 @@ class _SnapshotSource(Protocol):
 
 
 class MemberSnapshot:
-    """Reads the file when the node starts, and keeps it up to date while the node runs."""
+    """The snapshot file, which is loaded at startup and rewritten as members change."""
 
     def __init__(self, env: Env, path: PurePath, cluster_id: bytes) -> None:
-        """`cluster_id`: a file of another cluster is not used."""
         self._env = env
         self._path = path
         self._cluster_id = cluster_id
         self._written: tuple[SavedMember, ...] | None = None
-        """What the file holds; None if it has to be written anew."""
+        """The current file contents, or None if the file must be rewritten."""
 
     async def load(self) -> tuple[SavedMember, ...]:
-        """The members of last time; none if there is no file, or only a damaged one."""
+        """Return the saved members, or none if the file is missing, corrupt or foreign."""
         try:
             self._written = await self._env.workers.run(self._read)
             return self._written or ()
         except (OSError, ValueError, KeyError, TypeError, GossipcacheError) as error:
-            _log.warning("cannot read the members of last time in %s (%s)", self._path, error)
+            _log.warning("cannot read member snapshot %s: %s", self._path, error)
         return ()
 
     async def save_loop(self, membership: _SnapshotSource) -> None:
-        """Writes the file whenever other members are to be remembered, until cancelled."""
+        """Rewrite the file whenever the snapshot changes, until cancelled."""
         has_failed = False
         while True:
             version = membership.version
@@ -74,7 +71,7 @@ class MemberSnapshot:
                 await self._env.workers.run(lambda snapshot=members: self._write(snapshot))  # type: ignore[misc]
             except (OSError, GossipcacheError) as error:
                 if not has_failed:
-                    _log.warning("cannot write %s (%s); trying on", self._path, error)
+                    _log.warning("cannot write member snapshot %s, retrying: %s", self._path, error)
                 has_failed = True
                 await trio.sleep(WRITE_RETRY_INTERVAL_S)
             else:
@@ -116,6 +113,6 @@ class MemberSnapshot:
 def _parse_member(fields: dict[str, object]) -> SavedMember:
     node_id = bytes.fromhex(str(fields["id"]))
     if len(node_id) != NODE_ID_BYTES:
-        raise ValueError("a node id of the wrong length")
+        raise ValueError(f"invalid node ID length: {len(node_id)}")
     address = parse_address(str(fields["address"]))
     return SavedMember(NodeId(node_id), address, bool(fields["was_alive"]))

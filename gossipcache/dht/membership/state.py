@@ -1,8 +1,8 @@
-"""What this node believes about each member, and how claims change that.
+"""The member state machine: how records and accusations change the member table.
 
-A record counts if the member itself signed it and it is newer. An accusation counts if a known
-scheduler signed it against the current incarnation. A node answers claims about itself by a record
-with a higher incarnation.
+A record is accepted if the member signed it and its incarnation is higher than the one we know. An
+accusation is accepted if a known scheduler signed it against the current incarnation. A node
+refutes claims about itself by publishing a record with a higher incarnation.
 """
 
 from __future__ import annotations
@@ -43,15 +43,16 @@ MAX_MEMBERS = 20_000
 _KEY_CHECK_INTERVAL_S = 10.0
 _MAX_SUPERSEDING_RECORDS = 2
 _MAX_FRACTION_PER_INVITE = 0.75
-"""The nodes of one invite take at most this fraction of all places, since one code is enough for
-any number of keys."""
+"""Caps the share of the table that one invite can fill, because it can admit unlimited keys."""
 _HEAL_FANOUT = 12
-"""When a dead member returns, about this many members compare their lists with it."""
+"""The expected number of members that push/pull with a dead member when it comes back."""
 
 
 class MembershipState:
-    """The member table, and the rules for changing it. Its timers are ("suspicion" | "forget", node
-    id), "heal" and "refute"."""
+    """The member table and the rules for updating it.
+
+    Owns the timers `("suspicion", node)`, `("forget", node)`, "heal" and "refute".
+    """
 
     def __init__(
         self,
@@ -77,18 +78,17 @@ class MembershipState:
         self._emit = emit
         self._suspicions: dict[NodeId, Suspicion] = {}
         self._members_per_invite: Counter[bytes] = Counter()
-        """How many members came by each invite."""
         self._next_key_check_at = float("-inf")
         self._next_refutation_at = float("-inf")
         self._max_foreign_incarnation = 0
-        """The highest incarnation that an earlier run of this node has signed."""
+        """The highest incarnation signed with our key by another process, such as an earlier
+        run."""
         self._last_accused_incarnation = 0
-        """The last incarnation of this node that others have accused. Many accusers of one show no
-        more than one."""
+        """Ensures that local health is penalized once per incarnation, not once per accuser."""
         self.on_remote_suspicion: Callable[[Member, float], None] = lambda _member, _now: None
-        """Called when this node suspects a member because of others, so that it can probe it."""
+        """Called when another node's accusation starts a suspicion, so that we can confirm it."""
         self.on_final_probe: Callable[[Member, float], None] = lambda _member, _now: None
-        """Called before this node declares a member dead."""
+        """Called to probe a suspect one last time before it is declared dead."""
         self.table = MemberTable(
             verifier.authorize_self(profile.sign_record(identity, incarnation, "joining")), rng
         )
@@ -97,17 +97,21 @@ class MembershipState:
 
     @property
     def me(self) -> Member:
-        """This node."""
+        """This node's own member entry."""
         return self.table.me
 
     def get_accusations(self, node: NodeId) -> tuple[Accusation, ...]:
-        """The accusations that make `node` suspect or dead."""
+        """Return the accusations against the current incarnation of `node`."""
         suspicion = self._suspicions.get(node)
         return () if suspicion is None else suspicion.accusations
 
     def apply_record(self, record: Signed, now: float, *, rebroadcast: bool = True) -> None:
-        """Accepts a member record if it is newer. `spread` passes it on. Raises `IntegrityError` or
-        `ProtocolError` if it is invalid."""
+        """Accept a member record if it is newer than ours, and gossip it if `rebroadcast`.
+
+        Raises:
+            IntegrityError: The record fails verification.
+            ProtocolError: The record cannot be decoded.
+        """
         node = derive_node_id(record.key)
         current = self.table.get(node)
         if current is not None and current.record == record:
@@ -130,16 +134,21 @@ class MembershipState:
             self._update_member(current, member, now, rebroadcast)
 
     def _check_duplicate_key(self, member: Member, now: float) -> None:
-        """Another process has signed a record with this node's key. If a node answers at the
-        address in it, the key was copied. Otherwise the record is from an earlier run."""
+        """Dial the address in a record that another process signed with our key.
+
+        If a node responds, the key was copied. Otherwise the record is from an earlier run.
+        """
         is_later = member.incarnation >= self.me.incarnation
         if is_later and member.address != self.me.address and now >= self._next_key_check_at:
             self._next_key_check_at = now + _KEY_CHECK_INTERVAL_S
             self._emit(StartJoin(member.address))
 
     def apply_accusation(self, accusation: Accusation, now: float) -> None:
-        """Counts an accusation. One against this node is refuted. Raises `IntegrityError` if it is
-        forged."""
+        """Count an accusation, or refute it if it is about this node.
+
+        Raises:
+            IntegrityError: The signature is invalid.
+        """
         subject, accuser = NodeId(accusation.subject), NodeId(accusation.accuser)
         current = self.table.get(subject)
         if (
@@ -148,7 +157,7 @@ class MembershipState:
             or current.state == "left"
         ):
             return
-        # Most are repetitions, so the cheapest check comes first.
+        # Most accusations are duplicates, so filter them before verifying the signature.
         suspicion = self._suspicions.get(subject)
         if suspicion is not None and not suspicion.is_informative(accusation):
             return
@@ -156,7 +165,7 @@ class MembershipState:
         if accuser_member is None or accuser in (subject, self.me.node_id):
             return
         if not accuser_member.is_scheduler:
-            return  # Anybody can make many peers.
+            return  # Peer identities are cheap, so their accusations would allow a Sybil attack.
         self._verifier.verify_accusation(accusation, accuser_member.public_key)
         if current is self.me:
             if self._last_accused_incarnation != current.incarnation:
@@ -167,14 +176,14 @@ class MembershipState:
             self._add_accusation(current, accusation, now)
 
     def _schedule_refutation(self, now: float) -> None:
-        # Limited in rate, so that two processes with one key do not flood the cluster.
+        # Rate limited, so that two processes sharing a key cannot flood the cluster.
         if now >= self._next_refutation_at:
             self.refute(now)
         else:
             self._timers.set("refute", self._next_refutation_at)
 
     def refute(self, now: float) -> None:
-        """Signs a higher incarnation than all claims about this node so far."""
+        """Publish a record whose incarnation supersedes every claim about this node."""
         me = self.me
         if me.phase == "left":
             return
@@ -189,7 +198,7 @@ class MembershipState:
         self._publish_own_record(incarnation, me.phase)
 
     def find_superseding_records(self, accusations: Iterable[Accusation]) -> tuple[Signed, ...]:
-        """Some records that make `accusations` void, for a node with old news."""
+        """Return a few records that refute stale `accusations`, to send back to their source."""
         records: dict[NodeId, Signed] = {}
         for accusation in accusations:
             current = self.table.get(NodeId(accusation.subject))
@@ -202,7 +211,7 @@ class MembershipState:
         return tuple(records.values())[:_MAX_SUPERSEDING_RECORDS]
 
     def mark_suspect(self, node: NodeId, now: float, *, refused: bool = False) -> None:
-        """This node got no answer from `node`, or was refused."""
+        """Accuse `node` after our own probe failed or, if `refused`, our connection was refused."""
         current = self.table.get(node)
         if current is None or not current.is_live or node == self.me.node_id:
             return
@@ -217,16 +226,17 @@ class MembershipState:
             self._set_suspicion_timer(node, self._suspicions[node])
 
     def extend_suspicion(self, node: NodeId, now: float) -> None:
-        """`node` answered this node. Its time to refute begins anew, but only its own refutation
-        ends the suspicion."""
+        """Restart the suspicion timeout of a node that has responded to us.
+
+        The suspicion itself remains, because only the node's refutation can clear it.
+        """
         suspicion = self._suspicions.get(node)
         if suspicion is not None and ("suspicion", node) in self._timers:
             suspicion.restart_timeout(now)
             self._set_suspicion_timer(node, suspicion)
 
     def on_suspicion_timeout(self, node: NodeId, now: float) -> None:
-        """The time of the suspicion of `node` is almost over. This node probes it once more, or
-        declares it dead if it has done so."""
+        """Send the final probe to a suspect, or declare it dead if that was already done."""
         current, suspicion = self.table.get(node), self._suspicions.get(node)
         if current is None or suspicion is None:
             return
@@ -238,7 +248,7 @@ class MembershipState:
         self.on_final_probe(current, now)
 
     def mark_dead(self, node: NodeId, now: float) -> None:
-        """Declares `node` dead: it did not refute in time, or its death is proven."""
+        """Declare a suspect dead, after its timeout or once a quorum has accused it."""
         current, suspicion = self.table.get(node), self._suspicions.get(node)
         if current is None or suspicion is None or not current.is_live:
             return
@@ -253,7 +263,7 @@ class MembershipState:
         self._timers.set(("forget", node), now + self._config.dead_member_ttl_s)
 
     def reap(self, node: NodeId) -> None:
-        """Removes members that were dead or gone for long enough."""
+        """Remove a dead or departed member from the table."""
         self._suspicions.pop(node, None)
         current = self.table.get(node)
         assert current is not None
@@ -262,7 +272,7 @@ class MembershipState:
         self._emit(MemberReaped(node))
 
     def reauthorize_members(self) -> None:
-        """The rights of members have changed. Judges each member again."""
+        """Recheck every member's roles after a policy change, and remove revoked nodes."""
         for current in list(self.table):
             try:
                 if current.node_id == self.me.node_id:
@@ -286,17 +296,17 @@ class MembershipState:
         self.reap(node)
 
     def update_admission(self, admission: bytes) -> None:
-        """This node has a new certificate, and tells all members."""
+        """Publish a new record with a renewed admission."""
         self._profile = replace(self._profile, admission=admission)
         self.set_phase(self.me.phase)
 
     def update_address(self, address: Address) -> None:
-        """This node has another address, and tells all members."""
+        """Publish a new record with a changed address."""
         self._profile = replace(self._profile, address=address)
         self.set_phase(self.me.phase)
 
     def set_phase(self, phase: MemberPhase) -> None:
-        """This node joins, becomes active or leaves, and says so."""
+        """Publish a new record with the given phase and the next incarnation."""
         self._publish_own_record(self.me.incarnation + 1, phase)
 
     def _add_member(self, member: Member, now: float, rebroadcast: bool) -> None:
@@ -335,9 +345,11 @@ class MembershipState:
             self._heal_partition(current, now)
 
     def _heal_partition(self, current: Member, now: float) -> None:
-        """A partition may have ended, so the whole member lists are compared. After many deaths,
-        all members do this. After a single death a few are enough, since gossip spreads the
-        record."""
+        """Push/pull with a member that has come back from the dead, as a partition may have healed.
+
+        The probability grows with the number of dead members. After a single failure a few syncs
+        suffice, because gossip spreads the new record.
+        """
         if current.state != "dead" or "heal" in self._timers or not self.me.is_scheduler:
             return
         probability = _HEAL_FANOUT * (1 + self.table.dead_count) / self.table.live_count

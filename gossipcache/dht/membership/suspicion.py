@@ -1,4 +1,4 @@
-"""A suspicion: the accusers of a member, and its time to refute (Lifeguard, LHA-Suspicion)."""
+"""Compute how long a suspect has to refute (Lifeguard, LHA-Suspicion)."""
 
 from __future__ import annotations
 
@@ -12,18 +12,17 @@ from gossipcache.protocol.messages.membership import Accusation
 UNCONFIRMED_SUSPICION_FACTOR = 4.0
 """How many times longer than the minimum a suspicion lasts if nobody confirms it."""
 DEATH_QUORUM = 2
-"""A suspicion ends early when this many members accuse, at least one of them with the verdict
-"dead". So no single member can have another one declared dead."""
+"""The number of accusers that ends a suspicion early. At least one must say "dead", and no single
+member can get another declared dead."""
 MAX_REFUSAL_CONFIRMATIONS = 3
-"""If the member refused this node's connection, up to this many other accusers shorten its time to
-answer."""
+"""After a refused connection, at most this many confirmations shorten the timeout further."""
 
 
 class Suspicion:
     """The accusations against one incarnation of a member.
 
-    The time to refute starts long. Each further accuser shortens it, logarithmically, down to a
-    minimum. Refused connections shorten it to one probe interval.
+    The timeout starts at its maximum and shrinks logarithmically with each independent
+    confirmation. A refused connection cuts it to at most one probe interval.
     """
 
     def __init__(self, config: SwimConfig, live_count: int, now: float) -> None:
@@ -35,7 +34,7 @@ class Suspicion:
         )
         self._max_timeout_s = self._min_timeout_s * UNCONFIRMED_SUSPICION_FACTOR
         self._probe_interval_s = config.probe_interval_s
-        # This node and the subject itself do not count.
+        # Neither the first accuser nor the suspect can confirm.
         self._expected_confirmations = max(0, min(INDIRECT_PROBES, live_count - 2))
         self._accusations: dict[NodeId, Accusation] = {}
         self._refused_at: float | None = None
@@ -46,14 +45,13 @@ class Suspicion:
 
     @property
     def accusations(self) -> tuple[Accusation, ...]:
-        """All accusations, those with "dead" first."""
+        """The accusations, with "dead" verdicts first."""
         return tuple(
             sorted(self._accusations.values(), key=lambda accusation: accusation.verdict != "dead")
         )
 
     def is_informative(self, accusation: Accusation) -> bool:
-        """Whether this accusation is needed: from another accuser while there are few, or a further
-        "dead" before there are `DEATH_QUORUM`."""
+        """Return whether `accusation` adds a confirmation or "dead" verdict that we still need."""
         known = self._accusations.get(NodeId(accusation.accuser))
         if accusation.verdict != "dead":
             return known is None and len(self._accusations) <= self._expected_confirmations
@@ -62,27 +60,28 @@ class Suspicion:
         return len(self._find_death_accusers()) < DEATH_QUORUM
 
     def add(self, accusation: Accusation) -> None:
-        """Counts an accusation with a valid signature."""
+        """Add an accusation whose signature has been verified."""
         self._accusations[NodeId(accusation.accuser)] = accusation
 
     def record_refusal(self, now: float) -> None:
-        """The member refused this node's own connection."""
+        """Record that the suspect refused our connection."""
         if self._refused_at is None:
             self._refused_at = now
 
     def restart_timeout(self, now: float) -> None:
-        """The member answered this node. Its time to refute begins anew."""
+        """Restart the timeout, because the suspect has responded to us."""
         self._started_at = now
         self._refused_at = self._final_probe_at = None
 
     def record_final_probe(self, now: float) -> None:
-        """This node probes the member once more before it declares it dead."""
         self._final_probe_at = now
 
     def next_timeout(self, me: NodeId) -> float:
-        """When the last probe is due, or after it the declaration. A node that saw the failure
-        itself probes in time for the end. A node that only heard of it first waits for the
-        others."""
+        """Return when the final probe is due or, once it is sent, the declaration of death.
+
+        A node that observed the failure itself probes early enough to finish by the deadline. A
+        node that only heard about it waits until the deadline, to let the others go first.
+        """
         deadline = self.deadline()
         if self._refused_at is not None:
             return deadline
@@ -92,11 +91,11 @@ class Suspicion:
 
     @property
     def is_final_probe_sent(self) -> bool:
-        """Whether the last probe was made, so that only the declaration is left."""
+        """Whether the final probe has been sent, or made unnecessary by a refused connection."""
         return self._final_probe_at is not None or self._refused_at is not None
 
     def deadline(self) -> float:
-        """The member is declared dead at this time unless it refutes."""
+        """Return the time by which the suspect must refute."""
         confirmations = max(0, len(self._accusations) - 1)
         if self._expected_confirmations == 0:
             timeout_s = self._min_timeout_s
@@ -110,11 +109,10 @@ class Suspicion:
         return deadline
 
     def has_death_quorum(self, me: NodeId) -> bool:
-        """Whether enough members, with this node, say that the member is dead."""
+        """Return whether the "dead" verdicts, plus any accusation by `me`, form a quorum."""
         return len(self._find_death_accusers() | ({me} & self._accusations.keys())) >= DEATH_QUORUM
 
     def _find_death_accusers(self) -> set[NodeId]:
-        """The accusers that say "dead"."""
         return {
             NodeId(accusation.accuser)
             for accusation in self._accusations.values()

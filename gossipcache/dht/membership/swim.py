@@ -1,11 +1,11 @@
-"""SWIM with Lifeguard as a sans-IO core.
+"""A sans-IO implementation of SWIM with the Lifeguard extensions.
 
-`SwimCore` takes datagrams, answers over connections and the time, and returns effects. `View`
-decides what to believe, and `Prober` finds failures. `AntiEntropy` compares member lists,
-`DatagramWriter` writes datagrams, and `TimerHeap` holds the deadlines. Almost all inputs cost at most
-O(log n).
+`SwimCore` receives datagrams, RPC results and timeouts, and returns effects. It delegates to
+`MembershipState` (state transitions), `Prober` (failure detection), `AntiEntropy` (push/pull
+scheduling), `DatagramWriter` (piggybacking) and `TimerHeap`. Almost every input costs O(log n) or
+less.
 
-Sources: SWIM (Das et al., 2002), Lifeguard (Dadgar et al., 2018), memberlist.
+References: SWIM (Das et al., 2002), Lifeguard (Dadgar et al., 2018) and HashiCorp's memberlist.
 """
 
 from __future__ import annotations
@@ -55,18 +55,25 @@ MAX_LOCAL_HEALTH_SCORE = 8
 T = TypeVar("T", bound=Signed | Accusation)
 
 _CONFIRMATION_FANOUT = 4
-"""When a member is suspected, the next three schedulers by id probe it too, and about this many
-others, chosen at random."""
+"""The expected number of random schedulers that probe a suspect, besides its three successors."""
 PEER_ISOLATION_INTERVALS = 10
-"""After this many probe intervals without a scheduler, a peer is cut off."""
+"""A peer is isolated after this many probe intervals without a lease renewal."""
 _SCHEDULER_ISOLATION_INTERVALS = 60
-"""After this many probe intervals without any message, this node itself is cut off."""
+"""A scheduler is isolated after this many probe intervals without any message."""
 _ISOLATION_PROBE_DIVISOR = 4
-"""It then probes this fraction of the others at once."""
+"""An isolated scheduler probes one in this many members per tick, to detect the outage faster."""
 
 
 class SwimCore:
-    """The membership of one node."""
+    """The membership state machine of one node.
+
+    Args:
+        incarnation: The initial incarnation, from `boot_incarnation`.
+        seeds: Addresses to join.
+        saved_members: Members from the previous run, also used for joining.
+        is_authenticated: Whether the transport only lets members of this cluster through.
+        verify_limiter: Limits the signature verifications that each sender can cause.
+    """
 
     def __init__(
         self,
@@ -84,8 +91,6 @@ class SwimCore:
         is_authenticated: bool = True,
         verify_limiter: PerSourceRateLimiter | None = None,
     ) -> None:
-        """`incarnation` is `boot_incarnation(wall time)`. `seeds` and `take_snapshot` are nodes to
-        join (see `AntiEntropy`). `budget` limits the signatures that are checked for one node."""
         self._verifier = verifier
         self._verify_limiter = verify_limiter or PerSourceRateLimiter()
         self._config = config
@@ -124,9 +129,9 @@ class SwimCore:
         self._leases = LeaseTable(self.table, config.probe_interval_s)
         self._renewal_count = 0
         self._digest_mismatches = 0
-        """How many renewals in turn left this peer with another member list."""
+        """The number of consecutive lease renewals after which the digests still differed."""
         self._renewed_at = now
-        """When a scheduler last renewed the lease of this peer."""
+        """When this peer last renewed its lease."""
         self._anti_entropy = AntiEntropy(
             config, self.table, self._queue, self._timers, rng, self._prober.start_probe, emit,
             seeds, saved_members, is_authenticated, now,
@@ -134,15 +139,15 @@ class SwimCore:
 
     @property
     def me(self) -> Member:
-        """This node."""
+        """This node's own member entry."""
         return self.table.me
 
     def next_timeout(self) -> float | None:
-        """When to call `handle_timeout`."""
+        """Return the time at which `handle_timeout` must next be called."""
         return self._timers.next_deadline()
 
     def handle_datagram(self, message: Datagram, source: Address, now: float) -> list[SwimEffect]:
-        """Handles a datagram that was opened and decoded."""
+        """Handle a decrypted and decoded datagram."""
         sender = NodeId(message.sender)
         if message.cluster_id != self._cluster_id:
             self._metrics.count("gossip_foreign")
@@ -150,8 +155,8 @@ class SwimCore:
         if sender == self.table.me.node_id:
             return []
         newer: tuple[Signed, ...] = ()
-        # On loopback all clusters look alike. A port may have changed hands, and the news is for
-        # its former user.
+        # All loopback clusters share one cluster ID, so a datagram from a non-member may be meant
+        # for a node that used this port before us.
         is_trusted = self._is_authenticated or self.table.get(sender) is not None
         if is_trusted and (message.records or message.accusations):
             records, accusations = (
@@ -202,8 +207,10 @@ class SwimCore:
         rebroadcast: bool = True,
         sender: NodeId | None = None,
     ) -> list[SwimEffect]:
-        """Handles the records of a push/pull with `payer`. Without `spread` they are not passed on:
-        a joining node learns only what others know, and a flood spreads by more push/pulls."""
+        """Apply the updates from a push/pull with `sender`.
+
+        Large batches are never rebroadcast, because further push/pulls spread them faster.
+        """
         self._last_received_at = now
         records = tuple(records)
         rebroadcast = rebroadcast and len(records) <= MAX_GOSSIP_BACKLOG
@@ -214,11 +221,11 @@ class SwimCore:
         return self._flush_effects(now)
 
     def handle_timeout(self, now: float) -> list[SwimEffect]:
-        """Does everything that is due.
+        """Fire all timers that are due.
 
-        If this call comes too late, the process was suspended or is overloaded. Answers may wait to
-        be read. So the deadlines move once, instead of declaring all members dead, and the local
-        health gets worse. The next call does what is due, however late it is.
+        A late call means that the process was suspended or overloaded, and acks may be waiting in
+        the socket buffer. Rather than fail every probe, we postpone all timers and raise the local
+        health score. This never happens twice in a row, so an overloaded node still makes progress.
         """
         due = self._timers.next_deadline()
         lag_s = 0.0 if due is None else now - due
@@ -233,21 +240,23 @@ class SwimCore:
         return self._flush_effects(now)
 
     def on_connection_refused(self, node: NodeId, now: float) -> list[SwimEffect]:
-        """A connection to `node` was refused: no process listens there."""
+        """Suspect `node` immediately, because nothing is listening on its TCP port."""
         member = self.table.get(node) if self.me.is_scheduler else None
         if member is None or not member.is_live or ("refused", node) in self._timers:
             return []
-        # Not again for a while: a node that refutes may be reachable by datagrams only.
+        # Back off, because a node that keeps refuting may be reachable only over UDP.
         self._timers.set(("refused", node), now + 5 * self._config.probe_interval_s)
         self.state.mark_suspect(node, now, refused=True)
         self._start_probe(node, now, urgent=True)
-        # A proven death is reported at once.
+        # Gossip the result without waiting for the next round.
         self._timers.set("gossip-tick", now)
         return self._flush_effects(now)
 
     def on_port_unreachable(self, address: Address, now: float) -> list[SwimEffect]:
-        """A host reported that a datagram to `address` was refused. It is not certain which one. So
-        this node probes the member at once, but does not accuse it yet."""
+        """Probe the member at `address` after an ICMP port unreachable error.
+
+        We do not accuse it yet, because the error does not identify the datagram that caused it.
+        """
         member = self.table.get_by_address(address) if self.me.is_scheduler else None
         if (
             member is not None
@@ -258,7 +267,7 @@ class SwimCore:
         return self._flush_effects(now)
 
     def handle_tcp_ack(self, sequence: int, now: float) -> list[SwimEffect]:
-        """The node of a `SendTcpPing` has answered."""
+        """Handle the response to a `SendTcpPing`."""
         self._last_received_at = now
         if (reached := self._prober.handle_tcp_ack(sequence)) is not None:
             self.state.extend_suspicion(reached, now)
@@ -267,13 +276,12 @@ class SwimCore:
     # Leases
 
     def build_lease_request(self) -> LeaseRenewalRequest:
-        """What this peer tells a scheduler to renew its lease."""
         return LeaseRenewalRequest(incarnation=self.me.incarnation, digest=self.table.digest())
 
     def handle_lease_request(
         self, peer: NodeId, message: LeaseRenewalRequest, now: float
     ) -> tuple[LeaseRenewalResponse, list[SwimEffect]]:
-        """Renews the lease of `peer`. Returns the answer."""
+        """Renew the lease of `peer`, and return the response along with the effects."""
         self._leases.renew(peer, now)
         self.state.extend_suspicion(peer, now)
         response = push_pull_codec.build_lease_response(
@@ -284,7 +292,7 @@ class SwimCore:
     def handle_lease_response(
         self, node: NodeId, response: LeaseRenewalResponse, now: float
     ) -> list[SwimEffect]:
-        """The scheduler `node` has renewed the lease of this peer."""
+        """Apply a scheduler's lease response, and push/pull if we remain out of sync."""
         self._last_received_at = self._renewed_at = now
         self._apply_updates(response.records, response.accusations, now, node, rebroadcast=False)
         if response.is_known:
@@ -300,8 +308,7 @@ class SwimCore:
         return self._flush_effects(now)
 
     def on_lease_failure(self, node: NodeId, now: float) -> list[SwimEffect]:
-        """The scheduler `node` did not answer. If it is a contact, any other scheduler is asked,
-        since all contacts may have died at once."""
+        """Fall back to another scheduler, in case all our lease schedulers have failed together."""
         contacts = self.table.get_lease_schedulers(self.me.node_id)
         if node in contacts:
             for other in self.table.sample_schedulers(1, exclude=tuple(contacts)):
@@ -309,8 +316,8 @@ class SwimCore:
         return self._flush_effects(now)
 
     def is_isolated(self, now: float) -> bool:
-        """Whether this is a peer whose schedulers have not answered for a while. Then its member
-        list may be old."""
+        """Return whether this node is a peer that has been unable to renew its lease for a
+        while."""
         silent_s = now - self._renewed_at
         is_peer = not self.me.is_scheduler and bool(
             self.table.get_lease_schedulers(self.me.node_id)
@@ -318,12 +325,11 @@ class SwimCore:
         return is_peer and silent_s > PEER_ISOLATION_INTERVALS * self._config.probe_interval_s
 
     def _on_own_record_delivered(self, node: NodeId) -> None:
-        """`node` has the latest record of this one. A peer need not tell more nodes."""
+        """Stop broadcasting a peer's own record once one of its lease schedulers has it."""
         if not self.me.is_scheduler and node in self.table.get_lease_schedulers(self.me.node_id):
             self._queue.discard(self.me.node_id)
 
     def _probe_expired_peers(self, now: float) -> None:
-        """Probes the peers whose leases have ended."""
         for peer in self._leases.find_expired(now):
             member = self.table.get(peer)
             if member is not None and member.state == "alive":
@@ -331,19 +337,19 @@ class SwimCore:
 
     @property
     def missing_members(self) -> tuple[SavedMember, ...]:
-        """The members of the last run that have not answered since."""
+        """The members saved by the previous run that we have not heard from yet."""
         return self._anti_entropy.missing_members
 
     def get_saved_address(self, node: NodeId) -> Address | None:
-        """The last address of such a member."""
+        """Return the address saved for `node` by the previous run, if any."""
         return self._anti_entropy.get_saved_address(node)
 
     def record_seed_node(self, address: Address, node: NodeId) -> None:
-        """`node` has the address of a seed. The seed is not tried again while that node is live."""
+        """Remember which node is behind a seed address, so we skip that seed while it is live."""
         self._anti_entropy.record_seed_node(address, node)
 
     def set_phase(self, phase: MemberPhase, now: float) -> list[SwimEffect]:
-        """Changes the phase of this node, and tells others."""
+        """Change this node's phase and announce it."""
         if self.me.phase != phase:
             self.state.set_phase(phase)
             if phase == "left":
@@ -354,24 +360,24 @@ class SwimCore:
         return self._flush_effects(now)
 
     def reauthorize_members(self, now: float) -> list[SwimEffect]:
-        """The rights of members have changed."""
+        """Recheck every member's roles after a policy change."""
         self.state.reauthorize_members()
         return self._flush_effects(now)
 
     def update_admission(self, admission: bytes, now: float) -> list[SwimEffect]:
-        """This node has a new certificate."""
+        """Announce this node's renewed admission."""
         self.state.update_admission(admission)
         return self._flush_effects(now)
 
     def update_address(self, address: Address, now: float) -> list[SwimEffect]:
-        """This node has another address."""
+        """Announce this node's new address."""
         self.state.update_address(address)
         self._timers.set("gossip-tick", now)
         return self._flush_effects(now)
 
     @property
     def is_own_record_flushed(self) -> bool:
-        """Whether this node's latest record was sent often enough."""
+        """Whether our latest record has been fully gossiped, or there is nobody to send it to."""
         is_alone = self.table.live_count == 1
         return is_alone or not self._queue.has_record(self.me.node_id)
 
@@ -396,7 +402,7 @@ class SwimCore:
         return effects
 
     def _filter_echoes(self, items: Iterable[T]) -> list[T]:
-        """The items that do not wait in this node's own queue."""
+        """Return the updates that are not already in our broadcast queue."""
         return [item for item in items if not self._queue.count_echo(item)]
 
     def _apply_updates(
@@ -408,8 +414,10 @@ class SwimCore:
         *,
         rebroadcast: bool = True,
     ) -> None:
-        """Handles what `payer` has sent. The signature checks count against `payer`: a node for
-        connections, an address for datagrams."""
+        """Apply updates, charging signature verifications to `sender`.
+
+        `sender` is a node ID for RPCs and a source address for datagrams.
+        """
         items: list[Signed | Accusation] = [*records, *accusations]
         is_throttled = (
             self._verify_limiter.has_charged_sources
@@ -436,8 +444,10 @@ class SwimCore:
                 )
 
     def verify_record(self, record: Signed, sender: NodeId, now: float) -> Member | None:
-        """The member in a record that `payer` has sent. Does not change the member list. None if
-        the record is invalid, or `payer` has sent too many."""
+        """Verify a record without applying it.
+
+        Returns None if the record is invalid or `sender` has exceeded its rate limit.
+        """
         if self._verify_limiter.is_exhausted(sender, now):
             return None
         try:
@@ -449,8 +459,11 @@ class SwimCore:
         return member
 
     def _get_rate_limit_key(self, sender: NodeId | Address | None) -> Hashable:
-        """The budget for signature checks. A node has one for connections and one for datagrams,
-        since a source address can be forged. All nodes that are no members share one."""
+        """Return the rate limit bucket for `sender`.
+
+        A member has separate buckets for RPCs and datagrams, because source addresses can be
+        spoofed. All non-members share one bucket.
+        """
         if isinstance(sender, Address) and self.table.get_by_address(sender) is None:
             return NON_MEMBER_SOURCE
         return sender
@@ -482,7 +495,7 @@ class SwimCore:
             self._prober.start_probe(target, now, urgent=urgent)
 
     def _confirm_suspicion(self, member: Member, now: float) -> None:
-        # The next schedulers by id always probe it, so that enough others confirm a death soon.
+        # The suspect's successors always probe, so that confirmations are guaranteed to arrive.
         is_successor = self.me.node_id in self.table.get_lease_schedulers(member.node_id)
         if is_successor or self._rng.random() * self.table.live_count < _CONFIRMATION_FANOUT:
             self._start_probe(member.node_id, now)
@@ -522,8 +535,8 @@ class SwimCore:
             return
         interval_s = self._config.probe_interval_s * self._health.multiplier
         self._timers.set("probe-tick", now + interval_s)
-        # Every other probe goes to the successor, so that none waits long for its first probe,
-        # as one may that is only met by chance; the rotation finds what a neighbour misses.
+        # Alternate between our successor and the shuffled order. The former bounds the time to
+        # first detection, and the latter catches failures that a neighbor misses.
         self._is_successor_turn = not self._is_successor_turn
         target = (
             self.table.get_successor()
@@ -550,9 +563,11 @@ class SwimCore:
 
 
 def _choose_reply_address(message: Datagram, sender: Member | None, source: Address) -> Address:
-    """Where to send an answer: to the address that the sender has signed. So nobody gets answers by
-    repeating a datagram. If the sender is not known, or says that it has a newer record, the answer
-    goes to the source address."""
+    """Return the address to send a reply to.
+
+    We prefer the sender's signed address, so that replaying a datagram cannot redirect replies. The
+    source address is used only if the sender is unknown or claims a newer incarnation.
+    """
     if sender is None:
         return source
     if isinstance(message, Ping) and message.incarnation > sender.incarnation:

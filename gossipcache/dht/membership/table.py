@@ -1,4 +1,4 @@
-"""The list of all known members, in several orders."""
+"""The table of known members and its indexes."""
 
 from __future__ import annotations
 
@@ -13,30 +13,29 @@ from gossipcache.model.ids import Address, NodeId
 
 
 class MemberTable:
-    """This node and all others. Only schedulers gossip and probe each other, so samples, the order
-    of probes, and the counts are of schedulers.
+    """All known members, including this node.
 
-    A change costs O(log n), and moves at most as many pointers as there are members. Random samples
-    and the digest cost O(1).
+    Only schedulers gossip and probe, so sampling, the probe order and the counts ignore peers. An
+    update costs an O(log n) search plus a list insertion. Sampling and the digest are O(1).
     """
 
     def __init__(self, me: Member, rng: random.Random) -> None:
         self._rng = rng
         self._own_id = me.node_id
         self.me = me
-        """This node."""
+        """This node's own member entry."""
         self._members: dict[NodeId, Member] = {}
         self.get: Callable[[NodeId], Member | None] = self._members.get
-        """A member, or this node."""
+        """Look up a member by ID. Bound directly to the dict because this is a hot path."""
         self._sorted_ids: list[NodeId] = []
         self._live_schedulers: list[NodeId] = []
-        """The other live schedulers, by id."""
+        """Sorted by ID, excluding this node."""
         self._dead_schedulers: list[NodeId] = []
-        """The dead schedulers, by id."""
+        """Sorted by ID."""
         self.live_peers: list[NodeId] = []
-        """The other live members that are no schedulers, by id."""
+        """The live members without the scheduler role, sorted by ID and excluding this node."""
         self.topology_version = 0
-        """Grows when `contacts` may give other results, or `peers` has changed."""
+        """Incremented when `live_peers` or the result of `get_lease_schedulers` may change."""
         self._probe_order: list[NodeId] = []
         self._by_address: dict[Address, NodeId] = {}
         self._digest = 0
@@ -51,12 +50,12 @@ class MemberTable:
 
     @property
     def live_count(self) -> int:
-        """The number of alive and suspect schedulers, and this node."""
+        """The number of other live schedulers, plus one for this node."""
         return len(self._live_schedulers) + 1
 
     @property
     def dead_count(self) -> int:
-        """The number of dead schedulers, without those that left."""
+        """The number of dead schedulers, excluding those that left gracefully."""
         return len(self._dead_schedulers)
 
     @property
@@ -65,7 +64,7 @@ class MemberTable:
         return not self._live_schedulers and not self.live_peers
 
     def get_lease_schedulers(self, node: NodeId) -> list[NodeId]:
-        """The three live schedulers with which the peer `node` has a lease: the next ones by id."""
+        """Return the three live schedulers whose IDs follow that of `node`."""
         index = bisect_left(self._live_schedulers, node)
         candidates = {
             *self._live_schedulers[index : index + LEASE_SCHEDULERS + 1],
@@ -74,17 +73,16 @@ class MemberTable:
         if self.me.is_live and self.me.is_scheduler:
             candidates.add(self._own_id)
         candidates.discard(node)
-        return sorted(candidates, key=lambda candidate: (candidate < node, candidate))[
-            :LEASE_SCHEDULERS
-        ]
+        ordered = sorted(candidates, key=lambda candidate: (candidate < node, candidate))
+        return ordered[:LEASE_SCHEDULERS]
 
     def get_by_address(self, address: Address) -> Member | None:
-        """The member that last named this address."""
+        """Return the member that most recently advertised `address`."""
         node = self._by_address.get(address)
         return None if node is None else self._members.get(node)
 
     def put(self, member: Member) -> None:
-        """Adds or replaces a member."""
+        """Add or replace a member."""
         node = member.node_id
         old = self._members.get(node)
         if old is None:
@@ -97,7 +95,7 @@ class MemberTable:
         self._short_digest = None
         if member.is_live:
             self._digest += member.digest_term
-            # A member that others begin to suspect does not take its address back from a new one.
+            # A mere state change must not reclaim an address that a newer member has taken over.
             is_same = old is not None and (old.address, old.digest_term) == (
                 member.address,
                 member.digest_term,
@@ -111,8 +109,10 @@ class MemberTable:
             self._reindex(node, old, member)
 
     def bulk_add(self, members: Sequence[Member]) -> None:
-        """Adds live members that are not known yet. Has the same effect as `put` and `add_probe_target`
-        for each, in a tenth of the time. Skips this node."""
+        """Add previously unknown live members, skipping this node.
+
+        This is equivalent to calling `put` and `add_probe_target` for each, but ten times faster.
+        """
         others = {member.node_id: member for member in members if member.node_id != self._own_id}
         self._members.update(others)
         self._sorted_ids = sorted(self._members)
@@ -127,25 +127,24 @@ class MemberTable:
         self._short_digest = None
 
     def remove(self, node: NodeId) -> None:
-        """Removes a member that is not live."""
+        """Remove a member, which must not be live."""
         member = self._members.pop(node)
         self._release_address(member)
         del self._sorted_ids[bisect_left(self._sorted_ids, node)]
         self._reindex(node, member, None)
 
     def digest(self) -> bytes:
-        """16 bytes that are equal if two lists have the same live members with the same
-        incarnations."""
+        """Return an order-independent 16-byte hash of the live members and their incarnations."""
         return (self._digest % (1 << 8 * DIGEST_BYTES)).to_bytes(DIGEST_BYTES, "big")
 
     def short_digest(self) -> bytes:
-        """The last 8 bytes of the digest, for pings."""
+        """Return the last 8 bytes of the digest, as carried in pings."""
         if self._short_digest is None:
             self._short_digest = self.digest()[-8:]
         return self._short_digest
 
     def sample_schedulers(self, count: int, exclude: tuple[NodeId, ...] = ()) -> list[Member]:
-        """Up to `count` different random live schedulers, without this node."""
+        """Return up to `count` distinct random live schedulers, excluding this node."""
         live = self._live_schedulers
         if len(live) <= count + len(exclude):
             chosen = [node for node in live if node not in exclude]
@@ -159,7 +158,7 @@ class MemberTable:
         return [self._members[node] for node in chosen[:count]]
 
     def choose_dead_scheduler(self) -> Member | None:
-        """A random dead scheduler, without those that left."""
+        """Return a random dead scheduler, or None if there is none."""
         return (
             self._members[self._rng.choice(self._dead_schedulers)]
             if self._dead_schedulers
@@ -167,7 +166,7 @@ class MemberTable:
         )
 
     def get_successor(self) -> Member | None:
-        """The next live scheduler by id. After the last one comes the first."""
+        """Return the next live scheduler by ID, wrapping around."""
         live = self._live_schedulers
         if not live:
             return None
@@ -175,7 +174,7 @@ class MemberTable:
         return self._members[live[index if index < len(live) else 0]]
 
     def next_probe_target(self) -> Member | None:
-        """The next scheduler in a random order in which each live one comes once (SWIM, 4.3)."""
+        """Return the next scheduler in shuffled round-robin order (SWIM, section 4.3)."""
         for _attempt in range(2):
             while self._probe_order:
                 member = self._members.get(self._probe_order.pop())
@@ -186,14 +185,14 @@ class MemberTable:
         return None
 
     def add_probe_target(self, node: NodeId) -> None:
-        """Puts a new scheduler at a random place of the current order."""
+        """Insert a scheduler at a random position in the current probe order."""
         if not self._members[node].is_scheduler:
             return
         order = self._probe_order
         order.insert(int(self._rng.random() * (len(order) + 1)), node)
 
     def iter_from(self, start: bytes) -> Iterator[Member]:
-        """The members by id, from the id `start` on. The list must stay the same meanwhile."""
+        """Iterate over members in ID order from `start`. Do not modify the table meanwhile."""
         index = bisect_left(self._sorted_ids, start)
         return (self._members[node] for node in islice(self._sorted_ids, index, None))
 
@@ -208,7 +207,7 @@ class MemberTable:
         self.topology_version += 1
 
     def _select_index(self, member: Member | None) -> list[NodeId] | None:
-        """The list in which another member has its place."""
+        """Return the sorted list that `member` belongs in, if any."""
         if member is None:
             return None
         if member.is_live:

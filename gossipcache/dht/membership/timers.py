@@ -1,23 +1,22 @@
-"""Named deadlines of a sans-IO core."""
+"""Keyed timers for a sans-IO state machine."""
 
 from __future__ import annotations
 
 import heapq
 
 TimerKey = str | tuple[str, bytes | int]
-"""What happens, and to which member or probe."""
+"""A timer name, optionally paired with a node ID or probe sequence number."""
 _MIN_COMPACTION_SIZE = 64
 
 
 class TimerHeap:
-    """At most one deadline for each key. Setting and moving cost O(log n)."""
+    """A priority queue with at most one deadline per key and O(log n) updates."""
 
     __slots__ = ("_heap", "_order", "_orders")
 
     def __init__(self) -> None:
         self._orders: dict[TimerKey, int] = {}
-        # A key that was cancelled or moved stays on the heap, under an order that counts no more,
-        # until it comes first.
+        # Deletion is lazy: a heap entry is stale if its order differs from the one in `_orders`.
         self._heap: list[tuple[float, int, TimerKey]] = []
         self._order = 0
 
@@ -25,8 +24,7 @@ class TimerHeap:
         return key in self._orders
 
     def set(self, key: TimerKey, deadline: float) -> None:
-        """Sets or moves the deadline of `key`. Equal deadlines come in the order in which they were
-        set."""
+        """Set or replace the deadline for `key`. Timers with equal deadlines fire in FIFO order."""
         self._order = order = self._order + 1
         self._orders[key] = order
         heap = self._heap
@@ -37,16 +35,16 @@ class TimerHeap:
             self._pop_stale()
 
     def cancel(self, key: TimerKey) -> None:
-        """Removes the deadline of `key`, if it has one."""
+        """Cancel the timer for `key`, if there is one."""
         if self._orders.pop(key, None) is not None:
             self._pop_stale()
 
     def next_deadline(self) -> float | None:
-        """The earliest deadline."""
+        """Return the earliest deadline, or None if no timer is set."""
         return self._heap[0][0] if self._heap else None
 
     def pop_due(self, now: float) -> TimerKey | None:
-        """Removes and returns the earliest key that is due."""
+        """Remove and return the key of the earliest expired timer, if any."""
         heap = self._heap
         if not heap or heap[0][0] > now:
             return None
@@ -56,7 +54,7 @@ class TimerHeap:
         return key
 
     def postpone_all(self, delay_s: float) -> None:
-        """Moves all deadlines later, by the time in which this process did not run."""
+        """Move every deadline `delay_s` into the future."""
         self._heap = [(at + delay_s, order, key) for at, order, key in self._heap]
         self._compact()
 
