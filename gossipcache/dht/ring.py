@@ -1,9 +1,9 @@
-"""The consistent-hash ring: which schedulers keep the record of a task.
+"""Assign task records to schedulers by consistent hashing (Karger et al., 1997).
 
-Each scheduler has 320 points on the ring, ordered by (64-bit hash, node id). The replicas of a task
-are the first different nodes clockwise from the first 64 bits of its id (Karger et al., 1997). With
-this number of points, the largest share among ten nodes is below 1.10 times the mean; `python -m
-sim ring` measures it.
+Each scheduler has 320 virtual nodes ("points"), ordered by 64-bit hash and then node ID. A task's
+replicas are the first distinct schedulers clockwise from the leading 64 bits of its ID, like
+Dynamo's preference list. With this many points, the busiest of ten schedulers carries less than
+1.10 times the mean load, as measured by `python -m sim ring`.
 """
 
 from __future__ import annotations
@@ -21,19 +21,18 @@ from gossipcache.model.ids import NodeId, TaskId
 
 POINTS_PER_NODE = 320
 RECORD_REPLICAS = 3
-"""So many schedulers keep each record."""
 LEASE_SCHEDULERS = 3
 EPOCH_BYTES = 16
 _HASH_BYTES = 8
 _DIGEST_LAYOUT = struct.Struct(">8Q")
 _INDEX_BITS = 32
 _REPLICA_CACHE_SIZE = 1024
-"""Remembered results, since the replicas of a task are often asked for several times."""
+"""Lookups are cached because one operation usually needs the same task's replicas repeatedly."""
 _HASH_SPACE = 2**64
 
 
 class Ring:
-    """An immutable ring of nodes. Two rings with the same nodes give the same results."""
+    """An immutable hash ring, whose placement depends only on the set of members."""
 
     def __init__(self, members: Iterable[NodeId] = ()) -> None:
         self.members: tuple[NodeId, ...] = tuple(sorted(set(members)))
@@ -41,13 +40,12 @@ class Ring:
 
     @cached_property
     def epoch(self) -> bytes:
-        """16 bytes that name this set of nodes."""
+        """A 16-byte hash that identifies the set of members."""
         joined = b"".join(self.members)
         return hashlib.blake2b(joined, digest_size=EPOCH_BYTES, person=b"gossipcache/epch").digest()
 
     def replicas(self, task_id: TaskId, count: int = RECORD_REPLICAS) -> tuple[NodeId, ...]:
-        """The owner of `task_id` and its replicas: `count` different nodes, or all if there are
-        fewer."""
+        """Return up to `count` distinct nodes responsible for `task_id`, owner first."""
         found = self._replica_cache.get((task_id, count))
         if found is None:
             found = self._find_replicas(int.from_bytes(task_id[:_HASH_BYTES], "big"), count)
@@ -57,11 +55,11 @@ class Ring:
         return found
 
     def successors(self, node: NodeId) -> tuple[NodeId, ...]:
-        """The three schedulers to which `node` keeps connections. `node` is none of them."""
+        """Return the three members that follow `node` on the ring, excluding `node` itself."""
         position = int.from_bytes(node[:_HASH_BYTES], "big")
 
         def distance(member: NodeId) -> int:
-            """How far its next point is. This costs less than to order all points of the ring."""
+            # Searching each member's points is cheaper than building the full ring.
             points = _hash_node(member)
             return (points[bisect_left(points, position) % len(points)] - position) % _HASH_SPACE
 
@@ -85,7 +83,7 @@ class Ring:
         return tuple([self.members[owner] for owner in found])
 
     def compute_ownership(self) -> dict[NodeId, float]:
-        """The fraction of all task ids that each node owns."""
+        """Return the fraction of the key space that each member owns."""
         hashes, owners = _build_points(self.members)
         arcs = Counter[NodeId]()
         for index, owner in enumerate(owners):
@@ -95,9 +93,11 @@ class Ring:
 
 @lru_cache(maxsize=8)
 def _build_points(members: tuple[NodeId, ...]) -> tuple[array[int], array[int]]:
-    """The hashes on the ring in order, and for each the index of its node in `members`, which is
-    sorted. So points of equal hash are in the order of the node ids. This takes about 10 ms for 50
-    nodes."""
+    """Return the sorted point hashes, and for each the index of its owner in `members`.
+
+    `members` must be sorted, so that hash collisions are ordered by node ID. This takes about 10 ms
+    for 50 nodes.
+    """
     points = sorted(
         point << _INDEX_BITS | index
         for index, node in enumerate(members)
@@ -111,7 +111,7 @@ def _build_points(members: tuple[NodeId, ...]) -> tuple[array[int], array[int]]:
 
 @lru_cache(maxsize=1024)
 def _hash_node(node: NodeId) -> array[int]:
-    """The points of one node, in order."""
+    """Return the sorted hashes of a node's points."""
     hashes: list[int] = []
     for block in range(POINTS_PER_NODE * _HASH_BYTES // _DIGEST_LAYOUT.size):
         digest = hashlib.blake2b(

@@ -316,8 +316,7 @@ class SwimCore:
         return self._flush_effects(now)
 
     def is_isolated(self, now: float) -> bool:
-        """Return whether this node is a peer that has been unable to renew its lease for a
-        while."""
+        """Return whether this is a peer whose lease renewals have been failing for a while."""
         silent_s = now - self._renewed_at
         is_peer = not self.me.is_scheduler and bool(
             self.table.get_lease_schedulers(self.me.node_id)

@@ -1,10 +1,12 @@
-"""Core: what one scheduler stores of the records, and of the ring.
+"""The CASPaxos acceptor: one scheduler's replica of the records and of the ring.
 
-`receive` answers one message. Make `pop_pending_writes` durable before the answer leaves: all promises
-depend on this. A scheduler whose disk was lost joins under a new key.
+This module does no I/O. After `handle_request`, the caller must persist `pop_pending_writes` before
+it sends the response, or promises could be lost in a crash. A scheduler that loses its disk rejoins
+under a new key.
 
-A replica answers for a record only if it is *ready*: it was ready on the ring before and kept the
-record there, or it has copied the record. So two of three ready replicas know each write.
+An acceptor votes on a record only when it is *ready*, meaning that it was already a ready replica
+of the record on the previous ring or has since copied it. This preserves quorum intersection across
+ring changes.
 """
 
 from __future__ import annotations
@@ -52,42 +54,42 @@ from gossipcache.protocol.messages.paxos import (
 from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, RecordValue
 
 MAX_SCANNED_PER_PAGE = 5000
-"""A question for copies looks at so many records, so that other work goes on."""
+"""Bounds the time for which one state transfer request blocks the event loop."""
 ROW_OVERHEAD_BYTES = 128
-"""Most bytes of one record in an answer, beside its value."""
+"""An upper bound on the encoded size of a response row, excluding its value."""
 NEXT_RING_KEY = TaskId(b"")
-"""The key of the next ring. All members of the present ring are its replicas."""
+"""The key of the register that holds the next ring. Every ring member is a replica of it."""
 _STATE_KEY = b"state"
 _MAX_STATE_BYTES = 2**20
 
 
 @lru_cache(maxsize=32)
 def get_hash_ring(members: tuple[bytes, ...]) -> Ring:
-    """The places of these schedulers on the hash ring."""
+    """Return the hash ring for `members`, cached because it is expensive to build."""
     return Ring(NodeId(member) for member in members)
 
 
 def get_replicas(members: tuple[bytes, ...], key: bytes) -> tuple[NodeId, ...]:
-    """The schedulers that keep the record `key`, the owner first."""
+    """Return the schedulers that store the record `key`, owner first."""
     ring = get_hash_ring(members)
     return ring.members if key == NEXT_RING_KEY else ring.replicas(TaskId(key))
 
 
 def quorum_size(group: Collection[object]) -> int:
-    """A majority of the group."""
+    """Return the size of a majority of `group`."""
     return len(group) // 2 + 1
 
 
 def pick_newest(registers: Iterable[Register]) -> Register:
-    """The register with the newest value."""
+    """Return the register whose value supersedes all the others."""
     return rank_by_lineage(registers)[0]
 
 
 def rank_by_lineage(registers: Iterable[Register]) -> list[Register]:
-    """The last register of each lineage of rings, the newest first.
+    """Return the latest register of each ring lineage, newest first.
 
-    Within a lineage, the highest ballot decides. After a partition there can be two lineages. Then
-    the later version wins.
+    Within a lineage the highest ballot wins, as in Paxos. Ballots from different lineages, which
+    arise from a partition, are not comparable, so between lineages the highest version wins.
     """
     latest: dict[bytes, Register] = {}
     for register in registers:
@@ -101,75 +103,74 @@ def rank_by_lineage(registers: Iterable[Register]) -> list[Register]:
 
 
 def decode_value(register: Register) -> RecordValue | None:
-    """The record in a register, None if there is none."""
+    """Decode the value of a register, or return None if it is empty."""
     if not register.value:
         return None
     return decode_unsigned(register.value, RecordValue)
 
 
 def encode_value(value: RecordValue) -> bytes:
-    """The bytes of a record in its register."""
+    """Encode a record for storage in a register."""
     return encode_plain(msgspec.to_builtins(value, builtin_types=(bytes,)))
 
 
 class AcceptorState(CompactRecord, frozen=True):
-    """What a scheduler stores beside the records."""
+    """The persistent state of an acceptor, apart from the records themselves."""
 
     ring: VersionedRing = NO_RING
     first_ring_number: Count = 0
-    """The number of the first ring on this disk. The scheduler knows nothing of earlier ones, even
-    if they name it: then its disk was lost."""
+    """The first ring stored on this disk. We hold no data from earlier rings, even if listed."""
     is_ready: bool = True
-    """Whether all records of this ring are here."""
+    """Whether we hold every record that `ring` assigns to us."""
     rings_since_ready: tuple[RingMembers, ...] | None = ()
-    """If not: the rings from the last one on which all records were here to the one before
-    `ring`. Records that this scheduler kept on all of these are here. None: no record is."""
+    """While not ready, the rings since the last one on which we were, excluding `ring`.
+
+    We still hold the records that all of them assigned to us. None means that we hold none.
+    """
     next_ring: Register = Register()
-    """The register of the next ring."""
     ballot_floor: Ballot = NO_BALLOT
-    """The highest ballot of a forgotten tombstone. It stands for the promises of all records that
-    are not here."""
+    """The highest ballot of any purge. It serves as the promise for every absent record."""
     max_purged_version: Count = 0
-    """The highest version of a forgotten tombstone."""
+    """The highest version of any purged record."""
 
 
 class PendingWrite(NamedTuple):
-    """A change that must be durable before the next answer leaves."""
+    """A change that must be made durable before the next response is sent."""
 
     key: bytes
     value: bytes | None
-    """None: the record is removed."""
+    """The new value, or None to delete the key."""
     previous: AcceptorState | Register | None
 
 
 class Acceptor:
-    """The records and the ring at one scheduler."""
+    """The registers and the ring of one scheduler, held in memory."""
 
     def __init__(self, me: NodeId) -> None:
         self.me = me
         self.state = AcceptorState()
         self.registers: dict[TaskId, Register] = {}
         self.unindexed_keys: dict[TaskId, None] = {}
-        """Records that were stored since `Names` has read them."""
+        """The keys written since `NameIndex` last processed them."""
         self.wiped_members: set[NodeId] = set()
-        """Members of the ring that have lost their disks."""
+        """The ring members known to have lost their data."""
         self.max_loaded_version = 0
-        """The highest version that the disk had at the start."""
+        """The highest version found in the journal at startup."""
         self._pending_writes: list[PendingWrite] = []
         self._sorted_keys: list[TaskId] = []
-        """The records by id, as they were when another scheduler last began to copy."""
+        """A sorted snapshot of the keys, taken when a state transfer starts."""
         self._is_sorted = False
-        """Whether no record has been added since."""
+        """Whether `_sorted_keys` still contains every key."""
 
     @property
     def ring(self) -> VersionedRing:
-        """The ring of this scheduler."""
+        """The ring that this acceptor has adopted."""
         return self.state.ring
 
-    # The disk
+    # Persistence
 
     def load(self, key: bytes, value: bytes) -> None:
-        """Takes what the journal has, at the start."""
+        """Restore one journal entry at startup."""
         if key == _STATE_KEY:
             self.state = decode(value, AcceptorState, _MAX_STATE_BYTES)
         else:
@@ -178,12 +179,12 @@ class Acceptor:
             self._put_in_memory(TaskId(key), register)
 
     def pop_pending_writes(self) -> list[PendingWrite]:
-        """What must be durable before the last answer leaves."""
+        """Return and clear the changes that have yet to be persisted."""
         changes, self._pending_writes = self._pending_writes, []
         return changes
 
     def roll_back(self, changes: Sequence[PendingWrite]) -> None:
-        """Takes the last changes back, since the disk has refused them."""
+        """Undo the most recent `changes`, after they could not be persisted."""
         for key, _, before in reversed(changes):
             if isinstance(before, AcceptorState):
                 self.state = before
@@ -218,10 +219,10 @@ class Acceptor:
         self.unindexed_keys.pop(key, None)
         return self.registers.pop(key, None)
 
-    # Messages
+    # Paxos
 
     def handle_request(self, message: Message, sender: NodeId) -> Message:
-        """The answer to a message of a scheduler, also of this one."""
+        """Return the response to a request from any scheduler, including this one."""
         match message:
             case RingExchangeRequest():
                 self.observe_ring(sender, message.ring)
@@ -242,11 +243,12 @@ class Acceptor:
         return PaxosResponse(answers=take_page(results, _estimate_row_size))
 
     def _reconcile_ring(self, ring: VersionedRing) -> bool:
+        """Adopt `ring` if it is newer, and return whether we are now on it."""
         self.adopt_ring(ring)
         return ring.ring_id == self.ring.ring_id
 
     def get_register(self, key: bytes) -> Register:
-        """What is stored of a record, or of the next ring."""
+        """Return the stored register, or an empty one that carries the ballot floor."""
         if key == NEXT_RING_KEY:
             return self.state.next_ring
         return self.registers.get(TaskId(key)) or Register(promised=self.state.ballot_floor)
@@ -278,10 +280,10 @@ class Acceptor:
             self._delete(key)
         return RegisterResult(True, Register(ballot, ballot))
 
-    # Which records are here
+    # Ring changes and state transfer
 
     def is_ready(self, key: bytes) -> bool:
-        """Whether this scheduler is a replica of the record, and knows all that it must know."""
+        """Return whether we are a replica of `key` and may vote on it."""
         if key == NEXT_RING_KEY:
             return True
         members = self.ring.members
@@ -290,14 +292,14 @@ class Acceptor:
         return is_continuous_replica(self.me, key, self.state.rings_since_ready, members)
 
     def adopt_ring(self, ring: VersionedRing) -> bool:
-        """Takes a newer ring. From now on this scheduler refuses the old one. Returns whether it
-        did.
+        """Switch to `ring` if it succeeds ours, and return whether we did.
 
-        A ring of another lineage counts only if its new replicas copy from the present ring.
-        Otherwise records could be lost. `Reconfigurer` makes such a ring.
+        From then on, requests that carry the old ring are rejected. A ring of another lineage is
+        adopted only if it lists ours as a predecessor, because records could otherwise be lost.
+        `Reconfigurer` creates such rings.
 
-        After the loss of its disk, a scheduler takes no ring that names it. The other schedulers
-        remove it from the ring first. Then the scheduler copies all records again.
+        A scheduler with an empty disk refuses any ring that lists it as a member. The others must
+        first remove it and add it back, which makes it copy all of its records again.
         """
         current = self.ring
         if ring.ring_id == current.ring_id or not ring.number:
@@ -331,8 +333,11 @@ class Acceptor:
         return True
 
     def observe_ring(self, other: NodeId, ring: VersionedRing) -> None:
-        """Another scheduler shows its ring. If it is a member here and can never take this ring,
-        its disk was lost, or is an old one."""
+        """Process the ring reported by `other`, adopting it if it is newer.
+
+        If `other` is a member of our ring but can never adopt it, its disk was wiped or restored
+        from an old backup.
+        """
         self.adopt_ring(ring)
         current = self.ring
         can_adopt = ring.lineage == current.lineage or ring.as_previous in current.earlier
@@ -340,11 +345,11 @@ class Acceptor:
             self.wiped_members.add(other)
 
     def bootstrap_ring(self, lineage: bytes) -> None:
-        """Makes the first ring of a cluster, with only this scheduler."""
+        """Create the first ring of a cluster, with this scheduler as its only member."""
         self._update_state(ring=VersionedRing(1, lineage, (self.me,)), first_ring_number=1)
 
     def _delete_unowned(self) -> None:
-        """Removes records that no new replica can ask for."""
+        """Delete the records that we neither replicate nor have to hand off."""
         groups = [self.ring.members, *(ring.members for ring in self.ring.earlier)]
         for key in list(self.registers):
             if not any(self.me in get_replicas(members, key) for members in groups):
@@ -357,7 +362,7 @@ class Acceptor:
             return StateTransferResponse(ring=self.ring)
         members, earlier = self.ring.members, self.ring.earlier
         if not message.after and not self._is_sorted:
-            # Records that others make from now on are known to two ready replicas.
+            # The snapshot may miss later records, but those reach a quorum of ready replicas.
             self._sorted_keys, self._is_sorted = sorted(self.registers), True
         keys = self._sorted_keys
         rows: list[TransferredRegister] = []
@@ -394,15 +399,12 @@ class Acceptor:
         )
 
     def install_copies(self, pages: Iterable[StateTransferResponse]) -> None:
-        """All records that this scheduler lacked, as enough others store them. They replace what it
-        had before."""
+        """Replace the records that we are not ready for with transferred ones, and become ready."""
         candidates: dict[TaskId, list[Register]] = {}
         floor, max_purged_version = self.state.ballot_floor, self.state.max_purged_version
         for page in pages:
-            floor, max_purged_version = (
-                max(floor, page.floor),
-                max(max_purged_version, page.forgotten),
-            )
+            floor = max(floor, page.floor)
+            max_purged_version = max(max_purged_version, page.forgotten)
             for row in page.rows:
                 register = Register(row.accepted, row.accepted, row.version, row.value)
                 candidates.setdefault(TaskId(row.key), []).append(register)
@@ -425,10 +427,10 @@ class Acceptor:
 def is_continuous_replica(
     node: NodeId, key: bytes, since: tuple[RingMembers, ...] | None, members: tuple[bytes, ...]
 ) -> bool:
-    """Whether `node` was a replica of the record on all rings `since`, and is one among `members`.
+    """Return whether `node` is a replica of `key` on `members` and on every ring in `since`.
 
-    If there are fewer replicas than before, no old one counts. Otherwise the next death could lose
-    a write that only the missing replica had.
+    If the replica set has shrunk, no replica qualifies. A write might have reached only the removed
+    replica and one other, and the next failure would then lose it.
     """
     if since is None:
         return False
@@ -440,14 +442,14 @@ def is_continuous_replica(
 
 
 def _merge_registers(registers: Sequence[Register]) -> Register:
-    """What counts of one record. After a partition, its history also names what lost."""
+    """Pick the winning register, adding writes that lost in a partition to its history."""
     best, *losers = rank_by_lineage(registers)
     if (
         len({candidate.value for candidate in registers}) == 1
         or (value := decode_value(best)) is None
     ):
         return best
-    # A replica that has copied earlier already has the longer history.
+    # A replica that merged earlier has the same ballot but a longer history.
     same = [
         decode_value(candidate) for candidate in registers if candidate.accepted == best.accepted
     ]
@@ -460,10 +462,9 @@ def _merge_registers(registers: Sequence[Register]) -> Register:
     for loser in map(decode_value, losers):
         if loser is not None:
             revisions |= {revision.write_id: revision for revision in loser.history[-1:]}
-    history = sorted(revisions.values(), key=lambda revision: revision.version)[
-        -MAX_HISTORY_ENTRIES:
-    ]
-    return replace(best, value=encode_value(replace(value, history=tuple(history))))
+    ordered = sorted(revisions.values(), key=lambda revision: revision.version)
+    history = tuple(ordered[-MAX_HISTORY_ENTRIES:])
+    return replace(best, value=encode_value(replace(value, history=history)))
 
 
 def _estimate_row_size(result: RegisterResult) -> int:

@@ -1,7 +1,8 @@
-"""Reads and writes the records of tasks, from any node.
+"""Read and write task records from any node.
 
-A node hands its request to a scheduler, which asks the three replicas. If a scheduler is silent,
-the next one gets the same request too. A write has an id, so it takes effect once.
+Each request goes to one scheduler, which coordinates it with the record's three replicas. If that
+scheduler is slow, the request is hedged to the next one. Writes carry a unique ID, which makes
+retries idempotent.
 """
 
 from __future__ import annotations
@@ -75,17 +76,16 @@ RESTORE_TIMEOUT_S = 10.0
 RETRY_INTERVAL_S = 0.1
 VERSION_HEADROOM_MS = 10
 WRITE_BATCH_SIZE = 48
-"""Most manifests in one message, so that it stays below 64 KiB."""
+"""The number of manifests per request, chosen to keep messages below 64 KiB."""
 RECORD_CACHE_SIZE = 1000
-"""So many records are remembered for times when no scheduler answers."""
+"""The number of recently read records kept as a fallback for when no scheduler responds."""
 LIST_PAGE_TIMEOUT_S = 2.0
-"""How long a page of a list waits for silent schedulers."""
+"""How long one page of a listing waits for unresponsive schedulers."""
 
 MAX_WATCHES = 128
-"""For so many records at once, schedulers are asked to tell of later versions. A scheduler answers
-only 256 questions of one node at a time, and the node needs it for more than that."""
+"""The limit on concurrent long polls, which use half of a scheduler's 256 requests per node."""
 WATCH_POLL_INTERVAL_S = 5.0
-"""How often the node looks at further records."""
+"""The polling interval for watches beyond `MAX_WATCHES`."""
 
 _TRANSIENT_ERRORS = (Busy, NodeUnreachable, NotReady, ProtocolError, TimedOut)
 ResponseT = TypeVar("ResponseT", ReadRecordsResponse, WriteRecordsResponse)
@@ -93,8 +93,13 @@ ResponseT = TypeVar("ResponseT", ReadRecordsResponse, WriteRecordsResponse)
 
 @dataclass(frozen=True)
 class PublishResult:
-    """The valid manifest, durable on `copies` schedulers at least. `adopted`: another node has
-    published it, with the same content."""
+    """The outcome of a successful publish.
+
+    Attributes:
+        manifest: The manifest that is now current.
+        record_replicas: The minimum number of schedulers on which the record is durable.
+        adopted: Whether an existing manifest with the same content was kept.
+    """
 
     manifest: SignedManifest
     record_replicas: int
@@ -103,17 +108,21 @@ class PublishResult:
 
 @dataclass(frozen=True)
 class TaskListPage:
-    """Some tasks of the cluster, by name."""
+    """One page of a cluster-wide task listing, sorted by name."""
 
     tasks: tuple[ListedTask, ...]
     until: TaskName | None
-    """The next page begins after this name. None: there are no more tasks."""
+    """The cursor for the next page, or None if this is the last."""
     unresponsive: tuple[NodeId, ...]
-    """Schedulers that did not answer. Tasks can be missing because of them."""
+    """The schedulers that did not respond, if there were enough for tasks to be missing."""
 
 
 class RecordClient:
-    """The records, as one node uses them."""
+    """A node's interface to the task records.
+
+    On a scheduler this also owns the `RecordServer`, which stores its journal at `journal_path` and
+    registers RPC handlers. Create the client before the transport starts serving.
+    """
 
     def __init__(
         self,
@@ -128,8 +137,6 @@ class RecordClient:
         *,
         is_scheduler: bool,
     ) -> None:
-        """Make this before `links` serves. By `links` a scheduler also asks itself.
-        `journal_path` is used by schedulers only."""
         self._env = env
         self._config = config
         self._me = me
@@ -141,87 +148,91 @@ class RecordClient:
                 env, me, cluster_id, links, metrics, dependencies, journal_path
             )
         self._ring_changed = trio.Event()
-        """Set when schedulers come or go. Then other schedulers may keep a record."""
+        """Set when schedulers join or leave, which may give a record a new owner."""
         self._cache: dict[TaskId, TaskRecord] = {}
-        """The records that were read last, in this order."""
+        """Recently read records, oldest first."""
         self.clock = SchedulerClock(env.wall_time, trio.lowlevel.current_clock().current_time)
-        """The schedulers' time. Every read updates it."""
+        """The cluster time, updated by every read."""
         self._watch_count = 0
-        """Of how many records a later version is awaited from a scheduler."""
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keeps records until cancelled, if this node is a scheduler."""
+        """Run the record server until cancelled. On a peer, return immediately."""
         if self._server is None:
             task_status.started()
         else:
             await self._server.run(task_status)
 
     async def wait_synced(self) -> None:
-        """Returns when this node, as a scheduler, is on the ring with all its records."""
+        """Wait until this scheduler is on the ring and holds its records. Peers do not wait."""
         if self._server is not None:
             await self._server.synced.wait()
 
     @property
     def is_stable(self) -> bool:
-        """Whether this scheduler and all others alive are on one ring, with all their records.
-        Until then, a record can be missing here. Always True for a peer."""
+        """Whether no ring change is in progress. Always true on a peer.
+
+        During a ring change, records may be missing from the local replica.
+        """
         return self._server is None or self._server.is_stable
 
     def on_members_changed(self) -> None:
-        """Schedulers came or went."""
+        """Restart watches and reconfiguration after the set of schedulers has changed."""
         self._ring_changed.set()
         self._ring_changed = trio.Event()
         if self._server is not None:
             self._server.wake()
 
-    # What this node has as a scheduler
+    # The local replica (schedulers only)
 
     def get_local(self, task_id: TaskId) -> TaskRecord | None:
-        """The record that this scheduler stores, also if it has expired. It can be outdated."""
+        """Return the local replica's record, which may be stale or expired."""
         if self._server is None:
             return None
         return decode_record(self._server.acceptor.get_register(task_id).value)
 
     def list_local_tags(self, cid: str) -> tuple[str, ...]:
-        """See `RecordServer.list_tags`."""
+        """Return the tags of `cid` that the local replica knows."""
         return () if self._server is None else self._server.list_tags(cid)
 
     @property
     def ring(self) -> VersionedRing:
-        """The ring on which the schedulers agreed, as this one knows it."""
+        """The agreed ring as known to this scheduler, or `NO_RING` on a peer."""
         return NO_RING if self._server is None else self._server.acceptor.ring
 
     @property
     def record_count(self) -> int:
-        """How many records are here."""
+        """The number of records in the local replica."""
         return 0 if self._server is None else len(self._server.acceptor.registers)
 
     @property
     def write_quorum(self) -> int:
-        """On how many schedulers each record is durable at least."""
-        # A scheduler knows the ring earlier than the member list shows it.
+        """The minimum number of schedulers on which a committed write is durable."""
+        # Prefer the agreed ring, because the member list lags behind it.
         members = self.ring.members or self._dependencies.ring().members
         return quorum_size(members[:RECORD_REPLICAS])
 
     # Reading
 
     async def read(self, task_id: TaskId, *, timeout_s: float) -> TaskRecord | None:
-        """The record of a task, or None if there is none, or an expired one. Raises `TimedOut` if
-        too few schedulers answered in time."""
+        """Return a task's record, or None if it does not exist or has expired.
+
+        Raises:
+            TimedOut: A quorum did not respond in time.
+        """
         found = await self.read_many((task_id,), timeout_s)
         if task_id not in found:
             raise quorum_timeout_error()
         return found[task_id]
 
     async def read_manifest(self, task_id: TaskId, *, timeout_s: float) -> SignedManifest | None:
-        """The manifest in the record, or None if there is no content. Raises `TimedOut`."""
+        """Return a task's manifest, or None if the task is missing, deleted or expired."""
         record = await self.read(task_id, timeout_s=timeout_s)
         return None if record is None else record.manifest
 
     async def read_many(
         self, task_ids: Sequence[TaskId], timeout_s: float = BATCH_TIMEOUT_S
     ) -> dict[TaskId, TaskRecord | None]:
-        """The same for many tasks. Those without an answer are missing in the result."""
+        """Read several records. Tasks whose read timed out are omitted from the result."""
         found: dict[TaskId, TaskRecord | None] = {}
         deadline = trio.current_time() + timeout_s
         remaining = list(dict.fromkeys(task_ids))
@@ -247,13 +258,11 @@ class RecordClient:
         return found
 
     def get_cached(self, task_id: TaskId) -> TaskRecord | None:
-        """The record as it was when this node last read it. None: that is long ago, or there was
-        none."""
+        """Return the record from this node's last read, if it is still cached."""
         return self._cache.get(task_id)
 
     def get_cached_age_s(self, task_id: TaskId) -> float:
-        """How long ago the record was written that this node read last, by the schedulers' clocks.
-        Infinity: that is long ago."""
+        """Return the time since the cached record was written, or infinity if none is cached."""
         record = self.get_cached(task_id)
         if record is None or not record.history:
             return inf
@@ -271,8 +280,11 @@ class RecordClient:
             del self._cache[next(iter(self._cache))]
 
     async def wait_for_update(self, task_id: TaskId, version: int) -> None:
-        """Returns when the record may have a later version than this; after half a minute in any
-        case. Asks the owner, which is the first to get a write."""
+        """Wait until the record may be newer than `version`, or for about `WATCH_TIMEOUT_S`.
+
+        This long-polls the record's owner, which receives writes first. Spurious wakeups are
+        possible, so callers must read the record again.
+        """
         if self._watch_count >= MAX_WATCHES:
             await trio.sleep(WATCH_POLL_INTERVAL_S)
             return
@@ -296,18 +308,21 @@ class RecordClient:
             await self._ring_changed.wait()
             nursery.cancel_scope.cancel()
 
-    # The tasks of the whole cluster
+    # Listing
 
     async def list_tasks(self, prefix: str, after: TaskName | None) -> TaskListPage:
-        """The next tasks whose cid begins with `prefix`. Raises `TimedOut` if no scheduler answers,
-        and `NotPermitted` if all that answer refuse, as after this node was revoked.
+        """Return the next page of tasks whose cid starts with `prefix`.
 
-        Two of a record's three schedulers know each change. So the answers of all schedulers but
-        one are enough. A task that only one of them lists has just been published or deleted, so
-        its record is read.
+        Every write reaches two of three replicas, so responses from all schedulers but one are
+        complete. A task that only one scheduler lists was just published or deleted, and is
+        confirmed with a quorum read.
+
+        Raises:
+            TimedOut: No scheduler responded.
+            NotPermitted: Every response was a rejection, for example after this node's revocation.
         """
         if after is None:
-            # A scheduler that has just started may be the only one. So it first gets its records.
+            # We may be the only scheduler and still be loading our records.
             with trio.move_on_after(RING_BOOTSTRAP_DELAY_S):
                 await self.wait_synced()
         schedulers = self._dependencies.ring().members or tuple(self._dependencies.schedulers())
@@ -316,8 +331,8 @@ class RecordClient:
         )
         if not responses:
             raise TimedOut(
-                "no scheduler says which tasks there are",
-                "see `gossipcache members` for schedulers that are gone, and try again",
+                "cannot list files: no scheduler responded",
+                "run 'gossipcache members' to check for offline schedulers",
             )
         missing = tuple(node for node in schedulers if node not in responses)
         unresponsive = missing if len(missing) > 1 else ()
@@ -347,7 +362,7 @@ class RecordClient:
     async def _gather_pages(
         self, schedulers: Sequence[NodeId], message: ListTasksRequest
     ) -> dict[NodeId, ListTasksResponse]:
-        """The pages of all schedulers but one, or of those that answer in time."""
+        """Fetch a page from every scheduler, until all but one have responded or time is up."""
         after = message.after
         responses: dict[NodeId, ListTasksResponse] = {}
         refusals: list[NotPermitted] = []
@@ -368,7 +383,7 @@ class RecordClient:
                     return
                 break
             if after is not None and response.until is not None and response.until <= after:
-                return  # Otherwise the listing would not end.
+                return  # A cursor that does not advance would make the listing loop forever.
             responses[node] = response
             if len(schedulers) - len(responses) < min(2, len(schedulers)):
                 nursery.cancel_scope.cancel()
@@ -392,11 +407,21 @@ class RecordClient:
         seen_version: int | None = None,
         timeout_s: float,
     ) -> PublishResult:
-        """Publishes a manifest. `sign_again` signs it for a later version, if that is needed.
+        """Publish a manifest with a conditional write.
 
-        `condition` says what may stand there now, see `RecordChange`; by default nothing, or the same
-        content, which is then adopted. `seen`: the version that was read before. Raises `Conflict`,
-        `NotPermitted`, `ClockSkew`, and `TimedOut`.
+        Args:
+            manifest: The manifest to publish.
+            sign_for_version: Signs the manifest again if its version turns out to be stale.
+            condition: What the record may currently hold (see `RecordChange`). By default it must
+                be empty or hold the same content, which is then adopted.
+            seen_version: The record version that the caller last read.
+            timeout_s: The time allowed for all attempts together.
+
+        Raises:
+            Conflict: The condition does not hold.
+            NotPermitted: The cluster policy forbids replacing the current content.
+            ClockSkew: The manifest's version is too far in the future.
+            TimedOut: The outcome is unknown, and the write may still take effect.
         """
         deadline = trio.current_time() + timeout_s
         change = self._build_change(
@@ -406,7 +431,7 @@ class RecordClient:
             try:
                 result = await self._write(change, deadline)
             except StaleVersion as error:
-                # Of many writers, others can be faster again and again. So the room grows.
+                # Increase the headroom exponentially, so that contention cannot starve us.
                 manifest = sign_for_version(
                     self.next_version(error.version) + VERSION_HEADROOM_MS * 2**attempt
                 )
@@ -424,20 +449,19 @@ class RecordClient:
             return PublishResult(manifest, self.write_quorum, adopted=False)
         record = decode_record(result.value)
         if record is None or record.manifest is None:
-            raise Conflict("the task was deleted at the same moment", "try again")
+            raise Conflict("the entry was deleted concurrently", "try again")
         return PublishResult(
             record.manifest, self.write_quorum, adopted=record.manifest.hash != manifest.hash
         )
 
     def next_version(self, last: int | None = None) -> int:
-        """The version for a new manifest, if the record had the version `last`."""
+        """Return the cluster time in milliseconds, or `last + 1` if that is greater."""
         return max(int(self.clock.now() * 1000), (last or 0) + 1)
 
     async def publish_many(
         self, manifests: Sequence[SignedManifest]
     ) -> dict[TaskId, PublishResult]:
-        """Publishes manifests of new tasks. Publish those that are missing in the result one by
-        one."""
+        """Publish new tasks in batches. Retry any that the result omits with `publish`."""
         changes = [
             self._build_change(manifest.task_id, manifest=manifest.signed) for manifest in manifests
         ]
@@ -460,8 +484,11 @@ class RecordClient:
         return found
 
     async def renew(self, renewed: SignedManifest, timeout_s: float) -> PublishResult:
-        """Writes a longer life or more copies for the present manifest. Raises `Conflict` if the
-        task was deleted or replaced, or if the renewal would take back part of another one."""
+        """Extend the TTL or raise the copy count of the current manifest.
+
+        Raises:
+            Conflict: The task was deleted or replaced, or this would undo part of another renewal.
+        """
         change = self._build_change(renewed.task_id, renewal=renewed.renewal)
         await self._write(change, trio.current_time() + timeout_s)
         return PublishResult(renewed, self.write_quorum, adopted=True)
@@ -469,9 +496,13 @@ class RecordClient:
     async def delete(
         self, tombstone: SignedTombstone, timeout_s: float, version: int | None = None
     ) -> int:
-        """Publishes a deletion. Returns on how many schedulers it is durable at least. Raises
-        `NotPermitted`, `Conflict` (other content since, or the record has not this `version`),
-        `TimedOut`."""
+        """Write a tombstone, and return the minimum number of schedulers that store it.
+
+        Raises:
+            Conflict: The content was replaced, or the record is no longer at `version`.
+            NotPermitted: The cluster policy forbids the deletion.
+            TimedOut: The outcome is unknown, and the write may still take effect.
+        """
         condition = "" if version is None else str(version)
         change = self._build_change(
             tombstone.task_id, tombstone=tombstone.signed, condition=condition
@@ -486,10 +517,13 @@ class RecordClient:
         *,
         disproves: SignedManifest | None = None,
     ) -> bool:
-        """Gives a record back that all its schedulers have lost. Returns whether this manifest is
-        valid now. Replaces only earlier content, or its deletion. Raises `TimedOut`.
+        """Recreate a record that its replicas have lost, and return whether `manifest` is current.
 
-        `disproves`: a false manifest, which is replaced too. Only schedulers may name one.
+        This overwrites only older content or its tombstone. A scheduler may also overwrite a forged
+        manifest, by passing it as `disproves`.
+
+        Raises:
+            TimedOut: The outcome is unknown, and the write may still take effect.
         """
         change = self._build_change(
             manifest.task_id,
@@ -507,7 +541,7 @@ class RecordClient:
         return not result.value or (current is not None and current.hash == manifest.hash)
 
     async def _write(self, change: RecordChange, deadline: float) -> WriteResult:
-        """The result of one change. Raises its error."""
+        """Commit one change, retrying transient errors and raising any others."""
         request = WriteRecordsRequest(changes=(replace(change, seen=None),))
         retry_request = WriteRecordsRequest(changes=(replace(change, seen=change.seen or 0),))
         while True:
@@ -525,7 +559,7 @@ class RecordClient:
                     raise error
             await self._sleep_before_retry(deadline)
 
-    # Asking schedulers
+    # Coordinator selection and hedging
 
     async def _sleep_before_retry(self, deadline: float) -> None:
         if trio.current_time() + RETRY_INTERVAL_S >= deadline:
@@ -539,8 +573,10 @@ class RecordClient:
         deadline: float,
         retry_request: ReadRecordsRequest | WriteRecordsRequest | None = None,
     ) -> ResponseT:
-        """The answer of a scheduler. If it is late, the next one is asked too, by the request
-        `again`."""
+        """Send `request` to one scheduler after another, and return the first response.
+
+        Earlier attempts stay in flight. All attempts but the first use `retry_request`, if given.
+        """
         outcomes: list[ResponseT | GossipcacheError] = []
         finished = trio.Event()
         config = self._config
@@ -558,7 +594,7 @@ class RecordClient:
         is_single_write = isinstance(request, WriteRecordsRequest) and len(request.changes) == 1
         if isinstance(request, ReadRecordsRequest):
             task_id, hedge_delay_s = request.task_ids[0], READ_HEDGE_DELAY_S
-        else:  # A busy machine takes longer for many writes, and would do all of them twice.
+        else:  # Batches are slow on a busy machine, and hedging early would double the load.
             task_id = request.changes[0].task_id
             hedge_delay_s = WRITE_HEDGE_DELAY_S if is_single_write else config.request_timeout_s
         async with trio.open_nursery() as nursery:
@@ -583,8 +619,10 @@ class RecordClient:
         return outcomes[0]
 
     def _rank_coordinators(self, task_id: TaskId, *, owner_first: bool) -> list[NodeId]:
-        """The schedulers to ask, the best one first. Rival writers of a record take turns at its
-        owner."""
+        """Return the schedulers to try, in order of preference.
+
+        Routing writes to the owner first serializes competing writers and avoids dueling proposers.
+        """
         replicas = filter(self._dependencies.is_alive, self._dependencies.ring().replicas(task_id))
         local = [self._me] if self._server is not None else []
         order = (*replicas, *local) if owner_first else (*local, *replicas)
@@ -592,7 +630,7 @@ class RecordClient:
 
 
 def _decode_unexpired(value: bytes, now_s: float) -> TaskRecord | None:
-    """The record in a register's value, None if it has expired."""
+    """Decode a register value, treating an expired record as absent."""
     record = decode_record(value)
     task = None if record is None else record.manifest
     return None if task is not None and task.manifest.is_expired(now_s) else record

@@ -6,14 +6,14 @@ from collections.abc import Callable
 from math import inf
 
 MAX_UNCONFIRMED_S = 24 * 3600.0
-"""After this long without a second clock, the remaining scheduler is believed. Otherwise nothing
-would ever expire in a cluster that has lost the others permanently."""
+"""How long before we trust a lone scheduler's clock. Without this limit, nothing would ever
+expire in a cluster that has permanently lost its other schedulers."""
 
 
 class SchedulerClock:
     """The time that a scheduler last reported, advanced by the monotonic clock.
 
-    Times are in seconds since 1970. Worker threads may read them.
+    All times are Unix timestamps. Reading them from worker threads is safe.
     """
 
     def __init__(self, local_time: Callable[[], float], monotonic: Callable[[], float]) -> None:
@@ -39,17 +39,17 @@ class SchedulerClock:
         return self._offset_s is not None
 
     def now(self) -> float:
-        """Return the time for versions and timestamps; the local time until it `is_known`."""
+        """Return the cluster time, falling back to the local wall clock until it is known."""
         return self._local_time() if self._offset_s is None else self._monotonic() + self._offset_s
 
     def confirmed(self) -> float:
-        """Return the time by which to judge expiry, or minus infinity if there is none yet.
+        """Return the time to use for expiry, or negative infinity if none is confirmed yet.
 
-        This ignores a scheduler that is cut off from the others, because nobody checks its clock.
+        Reports from an isolated scheduler are ignored, because no other clock corroborates them.
         """
         return self._monotonic() + self._confirmed_offset_s
 
     def latest(self) -> float:
-        """Return the time at which a new TTL starts: the latest one that may be right."""
+        """Return the upper bound of the cluster time, from which new TTLs are counted."""
         offset_s = max(self._latest_offset_s, self._confirmed_offset_s)
         return max(self.now(), self._monotonic() + offset_s)

@@ -1,6 +1,7 @@
-"""What a write does to the record of a task, and who may make it.
+"""The rules for publishing, renewing, deleting and restoring a task record.
 
-Schedulers check each write by `RecordMutation.apply`. Nodes trust what schedulers answer.
+The coordinating scheduler validates every write in `RecordMutation.apply`, so readers decode
+records without verifying their signatures again.
 """
 
 from __future__ import annotations
@@ -37,17 +38,17 @@ from gossipcache.protocol.messages.records import (
 )
 
 MAX_CLOCK_SKEW_MS = 300_000
-"""How far ahead the clock of a publisher may be. If it is further behind, the record gets a later
-version than the manifest."""
+"""How far a publisher's clock may run ahead. If it lags by more than this, the record is given a
+higher version than the manifest."""
 TOMBSTONE_RETENTION_S = 30 * 24 * 3600.0
 _NO_EXPIRY_MARKER = b"expires_at" + encode_plain(None)
-"""Stands in the manifest of a task that does not expire."""
+"""The bytes that appear in the encoded manifest of a task without a TTL."""
 MAX_COPIES_BY_NON_PUBLISHER = 3
-"""So many copies may a node ask for that did not publish the task."""
+"""The most copies that a node may request of a task that it did not publish."""
 
 
 def decode_manifest(value: RecordValue) -> SignedManifest | None:
-    """The manifest with its renewal. A scheduler has checked the signatures."""
+    """Decode a record's manifest and apply its renewal, if any."""
     if value.manifest is None:
         return None
     manifest = decode(value.manifest.payload, Manifest, MAX_MANIFEST_BYTES)
@@ -56,7 +57,7 @@ def decode_manifest(value: RecordValue) -> SignedManifest | None:
 
 
 def decode_live_manifest(value: RecordValue | None, now_s: float) -> SignedManifest | None:
-    """The manifest, if the task was not deleted and has not expired."""
+    """Decode a record's manifest, or return None if the task is deleted or expired."""
     if value is None or value.tombstone is not None:
         return None
     found = decode_manifest(value)
@@ -65,7 +66,7 @@ def decode_live_manifest(value: RecordValue | None, now_s: float) -> SignedManif
 
 @dataclass(frozen=True)
 class TaskRecord:
-    """What the schedulers say of a task: its manifest, or its tombstone."""
+    """A decoded record, holding either the task's manifest or its tombstone."""
 
     manifest: SignedManifest | None
     tombstone: SignedTombstone | None
@@ -74,7 +75,7 @@ class TaskRecord:
 
     @property
     def generation(self) -> int:
-        """The version of the content, or of the deleted content. Holders compare it with theirs."""
+        """The generation of the current or deleted content, for holders to compare with theirs."""
         if self.tombstone is not None:
             return self.tombstone.tombstone.generation
         return self.version if self.manifest is None else self.manifest.manifest.generation
@@ -82,8 +83,7 @@ class TaskRecord:
 
 @lru_cache(maxsize=8192)
 def decode_record(value: bytes) -> TaskRecord | None:
-    """The record in a register's value, None if there is none. A scheduler has checked the
-    signatures."""
+    """Decode a register value without verifying signatures. Return None if it is empty."""
     found = decode_value(Register(value=value))
     task = None if found is None else decode_manifest(found)
     if found is None or task is None:
@@ -97,45 +97,47 @@ def decode_record(value: bytes) -> TaskRecord | None:
 
 @dataclass
 class RecordMutation:
-    """A change of one record, as its scheduler carries it out."""
+    """The CASPaxos change function for one client write."""
 
     change: RecordChange
     manifest: SignedManifest | None
-    """The manifest in `change`, checked."""
+    """The verified manifest from `change`."""
     sender: NodeId
     cluster_id: bytes
     get_cluster_time: Callable[[], float]
-    """The clock of the schedulers, in seconds since 1970. They tell it while they are asked for the
-    record, so it is read after that."""
+    """Returns the cluster time. It is read late, because the prepare phase samples the clocks."""
     max_purged_version: int
-    """The highest version that the schedulers have forgotten."""
     may_write: Callable[[NodeId, NodeId], bool]
-    """Whether the first node may replace or delete what the second one published."""
+    """Returns whether the first node may replace or delete what the second one published."""
     is_trusted: bool = False
-    """Whether a scheduler sent the change."""
+    """Whether the sender is a scheduler."""
     now_s: float = 0.0
-    """Set by `apply`: the time."""
+    """The cluster time of the write. Set by `apply`."""
     last_version: int = 0
-    """Set by `apply`: the version of the record before this write."""
+    """The version of the record before the write. Set by `apply`."""
     is_redundant: bool = False
-    """Set by `apply`: the record is as wanted because of another write."""
+    """Whether another write had already produced the desired state. Set by `apply`."""
 
     def apply(self, register: Register) -> Register | None:
-        """The new register, None if the record already is as wanted.
+        """Return the updated register, or None if no change is needed.
 
-        Raises `Conflict`, `NotPermitted`, `ClockSkew`, `StaleVersion` if the manifest must be signed
-        for a later version, and `TimedOut` if it is not known whether an earlier try succeeded.
+        Raises:
+            Conflict: The write's precondition does not hold.
+            NotPermitted: The sender is not authorized.
+            ClockSkew: The manifest's version is too far in the future.
+            StaleVersion: The manifest must be signed again for a higher version.
+            TimedOut: The history is too short to show whether an earlier attempt succeeded.
         """
         self.now_s = self.get_cluster_time()
         value, change = decode_value(register), self.change
         history = () if value is None else value.history
         self.last_version = max(register.version, 0 if value else self.max_purged_version)
-        if any(one.write_id == change.write_id for one in history):
+        if any(entry.write_id == change.write_id for entry in history):
             return None
         if change.seen is None:
             change = self.change = replace(change, seen=register.version)
         elif len(history) == MAX_HISTORY_ENTRIES and change.seen < history[0].version:
-            raise TimedOut("the record was changed too often to know whether a write succeeded")
+            raise TimedOut("outcome of the write is unknown: the record changed too often")
         changed = self._compute_value(value)
         self.is_redundant = changed is None
         if changed is None:
@@ -152,7 +154,7 @@ class RecordMutation:
         return Register(version=changed.version, value=encode_value(changed))
 
     def _compute_value(self, value: RecordValue | None) -> RecordValue | None:
-        """The record after the change, without the new line of its history."""
+        """Return the record after the change, without its new history entry."""
         change, last = self.change, self.last_version
         version = max(last + 1, int(self.now_s * 1000))
         if change.tombstone is not None:
@@ -160,7 +162,7 @@ class RecordMutation:
         if change.renewal is not None and not change.is_restore:
             return self._apply_renewal(value, version)
         if self.manifest is None:
-            raise NotPermitted("a change without content")
+            raise NotPermitted("invalid record change: no manifest, renewal or tombstone")
         version = self.manifest.manifest.generation
         if change.is_restore:
             if not self._may_restore(value, self.manifest):
@@ -168,16 +170,16 @@ class RecordMutation:
         elif not self._may_publish(value, self.manifest):
             return None
         elif version <= last:
-            raise StaleVersion(f"the record has version {last} already")
-        # The next version must always be free, also after the highest that the clock allows.
+            raise StaleVersion(f"record is already at version {last}")
+        # Allow for `last`, so that a record at the maximum skew can still be overwritten.
         if version > max(last, self.now_s * 1000) + MAX_CLOCK_SKEW_MS:
-            raise ClockSkew("the clock of the publisher is ahead of the scheduler's")
+            raise ClockSkew("the publisher's clock is ahead of the scheduler's")
         if not change.is_restore:
-            # A scheduler that was down looks for the latest versions only (`find_missed_writes`).
+            # Keep the version recent, because `find_missed_writes` only looks at recent ones.
             version = max(version, int(self.now_s * 1000) - MAX_CLOCK_SKEW_MS)
         renewal = None
         if change.renewal is not None:
-            # Without its renewal, a restored task would fall back to its first, shorter life.
+            # Keep the renewal, or the restored task would revert to its original, shorter TTL.
             renewed = verify_renewal(self.manifest, change.renewal)
             if self._may_request_copies(change.renewal.signer, self.manifest, renewed):
                 renewal = change.renewal
@@ -192,8 +194,11 @@ class RecordMutation:
         return renewed.manifest.copies <= limit or self.may_write(node, current.publisher)
 
     def _may_restore(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
-        """Whether the manifest takes its place again: there is no record, or one from an old disk,
-        which names or deletes earlier content. Or what stands there is false."""
+        """Return whether `manifest` may be restored over the current value.
+
+        That requires an empty record, or an older generation that is deleted, forged or from the
+        same publisher. Older generations reappear when a replica starts from an old disk.
+        """
         generation = manifest.manifest.generation
         known = None if value is None else decode_manifest(value)
         if value is not None and known is not None:
@@ -204,80 +209,79 @@ class RecordMutation:
             if not (value.tombstone is not None or is_own or is_forged):
                 return False
         if generation <= self.max_purged_version:
-            raise Conflict("the record may have been deleted and forgotten")
+            raise Conflict("the record may have been deleted and purged")
         return True
 
     def _may_publish(self, value: RecordValue | None, manifest: SignedManifest) -> bool:
-        """Whether the manifest takes its place now. False if the same content stands there."""
+        """Check the write condition. Return False if the same content is already published."""
         condition, live = self.change.condition, decode_live_manifest(value, self.now_s)
         if live is None:
             if condition not in ("", "none", "any"):
-                raise Conflict(f"no content stands here, and not {condition}")
+                raise Conflict(f"expected digest {condition}, but the entry does not exist")
             return True
         live_digest = live.manifest.digest
         if condition == "none" or (condition not in ("", "any") and live_digest != condition):
-            raise Conflict(f"other content stands here: {live_digest}")
+            raise Conflict(f"the entry already exists with digest {live_digest}")
         if live_digest == manifest.manifest.digest:
             return False
         if not condition:
-            raise Conflict(f"other content stands here: {live_digest}")
+            raise Conflict(f"the entry already exists with digest {live_digest}")
         if not self.may_write(manifest.publisher, live.publisher):
-            raise NotPermitted("only its publisher may replace this content")
+            raise NotPermitted("only the publisher may replace this entry")
         return True
 
     def _apply_renewal(self, value: RecordValue | None, version: int) -> RecordValue:
         current = decode_live_manifest(value, self.now_s)
         if value is None or current is None or self.change.renewal is None:
-            raise Conflict("the task was deleted or has expired")
+            raise Conflict("the entry was deleted or has expired")
         renewal = decode(self.change.renewal.payload, Renewal, MAX_RENEWAL_BYTES)
         if renewal.manifest_name != current.hash:
-            raise Conflict("the task was replaced by now")
+            raise Conflict("the entry has been replaced")
         renewed = verify_renewal(current, self.change.renewal)
         if not self._may_request_copies(self.sender, current, renewed):
             raise NotPermitted(
-                f"only its publisher may ask for more than {MAX_COPIES_BY_NON_PUBLISHER} copies of it"
+                f"only the publisher may request more than {MAX_COPIES_BY_NON_PUBLISHER} copies"
             )
         if renewed.manifest.needed_by != renewal.needed_by:
-            raise Conflict("more tasks need this content by now")  # The renewal would forget them.
-        # A record holds one renewal, so the new one must include all that the last one granted.
+            raise Conflict("cannot renew the entry: it has gained new referrers")
+        # A record holds a single renewal, so the new one must subsume the old.
         merged = renewed.manifest
         if (renewal.expires_at, renewal.copies) != (merged.expires_at, merged.copies):
-            raise Conflict("cannot renew the task: it already has a longer life or more copies")
+            raise Conflict("cannot renew the entry: it already has a longer TTL or more copies")
         return replace(value, version=version, renewal=renewed.renewal)
 
     def _apply_tombstone(self, value: RecordValue | None, version: int) -> RecordValue | None:
         if value is None or value.manifest is None or self.change.tombstone is None:
-            raise Conflict("there is no such task")
+            raise Conflict("the entry does not exist")
         if value.tombstone is not None:
             return None
         if self.change.condition not in ("", str(value.version)):
-            raise Conflict("the record has changed by now")
+            raise Conflict("the record was modified concurrently")
         target_hash = decode(
             self.change.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES
         ).manifest_name
         if (known := decode_manifest(value)) is not None and target_hash != known.hash:
-            raise Conflict("the task was replaced by now")
+            raise Conflict("the entry has been replaced")
         tombstone = verify_tombstone(self.change.tombstone, value.manifest, self.cluster_id)
         if not self.may_write(tombstone.signer, tombstone.manifest.publisher):
-            raise NotPermitted("only its publisher may delete this task")
+            raise NotPermitted("only the publisher may delete this entry")
         return RecordValue(version=version, manifest=value.manifest, tombstone=tombstone.signed)
 
 
 def get_required_policy_number(change: RecordChange) -> int:
-    """The number of the charter that the sender of a deletion knew."""
+    """Return the policy number that a deletion was signed under, or 0 for other changes."""
     if change.tombstone is None:
         return 0
     return decode(change.tombstone.payload, Tombstone, MAX_TOMBSTONE_BYTES).policy_number
 
 
 def find_purgeable(acceptor: Acceptor, cutoff_s: float) -> list[TaskId]:
-    """The records whose owner this scheduler is, and whose tasks were deleted or had expired before
-    this time (seconds since 1970)."""
+    """Return the records that we own and that were deleted or expired before `cutoff_s`."""
     members = acceptor.ring.members
     return [
         key
         for key, register in acceptor.registers.items()
-        if register.version < cutoff_s * 1000  # This line and the next one save decoding.
+        if register.version < cutoff_s * 1000  # Two cheap filters first, to avoid decoding.
         and (b"tombstone" in register.value or _NO_EXPIRY_MARKER not in register.value)
         and get_replicas(members, key)[:1] == (acceptor.me,)
         and is_purgeable(register, cutoff_s)
@@ -285,7 +289,7 @@ def find_purgeable(acceptor: Acceptor, cutoff_s: float) -> list[TaskId]:
 
 
 def is_purgeable(register: Register, cutoff_s: float) -> bool:
-    """Whether the task was deleted or had expired before this time (seconds since 1970)."""
+    """Return whether the task was deleted or expired before the Unix time `cutoff_s`."""
     if register.version >= cutoff_s * 1000:
         return False
     value = decode_value(register)

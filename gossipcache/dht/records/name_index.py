@@ -1,7 +1,7 @@
-"""Core: the tasks of one scheduler by name.
+"""A sorted secondary index of one scheduler's records, used to list tasks by name.
 
-The replica knows tasks by their ids, which do not tell the names. So the names are kept beside it,
-in order. They are read from the records when a node asks for a page.
+The acceptor is keyed by task ID, which is a hash of the name. The index is built lazily from the
+records when a listing is requested.
 """
 
 from __future__ import annotations
@@ -24,29 +24,27 @@ from gossipcache.protocol.messages.records import (
 )
 
 INDEX_BATCH_SIZE = 200
-"""How many names are read before other work goes on. This takes about 3 ms. More names than these
-are sorted together."""
+"""The records indexed per checkpoint (about 3 ms). Larger backlogs are merged by a full sort."""
 MAX_SCANNED_PER_PAGE = 2000
-"""A page looks at so many names. Most of them can be of deleted tasks."""
+"""Bounds the work per page, since most of the scanned entries may be deleted tasks."""
 _ROW_OVERHEAD_BYTES = 80
-"""Most bytes of a task in a message, beside its name and its holders."""
+"""An upper bound on the encoded size of a listed task, excluding its name and holders."""
 
 _IndexEntry = tuple[str, str, TaskId]
-"""The cid, the tag, and the id of a task."""
+"""A task's cid, tag and ID."""
 
 
 class NameIndex:
-    """The names of the tasks in `replica`."""
+    """The tasks stored in an acceptor, sorted by cid and tag."""
 
     def __init__(self, acceptor: Acceptor) -> None:
         self._acceptor = acceptor
         self._entries: list[_IndexEntry] = []
-        """A name stays here until a page finds that its task was deleted."""
+        """The sorted index. Deleted tasks are removed lazily, when a listing encounters them."""
         self._unsorted: dict[_IndexEntry, None] = {}
 
     def index_next_batch(self) -> bool:
-        """Reads the names in some new records, the latest first. Call this until it returns
-        False."""
+        """Index a batch of new records, newest first, and return whether any remain."""
         unindexed, registers = self._acceptor.unindexed_keys, self._acceptor.registers
         for _ in range(min(INDEX_BATCH_SIZE, len(unindexed))):
             key, _ = unindexed.popitem()
@@ -62,8 +60,10 @@ class NameIndex:
         now_s: float,
         get_holders: Callable[[TaskId, bytes], Sequence[NodeId]],
     ) -> ListTasksResponse:
-        """The next tasks in order, as many as fit into a message. `copies` returns the nodes that
-        have all pieces of a manifest."""
+        """Return the next tasks in name order, as many as fit in one message.
+
+        `get_holders` returns the nodes that have a complete copy of a given manifest.
+        """
         self._merge_unsorted()
         start = bisect_left(self._entries, (message.prefix,))
         if message.after is not None:
@@ -104,7 +104,7 @@ class NameIndex:
         if manifest.is_expired(now_s):
             return None
         if self._acceptor.me not in get_replicas(self._acceptor.ring.members, key):
-            return None  # Such a record can be outdated.
+            return None  # We no longer replicate this record, so it may be stale.
         holders = get_holders(key, task.hash)
         return ListedTask(
             TaskName(manifest.cid, manifest.tag),
@@ -128,6 +128,6 @@ class NameIndex:
 
 
 def _estimate_row_size(task: ListedTask) -> int:
-    """Most bytes that the task takes in a message."""
+    """Return an upper bound on the encoded size of `task`, in bytes."""
     name_bytes = len(task.name.cid.encode()) + len(task.name.tag.encode())
     return name_bytes + len(task.holders) * (NODE_ID_BYTES + 1) + _ROW_OVERHEAD_BYTES

@@ -1,7 +1,7 @@
-"""Reads and writes records at their replicas, for one scheduler.
+"""The CASPaxos proposer (Rystsov, 2018): quorum reads and compare-and-swap writes.
 
-These are plain `async` functions over a `Network`, so the model in `tests/dht/records` runs the
-same code as a node. A batch of records takes as many messages as a single one.
+All I/O goes through `PaxosTransport`, so the model checker in `tests/dht/records` runs the same
+code as a real node. Operations are batched, and many records take as many round trips as one.
 """
 
 from __future__ import annotations
@@ -29,62 +29,68 @@ from gossipcache.protocol.messages.paxos import (
 
 MAX_WRITE_ATTEMPTS = 8
 BASE_BACKOFF_S = 0.05
-"""After a refusal, a proposer waits up to this long, and longer each time."""
+"""The base of the jittered exponential backoff after a failed round."""
 
 Responses = dict[NodeId, Message]
 RegisterResults = dict[TaskId, Register | GossipcacheError]
 
 
 class PaxosTransport(Protocol):
-    """How a scheduler reaches the others, and itself."""
+    """The messaging between schedulers, including from a scheduler to itself."""
 
     async def multicast(
         self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[Responses], bool]
     ) -> Responses:
-        """Sends a message to each node. Returns the answers when they are `enough`, or all have
-        come, or the time is over."""
+        """Send each node its message, and return the responses received.
+
+        Returns as soon as `is_sufficient` is satisfied, every node has responded, or time is up.
+        """
 
     async def sleep(self, seconds: float) -> None:
-        """Waits."""
+        """Sleep on the transport's clock, which may be simulated."""
 
 
 class ChangeFunction(Protocol):
-    """A write to one record."""
+    """A function from a register's current state to its next, as in CASPaxos."""
 
     def apply(self, register: Register) -> Register | None:
-        """The new version and value, None to leave the record as it is. Raises `GossipcacheError`
-        to refuse. Can be called again after a failure."""
+        """Return the new version and value, or None to leave the register unchanged.
+
+        Raise `GossipcacheError` to reject the write. This is called again on each retry.
+        """
 
 
 @dataclass
 class PurgeRecord:
-    """Removes a record, if it still has this version."""
+    """A change function that removes a record if it is still at `version`."""
 
     version: int
 
     def apply(self, register: Register) -> Register | None:
-        """No value."""
+        """Return an empty register if the version matches."""
         return Register() if register.version == self.version else None
 
 
 ChangeBatch = Mapping[TaskId, ChangeFunction | None]
-"""What to do with each record. None: complete the newest write, and leave the record as it is."""
+"""The change for each record. None is the identity, which commits the newest accepted value."""
 
 
 class Proposer:
-    """The reads and writes of one scheduler. Write a record by one call at a time."""
+    """The proposer of one scheduler. Callers must serialize writes to the same record."""
 
     def __init__(self, acceptor: Acceptor, transport: PaxosTransport, rng: random.Random) -> None:
         self.acceptor = acceptor
         self.transport = transport
         self.rng = rng
         self._proposer_id = rng.randbytes(8)
-        """A new one for each start, since the counter begins anew."""
+        """Random on every start, which keeps ballots unique although the counter resets."""
         self._counter = 0
 
     async def read(self, keys: Iterable[TaskId]) -> RegisterResults:
-        """The records on which the replicas agree. For others, completes the newest write. Those
-        without an answer are missing in the result."""
+        """Read records from a quorum, omitting those for which too few replicas responded.
+
+        If the replicas disagree, the newest value is committed before it is returned.
+        """
         ring = self.acceptor.ring
         responses = await self._run_phase(
             ring, keys, lambda keys: PaxosReadRequest(ring=ring, keys=tuple(keys))
@@ -98,9 +104,9 @@ class Proposer:
         return found | await self.write({key: None for key in committed if key not in found})
 
     async def write(self, changes: ChangeBatch) -> RegisterResults:
-        """The records after the changes, or the error of each.
+        """Apply `changes` with retries, and return each record's new register or error.
 
-        `TimedOut` means that the result is not known: the write can still take effect.
+        `TimedOut` means that the outcome is unknown: the write may still take effect.
         """
         pending, found = dict(changes), RegisterResults()
         for attempt in range(MAX_WRITE_ATTEMPTS):
@@ -117,12 +123,15 @@ class Proposer:
         return found | dict.fromkeys(pending, quorum_timeout_error())
 
     async def repair(self, keys: Iterable[TaskId]) -> RegisterResults:
-        """Has all replicas store these records as they are. Returns those that all have stored."""
+        """Rewrite records unchanged to every replica, and return those that all accepted."""
         return await self.write_once(dict.fromkeys(keys), require_all=True)
 
     async def purge(self, keys: Iterable[TaskId], should_purge: Callable[[Register], bool]) -> None:
-        """Removes records if they are old. First all replicas store them, so that no earlier value
-        is left. `is_http10` is called after that, when the others have told their clocks."""
+        """Remove the records for which `should_purge` returns true.
+
+        Each record is first written to every replica, so that no older value can resurface. That
+        round also samples the other clocks, which is why `should_purge` is called after it.
+        """
         stored = await self.repair(keys)
         await self.write_once(
             {
@@ -135,8 +144,10 @@ class Proposer:
     async def write_once(
         self, changes: ChangeBatch, *, require_all: bool = False
     ) -> RegisterResults:
-        """Tries each change once. Those that met a refusal or silence are missing in the result.
-        `everywhere`: all replicas must store the records, also unchanged ones."""
+        """Run one prepare and accept round, omitting records that did not reach a quorum.
+
+        With `require_all`, every replica must accept, even if the record is unchanged.
+        """
         ring = self.acceptor.ring
         self._counter += 1
         ballot = Ballot(ring.number, self._counter, self._proposer_id, ring.lineage)
@@ -157,7 +168,7 @@ class Proposer:
             except GossipcacheError as error:
                 results[key], chosen = error, register
             if changed is not None or committed is None or require_all:
-                # Others may have seen the newest value. So it must be complete before an answer.
+                # Even an unchanged value must be committed first, or a later read could go back.
                 proposals[key] = Proposal(key, chosen.version, chosen.value)
         stored = await self._run_phase(
             ring,
@@ -179,8 +190,7 @@ class Proposer:
         *,
         require_all: bool = False,
     ) -> dict[TaskId, list[Register]]:
-        """Sends each replica the message about its records. Returns the registers of those records
-        for which a majority has answered, or all."""
+        """Send one request per replica, and return the registers of each key that has a quorum."""
         by_node: dict[NodeId, list[TaskId]] = {}
         needed: dict[TaskId, int] = {}
         for key in keys:
@@ -218,7 +228,7 @@ def _get_rows(response: Message) -> tuple[RegisterResult, ...]:
 def _find_committed(
     ring: VersionedRing, key: TaskId, registers: Collection[Register]
 ) -> Register | None:
-    """The register that a majority of the replicas store, if the answers show it."""
+    """Return the register that a majority has accepted, if `registers` contains one."""
     needed = quorum_size(get_replicas(ring.members, key))
     for register in registers:
         if sum(other.accepted == register.accepted for other in registers) >= needed:
@@ -227,8 +237,8 @@ def _find_committed(
 
 
 def quorum_timeout_error() -> TimedOut:
-    """The error if a record can be neither read nor written."""
+    """Create the error for a read or write that did not reach a quorum."""
     return TimedOut(
-        "too few schedulers answered for the record",
-        "see `gossipcache members` for schedulers that are gone, and try again",
+        "timed out waiting for a quorum of schedulers",
+        "run 'gossipcache members' to check for offline schedulers",
     )

@@ -1,13 +1,13 @@
-"""How the schedulers agree on the next ring, and how new replicas copy their records.
+"""Agree on ring changes, and transfer records to their new replicas.
 
-SWIM says which schedulers are alive. If these differ from the ring, its first live member writes
-the next ring. This is a register like a record, with all members of the present ring as its
-replicas. So a majority decides.
+When the live schedulers reported by SWIM differ from the ring, the first live ring member proposes
+the next ring. The proposal is a Paxos register replicated on all members of the current ring, so a
+majority decides.
 
-If a majority is missing for some seconds, the live schedulers go on alone, with a new lineage.
-Schedulers of different lineages meet after a partition, or when a single node joins a cluster. Then
-the ring with the higher number takes in the other one. All replicas copy from both, so no record is
-lost, and the later version of a record wins.
+If no majority is reachable for a few seconds, the live schedulers choose availability and fork a
+new *lineage*. Lineages meet when a partition heals or a standalone node joins a cluster. The ring
+with the higher number then absorbs the other, every replica copies from both, and conflicts are
+resolved by last writer wins.
 """
 
 from __future__ import annotations
@@ -34,26 +34,31 @@ from gossipcache.protocol.messages.paxos import (
 )
 
 FORK_TIMEOUT_S = 6.0
+"""How long to try for a majority before forking a new lineage."""
 COPY_QUORUM_TIMEOUT_S = 3.0
-"""A new replica waits this long for a majority of the earlier ones."""
+"""How long a new replica waits for a majority of the previous replicas."""
 SMALL_RING_TIMEOUT_S = 1.0
-"""Of one or two schedulers, the rest is never a majority. So the wait only bridges a short
-silence."""
+"""Replaces both timeouts on rings of one or two, where any failure rules out a majority."""
 
 
 @dataclass
 class ProposeRing:
-    """Makes a ring the next one, unless another ring may be the next one already."""
+    """A change function that sets the next ring, unless one has already been proposed."""
 
     ring: VersionedRing
 
     def apply(self, register: Register) -> Register | None:
-        """See `Tamper`."""
+        """Return a register that holds `ring`, or None if the register is taken."""
         return None if register.value else Register(version=1, value=encode(self.ring))
 
 
 class Reconfigurer:
-    """One scheduler's part in the agreement on the ring. Call `step` again and again."""
+    """One scheduler's side of ring reconfiguration. Call `step` repeatedly to make progress.
+
+    Args:
+        get_live_schedulers: Returns the live schedulers, including this one.
+        allow_minority: Whether to proceed without a majority. Only tests disable this.
+    """
 
     def __init__(
         self,
@@ -62,8 +67,6 @@ class Reconfigurer:
         *,
         allow_minority: bool = True,
     ) -> None:
-        """`live` returns the schedulers that are alive, with this one. `may_go_alone` is False only
-        in tests of what a majority guarantees."""
         self._allow_minority = allow_minority
         self._proposer = proposer
         self._acceptor = proposer.acceptor
@@ -71,12 +74,11 @@ class Reconfigurer:
         self._rng = proposer.rng
         self._get_live_schedulers = get_live_schedulers
         self._stalled_since: tuple[tuple[int, bytes], float] | None = None
-        """The ring that has no majority, and since when (s)."""
+        """The ID of the ring that lacks a majority, and when we first noticed."""
 
     @property
     def is_stable(self) -> bool:
-        """Whether the ring has all live schedulers, and all records are where they belong, as far
-        as this scheduler knows."""
+        """Whether, as far as we know, the ring matches the live schedulers and handoff is done."""
         acceptor = self._acceptor
         return (
             acceptor.ring.members == tuple(sorted(self._get_live_schedulers()))
@@ -86,13 +88,13 @@ class Reconfigurer:
         )
 
     async def step(self, now: float) -> None:
-        """Greets others, proposes the next ring, and copies records, if that is needed."""
+        """Exchange rings, copy missing records and propose the next ring, as needed."""
         acceptor, live = self._acceptor, tuple(sorted(self._get_live_schedulers()))
         if self.is_stable or acceptor.me not in live:
-            return  # If it missed a ring, it learns of that by the next request.
+            return  # If we have missed a ring, the next request will reveal it.
         leader = self._choose_leader(live)
-        # A scheduler on an old disk may believe that all is well. Once greeted, it turns to the
-        # leader.
+        # A scheduler restored from an old disk may consider itself stable. Contacting it prompts it
+        # to check with the leader.
         targets = (leader, *sorted(acceptor.wiped_members))
         remote_rings = await self._exchange_rings(live if leader == acceptor.me else targets)
         if not acceptor.ring.number:
@@ -108,14 +110,16 @@ class Reconfigurer:
             await self._propose_next_ring(live, remote_rings, now)
 
     def _choose_leader(self, live: tuple[NodeId, ...]) -> NodeId:
-        """The scheduler that proposes the next ring. The others greet only this one, so the cost
-        of a change grows with the number of schedulers, not with its square."""
+        """Return the scheduler that proposes the next ring.
+
+        The others contact only the leader, so a change costs O(n) messages rather than O(n^2).
+        """
         ring, wiped = self._acceptor.ring, self._acceptor.wiped_members
         eligible = (NodeId(node) for node in ring.members if node in live and node not in wiped)
         return next(eligible, live[0])
 
     async def _exchange_rings(self, nodes: Iterable[bytes]) -> dict[NodeId, RingExchangeResponse]:
-        """Exchanges rings with `nodes`, and takes a newer one. Returns the answers."""
+        """Exchange rings with `nodes`, adopt any newer one, and return the responses."""
         me, request = self._acceptor.me, RingExchangeRequest(ring=self._acceptor.ring)
         responses = await self._transport.multicast(
             {NodeId(node): request for node in nodes if node != me}, lambda _responses: False
@@ -125,16 +129,15 @@ class Reconfigurer:
             for node, response in responses.items()
             if isinstance(response, RingExchangeResponse)
         }
-        for node, answer in remote_rings.items():
-            self._acceptor.observe_ring(node, answer.ring)
+        for node, response in remote_rings.items():
+            self._acceptor.observe_ring(node, response.ring)
         return remote_rings
 
-    # The next ring
+    # Proposing a ring
 
     async def _propose_next_ring(
         self, live: tuple[NodeId, ...], remote_rings: dict[NodeId, RingExchangeResponse], now: float
     ) -> None:
-        """Proposes the next ring to the members of the present one."""
         acceptor = self._acceptor
         ring = acceptor.ring
         foreign: dict[PreviousRing, None] = {}
@@ -142,9 +145,10 @@ class Reconfigurer:
             if response.ring.lineage != ring.lineage and response.ring.number:
                 leader = next((node for node in response.ring.members if node in live), None)
                 if response.ring.ring_id > ring.ring_id and leader not in (None, acceptor.me):
-                    return  # The leader of that ring takes in this one.
+                    return  # The leader of that ring will absorb ours.
                 foreign |= dict.fromkeys((response.ring.as_previous, *response.ring.earlier))
-        # A live scheduler may be silent for a moment. One that lost its disk has no ring.
+        # Keep live members that did not respond this time, but not those without a ring, which have
+        # lost their disk.
         eligible = {
             acceptor.me,
             *(node for node, other in remote_rings.items() if other.ring.number),
@@ -167,12 +171,11 @@ class Reconfigurer:
             return
         earlier = (ring.as_previous, *foreign, *(() if all_ready else ring.earlier))
         if len(earlier) > MAX_PREVIOUS_RINGS:
-            return  # Records are copied first.
+            return  # Let the pending handoffs finish first.
         number = max([ring.number, *(other.number for other in foreign)]) + 1
         proposed = VersionedRing(number, ring.lineage, members, tuple(dict.fromkeys(earlier)))
-        decided = (await self._proposer.write_once({NEXT_RING_KEY: ProposeRing(proposed)})).get(
-            NEXT_RING_KEY
-        )
+        results = await self._proposer.write_once({NEXT_RING_KEY: ProposeRing(proposed)})
+        decided = results.get(NEXT_RING_KEY)
         if isinstance(decided, Register):
             acceptor.adopt_ring(decode(decided.value, VersionedRing))
             self._stalled_since = None
@@ -182,19 +185,17 @@ class Reconfigurer:
         await self._exchange_rings(acceptor.ring.members)
 
     def _should_skip_quorum(self, ring: VersionedRing, now: float, timeout_s: float) -> bool:
-        """Whether the work for this ring has failed for so long that the live schedulers go on
-        alone."""
+        """Record a stall on `ring`, and return whether it is time to proceed without a majority."""
         if self._stalled_since is None or self._stalled_since[0] != ring.ring_id:
             self._stalled_since = ring.ring_id, now
         if len(ring.members) < 3:
             timeout_s = SMALL_RING_TIMEOUT_S
         return self._allow_minority and now - self._stalled_since[1] >= timeout_s
 
-    # Copying
+    # State transfer
 
     async def _copy_missing_records(self, live: tuple[NodeId, ...], now: float) -> None:
-        """Copies the records that this scheduler lacks, from a majority of their replicas on each
-        earlier ring."""
+        """Copy the records that we lack from a majority of their replicas on each earlier ring."""
         acceptor = self._acceptor
         ring = acceptor.ring
         sources = {NodeId(node): None for earlier in ring.earlier for node in earlier.members}
@@ -211,16 +212,18 @@ class Reconfigurer:
             self._stalled_since = None
 
     async def find_missed_writes(self) -> list[TaskId] | None:
-        """The records that others have stored while this scheduler was down, or since its disk was
-        copied. None if not all have answered, or if the ring has changed."""
+        """Return the records written while this scheduler was down, or since its disk's backup.
+
+        Returns None if a scheduler did not respond or the ring changed meanwhile.
+        """
         acceptor = self._acceptor
         ring = acceptor.ring
-        # Others may have written here since the start, which says nothing of the time before.
+        # Prefer the version loaded from disk. Writes received since startup would hide the gap.
         newest = acceptor.max_loaded_version or max(
             (register.version for register in acceptor.registers.values()), default=0
         )
         sources = [NodeId(node) for node in ring.members if node != acceptor.me]
-        # Versions are times, and one clock can be ahead while the other is behind.
+        # Versions are timestamps, and two clocks can be skewed in opposite directions.
         request = StateTransferRequest(ring=ring, newer_than=max(0, newest - 2 * MAX_CLOCK_SKEW_MS))
         pages, done = await self._fetch_pages(request, sources)
         if acceptor.ring.ring_id != ring.ring_id or not done.keys() >= set(sources):
@@ -235,8 +238,10 @@ class Reconfigurer:
     async def _fetch_pages(
         self, first: StateTransferRequest, sources: Iterable[NodeId]
     ) -> tuple[list[StateTransferResponse], dict[NodeId, int]]:
-        """Asks until each source has sent its last page, or is silent. Also returns the sources
-        that did, each with the first ring that it knows."""
+        """Page through every source until it is exhausted or stops responding.
+
+        Returns the pages, and the first ring number of each source that finished.
+        """
         requests = dict.fromkeys(sources, first)
         pages: list[StateTransferResponse] = []
         done: dict[NodeId, int] = {}
@@ -258,12 +263,15 @@ class Reconfigurer:
 
 
 def _is_handoff_complete(ring: VersionedRing) -> bool:
-    """Whether nobody copies from other schedulers than those of this ring."""
+    """Return whether every ring that we still copy from has the same members as `ring`."""
     return all(earlier.members == ring.members for earlier in ring.earlier)
 
 
 def _has_copy_quorum(done: dict[NodeId, int], ring: PreviousRing) -> bool:
-    """Whether a majority of the replicas of each record have answered. One of three may be missing.
-    `done` has the sources with the first ring that they know."""
+    """Return whether the finished sources include a majority of every replica set of `ring`.
+
+    `done` maps each source to its first ring number. A source whose disk is newer than `ring` has
+    none of its data, and counts as missing.
+    """
     missing = sum(done.get(NodeId(node), ring.number + 1) > ring.number for node in ring.members)
     return missing <= (1 if len(ring.members) > 2 else 0)

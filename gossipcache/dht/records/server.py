@@ -1,4 +1,4 @@
-"""The scheduler's side of the records: it answers nodes and other schedulers."""
+"""Serve record requests on a scheduler, as both coordinator and replica."""
 
 from __future__ import annotations
 
@@ -86,29 +86,28 @@ from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 
 PAXOS_TIMEOUT_S = 1.0
-"""How long a scheduler waits for the answers of others."""
+"""How long one Paxos phase waits for the replicas."""
 WATCH_TIMEOUT_S = 30.0
-"""How long a scheduler waits for a later version of a record before it answers."""
+"""How long a long poll is held open if the record does not change."""
 MIN_RECONFIGURE_INTERVAL_S, MAX_RECONFIGURE_INTERVAL_S = 0.1, 1.0
-"""How soon the agreement goes on while something is left to do."""
+"""The backoff range between reconfiguration steps while the ring is unstable."""
 IDLE_RECONFIGURE_INTERVAL_S = 60.0
 REPAIR_INTERVAL_S = 1.0
 MAX_REPAIR_QUEUE_SIZE = 10_000
 MAX_RECORDS = 4_000_000
-"""If a scheduler keeps more, only nodes that have made less than an equal share make new ones."""
+"""Above this many records, only nodes that have used less than a fair share may create more."""
 MAX_RECORDS_PER_PEER = 1_000_000
 MAX_RECORDS_PER_INVITE = 3_000_000
-"""The same for one peer, and for all peers of one invite together. So one code leaves room to
-others, however many keys it admits."""
+"""Shared by all peers of one invite, so that minting new keys does not yield more quota."""
 GUARANTEED_RECORDS_PER_PEER = 300
-"""A peer may always have so many."""
+"""The allowance of each peer even when its invite's quota is exhausted."""
 PURGE_INTERVAL_S = 3600.0
 CLOCK_SAMPLE_TTL_S = 2.0
 CLOCK_TOLERANCE_S = 5.0
-"""If the median of the clocks is less certain than this, we wait for the remaining replicas."""
+"""If the low and high median clocks differ by more, we wait for the remaining replicas."""
 RECENT_CHANGES_TTL_S = 1.0
 SCAN_BATCH_SIZE = 10_000
-"""So many records are looked at before other work goes on. This takes about 3 ms."""
+"""The records scanned per checkpoint (about 3 ms)."""
 
 _RESPONSE_TYPES: dict[type[Message], type[Message]] = {
     PaxosReadRequest: PaxosResponse,
@@ -121,31 +120,31 @@ _RESPONSE_TYPES: dict[type[Message], type[Message]] = {
 
 @dataclass(frozen=True, slots=True)
 class RecordDependencies:
-    """What the records need from the rest of the node."""
+    """The callbacks through which the record layer reaches the rest of the node."""
 
     ring: Callable[[], Ring]
-    """The schedulers that nodes ask. The members of the agreed ring, as far as they are alive."""
+    """Returns the hash ring of live schedulers, which is used to route requests."""
     is_alive: Callable[[NodeId], bool]
     schedulers: Callable[[], Iterable[NodeId]]
-    """The schedulers that are alive, with this node if it is one."""
+    """Returns the live schedulers, including this node if it is one."""
     is_sole_scheduler: Callable[[], bool]
-    """Whether the cluster has no other scheduler, not even an unreachable one."""
+    """Returns whether the cluster has no other scheduler, not even an unreachable one."""
     may_write: Callable[[NodeId, NodeId], bool]
-    """Whether the first node may replace or delete what the second one has published."""
+    """Returns whether the first node may replace or delete what the second one published."""
     get_quota_invite: Callable[[NodeId], bytes | None]
-    """The invite of a peer; see `TrustStore.quota_group`."""
+    """Returns the invite whose quota a peer uses, or None for a scheduler."""
     ensure_policy: Callable[[int], Awaitable[None]]
-    """Fetches the policy with that number, which can say who may delete. 0: none is needed."""
+    """Fetches the policy with the given number, to authorize deletions. 0 is a no-op."""
     on_invalid_signatures: Callable[[NodeId, int], None]
     """Called with a node and the number of invalid signatures that it sent."""
     get_holders: Callable[[TaskId, bytes], Sequence[NodeId]]
-    """The nodes that have all pieces of a manifest, as far as this scheduler knows."""
+    """Returns the nodes known to have a complete copy of a manifest."""
     on_superseded: Callable[[TaskId], None]
-    """Called when a task was deleted, or has new content."""
+    """Called when a task is deleted or its content is replaced."""
 
 
 class RecordServer:
-    """The records and the ring at one scheduler."""
+    """The RPC handlers and background loops around a scheduler's acceptor and proposer."""
 
     def __init__(
         self,
@@ -166,27 +165,24 @@ class RecordServer:
         self._path = journal_path
         self._nursery: trio.Nursery | None = None
         self._write_locks: WeakValueDictionary[Hashable, trio.Lock] = WeakValueDictionary()
-        """The records that this scheduler is writing, and the same for each node."""
+        """Keyed by task ID, and by (sender, task ID). See `_lock_records`."""
         self._created_by_node: Counter[NodeId] = Counter()
-        """How many new records each node has written or tried to write here in the last 30 days."""
+        """The records that each node has tried to create in the current quota window."""
         self._created_by_invite: Counter[bytes] = Counter()
-        """The same for all peers of an invite."""
         self._quota_window_start = 0.0
         self._repair_queue: dict[TaskId, None] = {}
-        """Records that one of their schedulers has missed or refused. All get them again."""
+        """The records that some replica missed or rejected, in FIFO order."""
         self._watches: WeakValueDictionary[TaskId, trio.Event] = WeakValueDictionary()
-        """Records of which nodes await a later version. The event is set when one is stored."""
+        """For each long-polled record, an event that is set by the next accepted write."""
         self._clock_samples: dict[NodeId, tuple[float, float]] = {}
-        """When the clock of a scheduler was read (monotonic s), and what it showed (s)."""
+        """Each scheduler's last clock sample, as (our monotonic time, its wall time)."""
         self._wakeup = trio.Event()
         self._last_purge_at = -inf
         self._recent_changes: tuple[ChangedTask, ...] = ()
         self._recent_changes_expire_at = -inf
-        """`_changes` are told until then."""
         self._scan_lock = trio.Lock()
         self.synced = trio.Event()
-        """Set when this scheduler is on the ring and has all its records, or when all members of
-        the ring have died."""
+        """Set once we are on the ring and hold our records, or all ring members are dead."""
         self._reset()
         for message_type in _RESPONSE_TYPES:
             links.register_handler(message_type, self._handle_paxos_request)
@@ -204,33 +200,37 @@ class RecordServer:
         self._reconfigurer = Reconfigurer(self._proposer, self._dependencies.schedulers)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keeps records until cancelled. Raises `UnsupportedVersion` for a journal of a newer
-        version, and `OSError`, also if the journal has gone bad. The next run then copies the
-        records from other schedulers."""
+        """Load the journal and serve records until cancelled.
+
+        Raises:
+            UnsupportedVersion: The journal was written by a newer release.
+            OSError: The journal is unreadable or corrupt. After corruption, the next run copies the
+                records from the other schedulers.
+        """
         self._reset()
         try:
             await self._log.open()
             async with trio.open_nursery() as self._nursery:
                 task_status.started()
                 for name, loop in (
-                    ("the repair of records", self._repair_loop),
-                    ("the agreement on the ring", self._reconfigure_loop),
+                    ("record repair loop", self._repair_loop),
+                    ("ring reconfiguration loop", self._reconfigure_loop),
                 ):
                     self._nursery.start_soon(supervise, self._metrics, name, loop)
                 await self._log.corrupted.wait()
-                raise OSError("the journal of the records has gone bad")
+                raise OSError("record journal is corrupt")
         finally:
             self._nursery = None
             await self._log.close()
 
-    # The other schedulers
+    # Requests between schedulers
 
     async def multicast(
         self, messages: Mapping[NodeId, Message], is_sufficient: Callable[[Responses], bool]
     ) -> Responses:
-        """See `Network`. Messages that are not waited for any more still arrive."""
+        """Implement `PaxosTransport.multicast`. Slow requests finish in the background."""
         if self._nursery is None:
-            raise NotReady("this scheduler is starting or stopping")
+            raise NotReady("scheduler is starting or stopping")
         responses: Responses = {}
         outstanding = len(messages)
         progress = trio.Event()
@@ -263,15 +263,15 @@ class RecordServer:
         return dict(responses)
 
     async def sleep(self, seconds: float) -> None:
-        """See `Network`."""
+        """Implement `PaxosTransport.sleep`."""
         await trio.sleep(seconds)
 
     async def _handle_paxos_request(self, peer: Peer, message: Message) -> Message:
-        """The answer, when all that it depends on is durable."""
+        """Pass a request to the acceptor, and respond once its effects are durable."""
         if "scheduler" not in peer.roles:
             raise NotPermitted("only schedulers may send this message")
         if self._nursery is None:
-            raise NotReady("this scheduler is starting or stopping")
+            raise NotReady("scheduler is starting or stopping")
         proposals = message.proposals if isinstance(message, PaxosAcceptRequest) else ()
         before = {
             TaskId(proposal.key): self.acceptor.get_register(proposal.key)
@@ -284,9 +284,8 @@ class RecordServer:
         for key, old in before.items():
             if (watch := self._watches.pop(key, None)) is not None:
                 watch.set()
-            if old.value and _get_content_identity(
-                self.acceptor.get_register(key)
-            ) != _get_content_identity(old):
+            new = self.acceptor.get_register(key)
+            if old.value and _get_content_identity(new) != _get_content_identity(old):
                 self._dependencies.on_superseded(key)
         if known != (self.acceptor.ring, self.acceptor.wiped_members):
             self.wake()
@@ -296,11 +295,11 @@ class RecordServer:
 
     @property
     def is_stable(self) -> bool:
-        """See `Reconfigurer.is_stable`."""
+        """Whether no ring change is in progress, as far as this scheduler knows."""
         return self._reconfigurer.is_stable
 
     def wake(self) -> None:
-        """The members or the ring have changed."""
+        """Run a reconfiguration step now, because the members or the ring have changed."""
         self._wakeup.set()
 
     async def _reconfigure_loop(self) -> None:
@@ -336,20 +335,20 @@ class RecordServer:
                 self._repair_queue[key] = None
 
     async def _repair_loop(self) -> None:
-        """Writes records again that some of their schedulers do not have."""
+        """Rewrite queued records to all their replicas."""
         while True:
             await trio.sleep(REPAIR_INTERVAL_S)
             if not self._reconfigurer.is_stable:
-                self.wake()  # The answer to a request can show another ring.
+                self.wake()  # A Paxos response may have revealed a newer ring.
             keys = tuple(islice(self._repair_queue, MAX_TASKS_PER_MESSAGE))
             repaired = await self._proposer.repair(keys)
             for key in keys:
                 self._repair_queue.pop(key, None)
-            # Records that fail again go to the end of the queue.
+            # Failed repairs go to the back of the queue.
             self._enqueue_repairs(key for key in keys if key not in repaired)
 
     async def _purge_old_records(self) -> None:
-        """Removes the records of tasks that ended so long ago that no node can have missed it."""
+        """Purge records that were deleted or expired more than `TOMBSTONE_RETENTION_S` ago."""
         now = trio.current_time()
         if now >= self._last_purge_at + PURGE_INTERVAL_S:
             self._last_purge_at = now
@@ -359,7 +358,7 @@ class RecordServer:
                 self._created_by_invite.clear()
             keys = find_purgeable(self.acceptor, self._env.wall_time() - TOMBSTONE_RETENTION_S)
             for start in range(0, len(keys), MAX_TASKS_PER_MESSAGE):
-                # By its own clock alone, a scheduler could forget tasks that others still need.
+                # Check again with the cluster time, because our own clock may be ahead.
                 await self._proposer.purge(
                     keys[start : start + MAX_TASKS_PER_MESSAGE],
                     lambda register: is_purgeable(
@@ -367,7 +366,7 @@ class RecordServer:
                     ),
                 )
 
-    # All nodes
+    # Requests from any node
 
     async def _handle_watch(self, _peer: Peer, message: WatchRecordRequest) -> WatchRecordResponse:
         key = TaskId(message.task_id)
@@ -377,9 +376,8 @@ class RecordServer:
         return WatchRecordResponse()
 
     async def _handle_list_tasks(self, _peer: Peer, message: ListTasksRequest) -> ListTasksResponse:
-        """Raises `NotReady` while records are read from the disk, or copied to this scheduler."""
         if self._nursery is None or not self.acceptor.state.is_ready:
-            raise NotReady("this scheduler does not have all its records yet")
+            raise NotReady("scheduler is still loading its records")
         while self._name_index.index_next_batch():
             await trio.lowlevel.checkpoint()
         return self._name_index.list_page(
@@ -389,7 +387,7 @@ class RecordServer:
     async def _handle_list_changes(
         self, _peer: Peer, _message: ListChangesRequest
     ) -> ListChangesResponse:
-        """Looks at all records, but at most once in `RECENT_CHANGES_TTL_S`."""
+        """Return the most recently changed tasks, caching the result of the full scan."""
         async with self._scan_lock:
             if trio.current_time() >= self._recent_changes_expire_at:
                 self._recent_changes = await self._scan_recent_changes()
@@ -416,8 +414,11 @@ class RecordServer:
                 yield ChangedTask(name, value.history)
 
     def list_tags(self, cid: str) -> tuple[str, ...]:
-        """The tags under which this scheduler knows `cid`. After a start, it first knows those of
-        the latest tasks only, so that nobody waits."""
+        """Return the tags of `cid` in the local replica.
+
+        To avoid blocking, this indexes only one batch. Shortly after startup, it may therefore miss
+        older tasks.
+        """
         self._name_index.index_next_batch()
         message = ListTasksRequest(prefix=cid, after=None)
         page = self._name_index.list_page(
@@ -432,7 +433,7 @@ class RecordServer:
             register.value if isinstance(register, Register) else None for register in registers
         ]
         if all(value is None for value in values):
-            raise NotReady("this scheduler reaches too few replicas")  # another one may reach them
+            raise NotReady("scheduler cannot reach a quorum")  # The client tries another.
         page = take_page(values, lambda value: len(value or b"") + ROW_OVERHEAD_BYTES)
         earliest_s, latest_s = self._compute_median_times()
         return ReadRecordsResponse(
@@ -444,7 +445,7 @@ class RecordServer:
         )
 
     async def _handle_write(self, peer: Peer, message: WriteRecordsRequest) -> WriteRecordsResponse:
-        """This is the only way to change a record."""
+        """Validate and commit a batch of changes. Every client write passes through here."""
         sender = peer.node_id
         changes = {TaskId(change.task_id): change for change in message.changes}
         await self._dependencies.ensure_policy(
@@ -474,7 +475,7 @@ class RecordServer:
             written = await self._proposer.write(writes)
         self._penalize_invalid_signatures(sender, written)
         outcomes |= written
-        # A holder that restores a record which is there has met a scheduler without it.
+        # A redundant restore means that the holder saw a replica without the record.
         self._enqueue_repairs(
             key for key, item in writes.items() if item.change.is_restore and item.is_redundant
         )
@@ -484,13 +485,15 @@ class RecordServer:
         )
 
     def _penalize_invalid_signatures(self, sender: NodeId, results: RegisterResults) -> None:
-        """Charges `sender` for invalid signatures."""
         if invalid_count := sum(isinstance(error, IntegrityError) for error in results.values()):
             self._dependencies.on_invalid_signatures(sender, invalid_count)
 
     def _charge_quota(self, keys: Collection[TaskId], sender: NodeId) -> bool:
-        """Whether `sender` may write these records. Also a write that fails takes room. This node's
-        own user may always write, also records that other schedulers keep."""
+        """Count new records against the quota of `sender`, and return whether they are allowed.
+
+        Failed writes count too, because their promises take up space. Writes from this node itself
+        are always allowed.
+        """
         known = self.acceptor.registers
         new = sum(key not in known for key in keys)
         is_member = self._dependencies.is_alive(sender)
@@ -501,7 +504,7 @@ class RecordServer:
                 self._created_by_invite[invite] += new
         if not new or sender == self._me:
             return True
-        # Each scheduler keeps three records for each one that is written through it.
+        # Coordination is spread evenly, so for each write we coordinate we store about three.
         replicas = min(RECORD_REPLICAS, len(self.acceptor.ring.members))
         node_total = self._created_by_node[sender] * replicas
         if invite is not None and node_total > GUARANTEED_RECORDS_PER_PEER:
@@ -510,13 +513,13 @@ class RecordServer:
                 return False
         if len(known) + new <= MAX_RECORDS:
             return True
-        # The number of members is limited, and that of keys is not.
+        # Only members get a fair share, because their number is bounded and that of keys is not.
         return is_member and node_total <= MAX_RECORDS // len(self._created_by_node)
 
     def _verify_manifests(
         self, changes: Mapping[TaskId, RecordChange]
     ) -> tuple[dict[TaskId, SignedManifest], RegisterResults]:
-        """The manifests in the changes, and the errors of those that do not count."""
+        """Return the verified manifests in `changes`, and an error for each invalid one."""
         manifests: dict[TaskId, SignedManifest] = {}
         errors: RegisterResults = {}
         for key, change in changes.items():
@@ -527,15 +530,17 @@ class RecordServer:
                     errors[key] = error
                 else:
                     if manifests[key].task_id != key:
-                        errors[key] = NotPermitted("a manifest of another task")
+                        errors[key] = NotPermitted("manifest belongs to a different task")
         return manifests, errors
 
     @asynccontextmanager
     async def _lock_records(self, keys: Iterable[TaskId], sender: NodeId) -> AsyncIterator[None]:
-        """Lets one request of this scheduler after the other write a record. They would only
-        refuse each other. Of each node one request stands in line, so that many hold up no other
-        node."""
-        ordered = sorted(keys)  # All take the locks in one order, so nobody waits for ever.
+        """Serialize writes to the same records, whose ballots would otherwise preempt each other.
+
+        The per-sender locks let each node queue only one request per record, so a busy node cannot
+        starve the others.
+        """
+        ordered = sorted(keys)  # A global lock order prevents deadlocks.
         with ExitStack() as stack:
             for key in (*((sender, key) for key in ordered), *ordered):
                 lock = self._write_locks.setdefault(key, trio.Lock())
@@ -547,14 +552,14 @@ class RecordServer:
             yield
 
     def _get_cluster_time(self) -> float:
-        """Return the low median of the schedulers' clocks, by which expiry is judged.
+        """Return the time used for expiry: the low median of the schedulers' clocks.
 
-        We use the low median so that one wrong clock never expires anything early.
+        Using the low median means that a single wrong clock cannot expire anything early.
         """
         return self._compute_median_times()[0]
 
     def _compute_median_times(self) -> tuple[float, float]:
-        """Return the low and the high median of the clocks that were read recently."""
+        """Return the low and high medians of the recent clock samples."""
         times = self._read_clock_samples() or [self._env.wall_time()]
         return times[(len(times) - 1) // 2], times[len(times) // 2]
 
@@ -572,9 +577,9 @@ class RecordServer:
 
 
 def estimate_remote_time(env: Env, wall_s: int, sent_at: float) -> float:
-    """Return what a remote clock shows now, given its response to a request sent at `sent_at`.
+    """Estimate a remote clock's current time from its response to a request sent at `sent_at`.
 
-    `sent_at` is monotonic, because the local wall clock may have jumped since.
+    `sent_at` is monotonic, because the local wall clock may have been stepped since.
     """
     local_s = env.wall_time()
     return local_s + estimate_clock_offset_s(
@@ -583,16 +588,20 @@ def estimate_remote_time(env: Env, wall_s: int, sent_at: float) -> float:
 
 
 def estimate_clock_offset_s(wall_s: int, sent_s: float, received_s: float) -> float:
-    """How far the clock of another node is ahead of the own one. 0 if the two may agree.
+    """Return the smallest offset of a remote clock that is consistent with one sample.
 
-    wall_s               What the other clock showed at some time in between, in whole seconds.
-    asked_s, answered_s  The own time before and after that.
+    The result is positive if the remote clock is ahead, and 0 if the clocks may agree.
+
+    Args:
+        wall_s: The remote time, truncated to whole seconds.
+        sent_s: The local time at which the request was sent.
+        received_s: The local time at which the response arrived.
     """
     return max(wall_s - received_s, min(0.0, wall_s + 1 - sent_s))
 
 
 def _find_unaccepted_keys(message: PaxosAcceptRequest, response: Message | None) -> list[TaskId]:
-    """The records that a scheduler did not store, by its answer. None: it was silent."""
+    """Return the keys that a replica did not accept, which is all of them if it timed out."""
     rows = response.answers if isinstance(response, PaxosResponse) else ()
     stored = {
         proposal.key for proposal, row in zip(message.proposals, rows, strict=False) if row.is_ok
@@ -606,8 +615,8 @@ def _find_unaccepted_keys(message: PaxosAcceptRequest, response: Message | None)
 
 def _record_quota_error() -> NoSpace:
     return NoSpace(
-        "the schedulers keep too many records for further tasks of this node",
-        "import many files as one folder, which needs one record",
+        "cannot create the entry: this node has reached its record quota",
+        "import the files together as a directory, which needs only one record",
     )
 
 

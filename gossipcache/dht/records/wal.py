@@ -1,4 +1,4 @@
-"""The journal of a scheduler's records. Writers that come together share one sync."""
+"""Persist an acceptor's changes with group commit, so that concurrent writers share an fsync."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class _Batch:
 
 
 class WriteAheadLog:
-    """Writes groups of changes of `replica` to the `Journal`, which this log owns."""
+    """The durable backing of an `Acceptor`. It owns the underlying `Journal`."""
 
     def __init__(self, env: Env, path: PurePath, metrics: Metrics, acceptor: Acceptor) -> None:
         self._acceptor = acceptor
@@ -33,10 +33,10 @@ class WriteAheadLog:
         self._open_batch = _Batch()
         self._lock = trio.Lock()
         self.corrupted = trio.Event()
-        """Set when the journal cannot be read any more. `open` sets it aside."""
+        """Set when the journal is found to be corrupt. The next `open` moves it aside."""
 
     async def open(self) -> None:
-        """Opens the journal and loads it, in a worker. A damaged one is set aside."""
+        """Load the journal into the acceptor, starting with an empty one if it is corrupt."""
         try:
             await self._env.workers.run(self._load_journal)
         except IntegrityError:
@@ -50,10 +50,10 @@ class WriteAheadLog:
         self._journal = journal
 
     async def commit(self) -> None:
-        """Returns when all changes of the replica are durable.
+        """Wait until all pending changes of the acceptor are durable.
 
-        Raises `NoSpace`, `OSError`. Then the replica is as before these changes. A cancellation
-        does not stop the write.
+        The write is shielded from cancellation. If it fails with `NoSpace` or `OSError`, the
+        changes are rolled back in the acceptor and the error is raised.
         """
         batch = self._open_batch
         batch.changes += self._acceptor.pop_pending_writes()
@@ -70,14 +70,14 @@ class WriteAheadLog:
     async def _write_batch(self, batch: _Batch) -> None:
         journal = self._journal
         if journal is None:
-            batch.error = NotReady("this scheduler is stopping")
+            batch.error = NotReady("scheduler is stopping")
         elif batch.changes:
             try:
                 changes = [(change.key, change.value) for change in batch.changes]
                 await self._env.workers.run(lambda: journal.write(changes))
             except (OSError, GossipcacheError) as error:
                 self._metrics.count("record_journal_failures")
-                # Changes that were made since then depend on the lost ones, so they fail too.
+                # Later changes may depend on the failed ones, so they must be rolled back too.
                 later, self._open_batch = self._open_batch, _Batch()
                 batch.error = later.error = error
                 dependent = [*later.changes, *self._acceptor.pop_pending_writes()]
@@ -86,10 +86,10 @@ class WriteAheadLog:
                     self.corrupted.set()
 
     async def close(self) -> None:
-        """Releases the journal once the last write has ended."""
+        """Close the journal after any write in progress has finished."""
         with trio.CancelScope(shield=True):
             async with self._lock:
                 journal, self._journal = self._journal, None
                 if journal is not None:
-                    with log_errors(self._metrics, "closing the records"):
+                    with log_errors(self._metrics, "closing the record journal"):
                         await self._env.workers.run(journal.close)

@@ -1,0 +1,6 @@
+"""Cluster administration: policy, enrollment, invites and health checks.
+
+Start with `policy_sync`, which distributes the signed cluster policy. `admin` implements the
+`gossipcache cluster` commands on top of it, `enrollment` admits joining nodes, and `health_checks`
+serves `gossipcache doctor`. Membership itself lives in `gossipcache.dht.membership`.
+"""

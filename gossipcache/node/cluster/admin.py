@@ -1,4 +1,4 @@
-"""What a user of a scheduler decides for the whole cluster: invites and revocations."""
+"""Administrative commands that run on a scheduler: invites, revocation and key rotation."""
 
 from __future__ import annotations
 
@@ -24,12 +24,14 @@ from gossipcache.protocol.policy import INVITE_ID_BYTES
 from gossipcache.protocol.signing import SEED_BYTES
 
 _ROLE_FLAGS: dict[Role | None, int] = {
-    "peer": ROLE_PEER, "scheduler": ROLE_PEER | ROLE_SCHEDULER, None: ROLE_PEER | ROLE_AUTO_SCHEDULER,
-}  # fmt: skip
+    "peer": ROLE_PEER,
+    "scheduler": ROLE_PEER | ROLE_SCHEDULER,
+    None: ROLE_PEER | ROLE_AUTO_SCHEDULER,
+}
 
 
 def describe_cluster(services: NodeContext) -> ClusterInfo:
-    """The settings and revocations, as far as this node knows them."""
+    """Return the cluster settings and revocations as known to this node."""
     trust, credentials = services.policy.trust, services.policy.credentials
     policy = trust.policy
     is_scheduler = credentials is not None and "scheduler" in credentials.roles
@@ -47,12 +49,23 @@ def describe_cluster(services: NodeContext) -> ClusterInfo:
 async def create_invite(
     services: NodeContext, role: Role | None, ttl_s: float | None, addresses: Sequence[Address] = ()
 ) -> InviteInfo:
-    """Makes a code. `role` None: the first five nodes become schedulers, later ones peers.
-    `ttl_s` None: the code has no end. `addresses`: where newcomers ask, if not at the schedulers of
-    today. Raises `NotPermitted`, `NotReady`, and `UsageError` for too many addresses."""
+    """Create an invite token.
+
+    Args:
+        services: The node, which must be a scheduler.
+        role: The role of joining nodes. If None, they become schedulers until there are five.
+        ttl_s: The token's lifetime, or None if it never expires.
+        addresses: Where joining nodes should connect. Defaults to the current schedulers.
+
+    Raises:
+        NotPermitted: This node is not a scheduler.
+        NotReady: This scheduler does not have the signing key yet.
+        UsageError: There are too many addresses.
+    """
     if len(addresses) > MAX_ADDRESSES:
         raise UsageError(
-            f"a code has room for {MAX_ADDRESSES} addresses", "give a name that stands for all"
+            f"too many addresses: an invite token holds at most {MAX_ADDRESSES}",
+            "use a DNS name that resolves to all of them",
         )
     authority = services.policy.authority
     invite_id = services.env.entropy(INVITE_ID_BYTES)
@@ -62,12 +75,12 @@ async def create_invite(
         hash_root_certificate(authority.root), token, addresses or seed_addresses(services)
     )
     expiry = None if expires_at is None else int(expires_at)
-    log_event(services, "invite", invite=invite_id, role=role or "auto")
+    log_event(services, "invite created", invite=invite_id, role=role or "auto")
     return InviteInfo(code, invite_id.hex(), role or "auto", expiry)
 
 
 def seed_addresses(services: NodeContext) -> list[Address]:
-    """This node's address and those of some other live schedulers, which newcomers can ask."""
+    """Return the addresses to join through: this node's, then those of other live schedulers."""
     membership = services.membership
     others = [membership.get_member(node) for node in services.other_alive_members()]
     schedulers = [member.node_id for member in others if member and member.is_scheduler]
@@ -78,65 +91,76 @@ def seed_addresses(services: NodeContext) -> list[Address]:
 async def recover_cluster(
     services: NodeContext, root_seed: bytes, without: Sequence[str]
 ) -> KeyRotationProgress:
-    """Replaces the signing key by the root key of the recovery file, and puts out the nodes
-    `without` (ids or names). See `PolicyService.rotate_signing_key`."""
+    """Rotate the signing key using the root key from the recovery file.
+
+    `without` lists the names or IDs of nodes to revoke. See `PolicyService.rotate_signing_key`.
+    """
     current_keys = services.policy.trust.keys
     if current_keys is None:
-        raise NotPermitted("this node belongs to no cluster", "run `gossipcache cluster init`")
+        raise NotPermitted("this node is not in a cluster", "run 'gossipcache cluster init'")
     revoked = [_resolve_node(services, name) for name in without]
     seed = services.env.entropy(SEED_BYTES)
     new_key = await services.env.workers.run(
         lambda: rotate_signing_key(root_seed, seed, current_keys)
     )
     renewed = await services.policy.rotate_signing_key(new_key, revoked)
-    log_event(services, "replace the signing key", without=",".join(without))
+    log_event(services, "signing key rotated", without=",".join(without))
     return KeyRotationProgress(*renewed)
 
 
 def _resolve_node(services: NodeContext, name: str) -> NodeId:
-    """The node with this name or id. Members that have been away for a day are not listed, and can
-    be named by their id. Raises `TaskNotFound`."""
+    """Return the ID of the node with the given name or ID.
+
+    Members are reaped after a day offline, and can then only be referred to by ID.
+
+    Raises:
+        TaskNotFound: No member has this name, or several do.
+    """
     if (node_id := parse_node_id(name)) is not None:
         return node_id
     nodes = [member.node_id for member in services.membership.members() if member.name == name]
     if len(nodes) != 1:
-        reason = "several members have this name" if nodes else "no invite and no member"
+        reason = "several members have this name" if nodes else "no such member or invite"
         raise TaskNotFound(
-            f"{name!r}: {reason}",
-            "`gossipcache members` shows the ids of all nodes that were there today; give the id of"
-            " any other one",
+            f"cannot resolve {name!r}: {reason}",
+            "pass a node ID instead; 'gossipcache members' lists nodes seen in the last day",
         )
     return nodes[0]
 
 
 def _check_revocable(services: NodeContext, node: NodeId, name: str) -> None:
-    """Raises `NotPermitted` for a scheduler."""
+    """Raise `NotPermitted` if `node` is a scheduler."""
     known = services.policy.trust.cached_claims(node)
     if known is not None and "scheduler" in known.roles:
         raise NotPermitted(
-            f"{name} is a scheduler, so it has the key that signs certificates, and could"
-            " admit itself again",
-            "run `gossipcache cluster recover FILE --without NODE` with the recovery file",
+            f"cannot revoke {name}: it is a scheduler, so it holds the signing key"
+            " and could readmit itself",
+            f"run 'gossipcache cluster recover FILE --without {name}' with the recovery file",
         )
 
 
 async def revoke_invite_or_node(services: NodeContext, name: str, *, with_nodes: bool) -> None:
-    """Closes the invite `name`, and with `with_nodes` puts out all nodes that came by it. Or puts
-    out the node with this id or name. Raises `TaskNotFound` if there is neither, and `NotPermitted`
-    if a scheduler would be put out."""
+    """Revoke the invite with ID `name`, or the node with that name or ID.
+
+    With `with_nodes`, revoking an invite also revokes every node that joined with it.
+
+    Raises:
+        TaskNotFound: `name` matches neither an invite nor a node.
+        NotPermitted: A scheduler would be revoked.
+    """
     policy_service, members = services.policy, services.membership.members()
     if re.fullmatch(f"[0-9a-f]{{{2 * INVITE_ID_BYTES}}}", name):
         field = "revoked_invites" if with_nodes else "closed_invites"
-        # The name of a node can look like an invite. Then both go.
+        # A node could be named like an invite ID to evade revocation, so revoke both.
         named = [member for member in members if member.name == name]
         invited = [member for member in members if with_nodes and member.invite.hex() == name]
         for member in (*named, *invited):
             _check_revocable(services, member.node_id, member.name)
         nodes = [member.node_id for member in named]
         await policy_service.amend_policy(**{field: [bytes.fromhex(name)]}, revoked_nodes=nodes)
-        log_event(services, "revoke an invite", invite=name, with_nodes=with_nodes)
+        log_event(services, "invite revoked", invite=name, with_nodes=with_nodes)
         return
     node = _resolve_node(services, name)
     _check_revocable(services, node, name)
     await policy_service.amend_policy(revoked_nodes=[node])
-    log_event(services, "revoke a node", revoked=node, name=name)
+    log_event(services, "node revoked", revoked=node, name=name)

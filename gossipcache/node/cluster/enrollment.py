@@ -1,4 +1,4 @@
-"""Answers newcomers: nodes that have a code, but no certificate yet."""
+"""Issue certificates to joining nodes in exchange for an invite token."""
 
 from __future__ import annotations
 
@@ -40,13 +40,19 @@ from gossipcache.system.rate_limit import TokenBucket
 _REQUEST_TYPES: Any = RootCertificateRequest | EnrollmentRequest
 _MAX_REQUESTS_PER_CONNECTION = 4
 JOINS_PER_S, JOINS_BURST = 20.0, 200.0
-"""Limits for each invite, so that nobody can fill the member list by one code at once."""
+"""The rate limit per invite, so that a leaked token cannot quickly fill the member table."""
 PENDING_SCHEDULER_TTL_S = 300.0
-"""A new scheduler counts for so long before it is a member."""
+"""How long a newly enrolled scheduler is counted before it has to appear as a member."""
 
 
 class EnrollmentServer:
-    """Admits nodes by their codes."""
+    """The server side of enrollment, which runs on connections without a client certificate.
+
+    Args:
+        get_schedulers: Returns the live schedulers, including this node. Dead ones are excluded so
+            that their replacements become schedulers in turn.
+        get_seed_addresses: Returns the addresses that an enrolled node should join through.
+    """
 
     def __init__(
         self,
@@ -56,19 +62,15 @@ class EnrollmentServer:
         get_schedulers: Callable[[], Iterable[NodeId]],
         get_seed_addresses: Callable[[], Iterable[Address]],
     ) -> None:
-        """`schedulers`: the live ones, with this node. Dead ones do not count: if machines are
-        replaced one after the other, the new ones have to become schedulers. `members`: addresses
-        that a newcomer can join through."""
         self._env, self._policy_service, self._metrics = env, policy_service, metrics
         self._get_schedulers, self._get_seed_addresses = get_schedulers, get_seed_addresses
         self._pending_schedulers: dict[NodeId, float] = {}
-        """When each was admitted. They count before they are members. Otherwise many could come at
-        once."""
+        """Enrollment times of new schedulers, so that concurrent joins cannot exceed the limit."""
         self._rate_limiters: dict[bytes, TokenBucket] = {}
-        """By invite. Only schedulers can make invites."""
+        """Keyed by invite ID. Growth is bounded, because only schedulers can sign invites."""
 
     async def serve_connection(self, stream: ByteStream) -> None:
-        """Answers what a newcomer asks on its connection."""
+        """Handle a limited number of requests from one joining node."""
         for _ in range(_MAX_REQUESTS_PER_CONNECTION):
             request = await _receive_request(stream)
             if request is None:
@@ -87,7 +89,7 @@ class EnrollmentServer:
     async def _handle_request(self, request: RootCertificateRequest | EnrollmentRequest) -> Message:
         credentials = self._policy_service.credentials
         if credentials is None:
-            raise NotPermitted("the node belongs to no cluster")
+            raise NotPermitted("the contacted node is not in a cluster")
         if isinstance(request, RootCertificateRequest):
             return RootCertificateResponse(certificate=credentials.root)
         return await self._enroll(request.request, hash_root_certificate(credentials.root))
@@ -96,22 +98,22 @@ class EnrollmentServer:
         authority, trust = self._policy_service.authority, self._policy_service.trust
         request = decode(verify(signed, JOIN_DOMAIN), EnrollmentClaim)
         if request.root_hash != own_root_hash:
-            raise IntegrityError("a request to another cluster")
+            raise IntegrityError("enrollment request is for a different cluster")
         policy = trust.policy
         assert policy is not None
         token = verify_invite_claims(request.token, authority.signing_key, self._env.wall_time())
         if policy.admission == "closed":
-            raise NotPermitted("the cluster admits no new nodes (its setting `admission`)")
+            raise NotPermitted("the cluster is closed to new nodes (admission = closed)")
         if signed.signer in policy.revoked_nodes:
-            raise NotPermitted("this node was revoked; without HOME/node.key it joins as a new one")
+            raise NotPermitted("this node was revoked; delete its node.key to join as a new node")
         if token.invite in policy.closed_invites:
-            raise NotPermitted("the code was revoked")
+            raise NotPermitted("the invite token was revoked")
         limiter = self._rate_limiters.setdefault(
             token.invite, TokenBucket(JOINS_PER_S, JOINS_BURST)
         )
         if limiter.is_overdrawn(trio.current_time()):
-            # This costs nothing. Otherwise many that try again would keep each other out.
-            raise Busy("too many nodes join by this code at once")
+            # Rejected attempts are not charged, or retrying nodes would lock each other out.
+            raise Busy("too many nodes are joining with this invite token")
         limiter.consume(1.0, trio.current_time())
         roles = self._assign_roles(token, signed.signer)
         chain, admission = await self._env.workers.run(
@@ -147,7 +149,7 @@ class EnrollmentServer:
 
 
 async def _receive_request(stream: ByteStream) -> RootCertificateRequest | EnrollmentRequest | None:
-    """The next question; None at the end of the connection."""
+    """Read one length-prefixed request, or return None at end of stream."""
     data, expected_bytes = b"", LENGTH_PREFIX_BYTES
     while len(data) < expected_bytes:
         chunk = await stream.receive_some(expected_bytes - len(data))

@@ -1,4 +1,4 @@
-"""Checks the clock of this node, and the connections from other members to this node."""
+"""Measure clock skew against other members, and check that they can reach this node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from gossipcache.protocol.messages.diagnostics import (
 
 CLOCK_REQUEST_TIMEOUT_S = 3.0
 MAX_DIAL_BACK_PEERS = 3
-"""How many members are asked to call back."""
 DATAGRAM_TIMEOUT_S = 0.5
 TIMEOUT_MARGIN_S = 1.0
 MAX_FAILURE_MESSAGE_CHARS = 500
@@ -32,13 +31,12 @@ MAX_FAILURE_MESSAGE_CHARS = 500
 async def handle_clock_request(
     services: NodeContext, _peer: Peer, _message: ClockRequest
 ) -> ClockResponse:
-    """Answers `ClockRequest`."""
+    """Respond with this node's wall time."""
     return ClockResponse(wall_time_ms=int(services.env.wall_time() * 1000))
 
 
 async def measure_clock_skews(services: NodeContext) -> tuple[ClockOffset, ...]:
-    """The clock of each other member that is alive and answers, by id. The error is at most half of
-    the round trip (Cristian, 1989)."""
+    """Measure the skew against every live member, omitting those that do not respond."""
     skews: dict[NodeId, ClockOffset] = {}
     others = services.other_alive_members()
 
@@ -55,8 +53,15 @@ async def measure_clock_skews(services: NodeContext) -> tuple[ClockOffset, ...]:
 async def measure_clock_skew(
     services: NodeContext, node: NodeId, *, force_dial: bool = False
 ) -> ClockOffset:
-    """The clock of one member. With `dials` the member must take a connection at its address, also
-    if it has one to this node already. Raises `NodeUnreachable`, `TimedOut`."""
+    """Measure how far a member's clock is ahead of ours.
+
+    The error is at most half the round-trip time (Cristian, 1989). With `force_dial`, we connect to
+    the member's advertised address even if it already has a connection to us.
+
+    Raises:
+        NodeUnreachable: The connection failed.
+        TimedOut: The member did not respond.
+    """
     links, address = services.transport, services.membership.resolve(node) if force_dial else None
     before_s = services.env.wall_time()
     if address is None:
@@ -77,18 +82,18 @@ async def measure_clock_skew(
 async def handle_dial_back_request(
     services: NodeContext, peer: Peer, message: DialBackRequest
 ) -> DialBackResponse:
-    """Answers `DialBackRequest`: calls the asker at the address that it gave as a member.
+    """Connect back to the requester's advertised address over TCP and UDP.
 
-    A member can give any address, and would learn who listens there. Raises `Busy` for more calls
-    than users of `doctor` and `import` need.
+    A member can advertise any address and could use this as a port scanner, so requests beyond what
+    `doctor` and `import` need are rejected with `Busy`.
     """
     limiter, now = services.callback_limiter, trio.current_time()
     if limiter.is_overdrawn(now):
-        raise Busy("the node was asked to call back too often")
+        raise Busy("too many dial-back requests")
     limiter.consume(1, now)
     address = services.membership.resolve(peer.node_id)
     if address is None:
-        return DialBackResponse(failure="its address is not known yet")
+        return DialBackResponse(failure="address is not known yet")
     services.membership.send_datagram(peer.node_id, DialBackDatagram(nonce=message.nonce))
     try:
         remote, _ = await services.transport.request_address(
@@ -101,12 +106,12 @@ async def handle_dial_back_request(
             failure=error.message[:MAX_FAILURE_MESSAGE_CHARS], on_request=on_request
         )
     if remote.node_id != peer.node_id:
-        return DialBackResponse(failure=f"another node answers at {address}")
+        return DialBackResponse(failure=f"a different node is listening at {address}")
     return DialBackResponse()
 
 
 def handle_dial_back_datagram(services: NodeContext, message: DialBackDatagram) -> None:
-    """A datagram came that this node had asked for."""
+    """Wake the reachability check that is waiting for this datagram, if any."""
     if message.nonce in services.pending_callbacks:
         services.pending_callbacks[message.nonce].set()
 
@@ -114,8 +119,10 @@ def handle_dial_back_datagram(services: NodeContext, message: DialBackDatagram) 
 async def check_reachability(
     services: NodeContext, timeout_s: float, *, stop_on_success: bool = False
 ) -> tuple[Reachability, ...]:
-    """Asks some other members to call this node back, and returns the results. With
-    `one_is_enough`, ends when the first of them has connected."""
+    """Have a few random members dial back, and return their results.
+
+    With `stop_on_success`, return as soon as one of them can reach this node.
+    """
     views: dict[NodeId, Reachability] = {}
     others = services.other_alive_members()
     dialers = services.env.rng.sample(others, min(MAX_DIAL_BACK_PEERS, len(others)))
@@ -152,13 +159,13 @@ async def check_reachability(
 
 
 async def get_reachability_warning(services: NodeContext, timeout_s: float) -> str:
-    """A warning if no member can get content from this node; otherwise empty."""
+    """Return a warning if no member can download from this node, or else an empty string."""
     views = await check_reachability(services, timeout_s, stop_on_success=True)
     if not views or any(view.on_request or not view.failure for view in views):
         return ""
     me = services.membership.get_member(services.node_id)
     address = "its address" if me is None else me.address
     return (
-        f"no other node can connect to this one at {address} ({views[0].name}: "
-        f"{views[0].failure}); they cannot get what it holds: see `gossipcache doctor`"
+        f"other nodes cannot connect to this node at {address} ({views[0].name}: "
+        f"{views[0].failure}), so they cannot download its files; run 'gossipcache doctor'"
     )

@@ -1,7 +1,7 @@
-"""The decisions of the schedulers: signed, stored on disk, learned from other nodes, and passed on.
+"""Sign, persist and distribute the cluster policy and the signing keys.
 
-A new decision goes to some random members, which do the same. Push/pulls name the number of the
-last one, so it reaches the other members too.
+A node that accepts an update forwards it to a few random members. Every push/pull also carries the
+policy version, which catches any member that the gossip missed.
 """
 
 from __future__ import annotations
@@ -60,14 +60,22 @@ MAX_POLICY_FETCH_ATTEMPTS = 3
 KEY_REQUEST_FANOUT = 32
 REQUEST_TIMEOUT_S = 2.0
 KEY_RETRY_INTERVAL_S = 1.0
-"""How often a node that lacks a certificate or the signing key asks for it."""
+"""The retry interval while this node lacks a current certificate or the signing key."""
 CERTIFICATE_RENEWAL_TIMEOUT_S = 20.0
-"""How long live members may take to get new certificates, before the old ones end."""
+"""How long a key rotation waits for members to renew before it invalidates old certificates."""
 R = TypeVar("R", bound=Message)
 
 
 class PolicyService:
-    """Keeps the `TrustStore` of this node up to date, and helps other nodes to do so."""
+    """The service that keeps this node's `TrustStore` in sync with the cluster.
+
+    Args:
+        path: The credentials file.
+        get_schedulers: Returns the other live schedulers.
+        get_members: Returns the other live members.
+        on_change: Called when the permissions of any node may have changed.
+        on_renewed: Called when this node has received a new certificate.
+    """
 
     def __init__(
         self,
@@ -83,9 +91,6 @@ class PolicyService:
         on_change: Callable[[], None],
         on_renewed: Callable[[Credentials], None],
     ) -> None:
-        """`path` is the file of the credentials. `schedulers` and `others` return the other live
-        schedulers and members. `on_change` is called when the rights of nodes may have changed,
-        `on_renewed` when this node has a new certificate."""
         self._env = env
         self._own_key, self._node_id = identity.public_key, identity.node_id
         self.trust = trust
@@ -98,12 +103,11 @@ class PolicyService:
         self._on_change = on_change
         self._on_renewed = on_renewed
         self._pending_renewals: dict[NodeId, frozenset[str]] = {}
-        """While this node replaces the signing key: who gets a new certificate, and the roles."""
+        """During a key rotation, the nodes entitled to a new certificate, and their roles."""
         self._broadcast_needed = trio.Event()
         self._policy_changed = trio.Event()
-        """Set by the next decision."""
         self._save_failed = trio.Event()
-        """Set after the credentials could not be stored, until they are."""
+        """Set while the credentials on disk are out of date because a write failed."""
         self._is_rotating = False
         self._fetch_lock = trio.Lock()
         self._save_lock = trio.Lock()
@@ -113,41 +117,50 @@ class PolicyService:
         links.register_handler(CertificateRenewalRequest, self._handle_certificate_request)
 
     async def run(self) -> None:
-        """Passes decisions on until cancelled. A scheduler also gets the signing key."""
+        """Forward policy updates and keep this node's credentials current, until cancelled."""
         async with trio.open_nursery() as nursery:
             for name, loop in (
-                ("passing decisions on", self._broadcast_loop),
-                ("keeping the certificate and the signing key", self._key_refresh_loop),
-                ("storing the credentials", self._save_retry_loop),
+                ("policy broadcast loop", self._broadcast_loop),
+                ("key refresh loop", self._key_refresh_loop),
+                ("credentials save loop", self._save_retry_loop),
             ):
                 nursery.start_soon(supervise, self._metrics, name, loop)
 
-    # Deciding
+    # Changing the policy
 
     @property
     def authority(self) -> CertificateAuthority:
-        """What signs certificates and policies. Raises `NotPermitted` if this node is no scheduler,
-        `NotReady` if it has not got the signing key yet."""
+        """The certificate authority, which signs certificates and policies.
+
+        Raises:
+            NotPermitted: This node is not a scheduler.
+            NotReady: This scheduler has not received the signing key yet.
+        """
         credentials = self._require_scheduler()
         authority = load_authority(credentials)
         if authority is None or self._needs_signing_key(credentials):
-            raise NotReady("this scheduler has not got the signing key yet")
+            raise NotReady("this scheduler has not received the signing key yet")
         return authority
 
     def _require_scheduler(self) -> Credentials:
-        """The credentials of this scheduler. Raises `NotPermitted` if this node is none."""
+        """Return this node's credentials, or raise `NotPermitted` if it is not a scheduler."""
         if self.credentials is None:
-            raise NotPermitted("this node belongs to no cluster", "run `gossipcache cluster init`")
+            raise NotPermitted("this node is not in a cluster", "run 'gossipcache cluster init'")
         if "scheduler" not in self.credentials.roles:
             raise NotPermitted(
-                "this node is no scheduler",
-                "run the command on a scheduler; `gossipcache members` shows them",
+                "this node is not a scheduler",
+                "run the command on a scheduler; 'gossipcache members' lists them",
             )
         return self.credentials
 
     async def amend_policy(self, **changes: Any) -> Policy:
-        """Signs the next policy with these changes (see `amended`). On return it is durable here
-        and on its way to all members. Raises `NotPermitted`, `NotReady`, `UsageError`."""
+        """Sign and persist a new policy with `changes`, and start broadcasting it.
+
+        Raises:
+            NotPermitted: This node is not a scheduler.
+            NotReady: This scheduler has not received the signing key yet.
+            UsageError: The changes are invalid.
+        """
         authority, policy = self.authority, self.trust.policy
         assert policy is not None
         await self._sign_and_apply(authority, amend_policy(policy, **changes))
@@ -158,8 +171,10 @@ class PolicyService:
         await self.apply_update(None, sign_policy(policy, authority.signing_key))
 
     async def apply_update(self, signing_keys: Signed | None, policy: Signed | None) -> bool:
-        """Accepts decisions that are newer. Durable on return. Raises the errors of
-        `TrustStore.apply_update`, and `OSError`."""
+        """Apply and persist newer signing keys or policy, and return whether anything changed.
+
+        Raises `OSError` if saving fails, and propagates errors from `TrustStore.apply_update`.
+        """
         before = self.trust.policy
         if not self.trust.apply_update(signing_keys, policy):
             return False
@@ -173,20 +188,21 @@ class PolicyService:
         return True
 
     def _merge_revocations(self, before: Policy | None) -> None:
-        """If two schedulers changed the policy at once, the one of them that signed the policy that
-        was given up adds its revocations to the other one. This waits for nothing: after a full
-        disk or a cancellation nobody else would know them."""
+        """Carry revocations over from a policy that lost to a concurrent update.
+
+        This is deliberately synchronous. No other node may know these revocations, so a full disk
+        or a cancellation must not interrupt it.
+        """
         policy, credentials = self.trust.policy, self.credentials
         if before is None or policy is None or credentials is None:
             return
-        if (combined := merge_revocations(policy, before)) is policy or self._needs_signing_key(
-            credentials
-        ):
+        combined = merge_revocations(policy, before)
+        if combined is policy or self._needs_signing_key(credentials):
             return
         if (authority := load_authority(credentials)) is not None:
             self.trust.apply_update(None, sign_policy(combined, authority.signing_key))
 
-    # Passing on
+    # Distribution
 
     async def _broadcast_loop(self) -> None:
         while True:
@@ -195,14 +211,14 @@ class PolicyService:
             await self._broadcast()
 
     async def sync_with(self, node: NodeId, number: int) -> None:
-        """`node` knows the decisions up to `number`. The node that knows less gets the rest."""
+        """Pull from or push to `node`, depending on whether its version `number` is newer."""
         if number > self.trust.version:
             await self._fetch_policy(node)
         elif number < self.trust.version:
             await self._links.notify(node, self._build_update())
 
     async def ensure_policy(self, number: int) -> None:
-        """Returns once policy `number` is known. Raises `NotReady` if no member asked has it."""
+        """Fetch policy `number` if we lack it, raising `NotReady` if no sampled member has it."""
         if number <= self.trust.policy_number:
             return
         async with self._fetch_lock:
@@ -213,7 +229,7 @@ class PolicyService:
                     await self._fetch_policy(node)
         if number > self.trust.policy_number:
             self._metrics.count("decisions_missed")
-            raise NotReady(f"no member asked knows policy {number}")
+            raise NotReady(f"cannot fetch policy {number} from other members")
 
     async def _fetch_policy(self, node: NodeId) -> None:
         if self.trust.cluster.requires_admission:
@@ -253,11 +269,10 @@ class PolicyService:
             self._metrics.count("decisions_forged")
             raise
 
-    # The signing key
+    # Distributing the signing key
 
     async def _key_refresh_loop(self) -> None:
-        """Gets what this node lacks from other schedulers: a certificate by the current signing
-        key, and for a scheduler the key itself."""
+        """Fetch a current certificate, and on a scheduler the signing key, whenever needed."""
         while (credentials := self.credentials) is not None:
             policy_changed = self._policy_changed
             if not self._is_admission_current(credentials.admission):
@@ -275,7 +290,7 @@ class PolicyService:
         await trio.sleep_forever()
 
     def _is_admission_current(self, admission: bytes) -> bool:
-        """Whether the current signing key has signed this admission of this node."""
+        """Return whether `admission` is for this node and signed by the current signing key."""
         try:
             found = self.trust.verify_claims(self._node_id, admission)
         except NotPermitted:
@@ -291,14 +306,17 @@ class PolicyService:
     async def _query_schedulers(
         self, request: Message, response_type: type[R], accept: Callable[[R], Awaitable[bool]]
     ) -> None:
-        """Takes the first answer that fits. Asks many at once: who has stolen a key can have
-        schedulers that do not answer."""
+        """Send `request` to many schedulers concurrently, until `accept` takes a response.
+
+        The fanout is large because an attacker with a stolen key can add unresponsive schedulers.
+        """
 
         async def query(node: NodeId) -> None:
             with suppress(GossipcacheError):
-                if await accept(
-                    await self._links.request(node, request, response_type, REQUEST_TIMEOUT_S)
-                ):
+                response = await self._links.request(
+                    node, request, response_type, REQUEST_TIMEOUT_S
+                )
+                if await accept(response):
                     nursery.cancel_scope.cancel()
 
         schedulers = sorted(self._get_schedulers())
@@ -319,38 +337,44 @@ class PolicyService:
     async def _handle_signing_key_request(
         self, peer: Peer, _message: SigningKeyRequest
     ) -> SigningKeyResponse:
-        # Not `peer.roles`: during a recovery those may come from a certificate by the stolen key.
+        # Don't trust `peer.roles`: during a rotation they may be certified by the stolen key.
         admitted = self.trust.cached_claims(peer.node_id)
         if admitted is not None and "scheduler" not in admitted.roles:
-            raise NotPermitted("only schedulers get the signing key")
+            raise NotPermitted("only schedulers may fetch the signing key")
         if not self.trust.has_current_admission(peer.node_id):
-            raise NotReady("this scheduler needs a new certificate first")
+            raise NotReady("the requesting scheduler must renew its certificate first")
         authority = self.authority
         return SigningKeyResponse(
             seed=authority.signing_key.seed, certificate=authority.signing_certificate
         )
 
-    # Replacing the signing key
+    # Key rotation
 
     async def rotate_signing_key(
         self, new_key: SigningKeyRotation, revoked_nodes: Collection[NodeId]
     ) -> tuple[int, int]:
-        """Replaces the signing key, and puts out the nodes `without`. Live members get new
-        certificates meanwhile, so that nothing stops. Returns how many did, and of how many.
+        """Replace the signing key and revoke `revoked_nodes`, without downtime.
 
-        Only this node gives the new certificates, and only to members that it knew before: who has
-        the old key can make up others. Raises `NotPermitted` if the recovery file is not the one of
-        this cluster, or if this node is no scheduler or is to go itself. Raises `Conflict` if the
-        key is being replaced already, and `UsageError` if there is no room for more revocations.
+        Both keys are valid while live members renew their certificates. Only this node issues them,
+        and only to members that it already knew, because whoever holds the old key can create more.
+
+        Returns:
+            The number of members that renewed and the number expected to, both including us.
+
+        Raises:
+            NotPermitted: This node is not a scheduler or is in `revoked_nodes`, or the recovery
+                file belongs to another cluster.
+            Conflict: Another rotation is in progress.
+            UsageError: The revocation list is full.
         """
         self._require_scheduler()
         if self._node_id in revoked_nodes:
             raise NotPermitted(
-                "this node has to stay: it gives the others their new certificates",
+                "cannot revoke this node: it has to issue the new certificates",
                 "run the command on another scheduler",
             )
         if self._is_rotating:
-            raise Conflict("the signing key is being replaced already", "try again in a minute")
+            raise Conflict("a key rotation is already in progress", "try again in a minute")
         self._is_rotating = True
         try:
             return await self._run_rotation(new_key, revoked_nodes)
@@ -362,9 +386,8 @@ class PolicyService:
     ) -> tuple[int, int]:
         credentials, policy = self._require_scheduler(), self.trust.policy
         assert policy is not None
-        amend_policy(
-            policy, revoked_nodes=revoked_nodes
-        )  # Raises its error before anything has changed.
+        # A dry run, so that an invalid revocation fails before anything has changed.
+        amend_policy(policy, revoked_nodes=revoked_nodes)
         members = {
             node: self.trust.cached_claims(node)
             for node in self._get_members()
@@ -372,7 +395,7 @@ class PolicyService:
         }
         if new_key.transitional_keys.key != self.trust.cluster.root_key:
             raise NotPermitted("the recovery file belongs to another cluster")
-        # Other nodes hear of the new key from now on. If it were lost, none could sign any more.
+        # Persist the new key before announcing it. If it were lost, nobody could sign anything.
         credentials = credentials._replace(
             signing_seed=new_key.seed, signing_certificate=new_key.certificate
         )
@@ -381,7 +404,7 @@ class PolicyService:
                 credentials._replace(signing_keys=encode(new_key.transitional_keys))
             )
             if not self.trust.apply_update(new_key.transitional_keys, None):
-                raise Conflict("the signing key was replaced just now", "run the command again")
+                raise Conflict("the signing key was rotated concurrently", "run the command again")
             self.credentials = credentials
         authority = self.authority
         self._pending_renewals = {node: known.roles for node, known in members.items() if known}
@@ -406,11 +429,11 @@ class PolicyService:
         return renewed + 1, total + 1
 
     def _check_no_concurrent_rotation(self, new_key: SigningKeyRotation) -> None:
-        """Raises `Conflict` if another scheduler replaces the key too, and all go by its key."""
+        """Raise `Conflict` if another scheduler's rotation has superseded ours."""
         if self.trust.signed_keys != new_key.transitional_keys:
             raise Conflict(
-                "another scheduler replaces the signing key at the same time",
-                "wait a minute, and run the command again if a node is still to go",
+                "another scheduler is rotating the signing key",
+                "wait a minute, then run the command again if any node still needs revoking",
             )
 
     async def _handle_certificate_request(
@@ -418,7 +441,7 @@ class PolicyService:
     ) -> EnrollmentResponse:
         roles = self._pending_renewals.get(peer.node_id)
         if roles is None:
-            raise NotPermitted("this scheduler gives no new certificate to the node")
+            raise NotPermitted("this scheduler has no pending certificate renewal for the node")
         return await self._issue_certificate(self.authority, peer.public_key, roles)
 
     async def _issue_certificate(
@@ -443,15 +466,18 @@ class PolicyService:
         self.credentials = self.credentials._replace(
             chain=response.chain, admission=response.admission, roles=response.roles
         )
-        self._on_renewed(self.credentials)  # also if the disk is full: the old one ends soon
+        # Use the certificate even if saving fails, because the old one is about to be invalid.
+        self._on_renewed(self.credentials)
         await self._save_credentials()
         return True
 
-    # The disk
+    # Persistence
 
     async def _save_credentials(self) -> None:
-        """A cancellation does not stop this, as when the connection ends that brought the news.
-        After a failure, as by a full disk, `_save_retry_loop` does this."""
+        """Write the credentials to disk. On failure, `_save_retry_loop` tries again.
+
+        This is shielded, because the handler is cancelled if the sender of an update disconnects.
+        """
         with trio.CancelScope(shield=True):
             async with self._save_lock:
                 if self.credentials is None:
@@ -481,7 +507,7 @@ class PolicyService:
 
 
 def restore_trust(credentials: Credentials | None, trust: TrustStore) -> TrustStore:
-    """`trust` with the decisions that the `credentials` name."""
+    """Load the signing keys and policy saved in `credentials` into `trust`, and return it."""
     if credentials is not None:
         trust.apply_update(
             decode(credentials.signing_keys, Signed), decode(credentials.policy, Signed)
