@@ -322,7 +322,7 @@ def test_a_refused_machine_hears_why(tmp_path: Path) -> None:
         assert "revoked" in run(three, "join", invite["code"], exit_code=10)
         other = run(one, "cluster", "invite")["code"]
         run(one, "cluster", "settings", "set", "admission=closed")
-        assert "admits no new nodes" in run(three, "join", other, exit_code=10)
+        assert "closed to new nodes" in run(three, "join", other, exit_code=10)
         run(one, "cluster", "settings", "set", "admission=open")
         network.drop(one, three)
         assert "no scheduler" in run(three, "join", other, exit_code=4)
@@ -347,7 +347,7 @@ def test_a_second_scheduler_can_invite_and_a_peer_cannot(tmp_path: Path, role: s
         one.gossipcache("cluster", "init")
         two.gossipcache("join", run(one, "cluster", "invite", "--role", role)["code"])
         if role == "peer":
-            assert "no scheduler" in run(two, "cluster", "invite", exit_code=10)
+            assert "not a scheduler" in run(two, "cluster", "invite", exit_code=10)
             return
 
         wait_until(lambda: can_invite(two), "the second scheduler gets the signing key")

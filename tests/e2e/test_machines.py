@@ -109,7 +109,7 @@ def test_a_peer_gives_its_files_though_its_firewall_lets_nobody_in(tmp_path: Pat
         for name, size in (("small", 1000), ("large", 20_000_000)):
             file = random_file(hidden.directory / name, size)
             imported = hidden.gossipcache("import", "-i", name, file)
-            assert "no other node can connect" not in imported.stderr
+            assert "cannot connect to this node" not in imported.stderr
             two.gossipcache("node", "restart")  # now only schedulers have a connection to the peer
             two.gossipcache("export", "-i", name, "-O", name, timeout_s=15.0)
             assert (two.directory / name).read_bytes() == file.read_bytes()

@@ -141,7 +141,7 @@ def test_start_says_how_joining_went(machines: list[Machine]) -> None:
     copy.home.key_path.chmod(0o600)
     cloned = copy.run("node", "start", "--join", seed)
     assert cloned.returncode == 8
-    assert "run with the same key" in cloned.stderr
+    assert "use the same key" in cloned.stderr
 
 
 def test_tasks_of_a_lone_node_go_along_into_its_first_cluster(

@@ -51,7 +51,7 @@ def test_an_address_that_nobody_can_dial(cluster: Cluster, tmp_path: Path) -> No
     reader = cluster.nodes[0]
     holder = added(cluster, "--advertise", "127.0.0.1:9")
     imported = holder.import_file(random_file(tmp_path / "f", 1_000_000), "hidden")
-    assert "no other node can connect to this one at 127.0.0.1:9" in imported["warnings"][0]
+    assert "cannot connect to this node at 127.0.0.1:9" in imported["warnings"][0]
     with pytest.raises(NodeUnreachable, match=f"{holder.name} 127.0.0.1:9 cannot be reached"):
         reader.export("hidden", tmp_path / "out")
     found = [

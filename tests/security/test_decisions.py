@@ -87,7 +87,7 @@ def test_a_stolen_machine_that_was_off_for_days_is_revoked_by_its_id() -> None:
     async def test(cluster: Governed) -> None:
         await cluster.start(3)
         stolen = cluster.add_member(("peer",))  # No node lists it.
-        with pytest.raises(TaskNotFound, match="no member"):
+        with pytest.raises(TaskNotFound, match="no such member"):
             await cluster.world.run_on("n0", lambda node: node.revoke(stolen.name))
         await cluster.world.run_on("n0", lambda node: node.revoke(stolen.identity.node_id.hex()))
         await cluster.world.start(stolen.name)
@@ -174,11 +174,11 @@ def test_only_schedulers_decide_and_old_decisions_do_not_come_back() -> None:
 def test_a_peer_decides_nothing() -> None:
     async def test(cluster: Governed) -> None:
         peer = await with_peer(cluster)
-        with pytest.raises(NotPermitted, match="no scheduler"):
+        with pytest.raises(NotPermitted, match="not a scheduler"):
             await cluster.world.run_on(
                 peer.name, lambda node: node.change_cluster_policy(write="publisher")
             )
-        with pytest.raises(NotPermitted, match="no scheduler"):
+        with pytest.raises(NotPermitted, match="not a scheduler"):
             await cluster.world.run_on(peer.name, lambda node: node.invite(None, None))
         answer = await cluster.ask(peer.name, "n0", SigningKeyRequest(), SigningKeyResponse)
         assert isinstance(answer, NotPermitted)

@@ -90,14 +90,14 @@ def test_a_record_for_another_purpose_or_cluster_or_without_address_is_refused()
 )
 def test_nobody_looks_up_a_name_on_a_members_word(host: str) -> None:
     named = MemberProfile(CLUSTER_ID, "n", Address(host, 1), frozenset())
-    with pytest.raises(IntegrityError, match="numeric"):
+    with pytest.raises(IntegrityError, match="unicast"):
         VERIFIER.verify_record(named.sign_record(identity(1), 1, "active").record)
 
 
 def test_a_name_cannot_drive_a_terminal() -> None:
     for name in ("\x1b[2J", "a\nb", "\u202e"):
         member = MemberProfile(CLUSTER_ID, name, Address("10.0.0.1", 1), frozenset())
-        with pytest.raises(IntegrityError, match="printed"):
+        with pytest.raises(IntegrityError, match="printable"):
             VERIFIER.verify_record(member.sign_record(identity(1), 1, "active").record)
 
 
@@ -108,7 +108,7 @@ def test_a_zone_travels_in_the_record_and_can_drive_no_terminal() -> None:
 
     assert read("rack 7") == "rack 7"
     assert read("") == ""
-    with pytest.raises(IntegrityError, match="printed"):
+    with pytest.raises(IntegrityError, match="printable"):
         read("\x1b[2J")
     with pytest.raises(ProtocolError):
         read("z" * (MAX_ZONE_BYTES + 1))

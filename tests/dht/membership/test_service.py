@@ -256,7 +256,7 @@ async def test_nodes_find_each_other_by_a_name_that_they_all_have(
     await nursery.start(nodes[0].run)
     await trio.sleep(10)
     (problem,) = nodes[0].service.list_problems()
-    assert "alone and keeps trying: dns:gossipcache:7101 has no address" in problem.message
+    assert "cannot resolve dns:gossipcache:7101" in problem.message
     network.named = [address(0)]
     await until(nodes[0].service.joined.is_set)
     await nursery.start(nodes[1].run)
@@ -405,7 +405,7 @@ async def test_a_node_that_the_cluster_admits_no_more_says_so(
         scheduler.datagrams.is_down = True
         await trio.sleep(60)
         (problem,) = node.service.list_problems()
-        assert "does not admit this node any more (it was revoked)" in problem.message
+        assert "no longer admits this node: it was revoked" in problem.message
 
 
 async def test_a_member_shows_its_new_address_and_certificate_without_a_restart(
@@ -437,7 +437,7 @@ async def test_a_node_says_which_role_the_schedulers_have_not_given_it(
         node = Node(network, 1, join=(0,))
         node.service.update_admission(CLUSTER.issue_credentials(node.identity, PEER).admission)
         await nursery.start(node.run)
-        assert "this node may not be scheduler" in caplog.text
+        assert "ignoring configured role scheduler" in caplog.text
 
 
 async def test_a_node_keeps_connections_to_its_contacts(
@@ -530,7 +530,7 @@ async def test_a_seed_that_is_not_there_yet_is_awaited_with_a_warning(
     assert not early.service.join_attempted.is_set()
     await trio.sleep(10)
     assert not early.service.joined.is_set()
-    assert caplog.text.count("could not join") == 1
+    assert caplog.text.count("cannot join") == 1
     assert early.service.join_attempted.is_set(), "it goes on alone"
     await nursery.start(late.run)
     with trio.fail_after(5):
@@ -555,9 +555,7 @@ async def test_a_node_hears_at_once_what_no_waiting_mends(
         await node.service.join_attempted.wait()
     (problem,) = node.service.list_problems()
     assert problem.code == "other_cluster"
-    assert (
-        f"{address(9)} does not admit this node (it belongs to another cluster)" in problem.message
-    )
+    assert f"{address(9)} rejected this node (it belongs to another cluster)" in problem.message
     nursery.cancel_scope.cancel()
 
 
@@ -579,10 +577,10 @@ async def test_a_lone_node_names_what_is_wrong_with_each_seed(
     await trio.sleep(10)
     (problem,) = node.service.list_problems()
     assert problem.message == (
-        "could not join the cluster yet, the node runs alone and keeps trying: "
+        "cannot join the cluster yet, running standalone and retrying: "
         f"{address(2)} refused the connection, "
-        f"{address(3)} answers, but it is no node of gossipcache (a strange answer), "
-        f"{address(4)} answers, but too slowly"
+        f"{address(3)} is reachable, but it is not a gossipcache node (a strange answer), "
+        f"{address(4)} is reachable, but too slowly"
     )
     nursery.cancel_scope.cancel()
 
@@ -597,7 +595,7 @@ async def test_a_node_says_which_seed_it_still_waits_for(
     await nursery.start(node.run)
     await trio.sleep(1)
     (problem,) = node.service.list_problems()
-    assert problem.message.endswith(f"{address(2)} has not answered yet")
+    assert problem.message.endswith(f"no response from {address(2)} yet")
     nursery.cancel_scope.cancel()
 
 
@@ -663,7 +661,7 @@ async def test_a_copied_key_is_named_by_both_nodes_and_changes_no_view(
         both = (nodes[2], copy)
         await until(lambda: all(node.service.list_problems() for node in both), limit_s=5)
         said = {each.service.list_problems()[0].message for each in both}
-        assert said == {f"{address(2)} and {address(7)} run with the same key"}
+        assert said == {f"{address(2)} and {address(7)} use the same key"}
         refuted = [node.metrics.value("gossip_refutations") for node in nodes]
         await trio.sleep(60)
         assert [node.metrics.value("gossip_refutations") for node in nodes] == refuted
@@ -799,7 +797,7 @@ async def test_a_member_opens_no_comparison_in_the_name_of_another(
         opening = liar.service._push_pull._build_open_request(
             other.service._push_pull._running_core
         )
-        with pytest.raises(ProtocolError, match="not of the node that sent it"):
+        with pytest.raises(ProtocolError, match="not signed by its sender"):
             await liar.links.request(node.identity.node_id, opening, SyncOpenResponse, 5.0)
         opening = replace(opening, record=liar.service.me.record, cluster_id=b"another!")
         with pytest.raises(NotPermitted, match="different clusters"):

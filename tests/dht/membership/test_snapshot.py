@@ -136,7 +136,7 @@ async def test_a_damaged_file_does_not_stop_the_start(
     disk.make_dirs(PATH.parent)
     write_file_atomically(disk, PATH, damage)
     assert await file_on(disk).load() == ()
-    assert f"cannot read the members of last time in {PATH}" in caplog.text
+    assert f"cannot read member snapshot {PATH}" in caplog.text
 
 
 async def test_a_full_disk_keeps_the_old_file_until_there_is_room(

@@ -102,7 +102,7 @@ async def test_the_same_content_is_adopted_and_other_content_is_a_conflict(
         again = await two.publish("model")
         assert again.adopted
         assert again.manifest.hash == first.manifest.hash
-        with pytest.raises(Conflict, match="other content"):
+        with pytest.raises(Conflict, match="already exists"):
             await two.publish("model", "other")
         replaced = await two.publish("model", "other", condition="any")
         assert await one.read("model") == replaced.manifest.manifest.digest

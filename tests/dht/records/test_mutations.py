@@ -183,12 +183,12 @@ async def test_a_node_asks_for_three_copies_of_what_others_published(
 async def test_an_import_finds_only_what_its_condition_allows(autojump_clock: MockClock) -> None:
     async with cluster_of(3) as cluster:
         one, two, _ = cluster.nodes
-        with pytest.raises(Conflict, match="no content stands here"):
+        with pytest.raises(Conflict, match="does not exist"):
             await one.publish("model", condition=f"blake3:{'0' * 64}")
         first = (await one.publish("model", condition="none")).manifest
-        with pytest.raises(Conflict, match="other content stands here"):
+        with pytest.raises(Conflict, match="already exists"):
             await two.publish("model", condition="none")
-        with pytest.raises(Conflict, match="other content stands here"):
+        with pytest.raises(Conflict, match="already exists"):
             await two.publish("model", "second", condition=f"blake3:{'0' * 64}")
         second = await two.publish("model", "second", condition=first.manifest.digest)
         assert await one.read("model") == second.manifest.manifest.digest
@@ -236,7 +236,7 @@ async def test_no_renewal_forgets_who_needs_a_task(autojump_clock: MockClock) ->
         standing = (await one.service.publish_many([layer]))[layer.task_id].manifest
         assert renew_manifest(standing, None, 1, one.identity, (b"a" * 32,)) is standing
         await one.service.renew(renew_manifest(standing, None, 1, one.identity, (b"b" * 32,)), 5.0)
-        with pytest.raises(Conflict, match="more tasks"):
+        with pytest.raises(Conflict, match="referrers"):
             await two.service.renew(
                 renew_manifest(standing, None, 1, two.identity, (b"c" * 32,)), 5.0
             )
@@ -258,7 +258,7 @@ async def test_a_task_that_was_renewed_in_time_is_not_deleted(autojump_clock: Mo
         again = renew_manifest(standing, None, 1, two.identity, force=True)
         await two.service.renew(again, 5.0)
         tombstone = sign_tombstone(standing, one.identity, policy_number=0, deleted_at=0)
-        with pytest.raises(Conflict, match="changed"):
+        with pytest.raises(Conflict, match="modified"):
             await one.service.delete(tombstone, 5.0, seen)
         renewed = await one.service.read(layer.task_id, timeout_s=5.0)
         assert renewed is not None

@@ -131,10 +131,10 @@ async def test_schedulers_that_are_gone_are_replaced(autojump_clock: MockClock) 
     [
         (request(ends_at=NOW - 1), {}, "ended"),
         (request(key=NEWCOMER), {}, "not valid"),
-        (request(cluster=bytes(32)), {}, "another cluster"),
+        (request(cluster=bytes(32)), {}, "different cluster"),
         (request(), {"closed_invites": [b"12345"]}, "revoked"),
         (request(), {"revoked_nodes": [NEWCOMER.node_id]}, "revoked"),
-        (request(), {"admission": "closed"}, "no new nodes"),
+        (request(), {"admission": "closed"}, "closed to new nodes"),
     ],
 )
 async def test_a_refused_newcomer_hears_why(

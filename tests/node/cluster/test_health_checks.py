@@ -56,7 +56,7 @@ def test_an_import_on_a_node_that_nobody_can_dial_warns() -> None:
             request = importing(path, "f")
             done = await world.run_on(name, partial(SimNode.import_file, request=request))
             assert len(done.warnings) == expected
-        assert "no other node can connect to this one at 10.0.0.4:9" in done.warnings[0]
+        assert "cannot connect to this node at 10.0.0.4:9" in done.warnings[0]
 
     in_cluster(test)
 

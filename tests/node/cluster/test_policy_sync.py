@@ -179,7 +179,7 @@ async def test_a_recovery_that_is_refused_changes_nothing(
 ) -> None:
     async with schedulers(Switchboard(), running=(0, 1)) as (one, two, _three):
         known = one.trust.version
-        with pytest.raises(NotPermitted, match="has to stay"):
+        with pytest.raises(NotPermitted, match="cannot revoke this node"):
             await one.rotate_signing_key(new_key(one), revoked_nodes=[node_id(0)])
         with pytest.raises(UsageError, match="revocations"):
             await one.rotate_signing_key(
@@ -192,7 +192,7 @@ async def test_a_recovery_that_is_refused_changes_nothing(
             await one.rotate_signing_key(new_key(one), revoked_nodes=())
         assert two.credentials is not None
         two.credentials = two.credentials._replace(roles=("peer",))
-        with pytest.raises(NotPermitted, match="no scheduler"):
+        with pytest.raises(NotPermitted, match="not a scheduler"):
             await two.rotate_signing_key(new_key(two), revoked_nodes=())
         assert one.trust.version == two.trust.version == known
         assert one.authority.signing_key.seed == CLUSTER.authority.signing_key.seed
