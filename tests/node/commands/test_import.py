@@ -582,7 +582,7 @@ def test_an_import_finds_out_that_the_standing_record_lies(monkeypatch: pytest.M
             lying.setattr(IngestResult, "digest", f"blake3:{blake3(right).hexdigest()}")
             await world.run_on("n0", lambda node: node.import_file(importing(path, "model")))
         mine = world.machines["n1"].put_file("right", right)
-        with pytest.raises(IntegrityError, match="incorrect digest"):
+        with pytest.raises(IntegrityError, match="made a false statement"):
             await world.run_on("n1", lambda node: node.import_file(importing(mine, "model")))
         assert world.node("n1").services.store.tasks() == []
 
