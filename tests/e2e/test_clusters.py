@@ -191,7 +191,7 @@ def test_a_copied_home_gets_a_new_key_and_joins_again(tmp_path: Path) -> None:
         shutil.copytree(original.home.path, copy.home.path, dirs_exist_ok=True)
         call(original, "node", "start")
         copy.home.key_path.unlink()
-        assert " join " in call(copy, "node", "start", exit_code=10)
+        assert "cluster invite" in call(copy, "node", "start", exit_code=10)
         assert call(copy, "join", made["code"])["members"] == 3
         for node in (founder, original, copy):
             call(node, "node", "stop")

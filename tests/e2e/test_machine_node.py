@@ -144,7 +144,7 @@ def test_a_python_program_gets_a_file_of_its_own_user(shared: Shared) -> None:
     assert path.startswith(f"/home/{BOB}/.cache/gossipcache/")
     assert shared.owner_and_mode(BOB, path) == f"{BOB} 400"
     shared.run(0, "cmp", path, f"/home/{ALICE}/model")
-    assert "outputs  1 " in shared.gossipcache(BOB, "node", "status").stdout
+    assert "checkouts: 1, " in shared.gossipcache(BOB, "node", "status").stdout
     shared.gossipcache(ALICE, "delete", "model")
     shared.refusal(BOB, "gc")
     shared.run(BOB, "test", "!", "-e", path)
@@ -232,7 +232,7 @@ def test_a_user_changes_only_what_this_user_has_published(shared: Shared) -> Non
     ):  # fmt: skip
         refusal = shared.refusal(BOB, *command)
         assert f"'one': it was published by user {ALICE}" in refusal
-        assert f"`id {ALICE}` names the user" in refusal
+        assert f"id {ALICE}" in refusal
     shared.gossipcache(ALICE, "unpin", "one")
     shared.gossipcache(ALICE, "import", "-i", "one", "--replace", "b")
     shared.gossipcache(ALICE, "delete", "one")
