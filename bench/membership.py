@@ -100,8 +100,8 @@ def measure_join_storm(job: Job) -> Report:
             views.wait_until_listening(names)
             views.wait_until_converged(names)
             last_s = views.last_change_s(names, names)
-            durations_s.append(max(0.0, last_s - max(views.up_s.values())))
-            since_start.append(last_s - min(views.up_s.values()))
+            durations_s.append(max(0.0, last_s - max(views.started_at_s.values())))
+            since_start.append(last_s - min(views.started_at_s.values()))
             job.log(f"converged {durations_s[-1]:.2f} s after the last node started")
     return Report(
         [

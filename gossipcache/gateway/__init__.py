@@ -1,1 +1,6 @@
-"""One HTTP server, and the protocols of other tools: plain HTTP, OCI registries."""
+"""Serve the cache to existing tools over their own HTTP protocols.
+
+Start with `server`, which authorizes each request and routes it to a front end: `webdav`, `oci`,
+`s3` or `huggingface`. `frontend` explains how to add one. All front ends store their data through
+`objects`.
+"""

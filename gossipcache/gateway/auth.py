@@ -1,13 +1,8 @@
-"""Who may use the gateways.
+"""Authenticate and authorize gateway requests.
 
-A careful user wants no open door. So there are two ways only:
-
-- Without a file of tokens the gateway listens on loopback only. Every user of this machine may then
-  read and write, as with a registry or a build cache on `localhost`.
-- With a file, each request needs one of its tokens, also on loopback. A file that is missing or
-  empty is an error, and never means "everybody".
-
-Web pages of other sites cannot use the gateway through a browser in either case.
+Without a token file, the gateway listens only on loopback and every local user may read and write.
+With one, every request needs a token, even on loopback. A missing or empty file is an error and
+never grants access. Cross-site browser requests are rejected in both modes.
 """
 
 from __future__ import annotations
@@ -23,7 +18,7 @@ from gossipcache.httpd.exchange import HttpRequest
 from gossipcache.model.ids import Address
 
 Right = Literal["read", "write", "admin"]
-"""Each right includes those before it. `admin` is for what changes the node itself."""
+"""Each permission includes the preceding ones. `admin` allows changes to the node itself."""
 RIGHTS: tuple[Right, ...] = get_args(Right)
 MIN_TOKEN_LENGTH = 16
 
@@ -38,7 +33,7 @@ def check_token_length(token: str, source: str) -> None:
 
 
 def read_tokens(text: str, name: str) -> tuple[tuple[Right, str], ...]:
-    """The tokens in a file `name` with lines such as `write TOKEN`. Raises `UsageError`."""
+    """Parse a token file with lines such as `write TOKEN`; raise `UsageError` if it is invalid."""
     tokens: list[tuple[Right, str]] = []
     for number, line in enumerate(text.splitlines(), 1):
         words = line.split()
@@ -47,22 +42,22 @@ def read_tokens(text: str, name: str) -> tuple[tuple[Right, str], ...]:
         right = next((right for right in RIGHTS if right == words[0]), None)
         if right is None or len(words) != 2 or not words[1].isascii():
             raise UsageError(
-                f"line {number} of {name} is not a right and a token",
-                "write `read TOKEN`, `write TOKEN` or `admin TOKEN`",
+                f"invalid line {number} in {name}: expected a permission and a token",
+                "use `read TOKEN`, `write TOKEN` or `admin TOKEN`",
             )
         check_token_length(words[1], f"line {number} of {name}")
         tokens.append((right, words[1]))
     if not tokens:
-        raise UsageError(f"{name} has no token", "write a line such as `write TOKEN`")
+        raise UsageError(f"invalid token file {name}: no tokens", "add a line `write TOKEN`")
     return tuple(tokens)
 
 
 class Access:
-    """Judges requests to the gateway at `address`. `tokens`: None if requests need none."""
+    """The access rules of the gateway at `address`; `tokens` is None if none are required."""
 
     def __init__(self, tokens: Sequence[tuple[Right, str]] | None, address: Address) -> None:
         self.tokens = tokens
-        """For signatures that are made with a token, as those of S3."""
+        """Public because S3 signatures and upload URLs use the tokens as secret keys."""
         self._address = address
 
     def check_site(self, request: HttpRequest, *, allow_links: bool = False) -> None:
@@ -73,7 +68,7 @@ class Access:
         check_same_origin(request, allow_links=allow_links)
 
     def right_of(self, request: HttpRequest) -> Right | None:
-        """What the token in the request allows. None: it has no valid token."""
+        """Return the permission that the request's token grants, or None without a valid token."""
         if self.tokens is None:
             return "write"
         scheme, _, given = request.headers.get("authorization", "").partition(" ")
@@ -85,7 +80,7 @@ class Access:
         return self.right_of_token(given)
 
     def right_of_token(self, given: str) -> Right | None:
-        """What a token allows. The time that this takes does not tell how much of it is right."""
+        """Return the permission that a token grants, comparing in constant time."""
         found = [
             right
             for right, token in self.tokens or ()
@@ -104,18 +99,21 @@ def has_credentials(request: HttpRequest) -> bool:
 def require_token(given: Right | None) -> Right:
     """Return `given`, or raise `Unauthenticated` if the request has no valid token."""
     if given is None:
-        raise Unauthenticated("the request has no valid token", "give a token as the password")
+        raise Unauthenticated("missing or invalid token", "pass a token as the password")
     return given
 
 
 def check_right(given: Right, needed: Right) -> None:
     """Raise `NotPermitted` if `given` does not include `needed`."""
     if RIGHTS.index(given) < RIGHTS.index(needed):
-        raise NotPermitted(f"this token is to {given}, not to {needed}", "use another token")
+        raise NotPermitted(
+            f"permission denied: the token grants {given} access, but {needed} is required",
+            "use another token",
+        )
 
 
 def _password(credentials: str) -> str:
-    """The password in the credentials of Basic authentication (RFC 7617)."""
+    """Extract the password from Basic credentials (RFC 7617)."""
     try:
         return a2b_base64(credentials).decode().partition(":")[2]
     except ValueError:

@@ -1,26 +1,22 @@
-"""What all protocols of the gateway share.
+"""The base class of gateway front ends.
 
-To add one, write a module with a subclass of `Dialect`, and name the first part of its paths in
-`gateway.server.DIALECTS`. The server checks the site and the token of each request. Then `answer`
-runs. Its errors are exceptions of `gossipcache.errors`, which `fail` puts into words that the tools
-know.
+To add a protocol, subclass `Frontend` and register its path prefix in `server.FRONTENDS`. The
+server checks the request's origin and token and then calls `handle_request`. A `GossipcacheError`
+is passed to `send_error`, which formats it for the protocol's clients.
 
-    class Notes(Dialect):
-        async def answer(self, exchange: Exchange) -> None:
+    class NotesFrontend(Frontend):
+        async def handle_request(self, exchange: Exchange) -> None:
             name = "/".join(exchange.request.path)
             if exchange.request.method == "PUT":
-                await self.store(name, await self.contents.receive(exchange))
+                await self.put_ref(name, await self.blobs.receive(exchange))
                 await exchange.respond(201, b"", [])
             else:
-                value = await self.names.get(name)
-                await self.contents.send(exchange, value.contents, value.etag, [])
+                value = await self.refs.get(name)
+                await self.blobs.send(exchange, value.contents, value.etag, [])
 
-- `self.names` says which content a path, key or tag has now (`Value`), and lists names.
-- `self.contents` takes and gives content by its `sha256:` digest. `begin_upload` is for content
-  that comes by several requests in order. Parts that come in any order are content of their own:
-  `Value.parts` puts them together without a copy.
-- `self.room` deletes content that no name has any more when room is needed. If content is needed by
-  other content, as layers by the manifest of an image, tell it by `note_need`.
+`refs` maps paths, keys and tags to blobs. `blobs` stores content by SHA-256 digest. `collector`
+deletes unreferenced blobs when space is needed, and must be told when one blob refers to another,
+as an image manifest does to its layers.
 """
 
 from __future__ import annotations
@@ -54,7 +50,7 @@ CHALLENGE = ("www-authenticate", 'Basic realm="gossipcache"')
 
 @dataclass(frozen=True)
 class Shared:
-    """What all dialects of a gateway use."""
+    """The services that all front ends of a gateway share."""
 
     node: Node
     access: Access
@@ -64,7 +60,7 @@ class Shared:
 
 
 class Dialect:
-    """One protocol."""
+    """A handler for one protocol."""
 
     allows_links = False
     """Whether other sites may link here; see `check_same_origin`."""
@@ -77,19 +73,19 @@ class Dialect:
         self.room = shared.room
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Runs what outlasts a request, until cancelled. Replace this if there is something."""
+        """Run background tasks until cancelled; there are none by default."""
         task_status.started()
 
     def needed_right(self, request: HttpRequest) -> Right:
-        """What the request needs. Replace this if a POST only reads."""
+        """Return the permission that the request requires, by default according to its method."""
         return "read" if request.method in READING else "write"
 
     def given_right(self, request: HttpRequest) -> Right | None:
-        """What the credentials of the request allow. Replace this if they are more than a token."""
+        """Return the permission that the request's credentials grant, if any."""
         return self.access.right_of(request)
 
     async def authenticate(self, exchange: Exchange) -> Right:
-        """Return what the request may do. Raises `Unauthenticated`; see `Exchange.authenticate`."""
+        """Return the granted permission, or raise `Unauthenticated`."""
         request = exchange.request
         return await exchange.authenticate(
             lambda: require_token(self.given_right(request)),
@@ -97,11 +93,11 @@ class Dialect:
         )
 
     async def answer(self, exchange: Exchange) -> None:
-        """Answers a request. Without a dialect of its own, a path leads nowhere."""
-        raise TaskNotFound(f"there is no /{exchange.request.path[0]} here", PATHS_HINT)
+        """Handle an authorized request; the default responds with 404."""
+        raise TaskNotFound(f"no such path: /{exchange.request.path[0]}", PATHS_HINT)
 
     async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
-        """Answers with an error. Nothing of the answer has been sent yet."""
+        """Send an error response, before any other part of the response has been sent."""
         headers = [("content-type", "text/plain; charset=utf-8"), *challenge(error)]
         await exchange.respond(status_for_error(error), f"{error}\n".encode(), headers)
 
@@ -115,7 +111,7 @@ class Dialect:
         metadata: dict[str, str] | None = None,
         instead_of: str | None = None,
     ) -> Value:
-        """Gives the name this content from now on, and returns its value. See `Names.put`."""
+        """Point a ref at `content` and return its metadata; see `Names.put`."""
         value = Value(
             digest=content.digest,
             size=content.size,
@@ -142,7 +138,7 @@ class Dialect:
             or names_etag(unwanted, etag)
             or (standing is not None and is_modified_since(since, standing.value))
         ):
-            raise PreconditionFailed(f"something else stands at /{cid}")
+            raise PreconditionFailed(f"precondition failed for /{cid}")
         return "none" if standing is None else standing.version
 
     def now(self) -> float:
@@ -151,8 +147,10 @@ class Dialect:
 
 
 def names_etag(header: str | None, etag: str | None) -> bool:
-    """Whether `If-Match` or `If-None-Match` names this ETag. None: there is no header or nothing
-    with an ETag. Some clients leave out the quotes."""
+    """Return whether an `If-Match` or `If-None-Match` header matches `etag`.
+
+    The result is False if either is None. Quotes are optional because some clients omit them.
+    """
     named = [one.strip().removeprefix("W/").strip('"') for one in (header or "").split(",")]
     return etag is not None and ("*" in named or etag.strip('"') in named)
 
@@ -167,9 +165,9 @@ def is_modified_since(header: str | None, value: Value) -> bool | None:
     with suppress(ValueError, OverflowError):
         if (date := parsedate_tz(header)) is not None:
             return int(value.modified_at) > mktime_tz(date)
-    raise UsageError(f"invalid date: {header!r}", "write it as Sun, 06 Nov 1994 08:49:37 GMT")
+    raise UsageError(f"invalid date: {header!r}", "use the form Sun, 06 Nov 1994 08:49:37 GMT")
 
 
 def challenge(error: GossipcacheError) -> Headers:
-    """The header that asks for a token, if one was missing."""
+    """Return a `WWW-Authenticate` header if `error` is an authentication failure."""
     return [CHALLENGE] if isinstance(error, Unauthenticated) else []

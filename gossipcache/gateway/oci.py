@@ -1,8 +1,8 @@
 """An OCI registry (OCI distribution specification 1.1), for skopeo, docker, podman and containerd.
 
-A tag is a name, `oci/REPOSITORY` with the tag. It names the content of a manifest, and this the
-content of the layers. Content belongs to no repository: what one has pushed, no other has to push.
-What refers to another manifest, such as a signature, also has a name under the digest of that one.
+A tag is a ref named `oci/REPOSITORY` that points to a manifest, which in turn refers to the layers.
+Blobs are shared by all repositories. A referrer, such as a signature, gets an additional ref under
+the digest of its subject.
 """
 
 from __future__ import annotations
@@ -37,18 +37,17 @@ from gossipcache.model.ids import derive_task_id
 JSON = ("content-type", "application/json")
 MAX_MANIFEST_BYTES = 4 * 2**20
 MAX_TAGS = 10_000
-"""Most tags in one list."""
 _REPOSITORY = re.compile(r"[a-z0-9]+([._-]+[a-z0-9]+)*(/[a-z0-9]+([._-]+[a-z0-9]+)*)*")
 _TAG = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}")
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 ARTIFACT_TYPE = "artifactType"
-"""The metadata of a referrer are its annotations and this."""
+"""The key under which a referrer's artifact type is stored next to its annotations."""
 _IMAGE = "application/vnd.oci.image.manifest.v1+json"
 _INDEX = "application/vnd.oci.image.index.v1+json"
 
 
 class RegistryError(GossipcacheError):
-    """An error with a code of the specification."""
+    """An error with an OCI error code."""
 
     def __init__(self, status: int, code: str, message: str, hint: str | None = None) -> None:
         super().__init__(message, hint)
@@ -57,43 +56,40 @@ class RegistryError(GossipcacheError):
 
 
 class _Descriptor(msgspec.Struct, rename="camel"):
-    """What a manifest says of other content."""
+    """An OCI content descriptor."""
 
     digest: str
     media_type: str = ""
     urls: list[str] = []
-    """The content is there, and need not be in the registry."""
+    """If set, the content is external and need not be in the registry."""
 
 
 class Manifest(msgspec.Struct, rename="camel"):
-    """The fields of a manifest or an index that matter here."""
+    """The fields that we use of an image manifest or index."""
 
     media_type: str = ""
     config: _Descriptor | None = None
     layers: list[_Descriptor] = []
     manifests: list[_Descriptor] | None = None
     subject: _Descriptor | None = None
-    """What this manifest is about."""
     artifact_type: str = ""
     annotations: dict[str, str] = {}
 
     @property
     def type(self) -> str:
-        """The media type."""
         return self.media_type or (_IMAGE if self.manifests is None else _INDEX)
 
     @property
     def needs(self) -> list[str]:
-        """The digests of all content that must be in the registry."""
+        """The digests of the blobs that must exist in the registry."""
         found = [*([self.config] if self.config else ()), *self.layers, *(self.manifests or ())]
         return list(dict.fromkeys(one.digest for one in found if not one.urls))
 
 
 class Registry(Dialect):
-    """`/v2/`."""
+    """The front end for `/v2/`."""
 
     async def answer(self, exchange: Exchange) -> None:
-        """Answers a request."""
         request = exchange.request
         match request.path[1:]:
             case ():
@@ -112,10 +108,10 @@ class Registry(Dialect):
             case (*parts, "tags", "list") if parts:
                 await self._list_tags(exchange, _repository(request, parts))
             case _:
-                raise TaskNotFound("the registry has no such path")
+                raise TaskNotFound("no such registry endpoint")
 
     async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
-        """Answers with an error as in the specification."""
+        """Send an error in the specification's JSON format."""
         status, code = status_for_error(error), "UNKNOWN"
         match error:
             case RegistryError():
@@ -165,13 +161,16 @@ class Registry(Dialect):
         await exchange.respond(200, data, headers)
 
     async def _put_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
-        """The tag moves only when all that the manifest needs is there. The client has seen some of
-        it there before, and sends it again if it has gone since."""
+        """Store a manifest, and move its tag only if every referenced blob exists.
+
+        A blob may have been collected since the client checked for it; the client then uploads it
+        again.
+        """
         data = await exchange.read_body(MAX_MANIFEST_BYTES)
         manifest = _read_manifest(data)
         digest = _digest(reference) if ":" in reference else None
         if digest is None and not _TAG.fullmatch(reference):
-            raise RegistryError(400, "MANIFEST_INVALID", f"{reference!r} cannot be a tag")
+            raise RegistryError(400, "MANIFEST_INVALID", f"invalid tag: {reference!r}")
         subject = None if manifest.subject is None else _digest(manifest.subject.digest)
         await self._check_all(manifest.needs, f"sha256:{hashlib.sha256(data).hexdigest()}")
         needed_by = () if digest else (derive_task_id(repository, reference),)
@@ -189,8 +188,8 @@ class Registry(Dialect):
         await exchange.respond(201, b"", headers)
 
     async def _check_all(self, digests: Sequence[str], manifest: str) -> None:
-        """Keeps all that `manifest` needs from being deleted. Raises `RegistryError` if some of it
-        is not there."""
+        """Register `manifest` as a referrer of its blobs; raise `RegistryError` if one is
+        missing."""
         found = await self.contents.find_all(map(_digest, digests))
         missing = [digest for digest in digests if digest not in found]
         try:
@@ -199,15 +198,15 @@ class Registry(Dialect):
             missing.append(error.message.partition(" ")[0])
         if missing:
             raise RegistryError(
-                404, "MANIFEST_BLOB_UNKNOWN", f"{missing[0]} is not here", "push it again"
+                404, "MANIFEST_BLOB_UNKNOWN", f"no such blob: {missing[0]}", "push it again"
             )
 
     async def _delete_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
-        """Deletes a tag, or a manifest with all its tags."""
+        """Delete a tag, or a manifest together with all its tags."""
         if ":" not in reference:
             if not await self.names.delete(repository, reference):
                 raise RegistryError(
-                    404, "MANIFEST_UNKNOWN", f"there is no tag {reference}", "check the tag"
+                    404, "MANIFEST_UNKNOWN", f"no such tag: {reference}", "check the tag"
                 )
             await exchange.respond(202, b"", [])
             return
@@ -224,14 +223,17 @@ class Registry(Dialect):
     async def _delete_content(
         self, exchange: Exchange, text: str, unknown: str, *, had_tags: bool = False
     ) -> None:
-        """Deletes content, unless other images need it. `had_tags`: this repository had tags for
-        the content, which are deleted by now. Then the answer is a success in any case."""
+        """Delete a blob unless other images use it.
+
+        With `had_tags`, the request has already deleted tags and succeeds either way.
+        """
         try:
             is_deleted = await self.room.release(_digest(text)) or had_tags
         except TaskNotFound as error:
             raise RegistryError(404, unknown, error.message) from error
         if not is_deleted:
-            raise RegistryError(405, "UNSUPPORTED", "other images need this", "delete these first")
+            message = "cannot delete the blob: other images use it"
+            raise RegistryError(405, "UNSUPPORTED", message, "delete those images first")
         await exchange.respond(202, b"", [])
 
     async def _note_referrer(
@@ -272,7 +274,7 @@ class Registry(Dialect):
         name, last = repository.partition("/")[2], query.get("last", "")
         tags = [tag async for tag, _ in self._tags(repository)]
         if not tags:
-            raise RegistryError(404, "NAME_UNKNOWN", f"there is no {name}", "push it")
+            raise RegistryError(404, "NAME_UNKNOWN", f"no such repository: {name}", "push it")
         later = [tag for tag in tags if tag > last]
         headers = [JSON]
         if 0 < count < len(later):
@@ -282,11 +284,11 @@ class Registry(Dialect):
         await exchange.respond(200, msgspec.json.encode(told), headers)
 
     async def _tags(self, repository: str) -> AsyncGenerator[tuple[str, str], None]:
-        """The tags of a repository with the digests of their manifests, in order."""
+        """Yield each tag of a repository with its manifest digest, in sorted order."""
         async with aclosing(self.names.entries(repository)) as entries:
             async for entry in entries:
                 if entry.cid != repository:
-                    return  # These repositories have longer names.
+                    return  # The remaining entries belong to repositories with longer names.
                 if entry.value is not None:
                     yield entry.tag, entry.value.digest  # noqa: ASYNC119 (no cancel scope)
 
@@ -301,9 +303,10 @@ class Registry(Dialect):
         digest = _digest(text)
         content = await self.contents.find(digest)
         if content is None:
-            raise RegistryError(404, "BLOB_UNKNOWN", f"there is no {digest}", "push it")
+            raise RegistryError(404, "BLOB_UNKNOWN", f"no such blob: {digest}", "push it")
         if exchange.request.method == "HEAD":
-            await self.room.expect_name(digest)  # The client will not send this layer.
+            # The client will skip this layer, so protect it until the manifest arrives.
+            await self.room.expect_name(digest)
         headers = [("content-type", OCTETS), ("docker-content-digest", digest)]
         await self.contents.send(exchange, [content], f'"{digest}"', headers)
 
@@ -353,7 +356,7 @@ class Registry(Dialect):
 
 
 def _referrers(repository: str, subject: str) -> str:
-    """The cid of all that refers to `subject`. Its tags are their digests."""
+    """Return the cid that lists the referrers of `subject`, tagged by their digests."""
     return f"oci-referrers/{repository.partition('/')[2]}@{subject}"
 
 
@@ -377,12 +380,15 @@ async def _tell_progress(exchange: Exchange, repository: str, upload: Upload, st
 
 
 def _repository(request: HttpRequest, parts: Sequence[str]) -> str:
-    """The cid of a repository. A mirror of containerd is asked with the name of the registry that
-    it mirrors (`?ns=docker.io`). Without this name two registries would be mixed up."""
+    """Return the cid of a repository.
+
+    containerd names the mirrored registry in the query (`?ns=docker.io`). We include it so that
+    equal names in different registries do not collide.
+    """
     name = "/".join(parts)
     if not _REPOSITORY.fullmatch(name):
         raise RegistryError(
-            400, "NAME_INVALID", f"{name!r} cannot be a repository", "use small letters"
+            400, "NAME_INVALID", f"invalid repository name: {name!r}", "use lowercase letters"
         )
     mirrored = request.query.get("ns", "")
     return f"oci/{mirrored}/{name}" if mirrored else f"oci/{name}"
@@ -390,7 +396,7 @@ def _repository(request: HttpRequest, parts: Sequence[str]) -> str:
 
 def _digest(text: str) -> str:
     if not _DIGEST.fullmatch(text):
-        raise RegistryError(400, "DIGEST_INVALID", f"{text!r} is no SHA-256", "use sha256:…")
+        raise RegistryError(400, "DIGEST_INVALID", f"invalid digest: {text!r}", "use sha256:…")
     return text
 
 
@@ -398,8 +404,8 @@ def _read_manifest(data: bytes) -> Manifest:
     try:
         return decode_json(data, Manifest)
     except msgspec.DecodeError as error:
-        raise RegistryError(400, "MANIFEST_INVALID", f"this is no manifest ({error})") from error
+        raise RegistryError(400, "MANIFEST_INVALID", f"invalid manifest: {error}") from error
 
 
 def _unsupported(request: HttpRequest) -> RegistryError:
-    return RegistryError(405, "UNSUPPORTED", f"{request.method} is not possible here")
+    return RegistryError(405, "UNSUPPORTED", f"method not allowed: {request.method}")

@@ -1,4 +1,4 @@
-"""The gateway: one port for all foreign protocols."""
+"""Authorize gateway requests and route them to the front ends."""
 
 from __future__ import annotations
 
@@ -27,14 +27,16 @@ DIALECTS: dict[str, type[Dialect]] = {
     "s3": S3,
     "": Hub,
 }
-"""By the first part of the path. "" is for all other paths."""
+"""Keyed by the first path segment; "" is the fallback."""
 
 MakeDialect = Callable[[Shared], Dialect]
 
 
 class Gateway:
-    """Answers the requests of foreign tools for `node`, at `address`. `tokens`: see `Access`.
-    `more`: other dialects, as in `DIALECTS`."""
+    """The request handler for a node's gateway port.
+
+    `extra_frontends` adds to `FRONTENDS`; the daemon uses it for the web console.
+    """
 
     def __init__(
         self,
@@ -55,7 +57,7 @@ class Gateway:
         self._unknown = Dialect(shared)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Runs what outlasts a request. Call this before `answer`."""
+        """Run the background tasks, which must have started before the first request."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._contents.run)
             for dialect in self._dialects.values():
@@ -63,7 +65,7 @@ class Gateway:
             task_status.started()
 
     async def answer(self, exchange: Exchange) -> None:
-        """Answers one request. Its `GossipcacheError` is then answered by `fail`."""
+        """Handle one request; the HTTP server passes any `GossipcacheError` to `send_error`."""
         request = exchange.request
         dialect = self._dialect(request)
         self._access.check_site(request, allow_links=dialect.allows_links)
@@ -71,9 +73,9 @@ class Gateway:
         await dialect.answer(exchange)
 
     async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
-        """Answers with `error`. An answer that has begun is broken off, unless it is in lines."""
+        """Send an error response, or abort the connection if it is too late for that."""
         if exchange.response_started and not exchange.is_ndjson:
-            raise trio.BrokenResourceError("the answer had begun")
+            raise trio.BrokenResourceError("the response has already started")
         await self._dialect(exchange.request).fail(exchange, error)
 
     def _dialect(self, request: HttpRequest) -> Dialect:

@@ -1,7 +1,7 @@
-"""Plain HTTP and a little WebDAV, for curl, pip and build caches.
+"""Plain HTTP and a subset of WebDAV, for curl, pip and build caches.
 
-`/cache/PATH` is the file that was put there last, and `/cache/cas/SHA256` content itself. Folders
-are not stored: a folder is there if a file is in it, or if its path ends with a slash.
+`/cache/PATH` is a mutable file and `/cache/cas/SHA256` is content-addressed. Directories are
+implicit: one exists if it contains a file, or if the request path ends with a slash.
 """
 
 from __future__ import annotations
@@ -24,12 +24,11 @@ _HEX = frozenset("0123456789abcdef")
 
 
 class PlainHttp(Dialect):
-    """`/cache/`."""
+    """The front end for `/cache/`."""
 
     allows_links = True
 
     async def answer(self, exchange: Exchange) -> None:
-        """Answers a request."""
         request = exchange.request
         cid = "/".join(request.path)
         digest = _digest_in(request.path)
@@ -63,7 +62,7 @@ class PlainHttp(Dialect):
     async def _send_content(self, exchange: Exchange, digest: str) -> None:
         content = await self.contents.find(digest)
         if content is None:
-            raise TaskNotFound(f"there is no content {digest}")
+            raise TaskNotFound(f"no such blob: {digest}")
         kind = [("content-type", OCTETS)]
         await self.contents.send(exchange, [content], f'"{digest}"', kind)
 
@@ -91,7 +90,7 @@ class PlainHttp(Dialect):
         value = await self.store(cid, content, kind=kind, instead_of=instead_of)
         await exchange.respond(201, b"", [("etag", value.etag)])
 
-    # Folders
+    # Directories
 
     async def _is_folder(self, cid: str) -> bool:
         async for _ in self.names.entries(cid + "/", delimiter="/"):
@@ -99,7 +98,7 @@ class PlainHttp(Dialect):
         return False
 
     async def _send_folder(self, exchange: Exchange, folder: str) -> None:
-        """A list of links, which `pip install --find-links` reads too."""
+        """Send an HTML index, which also works with `pip install --find-links`."""
         lines = [f"<!DOCTYPE html><title>/{escape(folder)}</title><h1>/{escape(folder)}</h1><pre>"]
         async for entry in self.names.entries(folder, delimiter="/"):
             name, about = entry.cid[len(folder) :], ""
@@ -109,7 +108,7 @@ class PlainHttp(Dialect):
         await exchange.respond(200, "\n".join([*lines, "</pre>", ""]).encode(), [HTML])
 
     async def _describe(self, exchange: Exchange, cid: str) -> None:
-        """PROPFIND (RFC 4918, 9.1). What the client asks for in XML is not read: it gets all."""
+        """Handle PROPFIND (RFC 4918, 9.1), always returning all properties."""
         found = None if exchange.request.has_trailing_slash else await self.names.find(cid)
         rows = []
         if found is not None:
@@ -130,7 +129,7 @@ def _properties(entry: Entry) -> str:
     if value is None:
         about = "<D:resourcetype><D:collection/></D:resourcetype>"
     else:
-        # XML has no control characters, and one of them would spoil the whole list.
+        # A single control character would make the whole XML document invalid.
         kind = value.type if value.type.isprintable() else OCTETS
         about = (
             f"<D:resourcetype/><D:getcontentlength>{value.size}</D:getcontentlength>"
@@ -145,7 +144,7 @@ def _properties(entry: Entry) -> str:
 
 
 def _digest_in(path: tuple[str, ...]) -> str | None:
-    """The digest in `/cache/cas/SHA256`. None: it is another path."""
+    """Return the digest in a `/cache/cas/SHA256` path, or None for any other path."""
     is_content = path[1:-1] == ("cas",) and len(path[-1]) == 64 and _HEX.issuperset(path[-1])
     return f"sha256:{path[-1]}" if is_content else None
 
@@ -159,4 +158,4 @@ def _date(value: Value) -> str:
 
 
 def _missing(cid: str) -> GossipcacheError:
-    return TaskNotFound(f"there is no /{cid}", "put a file there first")
+    return TaskNotFound(f"no such file: /{cid}", "check the path")

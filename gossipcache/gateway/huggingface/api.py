@@ -1,10 +1,10 @@
-"""The Hugging Face Hub, for `hf`, huggingface_hub and all that uses them.
+"""The Hugging Face Hub API, as used by `hf` and `huggingface_hub`.
 
-A revision, such as the branch `main` or the id of a commit, is a name: `hub/models/ID` with the
-revision as tag. Its content is a `Commit`, which lists the files. So readers of a branch get the
-files of one commit, and a new commit stores only what has changed.
+Each revision (a branch, tag or commit id) is a ref named `hub/models/ID`, with the revision as its
+tag. It points to a `Commit`, which lists the files. Readers of a branch therefore see a consistent
+snapshot, and a new commit stores only the files that changed.
 
-Small files come inside a commit. Others come before it by Git LFS, under their digest.
+Small files are sent inline with the commit. Large ones are uploaded beforehand through Git LFS.
 """
 
 from __future__ import annotations
@@ -73,34 +73,27 @@ from gossipcache.system.filesystem import Buffer
 
 JSON = ("content-type", "application/json; charset=utf-8")
 MAX_LINE_BYTES = 2 * MAX_BATCHED_FILE_BYTES
-"""Of a commit. A line has a small file in base64."""
+"""A line of a commit request can hold one small file in base64."""
 BATCH_BYTES = 16 * 2**20
-"""Small files that are stored together."""
 MAX_ERROR_BYTES = 1000
-"""Of the text of an error in a header."""
 MAX_REQUEST_BYTES = 8 * 2**20
-"""Of a request that asks for files by their paths."""
 MAX_FILES = 100_000
-"""In a commit. It can also have as many folders."""
+"""Applies separately to the files and to the directories of a commit."""
 MAX_COMMIT_BYTES = 32 * 2**20
 MANY_FILES = 500
-"""The event loop does not go through more of them."""
+"""Commits with more files are processed in a worker thread."""
 PAGE = 5000
-"""Files in one answer."""
 MAX_HISTORY = 100
-"""Commits in one answer."""
 KEPT_COMMITS = 16
 KEPT_FILES = 200_000
-"""Of all commits in memory."""
 UPLOAD_LINK_S = 24 * 3600
-"""How long the link for an upload is valid."""
 _KINDS = ("models", "datasets", "spaces")
 _VERB = re.compile(
     "branch|commits?|info|paths-info|preupload|refs|resolve|revision|tag|tree|xet-write-token"
 )
-"""What can stand behind the id of a repository."""
+"""The path segments that can follow a repository id."""
 _NOT_OWNERS = frozenset(("api", "cache", "datasets", "lfs", "s3", "spaces", "v2"))
-"""Paths of other protocols. So no owner of models can have these names."""
+"""Path prefixes that would be ambiguous as the owner of a model."""
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,95}")
 _COMMIT_ID = re.compile(r"[0-9a-f]{40}")
 _SHA256 = re.compile(r"[0-9a-f]{64}")
@@ -110,38 +103,35 @@ RefKind = Literal["heads", "tags"]
 
 
 class _Saved(NamedTuple):
-    """A commit that is stored."""
-
     id: str
     content: Content
 
 
 class Hub(Dialect):
-    """All paths that no other dialect has: the clients want an address without a path."""
+    """The fallback front end, because Hub clients require an endpoint without a path prefix."""
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
         self._commits: dict[str, Commit] = {}
-        """Those that were read last, by digest."""
+        """LRU cache of decoded commits, by digest."""
         address = shared.node.services.config.gateway.hub_origin
         self._mirror = Mirror(shared, None if address is None else Origin(address))
         self._long_work = trio.Lock()
         self._committing: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
-        """By repository."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Runs downloads from the origin."""
+        """Run the mirror's upstream requests."""
         await self._mirror.run(task_status=task_status)
 
     def needed_right(self, request: HttpRequest) -> Right:
-        """Asking for files by their paths is a POST too."""
-        with suppress(TaskNotFound):  # A repository can have the name of this verb too.
+        """Treat `paths-info` as a read although it is a POST."""
+        with suppress(TaskNotFound):  # The path may not name a repository.
             if request.method == "POST" and _read_path(request)[1] == "paths-info":
                 return "read"
         return super().needed_right(request)
 
     def given_right(self, request: HttpRequest) -> Right | None:
-        """Clients upload content without their token. So the link is signed with it."""
+        """Also accept signed upload URLs, because clients send no token with LFS uploads."""
         is_upload = request.method == "PUT" and request.path[0] == "lfs" and len(request.path) == 2
         if not is_upload or self.access.tokens is None:
             return super().given_right(request)
@@ -158,7 +148,6 @@ class Hub(Dialect):
         return rights[0] if rights else None
 
     async def answer(self, exchange: Exchange) -> None:
-        """Answers a request."""
         request = exchange.request
         match request.method, *request.path:
             case "GET", "api", "whoami-v2":
@@ -178,7 +167,7 @@ class Hub(Dialect):
     async def _answer_about(
         self, exchange: Exchange, repository: Repository, verb: str, rest: Sequence[str]
     ) -> None:
-        """Answers a request with a repository in its path. `rest` follows the verb."""
+        """Dispatch a request for one repository; `rest` holds the segments after the action."""
         revision, path = rest[0] if rest else MAIN, "/".join(rest[1:])
         match exchange.request.method, verb:
             case "GET" | "HEAD", "resolve":
@@ -211,14 +200,16 @@ class Hub(Dialect):
                     raise _no_revision(repository, revision)
                 await exchange.respond(200, b"", [])
             case "GET", "xet-write-token":
-                # Such a client shows nothing but the address of the error.
+                # The client's error shows only the URL, so we put the instructions there.
                 link = "/set-HF_HUB_DISABLE_XET=1-to-upload-files-of-this-size"
                 await exchange.respond(307, b"", [("location", link)])
             case method, _:
-                raise TaskNotFound(f"there is no {method} {exchange.request.target}", PATHS_HINT)
+                raise TaskNotFound(
+                    f"no such endpoint: {method} {exchange.request.target}", PATHS_HINT
+                )
 
     async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
-        """Answers with an error. The clients tell errors apart by a header."""
+        """Send an error, with the headers by which Hub clients classify it."""
         text = str(error)
         line = text.encode("ascii", "replace").decode().replace("\n", " ")[:MAX_ERROR_BYTES]
         headers = [JSON, ("x-error-message", line), *challenge(error)]
@@ -231,16 +222,16 @@ class Hub(Dialect):
     # Reading
 
     async def _commit(self, repository: Repository, revision: str) -> Commit:
-        """The commit that a revision is now. Raises `NotInHub`."""
+        """Return the commit that a revision points to, or raise `HubNotFound`."""
         return await self._read_commit((await self._find(repository, revision)).value)
 
     async def _find(self, repository: Repository, revision: str) -> Revision:
-        """What stands under the name of a revision. Raises `NotInHub`."""
+        """Resolve a revision, or raise `HubNotFound`."""
         if (found := await self._mirror.resolve(repository, revision)) is not None:
             return found
         if revision != MAIN and await self.names.find(repository.cid, MAIN) is not None:
             raise _no_revision(repository, revision)
-        raise NotInHub("RepoNotFound", f"there is no {repository.path}", "upload it first")
+        raise NotInHub("RepoNotFound", f"no such repository: {repository.path}", "upload it first")
 
     async def _read_commit(self, value: Value) -> Commit:
         commit = self._commits.pop(value.digest, None)
@@ -262,8 +253,10 @@ class Hub(Dialect):
         return commit
 
     async def _aside(self, work: Callable[[], T], *, is_long: bool) -> T:
-        """The result of `work` on a commit. Long work is done in a thread, and only one at a time:
-        the node has other users, and has to answer other nodes."""
+        """Run `work`, in a worker thread if it is long, so that the event loop stays responsive.
+
+        Long jobs run one at a time, because they compete with the event loop for the GIL.
+        """
         if not is_long:
             return work()
         async with self._long_work:
@@ -272,7 +265,7 @@ class Hub(Dialect):
     async def _reply_aside(
         self, exchange: Exchange, commit: Commit, tell: Callable[[], object]
     ) -> None:
-        """Answers with what `tell` says of a commit."""
+        """Respond with JSON that is built, possibly in a worker thread, from a commit."""
         told = await self._aside(
             lambda: msgspec.json.encode(tell()), is_long=len(commit.files) > MANY_FILES
         )
@@ -300,7 +293,7 @@ class Hub(Dialect):
     async def _send_tree(
         self, exchange: Exchange, repository: Repository, revision: str, folder: str
     ) -> None:
-        """The files and folders in a folder, page by page."""
+        """Send one page of a directory listing."""
         request = exchange.request
         commit = await self._commit(repository, revision)
         start = request.query.get("cursor", "")
@@ -327,7 +320,7 @@ class Hub(Dialect):
     async def _send_entries(
         self, exchange: Exchange, repository: Repository, revision: str
     ) -> None:
-        """The files and folders with the paths in the request. Missing ones are left out."""
+        """Send the entries for the requested paths, omitting those that do not exist."""
         data = await exchange.read_body(MAX_REQUEST_BYTES)
         if exchange.request.headers.get("content-type", "").startswith("application/json"):
             wanted = _decode(data, _Wanted)
@@ -391,26 +384,26 @@ class Hub(Dialect):
         link = {"url": f"{_endpoint(exchange.request)}/{repository.path}"}
         if await self.names.find(repository.cid, MAIN) is None:
             first = await self._save(repository, Commit({}, "initial commit", self._date()))
-            with suppress(PreconditionFailed):  # Another client was faster.
+            with suppress(PreconditionFailed):  # Another client created it concurrently.
                 await self._point(repository, MAIN, first, instead_of="none")
                 await _reply(exchange, link)
                 return
-        # Clients that do not mind read the link here too.
-        told = {"error": f"{repository.path} exists already"} | link
+        # Clients that pass exist_ok=True read the URL from this response.
+        told = {"error": f"{repository.path} already exists"} | link
         await exchange.respond(409, msgspec.json.encode(told), [JSON])
 
     async def _delete(self, exchange: Exchange) -> None:
-        """Deletes all names of a repository. Other repositories can have the same files."""
+        """Delete a repository's refs, but not its blobs, which other repositories may share."""
         repository = _decode(await exchange.read_body(), _Naming).repository
         await self._commit(repository, MAIN)
-        # `main` goes last: without it, nobody could delete what is left after a failure.
+        # Delete `main` last, so that the deletion can be retried after a failure.
         names = [name async for name in self._revisions(repository)]
         for name in sorted(names, key=MAIN.__eq__):
             await self.names.delete(repository.cid, name)
         await exchange.respond(200, b"", [])
 
     async def _plan_upload(self, exchange: Exchange, repository: Repository, revision: str) -> None:
-        """Says which files the client should put into its commit, and what is there already."""
+        """Tell the client which files to send inline and which already exist."""
         plan = _decode(await exchange.read_body(MAX_REQUEST_BYTES), _Plan)
         commit = await self._commit(repository, revision)
         answers = []
@@ -425,7 +418,7 @@ class Hub(Dialect):
         await _reply(exchange, {"files": answers})
 
     async def _plan_lfs(self, exchange: Exchange) -> None:
-        """Says where the client should put which content (the batch API of Git LFS)."""
+        """Return upload URLs for the missing objects (Git LFS batch API)."""
         batch = _decode(await exchange.read_body(MAX_REQUEST_BYTES), _LfsBatch)
         found = await self.contents.find_all(f"sha256:{one.oid}" for one in batch.objects)
         answers: list[dict[str, Any]] = []
@@ -449,7 +442,7 @@ class Hub(Dialect):
         self, exchange: Exchange, repository: Repository, revision: str
     ) -> None:
         if "create_pr" in exchange.request.query or _COMMIT_ID.fullmatch(revision):
-            raise UsageError("a commit can only go to a branch", "name a branch, such as main")
+            raise UsageError("cannot commit: the target must be a branch", "use a branch like main")
         await self._mirror.check_upload(repository)
         changes = _Changes()
         async with aclosing(exchange.iter_body()) as body, aclosing(_lines(body)) as lines:
@@ -463,10 +456,11 @@ class Hub(Dialect):
         found = await self.contents.find_all(changes.large.values())
         for path, digest in changes.large.items():
             if digest not in found:
-                raise UsageError(f"the content of {path!r} is not here", "upload it again")
+                raise UsageError(
+                    f"cannot commit {path!r}: its content is missing", "upload it again"
+                )
             changes.files[path] = File(found[digest].size, digest)
-        # One commit at a time. Of several at once only the first would succeed, and the others
-        # would have to begin again.
+        # Serialize commits, because all but one of several concurrent ones would have to retry.
         async with self._committing.setdefault(repository.cid, trio.Lock()):
             commit_id = await self._add_commit(repository, revision, changes)
         link = f"{_endpoint(exchange.request)}/{repository.path}/commit/{commit_id}"
@@ -480,8 +474,11 @@ class Hub(Dialect):
             changes.files[path] = File(content.size, content.digest, git_id_of(data))
 
     async def _add_commit(self, repository: Repository, branch: str, changes: _Changes) -> str:
-        """Makes a commit, and returns its id. If another commit comes first, this one follows it,
-        unless the client wants a certain parent. Then it raises `PreconditionFailed`."""
+        """Add a commit to a branch and return its id, rebasing over concurrent commits.
+
+        Raises:
+            PreconditionFailed: The client named a parent that is no longer the branch's head.
+        """
         while True:
             standing = await self._find(repository, branch)
             if standing.version is None:
@@ -515,20 +512,20 @@ class Hub(Dialect):
     async def _add_revision(
         self, exchange: Exchange, repository: Repository, name: str, start: str, kind: RefKind
     ) -> None:
-        """Gives another name to the commit at `start`."""
+        """Create a branch or tag at the revision `start`."""
         if _COMMIT_ID.fullmatch(name):
-            raise UsageError("40 hex digits name a commit", "use another name")
+            raise UsageError("invalid revision name: it looks like a commit id", "use another name")
         await self._mirror.check_upload(repository)
         value = (await self._find(repository, start)).value
         saved = _Saved(value.metadata["commit"], value.contents[0])
         try:
             await self._point(repository, name, saved, kind, instead_of="none")
         except PreconditionFailed as error:
-            raise Conflict(f"there is a revision {name!r} already", "use another name") from error
+            raise Conflict(f"revision {name!r} already exists", "use another name") from error
         await exchange.respond(200, b"", [])
 
     async def _save(self, repository: Repository, commit: Commit) -> _Saved:
-        """Stores a commit, and names it by its id."""
+        """Store a commit and create the ref for its id."""
         is_long = len(commit.files) > MANY_FILES
         commit_id, data = await self._aside(partial(write_commit, commit), is_long=is_long)
         if len(data) > MAX_COMMIT_BYTES:
@@ -554,7 +551,7 @@ class Hub(Dialect):
         *,
         instead_of: str | None = None,
     ) -> None:
-        """Makes a revision lead to a commit from now on. See `Names.put`."""
+        """Point a revision at a commit; see `Names.put`."""
         metadata = {"commit": saved.id, "kind": kind}
         await self.store(
             repository.cid,
@@ -566,7 +563,7 @@ class Hub(Dialect):
         )
 
 
-# What the clients send
+# Request bodies
 
 
 class _Wanted(msgspec.Struct):
@@ -575,8 +572,6 @@ class _Wanted(msgspec.Struct):
 
 
 class _Naming(msgspec.Struct):
-    """Names a repository."""
-
     name: str
     organization: str | None = None
     type: Literal["model", "dataset", "space"] | None = None
@@ -587,7 +582,7 @@ class _Naming(msgspec.Struct):
         kind = f"{self.type or 'model'}s"
         is_free = kind != "models" or parts[0] not in _NOT_OWNERS
         if not all(map(_NAME.fullmatch, parts)) or not is_free:
-            raise UsageError(f"{'/'.join(parts)!r} cannot be a repository", "use another name")
+            raise UsageError(f"invalid repository name: {'/'.join(parts)!r}", "use another name")
         return Repository(kind, "/".join(parts))
 
 
@@ -618,11 +613,10 @@ class _Tag(msgspec.Struct):
 
 
 class _Fields(msgspec.Struct, rename="camel"):
-    """What a line of a commit can have."""
+    """The union of the fields of all kinds of commit line."""
 
     path: str = ""
     content: bytes = b""
-    """In base64."""
     oid: str = ""
     summary: str = ""
     parent_commit: str = ""
@@ -634,25 +628,25 @@ class _Line(msgspec.Struct):
 
 
 class _Changes:
-    """What a commit changes."""
+    """The changes that a commit request describes."""
 
     def __init__(self) -> None:
         self.title = ""
         self.parent = ""
-        """The id of the commit that must come before; "" for any."""
+        """The required parent commit, or "" for any."""
         self.files: dict[str, File] = {}
         self.large: dict[str, str] = {}
-        """The digests of the files that have come by Git LFS."""
+        """Digests of the files uploaded through Git LFS, by path."""
         self.small: dict[str, bytes] = {}
-        """Files that are not stored yet."""
+        """Inline files that have not been stored yet, by path."""
         self.small_bytes = 0
         self._deleted: set[str] = set()
         self._deleted_folders: set[str] = set()
         self.count = 0
-        """Of the files and folders that it names."""
+        """Number of files and directories that the request has named."""
 
     def note(self, line: _Line) -> None:
-        """Adds what a line says. Raises `UsageError`."""
+        """Record one line of the request; raise `UsageError` if it is invalid."""
         value = line.value
         if line.key == "header":
             self.title, self.parent = value.summary, value.parent_commit
@@ -674,7 +668,7 @@ class _Changes:
             raise _too_many()
 
     def applied(self, files: Mapping[str, File]) -> dict[str, File]:
-        """The files after the commit, if these were there before it. Raises `UsageError`."""
+        """Return `files` with the changes applied; raise `UsageError` if the result is invalid."""
         kept = {
             path: file
             for path, file in files.items()
@@ -687,15 +681,18 @@ class _Changes:
             if max(len(after), len(folders)) > MAX_FILES:
                 raise _too_many()
         if both := folders & after.keys():
-            raise UsageError(f"{min(both)!r} would be a file and a folder", "delete it first")
+            raise UsageError(
+                f"cannot commit {min(both)!r}: it would be both a file and a directory",
+                "delete it first",
+            )
         return after
 
 
-# What the clients get
+# Response bodies
 
 
 def _about(repository: Repository, commit: Commit, *, with_sizes: bool) -> dict[str, Any]:
-    """A repository at a commit."""
+    """Build the repository info for a commit."""
     files: list[dict[str, Any]] = []
     for path, file in commit.files.items():
         files.append({"rfilename": path})
@@ -709,7 +706,7 @@ def _about(repository: Repository, commit: Commit, *, with_sizes: bool) -> dict[
 
 
 def _entry(commit: Commit, path: str, file: File | None, *, expand: bool) -> dict[str, Any]:
-    """A file, or if `file` is None a folder."""
+    """Build a tree entry for a file, or for a directory if `file` is None."""
     entry: dict[str, Any] = {"type": "directory", "path": path, "size": 0, "oid": commit.id}
     if file is not None:
         entry |= {"type": "file", "size": file.size, "oid": file.git_id}
@@ -726,7 +723,7 @@ def _about_commit(commit: Commit) -> dict[str, Any]:
 
 
 def _folder(files: Mapping[str, File], folder: str, *, recursive: bool) -> dict[str, File | None]:
-    """The files and folders in a folder by their paths. Folders are None."""
+    """Return the entries of a directory by path, with None for subdirectories."""
     start = f"{folder}/" if folder else ""
     found: dict[str, File | None] = {}
     for path, file in files.items():
@@ -741,7 +738,7 @@ def _folder(files: Mapping[str, File], folder: str, *, recursive: bool) -> dict[
 
 
 def _folders_of(path: str) -> Iterator[str]:
-    """The folders above a file, the outermost first."""
+    """Yield the parent directories of a path, outermost first."""
     parts = path.split("/")[:-1]
     return accumulate(parts, "{}/{}".format)
 
@@ -762,7 +759,7 @@ def _signature(token: str, oid: str, until: str) -> str:
 
 
 def _read_path(request: HttpRequest) -> tuple[Repository, str, Sequence[str]]:
-    """The repository in a path, the verb behind it, and the rest."""
+    """Split a URL path into the repository, the action and the remaining segments."""
     kind, parts = "models", request.path
     if parts[0] == "api":
         kind, parts = (parts[1], parts[2:]) if len(parts) > 1 else ("", ())
@@ -774,12 +771,12 @@ def _read_path(request: HttpRequest) -> tuple[Repository, str, Sequence[str]]:
     owner, name, verb, *rest = *parts, *("", "", "revision")[len(parts) :]
     name = name.removesuffix(".git")
     if kind not in _KINDS or not _NAME.fullmatch(owner) or not _NAME.fullmatch(name):
-        raise TaskNotFound(f"there is no /{'/'.join(request.path)} here", PATHS_HINT)
+        raise TaskNotFound(f"no such path: /{'/'.join(request.path)}", PATHS_HINT)
     return Repository(kind, f"{owner}/{name}"), verb, rest
 
 
 async def _lines(body: AsyncIterator[Buffer]) -> AsyncGenerator[bytes, None]:
-    """The lines of a body. Raises `UsageError` if one is too long."""
+    """Yield the lines of a body; raise `UsageError` if one is too long."""
     rest = bytearray()
     async for part in body:
         searched = len(rest)
@@ -789,17 +786,17 @@ async def _lines(body: AsyncIterator[Buffer]) -> AsyncGenerator[bytes, None]:
             del rest[: end + 1]
             searched = 0
         if len(rest) > MAX_LINE_BYTES:
-            raise UsageError("a line of the commit is too long", "send large files by Git LFS")
+            raise UsageError("invalid commit: a line is too long", "send large files with Git LFS")
     if rest:
         yield bytes(rest)
 
 
 def _decode(data: bytes, kind: type[T]) -> T:
-    """Reads JSON. Raises `UsageError`."""
+    """Decode a JSON request body, or raise `UsageError`."""
     try:
         return decode_json(data, kind)
     except msgspec.DecodeError as error:
-        raise UsageError(f"the request is not as expected ({error})", "update the tool") from error
+        raise UsageError(f"invalid request body: {error}", "upgrade the client") from error
 
 
 async def _reply(exchange: Exchange, told: object, headers: Headers = ()) -> None:
@@ -807,7 +804,7 @@ async def _reply(exchange: Exchange, told: object, headers: Headers = ()) -> Non
 
 
 def _endpoint(request: HttpRequest) -> str:
-    """Where the client found the gateway, which may be behind a proxy that speaks TLS."""
+    """Return the gateway's URL as the client sees it, possibly through a TLS proxy."""
     scheme = request.headers.get("x-forwarded-proto", request.scheme)
     return f"{scheme}://{request.headers.get('host', '')}"
 
@@ -818,7 +815,7 @@ def _is_true(text: str | None) -> bool:
 
 def _too_many() -> GossipcacheError:
     return UsageError(
-        f"a commit has at most {MAX_FILES} files and folders", "use several repositories"
+        f"invalid commit: more than {MAX_FILES} files or directories", "use several repositories"
     )
 
 
@@ -827,4 +824,4 @@ def _no_revision(repository: Repository, revision: str) -> GossipcacheError:
 
 
 def _no_entry(repository: Repository, path: str) -> GossipcacheError:
-    return NotInHub("EntryNotFound", f"there is no {path!r} in {repository.path}", "upload it")
+    return NotInHub("EntryNotFound", f"no such file in {repository.path}: {path!r}", "upload it")

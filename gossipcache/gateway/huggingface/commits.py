@@ -1,4 +1,4 @@
-"""What a Hugging Face Hub has: repositories, their commits, and the files in these."""
+"""The Hub's data model: repositories, commits and files."""
 
 from __future__ import annotations
 
@@ -12,19 +12,18 @@ from gossipcache.errors import TaskNotFound, UsageError
 from gossipcache.httpd.exchange import decode_json
 
 USER = "gossipcache"
-"""Owns the repositories whose id has no owner, such as `gpt2`."""
+"""The owner that we assign to repositories without one, such as `gpt2`."""
 MAIN = "main"
 COMMIT_TYPE = "application/json; charset=utf-8"
 MAX_PATH_BYTES = 1024
 MAX_FOLDERS = 32
-"""Above a file. Lists name each of them by its whole path."""
+"""Bounded because a listing repeats the full path of every parent directory."""
 _FORBIDDEN = frozenset(("", ".", "..", ".git"))
-"""Parts that a path cannot have."""
 Missing = Literal["RepoNotFound", "RevisionNotFound", "EntryNotFound"]
 
 
 class NotInHub(TaskNotFound):
-    """There is no such repository, revision or file."""
+    """A repository, revision or file does not exist."""
 
     def __init__(self, missing: Missing, message: str, hint: str | None = None) -> None:
         super().__init__(message, hint)
@@ -32,29 +31,29 @@ class NotInHub(TaskNotFound):
 
 
 class File(msgspec.Struct, frozen=True):
-    """A file of a commit."""
+    """One file in a commit."""
 
     size: int
     digest: str
-    """`sha256:…`. Empty: not known, since it is a small file of the origin."""
+    """`sha256:…`, or empty for a small upstream file, whose SHA-256 the Hub does not report."""
     blob: str = ""
-    """The id that git gives to the content. Empty: the file came by Git LFS."""
+    """The Git blob id, or empty for an LFS file."""
     source: str = ""
-    """The commit that has the file at the origin. Empty: the file was uploaded to the cluster."""
+    """The upstream commit that contains the file, or empty if it was uploaded to the cluster."""
 
     @property
     def etag(self) -> str:
-        """As on the Hub. Clients compare the files that they have with it."""
+        """The ETag that the real Hub would send, which clients use as their cache key."""
         return self.blob or self.digest.partition(":")[2]
 
     @property
     def git_id(self) -> str:
-        """The id of what git has, which is only a pointer if the file came by Git LFS."""
+        """The id of the Git object, which for an LFS file is its pointer."""
         return self.blob or git_id_of(self._pointer)
 
     @property
     def pointer(self) -> dict[str, int]:
-        """The sizes of the content and of the pointer."""
+        """The sizes of the content and of its LFS pointer."""
         return {"size": self.size, "pointerSize": len(self._pointer)}
 
     @property
@@ -65,19 +64,19 @@ class File(msgspec.Struct, frozen=True):
 
 
 class Commit(msgspec.Struct, frozen=True):
-    """All files of a repository at one time."""
+    """A snapshot of a repository."""
 
     files: dict[str, File]
-    """By path, in order."""
+    """Keyed and sorted by path."""
     title: str = ""
     date: str = ""
-    """As in ISO 8601."""
+    """In ISO 8601 format."""
     parent: str = ""
-    """The id of the commit before."""
+    """The id of the parent commit."""
     id: str = ""
-    """40 hex digits, as in git."""
+    """40 hex digits, like a Git commit id."""
     about: dict[str, Any] = {}
-    """What else the origin says of the repository."""
+    """Additional repository metadata from the upstream Hub."""
 
 
 @dataclass(frozen=True)
@@ -89,21 +88,21 @@ class Repository:
 
     @property
     def cid(self) -> str:
-        """The name of all its revisions, which are tags."""
+        """The cache name under which all revisions are stored, as tags."""
         return f"hub/{self.kind}/{self.id}"
 
     @property
     def path(self) -> str:
-        """Of its page."""
+        """The URL path of the repository."""
         return self.id if self.kind == "models" else f"{self.kind}/{self.id}"
 
     def at_origin(self) -> Repository:
-        """The same with the id of the origin, where old repositories have no owner."""
+        """Return the repository as the upstream names it, without our placeholder owner."""
         return Repository(self.kind, self.id.removeprefix(f"{USER}/"))
 
 
 def git_id_of(data: bytes) -> str:
-    """The id that git gives to content."""
+    """Return the Git blob id of `data`."""
     blob_hash = start_git_hash(len(data))
     blob_hash.update(data)
     return blob_hash.hexdigest()
@@ -115,25 +114,25 @@ def start_git_hash(size: int) -> hashlib._Hash:
 
 
 def write_commit(commit: Commit) -> tuple[str, bytes]:
-    """A new id for a commit, and the commit with this id in JSON."""
+    """Assign an id to a commit, and return the id and the commit's JSON encoding."""
     commit_id = hashlib.sha256(msgspec.json.encode(commit)).hexdigest()[:40]
     return commit_id, msgspec.json.encode(msgspec.structs.replace(commit, id=commit_id))
 
 
 def read_commit(data: bytes) -> Commit:
-    """The commit in JSON. Any member can have written it. Raises `UsageError`."""
+    """Decode and validate an untrusted commit; raise `UsageError` if it is invalid."""
     try:
         commit = decode_json(data, Commit)
     except msgspec.DecodeError as error:
-        raise UsageError(f"this is no commit ({error})", "upload the files again") from error
+        raise UsageError(f"invalid commit: {error}", "upload the files again") from error
     for path in commit.files:
         check_path(path)
     return commit
 
 
 def check_path(path: str) -> None:
-    """Raises `UsageError` if a file cannot have this path."""
+    """Raise `UsageError` unless `path` is a valid path within a repository."""
     parts = path.split("/")
     is_short = len(path.encode()) <= MAX_PATH_BYTES and len(parts) <= MAX_FOLDERS + 1
     if not _FORBIDDEN.isdisjoint(parts) or not is_short:
-        raise UsageError(f"{path[:100]!r} cannot be a path", "use another name")
+        raise UsageError(f"invalid path: {path[:100]!r}", "use another name")

@@ -49,11 +49,10 @@ from gossipcache.system.concurrency import run_and_log_errors, run_with_backgrou
 
 SHA256 = "sha256"
 ORIGIN = "origin"
-"""The metadata key that marks a response of the origin that can go stale."""
+"""The metadata key that marks a cached upstream response, which can become stale."""
 ORIGIN_AGE_S = 60.0
-"""How long such a response stays fresh."""
 RESPONSE_TIMEOUT_S = 4.0
-"""How long we leave a client without a response. Clients time out after 10 s."""
+"""Maximum time between responses to a client, which times out after 10 s."""
 PEER_DOWNLOAD_GRACE_S = 60.0
 MIN_PEER_RATE_BYTES_S = 2**20
 """We stop waiting for a peer that downloads a file from the origin more slowly than this."""
@@ -66,7 +65,7 @@ class Revision(NamedTuple):
 
     value: Value
     version: str | None = None
-    """As in `Standing`. None if the value is not stored under the repository's name."""
+    """The ref's version, or None if the value is not stored under the repository's name."""
 
 
 @dataclass
@@ -89,7 +88,7 @@ class Mirror:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the requests to the origin, which may outlast their clients."""
+        """Run upstream requests in the background, so that they can outlive their clients."""
         async with trio.open_nursery() as self._nursery:
             if self._origin is not None:
                 await self._nursery.start(self._origin.run)
@@ -192,7 +191,7 @@ class Mirror:
 
         if (refresh := self._refreshes.get(key)) is None:
             refresh = self._refreshes[key] = _Refresh(known)
-            assert self._nursery is not None, "the gateway does not run"
+            assert self._nursery is not None, "the gateway is not running"
             self._nursery.start_soon(
                 run_and_log_errors,
                 self._node.metrics,
@@ -281,8 +280,9 @@ class Mirror:
     ) -> None:
         """Respond with a file, or a range of it, once all of it is verified.
 
-        Aborting a wrong response before its last byte would not do: clients keep what they have
-        received, and request the rest. Raise `IntegrityError` and the errors of `Origin.parts`.
+        Aborting a corrupt response before its last byte is not enough, because clients keep what
+        they have received and request the rest. Raise `IntegrityError` and the errors of
+        `Origin.parts`.
         """
         digest, etag = file.digest, f'"{file.etag}"'
         if file.source:

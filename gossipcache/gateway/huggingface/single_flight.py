@@ -1,9 +1,9 @@
-"""Work that one node does for the whole cluster, such as a download from the internet.
+"""Cluster-wide single flight: one node runs a job and the others wait for its result.
 
-The result is a name. Before it is there, a claim stands under the name. A conditional write settles
-which node has the claim and does the work. If the members cannot reach this node any more, or if it
-has started again, another node takes over. A peer can occupy the name, so a node that cannot get
-the claim in time does the work without it.
+The result is stored in a ref. A node acquires the job by writing a claim to that ref with a
+conditional write. If the claimant becomes unreachable or restarts, another node takes over. A
+malicious peer could hold the ref indefinitely, so a node that cannot acquire it in time runs the
+job without it.
 """
 
 from __future__ import annotations
@@ -33,25 +33,23 @@ from gossipcache.system.concurrency import log_errors
 CLAIM = "application/vnd.gossipcache.claim"
 """The media type of a claim."""
 CHECK_S = 1.5
-"""How often those who wait look whether the node with the claim lives."""
+"""How often a waiting node checks that the claimant is alive."""
 MISSED = 3
-"""After so many looks in vain, another node takes over."""
+"""Number of failed checks after which another node takes over."""
 NODE = "node"
 START = "start"
-"""The time of the node's start, as other members know it. Its work ends with the process."""
+"""Identifies the claimant's process, so that a restart invalidates its claims."""
 TURN_S = 0.1
-"""For each work that a node does already, it leaves new work to the others for this long."""
+"""Delay before claiming, per job already running here, which spreads jobs across nodes."""
 RETRY_S = 1.0
-"""The pause after a write that failed."""
 AT_ONCE = 8
-"""Most work that a node does at the same time."""
 
 Work = Callable[[], Awaitable[Value]]
 Validator = Callable[[Value], Awaitable[bool]]
 
 
 class Claims:
-    """Does work, or waits for the node that does."""
+    """Deduplicates jobs across the cluster."""
 
     def __init__(self, node: Node, names: Names) -> None:
         self._node = node
@@ -61,7 +59,7 @@ class Claims:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Runs the work, which goes on when its client has gone."""
+        """Run jobs in the background, so that they survive their client's disconnection."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             await trio.sleep_forever()
@@ -83,7 +81,7 @@ class Claims:
         job = self._jobs.get((cid, tag))
         if job is None:
             job = self._jobs[cid, tag] = _Job()
-            assert self._nursery is not None, "the gateway does not run"
+            assert self._nursery is not None, "the gateway is not running"
             result = partial(self._result, cid, tag, work, is_valid, peer_timeout_s)
             self._nursery.start_soon(self._run_job, job, cid, tag, result)
         await job.done.wait()
@@ -93,7 +91,7 @@ class Claims:
 
     async def _run_job(self, job: _Job, cid: str, tag: str, result: Work) -> None:
         try:
-            with log_errors(self._node.metrics, f"the work for {cid}"):
+            with log_errors(self._node.metrics, f"single-flight job {cid}"):
                 try:
                     job.outcome = await result()
                 except GossipcacheError as error:
@@ -134,7 +132,7 @@ class Claims:
                 try:
                     version = await self._names.put(cid, claim, tag, instead_of=before)
                 except PreconditionFailed:
-                    continue  # Another node was faster.
+                    continue  # Another node claimed it first.
                 except NotPermitted:
                     break
                 return await self._work(cid, tag, version, work)
@@ -142,7 +140,7 @@ class Claims:
             return await work()
 
     async def _work(self, cid: str, tag: str, claim: str, work: Work) -> Value:
-        """Puts the result in place of the version `claim`. Other nodes wait until that has gone."""
+        """Run the job and replace our claim with its result, or release the claim on failure."""
         try:
             value = await work()
             with suppress(PreconditionFailed):  # Another node has taken over.
@@ -154,20 +152,23 @@ class Claims:
             raise
 
     def _is_at_work(self, claim: Value) -> bool:
-        """Whether another node has the claim, and can be reached. A claim of this node itself is
-        from before its last start, since `once` waits for work that runs here."""
+        """Return whether the claim belongs to another node that is reachable.
+
+        A claim of our own must predate our last restart, since running jobs are deduplicated
+        locally.
+        """
         me = self._node.services.node_id.hex()
         others = (member for member in self._node.members() if member.id != me)
         return any(other.reachable and _signs_of(other) == claim.metadata for other in others)
 
 
 def _signs_of(member: MemberInfo) -> dict[str, str]:
-    """What a claim says about the member that made it."""
+    """Return the metadata that identifies a member's current process in a claim."""
     return {NODE: member.id, START: str(member.incarnation >> COUNTER_BITS)}
 
 
 async def _insist(write: Callable[[], Awaitable[object]]) -> None:
-    """Writes until schedulers answer."""
+    """Retry a write until the schedulers respond."""
     while True:
         with suppress(Busy, NodeUnreachable, NotReady, TimedOut):
             await write()
@@ -176,8 +177,8 @@ async def _insist(write: Callable[[], Awaitable[object]]) -> None:
 
 
 class _Job:
-    """Work for a name on this node."""
+    """A job that local requests are waiting for."""
 
     def __init__(self) -> None:
         self.done = trio.Event()
-        self.outcome: Value | GossipcacheError = GossipcacheError("the work failed")
+        self.outcome: Value | GossipcacheError = GossipcacheError("the job failed")

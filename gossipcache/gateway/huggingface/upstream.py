@@ -1,4 +1,4 @@
-"""The Hugging Face Hub on the internet, or another server that speaks its protocol."""
+"""A client for the upstream Hugging Face Hub, or any server with the same API."""
 
 from __future__ import annotations
 
@@ -39,18 +39,15 @@ if TYPE_CHECKING:
 
 CONNECT_S = 10.0
 SILENCE_S = 30.0
-"""A request fails if nothing comes for this long."""
 TRIES = 5
-"""A download fails after so many requests in a row that brought less than `PART_BYTES` each."""
+"""A download fails after this many consecutive attempts that each yield less than one chunk."""
 RETRY_S = 1.0
-"""The pause after the first such request."""
 PART_BYTES = 2**20
 MAX_ANSWER_BYTES = 64 * 2**20
-"""Of a list of files."""
 T = TypeVar("T")
 
 _LEFT_OUT = frozenset(("siblings", "spaces", "widgetData"))
-"""Long, and of no use for those who load a model."""
+"""Large metadata fields that are not needed to load a model."""
 
 
 class _Lfs(msgspec.Struct):
@@ -66,8 +63,10 @@ class _Entry(msgspec.Struct):
 
 
 async def check_target(origin: httpx2.URL, request: httpx2.Request) -> None:
-    """Raises `NotPermitted` if `origin` redirects to a server without TLS, or to one in the private
-    network of this node. An origin that is private itself may name other private servers."""
+    """Raise `NotPermitted` if a redirect leads to plain HTTP or into a private network (SSRF).
+
+    An upstream that is itself private may redirect to other private servers.
+    """
     target = request.url
     if target.host == origin.host and target.scheme in ("https", origin.scheme):
         return
@@ -76,15 +75,14 @@ async def check_target(origin: httpx2.URL, request: httpx2.Request) -> None:
     )
     if not is_allowed:
         raise NotPermitted(
-            f"{origin} leads to {target.scheme}://{target.host}, which is not a public server "
-            "with TLS",
+            f"cannot follow the redirect from {origin} to {target.scheme}://{target.host}: "
+            "it is not a public server with TLS",
             "check gateway.hub_origin",
         )
 
 
 async def _is_public(host: str) -> bool:
-    """Whether all addresses of `host` are on the internet. A name without addresses is one that
-    only a proxy knows."""
+    """Return whether `host` has only global addresses, or resolves only through a proxy."""
     try:
         found = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError:
@@ -93,26 +91,26 @@ async def _is_public(host: str) -> bool:
 
 
 class Origin:
-    """Asks the server at `address`."""
+    """A client for the Hub at `address`."""
 
     def __init__(self, address: str) -> None:
         self.address = address
         self._client: httpx2.AsyncClient | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keeps connections, until cancelled. Raises `UsageError` if a library is missing."""
+        """Keep a connection pool open until cancelled; raise `UsageError` without httpx2."""
         try:
-            import httpx2  # which takes long
+            import httpx2  # Optional, and slow to import.
         except ImportError as error:
             raise UsageError(
-                "gateway.hub_origin needs httpx2", "run `pip install 'gossipcache[hub]'`"
+                "cannot use gateway.hub_origin: httpx2 is not installed", "run `pip install httpx2`"
             ) from error
         limits = httpx2.Timeout(SILENCE_S, connect=CONNECT_S)
         async with httpx2.AsyncClient(
             base_url=self.address,
             follow_redirects=True,
             timeout=limits,
-            # Called for each redirect too.
+            # The hook also runs for every redirect.
             event_hooks={"request": [partial(check_target, httpx2.URL(self.address))]},
         ) as self._client:
             task_status.started()
@@ -131,7 +129,7 @@ class Origin:
         return True
 
     async def commit(self, repository: Repository, revision: str) -> Commit:
-        """The commit at a revision. Raises `NotInHub`, `NodeUnreachable`."""
+        """Fetch the commit at a revision; raise `HubNotFound` or `NodeUnreachable`."""
         place = f"/api/{repository.kind}/{quote(repository.id)}"
         about, _ = await self._ask(f"{place}/revision/{quote(revision, safe='')}", dict[str, Any])
         commit_id = str(about["sha"])
@@ -156,9 +154,13 @@ class Origin:
     async def parts(
         self, repository: Repository, path: str, file: File
     ) -> AsyncGenerator[bytes, None]:
-        """The content of a file. Goes on if the connection breaks. Raises `IntegrityError`, and
-        `NodeUnreachable` at once if there is no connection: another node may have a way to the
-        origin, and waits for this one."""
+        """Yield a file's content, resuming if the connection breaks.
+
+        Raises:
+            IntegrityError: The content does not match the listing.
+            NodeUnreachable: The download failed. A connection failure is not retried, because a
+                waiting node may have better connectivity.
+        """
         import httpx2
 
         no_way = httpx2.ConnectError | httpx2.ConnectTimeout
@@ -172,7 +174,7 @@ class Origin:
             try:
                 async with self._request(place, headers) as answer:
                     if received and answer.status_code != 206:
-                        raise NodeUnreachable(f"{self.address} does not go on with {path!r}")
+                        raise NodeUnreachable(f"cannot resume {path!r} from {self.address}")
                     async for part in answer.aiter_raw(PART_BYTES):
                         received += len(part)
                         if file.blob:
@@ -180,16 +182,16 @@ class Origin:
                         yield part  # noqa: ASYNC119 (no cancel scope)
                 if received < file.size:
                     raise NodeUnreachable(
-                        f"{self.address} gives only a part of {path!r}", "try again later"
+                        f"incomplete response for {path!r} from {self.address}", "try again later"
                     )
             except (Busy, NodeUnreachable) as error:
                 tries = 1 if received >= before + PART_BYTES else tries + 1
                 if tries == TRIES or (not received and isinstance(error.__cause__, no_way)):
                     raise
-                # What has come would be lost, so it is worth a longer wait.
+                # Back off for longer once giving up would discard received data.
                 await trio.sleep(RETRY_S * 2 ** (tries - 1) if received else RETRY_S)
         if received != file.size or (file.blob and blob.hexdigest() != file.blob):
-            raise IntegrityError(f"{path!r} came with other content from {self.address}")
+            raise IntegrityError(f"content mismatch for {path!r} from {self.address}")
 
     @asynccontextmanager
     async def _request(
@@ -197,7 +199,7 @@ class Origin:
     ) -> AsyncGenerator[httpx2.Response, None]:
         import httpx2
 
-        assert self._client is not None, "the gateway does not run"
+        assert self._client is not None, "the gateway is not running"
         try:
             async with self._client.stream("GET", place, headers=headers) as answer:
                 if not answer.is_success:
@@ -207,44 +209,44 @@ class Origin:
             raise self._unreachable(error) from error
 
     def _unreachable(self, error: Exception) -> NodeUnreachable:
-        """The error for a connection that failed. Its cause may stand in a deeper exception."""
+        """Translate a connection failure, looking for its cause along the exception chain."""
         import httpx2
 
         cause: BaseException = error
         while not str(cause) and cause.__context__ is not None:
             cause = cause.__context__
         hint = (
-            "what the cluster has can still be downloaded; behind a proxy, set HTTPS_PROXY and"
-            " restart the node"
+            "cached files are still available; if you use a proxy, set HTTPS_PROXY and restart"
+            " the node"
         )
         reason = str(cause) or type(error).__name__
         if isinstance(error, httpx2.TimeoutException):
-            reason = "it does not answer"
+            reason = "timed out"
         if isinstance(cause, ssl.SSLCertVerificationError):
-            reason = f"its certificate is refused: {cause.verify_message}"
-            hint = "set SSL_CERT_FILE to a file with its authority, and restart the node"
-        return NodeUnreachable(f"{self.address} cannot be reached ({reason})", hint)
+            reason = f"certificate verification failed: {cause.verify_message}"
+            hint = "set SSL_CERT_FILE to a file with its CA certificate, and restart the node"
+        return NodeUnreachable(f"cannot reach {self.address}: {reason}", hint)
 
     async def _ask(self, place: str, kind: type[T]) -> tuple[T, str]:
-        """The JSON at `place`, and the place of the next page; "" if there is none."""
+        """Fetch a JSON document, and return it with the URL of the next page or ""."""
         data = bytearray()
         async with self._request(place, {}) as answer:
             async for part in answer.aiter_bytes():
                 data += part
                 if len(data) > MAX_ANSWER_BYTES:
-                    raise UsageError(f"the list of files at {place} is too long")
+                    raise UsageError(f"cannot read {place}: the response is too large")
             following = answer.links.get("next", {}).get("url", "")
         try:
             return decode_json(data, kind), following
         except msgspec.DecodeError as error:
             raise NodeUnreachable(
-                f"{self.address} gives no answer of a Hub ({error})", "check gateway.hub_origin"
+                f"invalid response from {self.address}: {error}", "check gateway.hub_origin"
             ) from error
 
     def _refusal(self, answer: httpx2.Response) -> GossipcacheError:
         status, code = answer.status_code, answer.headers.get("x-error-code", "")
         said = answer.headers.get("x-error-message") or f"status {status}"
-        message = f"{self.address} refuses {answer.request.url.path} ({said})"
+        message = f"cannot fetch {answer.request.url.path} from {self.address}: {said}"
         if status == 429:
             return Busy(message)
         if code == "GatedRepo" or status == 403:

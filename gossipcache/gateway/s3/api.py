@@ -1,8 +1,8 @@
-"""The protocol of Amazon S3, for aws, boto3, rclone, s3fs and pyarrow.
+"""Handle S3 requests, as sent by aws, boto3, rclone, s3fs and pyarrow.
 
-An object is a name, `s3/BUCKET/KEY`. A bucket is there as soon as an object is in it; `mb` makes an
-empty one. Nothing is kept of a multipart upload: the id of the upload holds its headers, and the
-ETag of a part is the digest of its content. So the requests of an upload can go to different nodes.
+An object is a ref named `s3/BUCKET/KEY`. A bucket exists implicitly once it contains an object.
+Multipart uploads are stateless: the upload id encodes the headers, and each part's ETag is its
+digest. The requests of one upload can therefore go to different nodes.
 """
 
 from __future__ import annotations
@@ -69,12 +69,11 @@ MAX_XML_ELEMENTS = 100_000
 MAX_XML_TEXT = 4096
 """The longest key has 1,024 bytes."""
 XML_STEP_BYTES = 64 * 1024
-"""In so many bytes of a document, an element must begin."""
+"""A new element must start in every chunk of this size, which bounds the parser's work."""
 MAX_KEYS = 1000
-"""Most keys in one list, or in one request to delete them."""
+"""Per listing and per DeleteObjects request."""
 MAX_PARTS = 10_000
 AT_ONCE = 32
-"""So many names or parts of one request are worked on at the same time."""
 NO_TAGS = b"<Tagging><TagSet></TagSet></Tagging>"
 NAMESPACE = ' xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
 _BUCKET = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
@@ -83,19 +82,18 @@ _CONTROLS = {code: f"&#{code};" for code in range(32)}
 
 
 class UploadHeaders(msgspec.Struct):
-    """What the first request of a multipart upload says about the object."""
+    """The object metadata from CreateMultipartUpload, encoded in the upload id."""
 
     type: str
     metadata: dict[str, str]
     salt: str
-    """Makes the ids of two uploads differ."""
+    """Makes the upload id unique."""
 
 
 class S3(Dialect):
-    """`/s3/`."""
+    """The front end for `/s3/`."""
 
     async def answer(self, exchange: Exchange) -> None:
-        """Answers a request."""
         request = move_query_headers(exchange.request)
         path = unquote(request.target.partition("?")[0]).lstrip("/")
         bucket, _, key = path.partition("/")[2].partition("/")
@@ -103,28 +101,31 @@ class S3(Dialect):
             identify_operation(request, "service")
             await self._list_buckets(exchange)
         elif not _BUCKET.fullmatch(bucket):
-            hint = "use 3 to 63 small letters, digits, dots and dashes"
-            raise S3Error(400, "InvalidBucketName", f"{bucket!r} cannot be a bucket", hint)
+            hint = "use 3 to 63 lowercase letters, digits, dots and hyphens"
+            raise S3Error(400, "InvalidBucketName", f"invalid bucket name: {bucket!r}", hint)
         elif not key:
             await self._answer_bucket(exchange, identify_operation(request, "bucket"), bucket)
         else:
             await self._answer_object(exchange, identify_operation(request, "object"), bucket, key)
 
     async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
-        """Answers with an error as a document of XML."""
+        """Send an S3 XML error document."""
         status, fields = _describe_error(error)
         await exchange.respond(status, _document("Error", fields, namespace=""), [XML])
 
     # Signatures
 
     def given_right(self, request: HttpRequest) -> Right | None:
-        """The rights of the token that signed the request, or came with the request."""
+        """Return the permission of the token that signed or accompanies the request."""
         signer = self._signer(request)
         return super().given_right(request) if signer is None else signer[0]
 
     def _signer(self, request: HttpRequest) -> tuple[Right, str, Claim | UrlClaim] | None:
-        """The right of the token that signed the request, the token, and the signature. None if
-        there is no signature, or if nobody needs one. Raises `S3Error` if it is wrong."""
+        """Verify the request's signature and return the permission, token and signature.
+
+        Return None if the request is unsigned or no token is required. Raise `S3Error` if the
+        signature is invalid.
+        """
         if self.access.tokens is None:
             return None
         try:
@@ -135,11 +136,12 @@ class S3(Dialect):
             return None
         # Not `now`: a client on this machine signs by the local clock, even if that is wrong.
         if not claim.begins_at <= self.node.services.env.wall_time() <= claim.ends_at:
-            raise S3Error(403, "RequestTimeTooSkewed", "the signature is too old", "set the clock")
+            hint = "check the client's clock"
+            raise S3Error(403, "RequestTimeTooSkewed", "the signature has expired", hint)
         found = [(right, token, claim) for right, token in self.access.tokens if claim.is_by(token)]
         if not found:
             hint = "the secret key must be a token of this gateway"
-            raise S3Error(403, "SignatureDoesNotMatch", "no token made this signature", hint)
+            raise S3Error(403, "SignatureDoesNotMatch", "the signature matches no token", hint)
         return found[0]
 
     # Buckets
@@ -168,8 +170,8 @@ class S3(Dialect):
                 await exchange.respond(200, b"", [("location", f"/{bucket}")])
             case "DeleteBucket":
                 async for _ in self.names.entries(_cid(bucket, "")):
-                    raise S3Error(409, "BucketNotEmpty", f"something is in {bucket}")
-                # A bucket that an upload has made has no name, and goes with its last object.
+                    raise S3Error(409, "BucketNotEmpty", f"cannot delete {bucket}: it is not empty")
+                # An implicit bucket has no ref, and disappeared with its last object.
                 await self.names.delete(_cid(bucket))
                 await exchange.respond(204, b"", [])
             case "DeleteObjects":
@@ -178,7 +180,7 @@ class S3(Dialect):
                 raise AssertionError(operation)
 
     async def _made_at(self, bucket: str) -> float | None:
-        """When the bucket was made, or the time of an object in it. None: there is no bucket."""
+        """Return the bucket's creation time (or an object's mtime), or None if it is missing."""
         if found := await self.names.find(_cid(bucket)):
             return found.value.modified_at
         async for entry in self.names.entries(_cid(bucket, "")):
@@ -206,7 +208,7 @@ class S3(Dialect):
         await exchange.respond(200, _document("ListAllMyBucketsResult", fields), [XML])
 
     async def _list_objects(self, exchange: Exchange, bucket: str) -> None:
-        """ListObjects, and ListObjectsV2 (`list-type=2`)."""
+        """Handle ListObjects and ListObjectsV2 (`list-type=2`)."""
         query = exchange.request.query
         prefix, delimiter = query.get("prefix", ""), query.get("delimiter", "")
         is_first = query.get("list-type") != "2"
@@ -215,7 +217,7 @@ class S3(Dialect):
         limit = query.get("max-keys", str(MAX_KEYS))
         wanted = parse_uint(limit)
         if wanted is None:
-            raise S3Error(400, "InvalidArgument", f"max-keys is {limit!r}")
+            raise S3Error(400, "InvalidArgument", f"invalid max-keys: {limit!r}")
         count = min(wanted, MAX_KEYS)
         coded = quote if query.get("encoding-type") == "url" else str
         base = _cid(bucket, "")
@@ -224,7 +226,7 @@ class S3(Dialect):
         try:
             begin = _decoded(token).decode() if token else after
         except ValueError as error:
-            raise S3Error(400, "InvalidArgument", "the continuation-token is not ours") from error
+            raise S3Error(400, "InvalidArgument", "invalid continuation token") from error
         entries = self.names.entries(
             base + prefix, after=base + begin if begin else "", delimiter=delimiter
         )
@@ -266,7 +268,7 @@ class S3(Dialect):
         objects, options = await self._read_xml(exchange, _headers(exchange), "Object", "Delete")
         keys = [one.get("Key", "") for one in objects]
         if not 0 < len(keys) <= MAX_KEYS or "" in keys:
-            raise S3Error(400, "MalformedXML", f"the request does not name 1 to {MAX_KEYS} keys")
+            raise S3Error(400, "MalformedXML", f"invalid request: expected 1 to {MAX_KEYS} keys")
         is_quiet = any(one.get("Quiet") == "true" for one in options)
         rows: list[str] = []
 
@@ -334,7 +336,7 @@ class S3(Dialect):
     async def _value(self, bucket: str, key: str) -> Value:
         found = await self.names.find(_cid(bucket, key))
         if found is None:
-            raise TaskNotFound(f"there is no {key!r} in {bucket}", "put it there first")
+            raise TaskNotFound(f"no such key in {bucket}: {key!r}", "check the key")
         return found.value
 
     async def _send(self, exchange: Exchange, value: Value) -> None:
@@ -353,7 +355,7 @@ class S3(Dialect):
         await self.contents.send(exchange, value.contents, value.etag, list(headers.items()))
 
     async def _copied(self, headers: Mapping[str, str]) -> Value:
-        """The object that the request copies."""
+        """Return the source object of a copy request, after checking its conditions."""
         name = unquote(headers["x-amz-copy-source"].partition("?")[0])
         bucket, _, key = name.lstrip("/").partition("/")
         value = await self._value(bucket, key)
@@ -393,8 +395,8 @@ class S3(Dialect):
         wanted = headers.get("x-amz-copy-source-range")
         start, stop = parse_range(wanted, value.size) or (0, value.size)
         if wanted not in (None, f"bytes={start}-{stop - 1}"):  # The source may be shorter by now.
-            message = f"the source has {value.size} bytes, and not all of {wanted}"
-            raise S3Error(416, "InvalidRange", message, "begin the copy again")
+            message = f"invalid range {wanted}: the source has {value.size} bytes"
+            raise S3Error(416, "InvalidRange", message, "restart the copy")
         at = 0
         for content in value.contents:
             if (start, stop) == (at, at + content.size):
@@ -404,7 +406,7 @@ class S3(Dialect):
             return await self.contents.put(parts, needed_by=())
 
     async def _complete(self, exchange: Exchange, bucket: str, key: str) -> None:
-        """Puts the parts together. Copies nothing."""
+        """Create the object from references to its parts, without copying them."""
         request, cid = exchange.request, _cid(bucket, key)
         upload = _read_upload_id(request.query["uploadId"])
         # Here the x-amz-checksum-* headers describe the object, not the request's body.
@@ -413,13 +415,13 @@ class S3(Dialect):
         (records,) = await self._read_xml(exchange, headers, "Part")
         numbers = [parse_uint(one.get("PartNumber", "").strip()) or 0 for one in records]
         if numbers != sorted(set(numbers)) or not 0 < len(numbers) <= MAX_PARTS:
-            raise S3Error(400, "InvalidPartOrder", "the parts are not in order")
+            raise S3Error(400, "InvalidPartOrder", "the parts are not in ascending order")
         digests = ["sha256:" + one.get("ETag", "").strip().strip('"') for one in records]
         known = [digest for digest in digests if _SHA256.fullmatch(digest.removeprefix("sha256:"))]
         found = await self.contents.find_all(known)
         parts = tuple(found[digest] for digest in digests if digest in found)
         if len(parts) < len(digests):
-            raise S3Error(400, "InvalidPart", "a part is not here", "send all parts again")
+            raise S3Error(400, "InvalidPart", "a part is missing", "upload all parts again")
         whole = hashlib.sha256("".join(digests).encode()).hexdigest()
         value = Value(
             digest=digests[0] if len(parts) == 1 else f"sha256:{whole}",
@@ -441,13 +443,13 @@ class S3(Dialect):
     # Bodies
 
     async def _receive(self, exchange: Exchange, needed_by: tuple[TaskId, ...]) -> Content:
-        """Puts the body of a request into the cache, if that is what the client says it is.
-        `needed_by`: see `Contents.receive`."""
+        """Verify and store the request body; see `Contents.receive` for the referrers."""
         headers = _headers(exchange)
         payload_hash = headers.get("x-amz-content-sha256", "")
         digest = f"sha256:{payload_hash}" if _SHA256.fullmatch(payload_hash) else None
         is_large = int(headers.get("content-length", 0)) > MAX_BATCHED_FILE_BYTES
-        is_optional = is_large and "expect" in headers  # The client waits, and need not send it.
+        # With `Expect: 100-continue`, we can skip a body that is already cached.
+        is_optional = is_large and "expect" in headers
         if digest and is_optional and (kept := await self.contents.kept(digest)):
             await self._verify_stored([kept], headers)
             return kept
@@ -502,7 +504,7 @@ class S3(Dialect):
                     raise S3Error(400, "MaxMessageLengthExceeded", message)
         payload_hash = headers.get("x-amz-content-sha256", "")
         if _SHA256.fullmatch(payload_hash) and hashlib.sha256(data).hexdigest() != payload_hash:
-            raise IntegrityError("the document is not what was signed", "send it again")
+            raise IntegrityError("the body does not match x-amz-content-sha256", "send it again")
         return bytes(data)
 
     async def _read_xml(
@@ -556,7 +558,7 @@ def _evaluate_read_conditions(headers: Mapping[str, str], value: Value, prefix: 
 
 
 def _kept(headers: Mapping[str, str]) -> dict[str, str]:
-    """The headers that an object can have."""
+    """Select the headers that are stored with an object."""
     return {
         name: text
         for name, text in headers.items()
@@ -565,7 +567,7 @@ def _kept(headers: Mapping[str, str]) -> dict[str, str]:
 
 
 def _described(headers: Mapping[str, str]) -> tuple[str, dict[str, str]]:
-    """The type of an object, and the other headers that are kept with it."""
+    """Return an object's content type and its other stored headers."""
     kept = _kept(headers)
     codings = [one.strip() for one in kept.pop("content-encoding", "").split(",")]
     if coding := ",".join(one for one in codings if one not in ("", "aws-chunked")):
@@ -585,29 +587,29 @@ def _read_upload_id(text: str) -> UploadHeaders:
     try:
         return decode_json(_decoded(text), UploadHeaders)
     except ValueError as error:
-        raise S3Error(404, "NoSuchUpload", "there is no such upload", "begin a new one") from error
+        raise S3Error(404, "NoSuchUpload", "no such upload", "start a new upload") from error
 
 
 def _encoded(data: bytes) -> str:
-    """Text that can stand in a URL and in XML as it is."""
+    """Encode as unpadded base64url, which needs no escaping in URLs or XML."""
     return urlsafe_b64encode(data).decode().rstrip("=")
 
 
 def _decoded(text: str) -> bytes:
-    """The reverse. Raises `ValueError`."""
+    """Decode unpadded base64url, or raise `ValueError`."""
     return urlsafe_b64decode(text + "=" * (-len(text) % 4))
 
 
 def _no_bucket(bucket: str) -> S3Error:
-    hint = f"`aws s3 mb s3://{bucket}` makes it, and so does the first object"
-    return S3Error(404, "NoSuchBucket", f"there is no bucket {bucket!r}", hint)
+    hint = f"create it with `aws s3 mb s3://{bucket}`, or upload an object to it"
+    return S3Error(404, "NoSuchBucket", f"no such bucket: {bucket!r}", hint)
 
 
 # XML
 
 
 def _text(name: str, value: object) -> str:
-    """An element with text. Control characters stand in it as numbers, or they would be lost."""
+    """Build a text element, escaping control characters so that parsers preserve them."""
     return _element(name, escape(str(value)).translate(_CONTROLS))
 
 
@@ -636,17 +638,18 @@ def _date(at: float) -> str:
 
 
 def _records(data: bytes, *names: str) -> list[list[dict[str, str]]]:
-    """For each name, the texts in all elements of this name, by the names of their children.
-    Entities are refused, since they can grow without bound. So is what keeps the parser busy for
-    long."""
+    """Parse XML, and return for each name the child texts of all elements with that name.
+
+    DTDs are rejected to prevent entity expansion attacks, and all sizes are bounded.
+    """
     parser = expat.ParserCreate(namespace_separator=" ")
-    parser.buffer_text = True  # Otherwise each line comes alone.
+    parser.buffer_text = True  # Avoid one callback per line.
     found: dict[str, list[dict[str, str]]] = {name: [] for name in names}
     path: list[str] = [""]
     count = 0
 
     def malformed(what: str) -> S3Error:
-        return S3Error(400, "MalformedXML", f"the document {what}")
+        return S3Error(400, "MalformedXML", f"invalid XML: the document {what}")
 
     def refuse(*_about: object) -> None:
         raise malformed("has a DTD")
@@ -667,7 +670,7 @@ def _records(data: bytes, *names: str) -> list[list[dict[str, str]]]:
             record = found[path[-2]][-1]
             record[path[-1]] += text
             if len(record[path[-1]]) > MAX_XML_TEXT:
-                raise malformed("has a text that is too long")
+                raise malformed("has a text node that is too long")
 
     parser.StartDoctypeDeclHandler = refuse
     parser.StartElementHandler = begin
@@ -681,5 +684,5 @@ def _records(data: bytes, *names: str) -> list[list[dict[str, str]]]:
                 raise malformed("has an element that is too long")
         parser.Parse(b"", True)
     except expat.ExpatError as error:
-        raise malformed(f"is no XML ({error})") from error
+        raise malformed(f"is not well-formed ({error})") from error
     return list(found.values())

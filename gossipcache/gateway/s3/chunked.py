@@ -1,7 +1,7 @@
-"""Bodies of S3 requests: the encoding `aws-chunked`, and checksums.
+"""Decode `aws-chunked` request bodies and verify checksums.
 
-Each chunk begins with a line `SIZE;chunk-signature=SIGNATURE`. Headers can follow the last one,
-whose size is 0. See "Transferring Payload in Multiple Chunks" in the API reference of Amazon S3.
+Each chunk starts with a line `SIZE;chunk-signature=SIGNATURE`. The last chunk has size 0 and may be
+followed by trailers. See "Transferring Payload in Multiple Chunks" in the S3 API reference.
 """
 
 from __future__ import annotations
@@ -19,26 +19,23 @@ from gossipcache.system.filesystem import Buffer
 
 MAX_LINE_BYTES = 1024
 MAX_TRAILERS = 16
-"""Headers behind the content."""
 _HEAD = re.compile(rb"([0-9a-fA-F]{1,12})(?:;chunk-signature=([0-9a-f]{64}))?\s*")
 
 
 class AwsChunks:
-    """Takes the content out of the chunks. `signatures`: None if they need not be checked."""
+    """An incremental `aws-chunked` decoder that verifies chunks if given `signatures`."""
 
     def __init__(self, signatures: ChunkSignatures | None) -> None:
         self._signatures = signatures
         self._line = b""
-        """The beginning of a line whose end has not come."""
         self._left = 0
-        """Missing bytes of the current chunk."""
         self._signature = ""
         self._hash = hashlib.sha256()
         self._is_last = False
         self._trailers: dict[str, str] = {}
 
     def read(self, data: Buffer) -> bytes:
-        """The content in the next part of the body. Raises `UsageError`, `IntegrityError`."""
+        """Return the payload in `data`; raise `UsageError` or `IntegrityError` if it is invalid."""
         found, rest = [], memoryview(data)
         while rest:
             if self._left:
@@ -58,14 +55,13 @@ class AwsChunks:
                 self._read_line(self._line.strip())
                 self._line = b""
             elif len(self._line) > MAX_LINE_BYTES:
-                raise UsageError("a chunk has no length")
+                raise UsageError("invalid chunk header")
         return b"".join(found)
 
     def end(self) -> dict[str, str]:
-        """The headers that came behind the content. Raises `IntegrityError` if some of it is
-        missing."""
+        """Return the trailers; raise `IntegrityError` if the body is truncated."""
         if not self._is_last:
-            raise IntegrityError("the end of the content is missing", "send it again")
+            raise IntegrityError("the body is truncated", "send it again")
         signature = self._trailers.pop("x-amz-trailer-signature", "")
         if self._signatures is not None and self._trailers:
             _check(self._signatures.check_trailers(self._trailers, signature))
@@ -73,16 +69,16 @@ class AwsChunks:
 
     def _read_line(self, line: bytes) -> None:
         if not line:
-            return  # the end of a chunk, or of the body
+            return  # A blank line terminates a chunk or the body.
         if self._is_last:
             name, _, value = line.decode("latin-1").partition(":")
             self._trailers[name.strip().lower()] = value.strip()
             if len(self._trailers) > MAX_TRAILERS:
-                raise UsageError("too many headers follow the content")
+                raise UsageError("too many trailers")
             return
         head = _HEAD.fullmatch(line)
         if head is None:
-            raise UsageError("a chunk has no length")
+            raise UsageError("invalid chunk header")
         self._left, self._signature = int(head[1], 16), (head[2] or b"").decode()
         self._is_last = not self._left
         if self._is_last and self._signatures is not None:
@@ -95,7 +91,7 @@ class AwsChunks:
 
 def _check(is_right: bool) -> None:
     if not is_right:
-        raise IntegrityError("a part of the content has a wrong signature", "send it again")
+        raise IntegrityError("invalid chunk signature", "send it again")
 
 
 class _Hash(Protocol):
@@ -148,7 +144,7 @@ class Checksums:
         return not self._hashes
 
     def update(self, data: Buffer) -> None:
-        """Adds the next bytes."""
+        """Feed `data` to every checksum."""
         for one in self._hashes.values():
             one.update(data)
 
@@ -160,4 +156,4 @@ class Checksums:
             )
         for name, expected in (*self._expected, *trailers.items()):
             if b64encode(self._hashes[name].digest()).decode() != expected:
-                raise IntegrityError(f"the content has another {name}", "send it again")
+                raise IntegrityError(f"checksum mismatch: {name}", "send it again")

@@ -1,4 +1,4 @@
-"""Signatures of S3 requests (AWS Signature Version 4), with a token as the secret key.
+"""Verify AWS signatures on S3 requests, using gateway tokens as secret keys.
 
 See "Authenticating Requests (AWS Signature Version 4)" in the API reference of Amazon S3.
 """
@@ -19,49 +19,47 @@ from gossipcache.httpd.exchange import HttpRequest
 ALGORITHM = "AWS4-HMAC-SHA256"
 UNSIGNED = "UNSIGNED-PAYLOAD"
 MAX_SKEW_S = 900
-"""How far the clocks of client and node may differ. An old request is worth nothing after that."""
+"""Allowed clock skew between client and node, which also bounds replays."""
 MAX_VALID_S = 7 * 86400
-"""How long a signed URL may be valid."""
 _TIME = re.compile(r"(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)Z", re.ASCII)
 _SIGNED = frozenset(("location", "partNumber", "uploads", "uploadId", "versionId", "delete"))
-"""The parts of a query that `UrlClaim` signs, beside those that begin with `response-`."""
+"""The query parameters that Signature Version 2 covers, besides `response-*`."""
 _SIGNED_TOO = ("x-amz-date", "x-amz-content-sha256")
-"""Headers whose text `Claim` signs in any case."""
+"""Headers that Signature Version 4 covers even if SignedHeaders omits them."""
 _SPACES = re.compile(r"\s+", re.ASCII)
-"""In the text of a header, which stands for bytes: some letters in UTF-8 have the byte 0xA0."""
+"""ASCII only: headers are decoded as Latin-1, where the UTF-8 byte 0xA0 would count as a space."""
 _NOTHING = hashlib.sha256().hexdigest()
 
 
 @dataclass(frozen=True)
 class Claim:
-    """What a request says about its signature."""
+    """A request's Signature Version 4, parsed but not yet verified."""
 
     signature: str
     scope: str
     """`DATE/REGION/s3/aws4_request`."""
     time: str
-    """When it was signed, as `20130524T000000Z`."""
+    """The signing time, such as `20130524T000000Z`."""
     begins_at: float
     ends_at: float
-    """Between these times, in seconds since 1970, it is valid."""
+    """The end of the validity period, as Unix time."""
     text: str
-    """What was signed: the "string to sign"."""
 
     def key(self, secret: str) -> bytes:
-        """The key that is made of a secret for this scope."""
+        """Derive the signing key for this signature's scope."""
         key = f"AWS4{secret}".encode()
         for part in self.scope.split("/"):
             key = _hmac(key, part)
         return key
 
     def is_by(self, secret: str) -> bool:
-        """Whether the signature was made with this secret."""
+        """Return whether the signature was made with `secret`."""
         return _equal(_hmac(self.key(secret), self.text).hex(), self.signature)
 
 
 @dataclass(frozen=True)
 class UrlClaim:
-    """The older signature of a URL (Signature Version 2), which boto3 still makes by default."""
+    """A presigned URL's Signature Version 2, which boto3 still generates by default."""
 
     signature: str
     begins_at: float
@@ -69,7 +67,7 @@ class UrlClaim:
     text: str
 
     def is_by(self, secret: str) -> bool:
-        """As `Claim.is_by`."""
+        """Return whether the signature was made with `secret`."""
         digest = hmac.digest(secret.encode(), self.text.encode(), "sha1")
         return _equal(b64encode(digest).decode(), self.signature)
 
@@ -86,7 +84,7 @@ def move_query_headers(request: HttpRequest) -> HttpRequest:
 
 
 def read_url_claim(request: HttpRequest) -> UrlClaim | None:
-    """The older signature in the URL of a request. None: it has none. Raises `ValueError`."""
+    """Parse the request's Version 2 signature, if any; raise `ValueError` if it is malformed."""
     query = request.query
     if not {"AWSAccessKeyId", "Signature", "Expires"} <= query.keys():
         return None
@@ -108,7 +106,7 @@ def read_url_claim(request: HttpRequest) -> UrlClaim | None:
 
 
 def read_claim(request: HttpRequest) -> Claim | None:
-    """The signature of a request. None: it has none. Raises `ValueError` if it is malformed."""
+    """Parse the request's Version 4 signature, if any; raise `ValueError` if it is malformed."""
     query, headers = request.query, request.headers
     if query.get("X-Amz-Algorithm") == ALGORITHM:
         fields = {name.removeprefix("X-Amz-"): text for name, text in query.items()}
@@ -128,13 +126,14 @@ def read_claim(request: HttpRequest) -> Claim | None:
     parts = scope.split("/")
     if len(parts) != 4 or parts[2:] != ["s3", "aws4_request"] or "host" not in names:
         raise ValueError("the signature is not for S3")
-    # Otherwise who has a signed URL for one object could have another one copied there.
+    # Reject unsigned x-amz-* headers: x-amz-copy-source would turn a presigned PUT into a copy of
+    # any object.
     own = {name for name in headers if name.startswith("x-amz-")}
     if unsigned := sorted(own.difference(names, _SIGNED_TOO)):
         raise ValueError(f"the header {unsigned[0]} is not signed")
     at = _seconds(time)
     if parts[0] != time[:8]:
-        raise ValueError("the signature has two dates")
+        raise ValueError("the credential date does not match the request date")
     digest = hashlib.sha256(canonical(request, names, content)).hexdigest()
     text = "\n".join((ALGORITHM, time, scope, digest))
     signature = fields.get("Signature", "")
@@ -142,8 +141,7 @@ def read_claim(request: HttpRequest) -> Claim | None:
 
 
 def canonical(request: HttpRequest, names: list[str], content: str) -> bytes:
-    """The request as it is signed. `names`: of the signed headers. `content`: what the client says
-    about the body."""
+    """Build the canonical request from the signed header `names` and the payload hash."""
     path = quote(unquote(request.target.partition("?")[0]), safe="/~")
     pairs = sorted(
         (quote(name, safe="~"), quote(text, safe="~"))
@@ -163,7 +161,7 @@ def canonical(request: HttpRequest, names: list[str], content: str) -> bytes:
 
 
 class ChunkSignatures:
-    """Checks the chunks of a body, each of which signs the one before too."""
+    """Verifies a chain of chunk signatures, each of which covers its predecessor."""
 
     def __init__(self, claim: Claim, secret: str) -> None:
         self._claim = claim
@@ -171,11 +169,11 @@ class ChunkSignatures:
         self._last = claim.signature
 
     def check_chunk(self, digest: str, signature: str) -> bool:
-        """Whether the next chunk, whose SHA-256 is `digest`, has the right signature."""
+        """Return whether `signature` is valid for the next chunk, whose SHA-256 is `digest`."""
         return self._check(f"{ALGORITHM}-PAYLOAD", f"{_NOTHING}\n{digest}", signature)
 
     def check_trailers(self, trailers: Mapping[str, str], signature: str) -> bool:
-        """The same for the headers that follow the last chunk."""
+        """Return whether `signature` is valid for the trailers after the last chunk."""
         text = "".join(f"{name}:{value}\n" for name, value in trailers.items())
         digest = hashlib.sha256(text.encode("latin-1")).hexdigest()
         return self._check(f"{ALGORITHM}-TRAILER", digest, signature)
@@ -187,7 +185,7 @@ class ChunkSignatures:
 
 
 def _seconds(time: str) -> int:
-    """`20130524T000000Z` in seconds since 1970. Raises `ValueError`."""
+    """Convert `20130524T000000Z` to Unix time, or raise `ValueError`."""
     found = _TIME.fullmatch(time)
     if found is None:
         raise ValueError("the signature has no valid date")
