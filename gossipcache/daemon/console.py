@@ -18,8 +18,8 @@ from urllib.parse import parse_qsl
 from gossipcache.daemon.api import ControlApi
 from gossipcache.daemon.handlers import JSON_HEADER
 from gossipcache.errors import GossipcacheError, NotPermitted, TaskNotFound, UsageError
-from gossipcache.gateway.auth import Right, require_token
-from gossipcache.gateway.frontend import Dialect, Shared
+from gossipcache.gateway.auth import Permission, require_token
+from gossipcache.gateway.frontend import Frontend, FrontendContext
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 
 ALLOWED_PATHS = frozenset(("changes", "members", "ring", "status", "tasks", "transfers"))
@@ -45,12 +45,12 @@ _HEADERS = [
 ]
 
 
-class Console(Dialect):
+class Console(Frontend):
     """The gateway front end for `/ui/`."""
 
     allows_links = True
 
-    def __init__(self, api: ControlApi, is_multi_user: bool, shared: Shared) -> None:
+    def __init__(self, api: ControlApi, is_multi_user: bool, shared: FrontendContext) -> None:
         super().__init__(shared)
         self._api = api
         self._is_multi_user = is_multi_user
@@ -59,7 +59,7 @@ class Console(Dialect):
             for file in files("gossipcache.daemon").joinpath("page").iterdir()
         }
 
-    async def authenticate(self, exchange: Exchange) -> Right:
+    async def authenticate(self, exchange: Exchange) -> Permission:
         """Authenticate API requests. Static files are public, and `_download` checks its own token.
 
         Raises `NotPermitted` on a multi-user node without tokens, which cannot identify the caller.
@@ -73,15 +73,15 @@ class Console(Dialect):
             return await super().authenticate(exchange)
         return "read"
 
-    def needed_right(self, request: HttpRequest) -> Right:
+    def get_required_permission(self, request: HttpRequest) -> Permission:
         """Return the permission that `request` needs. A download is a POST, but only reads."""
-        return "read" if request.path[1:] == ("save",) else super().needed_right(request)
+        return "read" if request.path[1:] == ("save",) else super().get_required_permission(request)
 
-    async def answer(self, exchange: Exchange) -> None:
+    async def result(self, exchange: Exchange) -> None:
         request = exchange.request
         match request.path[1:]:
             case ("api", "right"):
-                right = json.dumps({"right": self.given_right(request)})
+                right = json.dumps({"right": self.get_granted_permission(request)})
                 await exchange.respond(200, right.encode(), [JSON_HEADER])
             case ("api", first, *more) if (
                 first in ALLOWED_PATHS and tuple(more[1:]) in ALLOWED_TASK_PATHS
@@ -96,7 +96,7 @@ class Console(Dialect):
             case _:
                 raise TaskNotFound(f"no such path: /{'/'.join(request.path)}", "open /ui/")
 
-    async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
+    async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Report `error` without WWW-Authenticate, which would open the browser's login dialog."""
         await self._api.send_error(exchange, error)
 
@@ -114,7 +114,9 @@ class Console(Dialect):
             raise UsageError("invalid download form") from error
         if self.access.tokens is not None:
             token = fields.get("token", "")
-            await exchange.authenticate(lambda: require_token(self.access.right_of_token(token)))
+            await exchange.authenticate(
+                lambda: require_token(self.access.get_token_permission(token))
+            )
         path = ("v1", "tasks", fields.get("cid", ""), "content")
         await self._forward_to_api(
             exchange, method="GET", path=path, query_items=(("tag", fields.get("tag", "")),)

@@ -19,7 +19,12 @@ import trio
 
 from gossipcache.daemon.api import ControlApi
 from gossipcache.errors import NotPermitted, TaskNotFound, UsageError
-from gossipcache.gateway.auth import Right, check_token_length, has_credentials, read_tokens
+from gossipcache.gateway.auth import (
+    Permission,
+    check_token_length,
+    has_credentials,
+    parse_token_file,
+)
 from gossipcache.home.directory import Home, short_socket_path
 from gossipcache.httpd.cross_site import check_host, check_same_origin
 from gossipcache.httpd.exchange import Exchange, HttpRequest
@@ -252,12 +257,12 @@ async def serve_gateway(
     gateway = Gateway(node, address, tokens, config.copies, console)
     async with trio.open_nursery() as nursery:
         await nursery.start(gateway.run)
-        server = HttpServer(gateway.answer, gateway.fail, tls=tls)
+        server = HttpServer(gateway.handle_request, gateway.send_error, tls=tls)
         await nursery.start(partial(server.serve, listener, is_unix_socket=False))
         task_status.started(address)
 
 
-def _load_tokens(path: str) -> tuple[tuple[Right, str], ...]:
+def _load_tokens(path: str) -> tuple[tuple[Permission, str], ...]:
     try:
         with open(path) as file:
             mode, text = os.fstat(file.fileno()).st_mode, file.read()
@@ -274,7 +279,7 @@ def _load_tokens(path: str) -> tuple[tuple[Right, str], ...]:
             f" (mode {stat.S_IMODE(mode):o})",
             f"run 'chmod 600 {path}'; a Kubernetes secret needs defaultMode 0440",
         )
-    return read_tokens(text, path)
+    return parse_token_file(text, path)
 
 
 def load_tls_context(cert: str | None, key: str | None) -> ssl.SSLContext | None:

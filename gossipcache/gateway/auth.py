@@ -17,9 +17,9 @@ from gossipcache.httpd.cross_site import check_host, check_same_origin
 from gossipcache.httpd.exchange import HttpRequest
 from gossipcache.model.ids import Address
 
-Right = Literal["read", "write", "admin"]
+Permission = Literal["read", "write", "admin"]
 """Each permission includes the preceding ones. `admin` allows changes to the node itself."""
-RIGHTS: tuple[Right, ...] = get_args(Right)
+PERMISSIONS: tuple[Permission, ...] = get_args(Permission)
 MIN_TOKEN_LENGTH = 16
 
 
@@ -32,30 +32,32 @@ def check_token_length(token: str, source: str) -> None:
         )
 
 
-def read_tokens(text: str, name: str) -> tuple[tuple[Right, str], ...]:
+def parse_token_file(text: str, name: str) -> tuple[tuple[Permission, str], ...]:
     """Parse a token file with lines such as `write TOKEN`; raise `UsageError` if it is invalid."""
-    tokens: list[tuple[Right, str]] = []
+    tokens: list[tuple[Permission, str]] = []
     for number, line in enumerate(text.splitlines(), 1):
         words = line.split()
         if not words or words[0].startswith("#"):
             continue
-        right = next((right for right in RIGHTS if right == words[0]), None)
-        if right is None or len(words) != 2 or not words[1].isascii():
+        permission = next(
+            (permission for permission in PERMISSIONS if permission == words[0]), None
+        )
+        if permission is None or len(words) != 2 or not words[1].isascii():
             raise UsageError(
                 f"invalid line {number} in {name}: expected a permission and a token",
                 "use `read TOKEN`, `write TOKEN` or `admin TOKEN`",
             )
         check_token_length(words[1], f"line {number} of {name}")
-        tokens.append((right, words[1]))
+        tokens.append((permission, words[1]))
     if not tokens:
         raise UsageError(f"invalid token file {name}: no tokens", "add a line `write TOKEN`")
     return tuple(tokens)
 
 
-class Access:
+class AccessPolicy:
     """The access rules of the gateway at `address`; `tokens` is None if none are required."""
 
-    def __init__(self, tokens: Sequence[tuple[Right, str]] | None, address: Address) -> None:
+    def __init__(self, tokens: Sequence[tuple[Permission, str]] | None, address: Address) -> None:
         self.tokens = tokens
         """Public because S3 signatures and upload URLs use the tokens as secret keys."""
         self._address = address
@@ -67,26 +69,26 @@ class Access:
             check_host(request, self._address)
         check_same_origin(request, allow_links=allow_links)
 
-    def right_of(self, request: HttpRequest) -> Right | None:
+    def get_request_permission(self, request: HttpRequest) -> Permission | None:
         """Return the permission that the request's token grants, or None without a valid token."""
         if self.tokens is None:
             return "write"
-        scheme, _, given = request.headers.get("authorization", "").partition(" ")
-        given = given.strip()
+        scheme, _, token = request.headers.get("authorization", "").partition(" ")
+        token = token.strip()
         if scheme.lower() == "basic":
-            given = _password(given)
+            token = _parse_basic_password(token)
         elif scheme.lower() != "bearer":
             return None
-        return self.right_of_token(given)
+        return self.get_token_permission(token)
 
-    def right_of_token(self, given: str) -> Right | None:
+    def get_token_permission(self, candidate: str) -> Permission | None:
         """Return the permission that a token grants, comparing in constant time."""
         found = [
-            right
-            for right, token in self.tokens or ()
-            if hmac.compare_digest(token.encode(), given.encode())
+            permission
+            for permission, token in self.tokens or ()
+            if hmac.compare_digest(token.encode(), candidate.encode())
         ]
-        return max(found, key=RIGHTS.index, default=None)
+        return max(found, key=PERMISSIONS.index, default=None)
 
 
 def has_credentials(request: HttpRequest) -> bool:
@@ -96,23 +98,23 @@ def has_credentials(request: HttpRequest) -> bool:
     )
 
 
-def require_token(given: Right | None) -> Right:
+def require_token(granted: Permission | None) -> Permission:
     """Return `given`, or raise `Unauthenticated` if the request has no valid token."""
-    if given is None:
+    if granted is None:
         raise Unauthenticated("missing or invalid token", "pass a token as the password")
-    return given
+    return granted
 
 
-def check_right(given: Right, needed: Right) -> None:
+def check_permission(granted: Permission, needed: Permission) -> None:
     """Raise `NotPermitted` if `given` does not include `needed`."""
-    if RIGHTS.index(given) < RIGHTS.index(needed):
+    if PERMISSIONS.index(granted) < PERMISSIONS.index(needed):
         raise NotPermitted(
-            f"permission denied: the token grants {given} access, but {needed} is required",
+            f"permission denied: the token grants {granted} access, but {needed} is required",
             "use another token",
         )
 
 
-def _password(credentials: str) -> str:
+def _parse_basic_password(credentials: str) -> str:
     """Extract the password from Basic credentials (RFC 7617)."""
     try:
         return a2b_base64(credentials).decode().partition(":")[2]

@@ -35,7 +35,7 @@ from gossipcache.errors import (
     Unauthenticated,
     UsageError,
 )
-from gossipcache.gateway.auth import Access, Right, has_credentials, require_token
+from gossipcache.gateway.auth import AccessPolicy, Permission, has_credentials, require_token
 from gossipcache.gateway.objects.blobs import Contents
 from gossipcache.gateway.objects.gc import Room
 from gossipcache.gateway.objects.refs import OCTETS, Content, Names, Value
@@ -43,65 +43,65 @@ from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest, status_for_error
 from gossipcache.node.node import Node
 
-READING = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND"))
+READ_METHODS = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND"))
 PATHS_HINT = "use /cache/PATH for files; docs/how-to/gateways.md has the address for each tool"
 CHALLENGE = ("www-authenticate", 'Basic realm="gossipcache"')
 
 
 @dataclass(frozen=True)
-class Shared:
+class FrontendContext:
     """The services that all front ends of a gateway share."""
 
     node: Node
-    access: Access
-    contents: Contents
-    names: Names
-    room: Room
+    access: AccessPolicy
+    blobs: Contents
+    refs: Names
+    collector: Room
 
 
-class Dialect:
+class Frontend:
     """A handler for one protocol."""
 
     allows_links = False
     """Whether other sites may link here; see `check_same_origin`."""
 
-    def __init__(self, shared: Shared) -> None:
-        self.node = shared.node
-        self.access = shared.access
-        self.contents = shared.contents
-        self.names = shared.names
-        self.room = shared.room
+    def __init__(self, context: FrontendContext) -> None:
+        self.node = context.node
+        self.access = context.access
+        self.blobs = context.blobs
+        self.refs = context.refs
+        self.collector = context.collector
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run background tasks until cancelled; there are none by default."""
         task_status.started()
 
-    def needed_right(self, request: HttpRequest) -> Right:
+    def get_required_permission(self, request: HttpRequest) -> Permission:
         """Return the permission that the request requires, by default according to its method."""
-        return "read" if request.method in READING else "write"
+        return "read" if request.method in READ_METHODS else "write"
 
-    def given_right(self, request: HttpRequest) -> Right | None:
+    def get_granted_permission(self, request: HttpRequest) -> Permission | None:
         """Return the permission that the request's credentials grant, if any."""
-        return self.access.right_of(request)
+        return self.access.get_request_permission(request)
 
-    async def authenticate(self, exchange: Exchange) -> Right:
+    async def authenticate(self, exchange: Exchange) -> Permission:
         """Return the granted permission, or raise `Unauthenticated`."""
         request = exchange.request
         return await exchange.authenticate(
-            lambda: require_token(self.given_right(request)),
+            lambda: require_token(self.get_granted_permission(request)),
             has_credentials=has_credentials(request),
         )
 
-    async def answer(self, exchange: Exchange) -> None:
+    async def result(self, exchange: Exchange) -> None:
         """Handle an authorized request; the default responds with 404."""
         raise TaskNotFound(f"no such path: /{exchange.request.path[0]}", PATHS_HINT)
 
-    async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
+    async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an error response, before any other part of the response has been sent."""
-        headers = [("content-type", "text/plain; charset=utf-8"), *challenge(error)]
+        headers = [("content-type", "text/plain; charset=utf-8"), *build_challenge_headers(error)]
         await exchange.respond(status_for_error(error), f"{error}\n".encode(), headers)
 
-    async def store(
+    async def put_ref(
         self,
         cid: str,
         content: Content,
@@ -119,34 +119,34 @@ class Dialect:
             type=kind,
             metadata=metadata or {},
         )
-        await self.names.put(cid, value, tag, instead_of=instead_of)
+        await self.refs.put(cid, value, tag, instead_of=instead_of)
         return value
 
-    async def condition(self, headers: Mapping[str, str], cid: str) -> str | None:
+    async def check_preconditions(self, headers: Mapping[str, str], cid: str) -> str | None:
         """Evaluate the conditional `headers`, and return the version to pass to `Names.put`.
 
         Returns None if there are none. Raises `PreconditionFailed` if one does not hold.
         """
-        wanted, unwanted = (headers.get(name) for name in ("if-match", "if-none-match"))
-        since = headers.get("if-unmodified-since") if wanted is None else None
-        if wanted is None and unwanted is None and since is None:
+        if_match, if_none_match = (headers.get(name) for name in ("if-match", "if-none-match"))
+        since = headers.get("if-unmodified-since") if if_match is None else None
+        if if_match is None and if_none_match is None and since is None:
             return None
-        standing = await self.names.find(cid)
-        etag = None if standing is None else standing.value.etag
+        current = await self.refs.find(cid)
+        etag = None if current is None else current.value.etag
         if (
-            (wanted is not None and not names_etag(wanted, etag))
-            or names_etag(unwanted, etag)
-            or (standing is not None and is_modified_since(since, standing.value))
+            (if_match is not None and not matches_etag(if_match, etag))
+            or matches_etag(if_none_match, etag)
+            or (current is not None and is_modified_since(since, current.value))
         ):
             raise PreconditionFailed(f"precondition failed for /{cid}")
-        return "none" if standing is None else standing.version
+        return "none" if current is None else current.version
 
     def now(self) -> float:
         """Return the schedulers' time, on which all gateways agree, in seconds since 1970."""
         return self.node.services.records.clock.now()
 
 
-def names_etag(header: str | None, etag: str | None) -> bool:
+def matches_etag(header: str | None, etag: str | None) -> bool:
     """Return whether an `If-Match` or `If-None-Match` header matches `etag`.
 
     The result is False if either is None. Quotes are optional because some clients omit them.
@@ -168,6 +168,6 @@ def is_modified_since(header: str | None, value: Value) -> bool | None:
     raise UsageError(f"invalid date: {header!r}", "use the form Sun, 06 Nov 1994 08:49:37 GMT")
 
 
-def challenge(error: GossipcacheError) -> Headers:
+def build_challenge_headers(error: GossipcacheError) -> Headers:
     """Return a `WWW-Authenticate` header if `error` is an authentication failure."""
     return [CHALLENGE] if isinstance(error, Unauthenticated) else []

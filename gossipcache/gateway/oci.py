@@ -22,7 +22,7 @@ from gossipcache.errors import (
     TaskNotFound,
     Unauthenticated,
 )
-from gossipcache.gateway.frontend import Dialect, challenge
+from gossipcache.gateway.frontend import Frontend, build_challenge_headers
 from gossipcache.gateway.objects.blobs import SANDBOX, Upload
 from gossipcache.gateway.objects.refs import OCTETS, Content
 from gossipcache.httpd.exchange import (
@@ -36,14 +36,14 @@ from gossipcache.model.ids import derive_task_id
 
 JSON = ("content-type", "application/json")
 MAX_MANIFEST_BYTES = 4 * 2**20
-MAX_TAGS = 10_000
+MAX_TAGS_PER_PAGE = 10_000
 _REPOSITORY = re.compile(r"[a-z0-9]+([._-]+[a-z0-9]+)*(/[a-z0-9]+([._-]+[a-z0-9]+)*)*")
 _TAG = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}")
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 ARTIFACT_TYPE = "artifactType"
 """The key under which a referrer's artifact type is stored next to its annotations."""
-_IMAGE = "application/vnd.oci.image.manifest.v1+json"
-_INDEX = "application/vnd.oci.image.index.v1+json"
+_IMAGE_MEDIA_TYPE = "application/vnd.oci.image.manifest.v1+json"
+_INDEX_MEDIA_TYPE = "application/vnd.oci.image.index.v1+json"
 
 
 class RegistryError(GossipcacheError):
@@ -64,7 +64,7 @@ class _Descriptor(msgspec.Struct, rename="camel"):
     """If set, the content is external and need not be in the registry."""
 
 
-class Manifest(msgspec.Struct, rename="camel"):
+class OciManifest(msgspec.Struct, rename="camel"):
     """The fields that we use of an image manifest or index."""
 
     media_type: str = ""
@@ -77,40 +77,42 @@ class Manifest(msgspec.Struct, rename="camel"):
 
     @property
     def type(self) -> str:
-        return self.media_type or (_IMAGE if self.manifests is None else _INDEX)
+        return self.media_type or (
+            _IMAGE_MEDIA_TYPE if self.manifests is None else _INDEX_MEDIA_TYPE
+        )
 
     @property
-    def needs(self) -> list[str]:
+    def referenced_digests(self) -> list[str]:
         """The digests of the blobs that must exist in the registry."""
         found = [*([self.config] if self.config else ()), *self.layers, *(self.manifests or ())]
-        return list(dict.fromkeys(one.digest for one in found if not one.urls))
+        return list(dict.fromkeys(descriptor.digest for descriptor in found if not descriptor.urls))
 
 
-class Registry(Dialect):
+class RegistryFrontend(Frontend):
     """The front end for `/v2/`."""
 
-    async def answer(self, exchange: Exchange) -> None:
+    async def result(self, exchange: Exchange) -> None:
         request = exchange.request
         match request.path[1:]:
             case ():
                 await exchange.respond(200, b"{}", [JSON, ("docker-distribution-api-version",
                                                            "registry/2.0")])  # fmt: skip
             case (*parts, "manifests", reference) if parts:
-                await self._manifest(exchange, _repository(request, parts), reference)
+                await self._handle_manifest(exchange, _parse_repository(request, parts), reference)
             case (*parts, "blobs", "uploads") if parts and request.method == "POST":
-                await self._begin_upload(exchange, _repository(request, parts))
+                await self._start_upload(exchange, _parse_repository(request, parts))
             case (*parts, "blobs", "uploads", upload_id) if parts:
-                await self._upload(exchange, _repository(request, parts), upload_id)
+                await self._handle_upload(exchange, _parse_repository(request, parts), upload_id)
             case (*parts, "blobs", digest) if parts:
-                await self._blob(exchange, digest)
+                await self._handle_blob(exchange, digest)
             case (*parts, "referrers", digest) if parts and request.method == "GET":
-                await self._list_referrers(exchange, _repository(request, parts), digest)
+                await self._list_referrers(exchange, _parse_repository(request, parts), digest)
             case (*parts, "tags", "list") if parts:
-                await self._list_tags(exchange, _repository(request, parts))
+                await self._list_tags(exchange, _parse_repository(request, parts))
             case _:
                 raise TaskNotFound("no such registry endpoint")
 
-    async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
+    async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an error in the specification's JSON format."""
         status, code = status_for_error(error), "UNKNOWN"
         match error:
@@ -122,12 +124,14 @@ class Registry(Dialect):
                 code = "DENIED"
             case IntegrityError():
                 status, code = 400, "DIGEST_INVALID"
-        told = {"errors": [{"code": code, "message": str(error), "detail": None}]}
-        await exchange.respond(status, msgspec.json.encode(told), [JSON, *challenge(error)])
+        body = {"errors": [{"code": code, "message": str(error), "detail": None}]}
+        await exchange.respond(
+            status, msgspec.json.encode(body), [JSON, *build_challenge_headers(error)]
+        )
 
     # Manifests and tags
 
-    async def _manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
+    async def _handle_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
         match exchange.request.method:
             case "GET" | "HEAD":
                 await self._send_manifest(exchange, repository, reference)
@@ -136,24 +140,24 @@ class Registry(Dialect):
             case "DELETE":
                 await self._delete_manifest(exchange, repository, reference)
             case _:
-                raise _unsupported(exchange.request)
+                raise _method_not_allowed_error(exchange.request)
 
     async def _send_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
         if ":" in reference:
-            content = await self.contents.find(_digest(reference))
+            content = await self.blobs.find(_parse_digest(reference))
         else:
             # When we mirror another registry, a 404 sends containerd there. A peer's tag must not
             # shadow the upstream one.
             is_mirror = "ns" in exchange.request.query
-            find = self.names.find_trusted if is_mirror else self.names.find
+            find = self.refs.find_trusted if is_mirror else self.refs.find
             tag = await find(repository, reference)
             content = None if tag is None else Content(tag.value.digest, tag.value.size)
         if content is None or content.size > MAX_MANIFEST_BYTES:
             name = repository.partition("/")[2]
             raise RegistryError(404, "MANIFEST_UNKNOWN", f"{name} has no {reference}", "push it")
-        data = await self.contents.read(content)
+        data = await self.blobs.read(content)
         headers = [
-            ("content-type", _read_manifest(data).type),
+            ("content-type", _parse_manifest(data).type),
             ("docker-content-digest", content.digest),
             ("etag", f'"{content.digest}"'),
             SANDBOX,
@@ -167,33 +171,35 @@ class Registry(Dialect):
         again.
         """
         data = await exchange.read_body(MAX_MANIFEST_BYTES)
-        manifest = _read_manifest(data)
-        digest = _digest(reference) if ":" in reference else None
+        manifest = _parse_manifest(data)
+        digest = _parse_digest(reference) if ":" in reference else None
         if digest is None and not _TAG.fullmatch(reference):
             raise RegistryError(400, "MANIFEST_INVALID", f"invalid tag: {reference!r}")
-        subject = None if manifest.subject is None else _digest(manifest.subject.digest)
-        await self._check_all(manifest.needs, f"sha256:{hashlib.sha256(data).hexdigest()}")
+        subject = None if manifest.subject is None else _parse_digest(manifest.subject.digest)
+        await self._retain_blobs(
+            manifest.referenced_digests, f"sha256:{hashlib.sha256(data).hexdigest()}"
+        )
         needed_by = () if digest else (derive_task_id(repository, reference),)
-        content = await self.contents.put_bytes(data, digest, needed_by)
+        content = await self.blobs.put_bytes(data, digest, needed_by)
         if digest is None:
-            await self.store(repository, content, reference, kind=manifest.type)
+            await self.put_ref(repository, content, reference, kind=manifest.type)
         name = repository.partition("/")[2]
         headers = [
             ("location", f"/v2/{name}/manifests/{content.digest}"),
             ("docker-content-digest", content.digest),
         ]
         if subject is not None:
-            await self._note_referrer(repository, manifest, subject, content)
+            await self._add_referrer(repository, manifest, subject, content)
             headers.append(("oci-subject", subject))
         await exchange.respond(201, b"", headers)
 
-    async def _check_all(self, digests: Sequence[str], manifest: str) -> None:
+    async def _retain_blobs(self, digests: Sequence[str], manifest: str) -> None:
         """Register `manifest` as a referrer of its blobs; raise `RegistryError` if one is
         missing."""
-        found = await self.contents.find_all(map(_digest, digests))
+        found = await self.blobs.find_all(map(_parse_digest, digests))
         missing = [digest for digest in digests if digest not in found]
         try:
-            await self.room.note_need([*found], derive_task_id(manifest, ""))
+            await self.collector.note_need([*found], derive_task_id(manifest, ""))
         except TaskNotFound as error:
             missing.append(error.message.partition(" ")[0])
         if missing:
@@ -204,20 +210,20 @@ class Registry(Dialect):
     async def _delete_manifest(self, exchange: Exchange, repository: str, reference: str) -> None:
         """Delete a tag, or a manifest together with all its tags."""
         if ":" not in reference:
-            if not await self.names.delete(repository, reference):
+            if not await self.refs.delete(repository, reference):
                 raise RegistryError(
                     404, "MANIFEST_UNKNOWN", f"no such tag: {reference}", "check the tag"
                 )
             await exchange.respond(202, b"", [])
             return
-        tags = [tag async for tag, digest in self._tags(repository) if digest == reference]
+        tags = [tag async for tag, digest in self._iter_tags(repository) if digest == reference]
         for tag in tags:
-            await self.names.delete(repository, tag)
-        content = await self.contents.find(_digest(reference))
+            await self.refs.delete(repository, tag)
+        content = await self.blobs.find(_parse_digest(reference))
         if content is not None and content.size <= MAX_MANIFEST_BYTES:
-            subject = _read_manifest(await self.contents.read(content)).subject
+            subject = _parse_manifest(await self.blobs.read(content)).subject
             if subject is not None:
-                await self.names.delete(_referrers(repository, subject.digest), reference)
+                await self.refs.delete(_build_referrers_cid(repository, subject.digest), reference)
         await self._delete_content(exchange, reference, "MANIFEST_UNKNOWN", had_tags=bool(tags))
 
     async def _delete_content(
@@ -228,7 +234,7 @@ class Registry(Dialect):
         With `had_tags`, the request has already deleted tags and succeeds either way.
         """
         try:
-            is_deleted = await self.room.release(_digest(text)) or had_tags
+            is_deleted = await self.collector.release(_parse_digest(text)) or had_tags
         except TaskNotFound as error:
             raise RegistryError(404, unknown, error.message) from error
         if not is_deleted:
@@ -236,18 +242,20 @@ class Registry(Dialect):
             raise RegistryError(405, "UNSUPPORTED", message, "delete those images first")
         await exchange.respond(202, b"", [])
 
-    async def _note_referrer(
-        self, repository: str, manifest: Manifest, subject: str, content: Content
+    async def _add_referrer(
+        self, repository: str, manifest: OciManifest, subject: str, content: Content
     ) -> None:
         kind = manifest.artifact_type or (manifest.config.media_type if manifest.config else "")
         about = {**manifest.annotations, ARTIFACT_TYPE: kind}
-        cid = _referrers(repository, subject)
-        await self.store(cid, content, content.digest, kind=manifest.type, metadata=about)
+        cid = _build_referrers_cid(repository, subject)
+        await self.put_ref(cid, content, content.digest, kind=manifest.type, metadata=about)
 
     async def _list_referrers(self, exchange: Exchange, repository: str, subject: str) -> None:
         wanted = exchange.request.query.get("artifactType")
         found: list[dict[str, object]] = []
-        async for entry in self.names.entries(_referrers(repository, _digest(subject))):
+        async for entry in self.refs.entries(
+            _build_referrers_cid(repository, _parse_digest(subject))
+        ):
             if entry.value is None:
                 continue
             annotations = dict(entry.value.metadata)
@@ -260,9 +268,9 @@ class Registry(Dialect):
                     "artifactType": kind,
                     "annotations": annotations,
                 }
-                found.append({name: told for name, told in about.items() if told})
-        index = {"schemaVersion": 2, "mediaType": _INDEX, "manifests": found}
-        headers = [("content-type", _INDEX)]
+                found.append({name: body for name, body in about.items() if body})
+        index = {"schemaVersion": 2, "mediaType": _INDEX_MEDIA_TYPE, "manifests": found}
+        headers = [("content-type", _INDEX_MEDIA_TYPE)]
         if wanted is not None:
             headers.append(("oci-filters-applied", "artifactType"))
         await exchange.respond(200, msgspec.json.encode(index), headers)
@@ -270,9 +278,9 @@ class Registry(Dialect):
     async def _list_tags(self, exchange: Exchange, repository: str) -> None:
         query = exchange.request.query
         limit = parse_uint(query.get("n"))
-        count = MAX_TAGS if limit is None else min(limit, MAX_TAGS)
+        count = MAX_TAGS_PER_PAGE if limit is None else min(limit, MAX_TAGS_PER_PAGE)
         name, last = repository.partition("/")[2], query.get("last", "")
-        tags = [tag async for tag, _ in self._tags(repository)]
+        tags = [tag async for tag, _ in self._iter_tags(repository)]
         if not tags:
             raise RegistryError(404, "NAME_UNKNOWN", f"no such repository: {name}", "push it")
         later = [tag for tag in tags if tag > last]
@@ -280,12 +288,12 @@ class Registry(Dialect):
         if 0 < count < len(later):
             more = f"/v2/{name}/tags/list?n={count}&last={later[count - 1]}"
             headers.append(("link", f'<{more}>; rel="next"'))
-        told = {"name": name, "tags": later[:count]}
-        await exchange.respond(200, msgspec.json.encode(told), headers)
+        body = {"name": name, "tags": later[:count]}
+        await exchange.respond(200, msgspec.json.encode(body), headers)
 
-    async def _tags(self, repository: str) -> AsyncGenerator[tuple[str, str], None]:
+    async def _iter_tags(self, repository: str) -> AsyncGenerator[tuple[str, str], None]:
         """Yield each tag of a repository with its manifest digest, in sorted order."""
-        async with aclosing(self.names.entries(repository)) as entries:
+        async with aclosing(self.refs.entries(repository)) as entries:
             async for entry in entries:
                 if entry.cid != repository:
                     return  # The remaining entries belong to repositories with longer names.
@@ -294,47 +302,47 @@ class Registry(Dialect):
 
     # Blobs
 
-    async def _blob(self, exchange: Exchange, text: str) -> None:
+    async def _handle_blob(self, exchange: Exchange, text: str) -> None:
         if exchange.request.method == "DELETE":
             await self._delete_content(exchange, text, "BLOB_UNKNOWN")
             return
         if exchange.request.method not in ("GET", "HEAD"):
-            raise _unsupported(exchange.request)
-        digest = _digest(text)
-        content = await self.contents.find(digest)
+            raise _method_not_allowed_error(exchange.request)
+        digest = _parse_digest(text)
+        content = await self.blobs.find(digest)
         if content is None:
             raise RegistryError(404, "BLOB_UNKNOWN", f"no such blob: {digest}", "push it")
         if exchange.request.method == "HEAD":
             # The client will skip this layer, so protect it until the manifest arrives.
-            await self.room.expect_name(digest)
+            await self.collector.expect_name(digest)
         headers = [("content-type", OCTETS), ("docker-content-digest", digest)]
-        await self.contents.send(exchange, [content], f'"{digest}"', headers)
+        await self.blobs.send(exchange, [content], f'"{digest}"', headers)
 
-    async def _begin_upload(self, exchange: Exchange, repository: str) -> None:
+    async def _start_upload(self, exchange: Exchange, repository: str) -> None:
         query = exchange.request.query
         if "digest" in query:
-            content = await self.contents.receive(exchange, _digest(query["digest"]), ())
-            await _tell_stored(exchange, repository, content)
+            content = await self.blobs.receive(exchange, _parse_digest(query["digest"]), ())
+            await _respond_blob_created(exchange, repository, content)
             return
         if "mount" in query:
-            found = await self.contents.find(_digest(query["mount"]))
+            found = await self.blobs.find(_parse_digest(query["mount"]))
             if found is not None:
-                await self.room.expect_name(found.digest)
-                await _tell_stored(exchange, repository, found)
+                await self.collector.expect_name(found.digest)
+                await _respond_blob_created(exchange, repository, found)
                 return
-        await _tell_progress(exchange, repository, self.contents.begin_upload(()), 202)
+        await _respond_upload_status(exchange, repository, self.blobs.begin_upload(()), 202)
 
-    async def _upload(self, exchange: Exchange, repository: str, upload_id: str) -> None:
+    async def _handle_upload(self, exchange: Exchange, repository: str, upload_id: str) -> None:
         method, query = exchange.request.method, exchange.request.query
         try:
-            upload = self.contents.upload(upload_id)
+            upload = self.blobs.upload(upload_id)
         except TaskNotFound as error:
             raise RegistryError(404, "BLOB_UPLOAD_UNKNOWN", error.message, error.hint) from error
         match method:
             case "GET":
-                await _tell_progress(exchange, repository, upload, 204)
+                await _respond_upload_status(exchange, repository, upload, 204)
             case "DELETE":
-                self.contents.drop_upload(upload)
+                self.blobs.drop_upload(upload)
                 await exchange.respond(204, b"", [])
             case "PATCH" | "PUT":
                 start = exchange.request.headers.get("content-range", "").partition("-")[0]
@@ -344,23 +352,23 @@ class Registry(Dialect):
                     async with aclosing(exchange.iter_body()) as body:
                         await upload.write(body, start)
                 except PreconditionFailed:
-                    await _tell_progress(exchange, repository, upload, 416)
+                    await _respond_upload_status(exchange, repository, upload, 416)
                     return
                 if method == "PATCH":
-                    await _tell_progress(exchange, repository, upload, 202)
+                    await _respond_upload_status(exchange, repository, upload, 202)
                     return
-                content = await self.contents.finish_upload(upload, _digest(query["digest"]))
-                await _tell_stored(exchange, repository, content)
+                content = await self.blobs.finish_upload(upload, _parse_digest(query["digest"]))
+                await _respond_blob_created(exchange, repository, content)
             case _:
-                raise _unsupported(exchange.request)
+                raise _method_not_allowed_error(exchange.request)
 
 
-def _referrers(repository: str, subject: str) -> str:
+def _build_referrers_cid(repository: str, subject: str) -> str:
     """Return the cid that lists the referrers of `subject`, tagged by their digests."""
     return f"oci-referrers/{repository.partition('/')[2]}@{subject}"
 
 
-async def _tell_stored(exchange: Exchange, repository: str, content: Content) -> None:
+async def _respond_blob_created(exchange: Exchange, repository: str, content: Content) -> None:
     name = repository.partition("/")[2]
     headers = [
         ("location", f"/v2/{name}/blobs/{content.digest}"),
@@ -369,7 +377,9 @@ async def _tell_stored(exchange: Exchange, repository: str, content: Content) ->
     await exchange.respond(201, b"", headers)
 
 
-async def _tell_progress(exchange: Exchange, repository: str, upload: Upload, status: int) -> None:
+async def _respond_upload_status(
+    exchange: Exchange, repository: str, upload: Upload, status: int
+) -> None:
     name = repository.partition("/")[2]
     headers = [
         ("location", f"/v2/{name}/blobs/uploads/{upload.id}"),
@@ -379,7 +389,7 @@ async def _tell_progress(exchange: Exchange, repository: str, upload: Upload, st
     await exchange.respond(status, b"", headers)
 
 
-def _repository(request: HttpRequest, parts: Sequence[str]) -> str:
+def _parse_repository(request: HttpRequest, parts: Sequence[str]) -> str:
     """Return the cid of a repository.
 
     containerd names the mirrored registry in the query (`?ns=docker.io`). We include it so that
@@ -394,18 +404,18 @@ def _repository(request: HttpRequest, parts: Sequence[str]) -> str:
     return f"oci/{mirrored}/{name}" if mirrored else f"oci/{name}"
 
 
-def _digest(text: str) -> str:
+def _parse_digest(text: str) -> str:
     if not _DIGEST.fullmatch(text):
         raise RegistryError(400, "DIGEST_INVALID", f"invalid digest: {text!r}", "use sha256:…")
     return text
 
 
-def _read_manifest(data: bytes) -> Manifest:
+def _parse_manifest(data: bytes) -> OciManifest:
     try:
-        return decode_json(data, Manifest)
+        return decode_json(data, OciManifest)
     except msgspec.DecodeError as error:
         raise RegistryError(400, "MANIFEST_INVALID", f"invalid manifest: {error}") from error
 
 
-def _unsupported(request: HttpRequest) -> RegistryError:
+def _method_not_allowed_error(request: HttpRequest) -> RegistryError:
     return RegistryError(405, "UNSUPPORTED", f"method not allowed: {request.method}")

@@ -7,29 +7,29 @@ from collections.abc import Callable, Mapping, Sequence
 import trio
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.gateway.auth import Access, Right, check_right
-from gossipcache.gateway.frontend import Dialect, Shared
-from gossipcache.gateway.huggingface.api import Hub
+from gossipcache.gateway.auth import AccessPolicy, Permission, check_permission
+from gossipcache.gateway.frontend import Frontend, FrontendContext
+from gossipcache.gateway.huggingface.api import HubFrontend
 from gossipcache.gateway.objects.batcher import Small
 from gossipcache.gateway.objects.blobs import Contents
 from gossipcache.gateway.objects.gc import Room
 from gossipcache.gateway.objects.refs import Names
-from gossipcache.gateway.oci import Registry
-from gossipcache.gateway.s3.api import S3
-from gossipcache.gateway.webdav import PlainHttp
+from gossipcache.gateway.oci import RegistryFrontend
+from gossipcache.gateway.s3.api import S3Frontend
+from gossipcache.gateway.webdav import WebDavFrontend
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.ids import Address
 from gossipcache.node.node import Node
 
-DIALECTS: dict[str, type[Dialect]] = {
-    "cache": PlainHttp,
-    "v2": Registry,
-    "s3": S3,
-    "": Hub,
+FRONTENDS: dict[str, type[Frontend]] = {
+    "cache": WebDavFrontend,
+    "v2": RegistryFrontend,
+    "s3": S3Frontend,
+    "": HubFrontend,
 }
 """Keyed by the first path segment; "" is the fallback."""
 
-MakeDialect = Callable[[Shared], Dialect]
+FrontendFactory = Callable[[FrontendContext], Frontend]
 
 
 class Gateway:
@@ -42,41 +42,43 @@ class Gateway:
         self,
         node: Node,
         address: Address,
-        tokens: Sequence[tuple[Right, str]] | None,
+        tokens: Sequence[tuple[Permission, str]] | None,
         copies: int,
-        more: Mapping[str, MakeDialect],
+        extra_frontends: Mapping[str, FrontendFactory],
     ) -> None:
-        self._access = Access(tokens, address)
-        room = Room(node)
-        small = Small(node, room)
-        self._contents = Contents(node, room, small, copies)
-        names = Names(node, room, small, copies)
-        shared = Shared(node, self._access, self._contents, names, room)
-        dialects: dict[str, MakeDialect] = {**DIALECTS, **more}
-        self._dialects = {first: make(shared) for first, make in dialects.items()}
-        self._unknown = Dialect(shared)
+        self._access = AccessPolicy(tokens, address)
+        collector = Room(node)
+        batcher = Small(node, collector)
+        self._blobs = Contents(node, collector, batcher, copies)
+        refs = Names(node, collector, batcher, copies)
+        context = FrontendContext(node, self._access, self._blobs, refs, collector)
+        factories: dict[str, FrontendFactory] = {**FRONTENDS, **extra_frontends}
+        self._frontends = {prefix: factory(context) for prefix, factory in factories.items()}
+        self._fallback = Frontend(context)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the background tasks, which must have started before the first request."""
         async with trio.open_nursery() as nursery:
-            await nursery.start(self._contents.run)
-            for dialect in self._dialects.values():
-                await nursery.start(dialect.run)
+            await nursery.start(self._blobs.run)
+            for frontend in self._frontends.values():
+                await nursery.start(frontend.run)
             task_status.started()
 
-    async def answer(self, exchange: Exchange) -> None:
+    async def handle_request(self, exchange: Exchange) -> None:
         """Handle one request; the HTTP server passes any `GossipcacheError` to `send_error`."""
         request = exchange.request
-        dialect = self._dialect(request)
-        self._access.check_site(request, allow_links=dialect.allows_links)
-        check_right(await dialect.authenticate(exchange), dialect.needed_right(request))
-        await dialect.answer(exchange)
+        frontend = self._select_frontend(request)
+        self._access.check_site(request, allow_links=frontend.allows_links)
+        check_permission(
+            await frontend.authenticate(exchange), frontend.get_required_permission(request)
+        )
+        await frontend.result(exchange)
 
-    async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
+    async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an error response, or abort the connection if it is too late for that."""
         if exchange.response_started and not exchange.is_ndjson:
             raise trio.BrokenResourceError("the response has already started")
-        await self._dialect(exchange.request).fail(exchange, error)
+        await self._select_frontend(exchange.request).send_error(exchange, error)
 
-    def _dialect(self, request: HttpRequest) -> Dialect:
-        return self._dialects.get(request.path[0]) or self._dialects.get("") or self._unknown
+    def _select_frontend(self, request: HttpRequest) -> Frontend:
+        return self._frontends.get(request.path[0]) or self._frontends.get("") or self._fallback

@@ -11,7 +11,7 @@ from html import escape
 from urllib.parse import quote
 
 from gossipcache.errors import GossipcacheError, TaskNotFound, UsageError
-from gossipcache.gateway.frontend import Dialect, names_etag
+from gossipcache.gateway.frontend import Frontend, matches_etag
 from gossipcache.gateway.objects.gc import BUILD_CONTENT
 from gossipcache.gateway.objects.refs import OCTETS, Entry, Value
 from gossipcache.httpd.exchange import Exchange
@@ -23,108 +23,110 @@ METHODS = ("GET", "HEAD", "PUT", "DELETE", "OPTIONS", "PROPFIND", "MKCOL")
 _HEX = frozenset("0123456789abcdef")
 
 
-class PlainHttp(Dialect):
+class WebDavFrontend(Frontend):
     """The front end for `/cache/`."""
 
     allows_links = True
 
-    async def answer(self, exchange: Exchange) -> None:
+    async def result(self, exchange: Exchange) -> None:
         request = exchange.request
         cid = "/".join(request.path)
-        digest = _digest_in(request.path)
+        digest = _parse_cas_digest(request.path)
         names_file = len(request.path) > 1 and not request.has_trailing_slash
         match request.method:
             case "GET" | "HEAD" if digest is not None:
                 await self._send_content(exchange, digest)
             case "PUT" if digest is not None:
-                await self.contents.receive(exchange, digest, (BUILD_CONTENT,))
+                await self.blobs.receive(exchange, digest, (BUILD_CONTENT,))
                 await exchange.respond(201, b"", [])
             case "GET" | "HEAD" if request.has_trailing_slash:
-                await self._send_folder(exchange, cid + "/")
+                await self._send_index(exchange, cid + "/")
             case "GET" | "HEAD":
                 await self._send_file(exchange, cid)
             case "PUT" if names_file:
                 await self._put(exchange, cid)
             case "DELETE" if digest is None and names_file:
-                version = await self.condition(request.headers, cid)
-                if not await self.names.delete(cid, version=version):
-                    raise _missing(cid)
+                version = await self.check_preconditions(request.headers, cid)
+                if not await self.refs.delete(cid, version=version):
+                    raise _file_not_found_error(cid)
                 await exchange.respond(204, b"", [])
             case "OPTIONS":
                 await exchange.respond(200, b"", [("allow", ", ".join(METHODS)), ("dav", "1")])
             case "PROPFIND":
-                await self._describe(exchange, cid)
+                await self._handle_propfind(exchange, cid)
             case "MKCOL":
                 await exchange.respond(201, b"", [])
             case _:
                 await exchange.respond(405, b"", [("allow", ", ".join(METHODS))])
 
     async def _send_content(self, exchange: Exchange, digest: str) -> None:
-        content = await self.contents.find(digest)
+        content = await self.blobs.find(digest)
         if content is None:
             raise TaskNotFound(f"no such blob: {digest}")
         kind = [("content-type", OCTETS)]
-        await self.contents.send(exchange, [content], f'"{digest}"', kind)
+        await self.blobs.send(exchange, [content], f'"{digest}"', kind)
 
     async def _send_file(self, exchange: Exchange, cid: str) -> None:
-        found = await self.names.find(cid)
+        found = await self.refs.find(cid)
         if found is None:
-            if await self._is_folder(cid):
-                await exchange.respond(301, b"", [("location", _link(cid + "/"))])
+            if await self._is_directory(cid):
+                await exchange.respond(301, b"", [("location", _build_href(cid + "/"))])
                 return
-            raise _missing(cid)
+            raise _file_not_found_error(cid)
         value = found.value
-        if names_etag(exchange.request.headers.get("if-none-match"), value.etag):
+        if matches_etag(exchange.request.headers.get("if-none-match"), value.etag):
             await exchange.respond(304, b"", [("etag", value.etag)])
             return
-        headers = [("content-type", value.type), ("last-modified", _date(value))]
-        await self.contents.send(exchange, value.contents, value.etag, headers)
+        headers = [("content-type", value.type), ("last-modified", _format_http_date(value))]
+        await self.blobs.send(exchange, value.contents, value.etag, headers)
 
     async def _put(self, exchange: Exchange, cid: str) -> None:
         if "content-range" in exchange.request.headers:
             # We would replace the file with this fragment (RFC 9110, 14.5).
             raise UsageError("cannot write part of a file", "send all of it, without Content-Range")
-        instead_of = await self.condition(exchange.request.headers, cid)
-        content = await self.contents.receive(exchange, needed_by=(derive_task_id(cid, ""),))
+        instead_of = await self.check_preconditions(exchange.request.headers, cid)
+        content = await self.blobs.receive(exchange, needed_by=(derive_task_id(cid, ""),))
         kind = exchange.request.headers.get("content-type", OCTETS)
-        value = await self.store(cid, content, kind=kind, instead_of=instead_of)
+        value = await self.put_ref(cid, content, kind=kind, instead_of=instead_of)
         await exchange.respond(201, b"", [("etag", value.etag)])
 
     # Directories
 
-    async def _is_folder(self, cid: str) -> bool:
-        async for _ in self.names.entries(cid + "/", delimiter="/"):
+    async def _is_directory(self, cid: str) -> bool:
+        async for _ in self.refs.entries(cid + "/", delimiter="/"):
             return True
         return False
 
-    async def _send_folder(self, exchange: Exchange, folder: str) -> None:
+    async def _send_index(self, exchange: Exchange, directory: str) -> None:
         """Send an HTML index, which also works with `pip install --find-links`."""
-        lines = [f"<!DOCTYPE html><title>/{escape(folder)}</title><h1>/{escape(folder)}</h1><pre>"]
-        async for entry in self.names.entries(folder, delimiter="/"):
-            name, about = entry.cid[len(folder) :], ""
+        lines = [
+            f"<!DOCTYPE html><title>/{escape(directory)}</title><h1>/{escape(directory)}</h1><pre>"
+        ]
+        async for entry in self.refs.entries(directory, delimiter="/"):
+            name, about = entry.cid[len(directory) :], ""
             if entry.value is not None:
-                about = f"  {entry.value.size} bytes  {_date(entry.value)}"
+                about = f"  {entry.value.size} bytes  {_format_http_date(entry.value)}"
             lines.append(f'<a href="./{quote(name)}">{escape(name)}</a>{about}')
         await exchange.respond(200, "\n".join([*lines, "</pre>", ""]).encode(), [HTML])
 
-    async def _describe(self, exchange: Exchange, cid: str) -> None:
+    async def _handle_propfind(self, exchange: Exchange, cid: str) -> None:
         """Handle PROPFIND (RFC 4918, 9.1), always returning all properties."""
-        found = None if exchange.request.has_trailing_slash else await self.names.find(cid)
+        found = None if exchange.request.has_trailing_slash else await self.refs.find(cid)
         rows = []
         if found is not None:
-            rows.append(_properties(Entry(cid, value=found.value)))
-        elif exchange.request.has_trailing_slash or await self._is_folder(cid):
-            rows.append(_properties(Entry(cid + "/")))
+            rows.append(_format_properties(Entry(cid, value=found.value)))
+        elif exchange.request.has_trailing_slash or await self._is_directory(cid):
+            rows.append(_format_properties(Entry(cid + "/")))
             if exchange.request.headers.get("depth") != "0":
-                entries = self.names.entries(cid + "/", delimiter="/")
-                rows += [_properties(entry) async for entry in entries]
+                entries = self.refs.entries(cid + "/", delimiter="/")
+                rows += [_format_properties(entry) async for entry in entries]
         else:
-            raise _missing(cid)
+            raise _file_not_found_error(cid)
         text = '<?xml version="1.0" encoding="utf-8"?><D:multistatus xmlns:D="DAV:">'
         await exchange.respond(207, f"{text}{''.join(rows)}</D:multistatus>".encode(), [XML])
 
 
-def _properties(entry: Entry) -> str:
+def _format_properties(entry: Entry) -> str:
     value = entry.value
     if value is None:
         about = "<D:resourcetype><D:collection/></D:resourcetype>"
@@ -133,29 +135,29 @@ def _properties(entry: Entry) -> str:
         kind = value.type if value.type.isprintable() else OCTETS
         about = (
             f"<D:resourcetype/><D:getcontentlength>{value.size}</D:getcontentlength>"
-            f"<D:getlastmodified>{_date(value)}</D:getlastmodified>"
+            f"<D:getlastmodified>{_format_http_date(value)}</D:getlastmodified>"
             f"<D:getetag>{escape(value.etag)}</D:getetag>"
             f"<D:getcontenttype>{escape(kind)}</D:getcontenttype>"
         )
     return (
-        f"<D:response><D:href>{escape(_link(entry.cid))}</D:href><D:propstat><D:prop>{about}"
+        f"<D:response><D:href>{escape(_build_href(entry.cid))}</D:href><D:propstat><D:prop>{about}"
         "</D:prop><D:status>HTTP/1.1 200 OK</D:status></D:propstat></D:response>"
     )
 
 
-def _digest_in(path: tuple[str, ...]) -> str | None:
+def _parse_cas_digest(path: tuple[str, ...]) -> str | None:
     """Return the digest in a `/cache/cas/SHA256` path, or None for any other path."""
     is_content = path[1:-1] == ("cas",) and len(path[-1]) == 64 and _HEX.issuperset(path[-1])
     return f"sha256:{path[-1]}" if is_content else None
 
 
-def _link(cid: str) -> str:
+def _build_href(cid: str) -> str:
     return "/" + quote(cid)
 
 
-def _date(value: Value) -> str:
+def _format_http_date(value: Value) -> str:
     return formatdate(value.modified_at, usegmt=True)
 
 
-def _missing(cid: str) -> GossipcacheError:
+def _file_not_found_error(cid: str) -> GossipcacheError:
     return TaskNotFound(f"no such file: /{cid}", "check the path")

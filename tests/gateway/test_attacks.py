@@ -20,7 +20,7 @@ import trio
 import trio.testing
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.gateway.s3.sigv4 import read_claim
+from gossipcache.gateway.s3.sigv4 import parse_sigv4
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.httpd.server import HttpServer
 from gossipcache.testing import cluster
@@ -106,9 +106,11 @@ def test_a_signed_url_for_one_object_copies_no_other(guarded: Door) -> None:
         "X-Amz-SignedHeaders": "host",
     }
     target, host = f"/s3/public/upload?{urlencode(query)}", {"host": guarded.address}
-    claim = read_claim(HttpRequest("PUT", (), tuple(query.items()), host, None, target))
+    claim = parse_sigv4(HttpRequest("PUT", (), tuple(query.items()), host, None, target))
     assert claim is not None
-    signature = hmac.digest(claim.key(WRITE_TOKEN), claim.text.encode(), "sha256").hex()
+    signature = hmac.digest(
+        claim.derive_key(WRITE_TOKEN), claim.string_to_sign.encode(), "sha256"
+    ).hex()
     link = f"{target}&X-Amz-Signature={signature}"
     assert guarded("PUT", link, b"data").status == 200
     assert guarded("PUT", link, headers={"x-amz-copy-source": "/private/object"}).status == 400

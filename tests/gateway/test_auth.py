@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError
-from gossipcache.gateway.auth import Access, read_tokens
+from gossipcache.gateway.auth import AccessPolicy, parse_token_file
 from gossipcache.httpd.exchange import HttpRequest
 from gossipcache.model.ids import Address
 from gossipcache.testing import cluster
@@ -87,7 +87,7 @@ def test_every_listener_refuses_cross_site_requests() -> None:
 
 @pytest.mark.parametrize(("port", "scheme"), [(80, "http"), (443, "https")])
 def test_clients_leave_out_the_usual_port(port: int, scheme: str) -> None:
-    access = Access(None, Address("::1", port))
+    access = AccessPolicy(None, Address("::1", port))
 
     def come(host: str) -> None:
         headers = {"host": host, "origin": f"{scheme}://{host}"}
@@ -112,10 +112,10 @@ def test_a_refused_upload_need_not_be_sent(guarded: Door) -> None:
 
 def test_a_file_of_tokens() -> None:
     text = f"# for CI\nwrite {WRITE_TOKEN}\n\n read\t{'c' * 16} \n"
-    assert read_tokens(text, "tokens") == (("write", WRITE_TOKEN), ("read", "c" * 16))
+    assert parse_token_file(text, "tokens") == (("write", WRITE_TOKEN), ("read", "c" * 16))
     for wrong in ("write", "own x", "write a b", "write ä", "", "# none", "read " + "c" * 15):
         with pytest.raises(UsageError, match="tokens"):
-            read_tokens(wrong, "tokens")
+            parse_token_file(wrong, "tokens")
 
 
 def test_a_missing_file_of_tokens_ends_the_start(tmp_path: Path) -> None:

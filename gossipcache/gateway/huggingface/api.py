@@ -40,24 +40,29 @@ from gossipcache.errors import (
     TaskNotFound,
     UsageError,
 )
-from gossipcache.gateway.auth import Right
-from gossipcache.gateway.frontend import PATHS_HINT, Dialect, Shared, challenge
+from gossipcache.gateway.auth import Permission
+from gossipcache.gateway.frontend import (
+    PATHS_HINT,
+    Frontend,
+    FrontendContext,
+    build_challenge_headers,
+)
 from gossipcache.gateway.huggingface.commits import (
     COMMIT_TYPE,
-    MAIN,
-    USER,
+    DEFAULT_OWNER,
+    MAIN_BRANCH,
     Commit,
-    File,
-    NotInHub,
+    HubNotFound,
+    RepoFile,
     Repository,
     check_path,
-    git_id_of,
-    read_commit,
-    write_commit,
+    compute_git_blob_id,
+    decode_commit,
+    encode_commit,
 )
-from gossipcache.gateway.huggingface.mirror import Mirror, Revision
-from gossipcache.gateway.huggingface.single_flight import CLAIM
-from gossipcache.gateway.huggingface.upstream import Origin
+from gossipcache.gateway.huggingface.mirror import HubMirror, Revision
+from gossipcache.gateway.huggingface.single_flight import CLAIM_MEDIA_TYPE
+from gossipcache.gateway.huggingface.upstream import UpstreamHub
 from gossipcache.gateway.objects.refs import OCTETS, Content, Value
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import (
@@ -74,25 +79,25 @@ from gossipcache.system.filesystem import Buffer
 JSON = ("content-type", "application/json; charset=utf-8")
 MAX_LINE_BYTES = 2 * MAX_BATCHED_FILE_BYTES
 """A line of a commit request can hold one small file in base64."""
-BATCH_BYTES = 16 * 2**20
-MAX_ERROR_BYTES = 1000
+INLINE_BATCH_BYTES = 16 * 2**20
+MAX_ERROR_HEADER_BYTES = 1000
 MAX_REQUEST_BYTES = 8 * 2**20
 MAX_FILES = 100_000
 """Applies separately to the files and to the directories of a commit."""
 MAX_COMMIT_BYTES = 32 * 2**20
-MANY_FILES = 500
+OFFLOAD_THRESHOLD_FILES = 500
 """Commits with more files are processed in a worker thread."""
-PAGE = 5000
-MAX_HISTORY = 100
-KEPT_COMMITS = 16
-KEPT_FILES = 200_000
-UPLOAD_LINK_S = 24 * 3600
-_KINDS = ("models", "datasets", "spaces")
-_VERB = re.compile(
+TREE_PAGE_SIZE = 5000
+MAX_HISTORY_COMMITS = 100
+MAX_CACHED_COMMITS = 16
+MAX_CACHED_FILES = 200_000
+UPLOAD_URL_LIFETIME_S = 24 * 3600
+_REPO_KINDS = ("models", "datasets", "spaces")
+_ACTION = re.compile(
     "branch|commits?|info|paths-info|preupload|refs|resolve|revision|tag|tree|xet-write-token"
 )
 """The path segments that can follow a repository id."""
-_NOT_OWNERS = frozenset(("api", "cache", "datasets", "lfs", "s3", "spaces", "v2"))
+_RESERVED_OWNERS = frozenset(("api", "cache", "datasets", "lfs", "s3", "spaces", "v2"))
 """Path prefixes that would be ambiguous as the owner of a model."""
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,95}")
 _COMMIT_ID = re.compile(r"[0-9a-f]{40}")
@@ -102,39 +107,39 @@ T = TypeVar("T")
 RefKind = Literal["heads", "tags"]
 
 
-class _Saved(NamedTuple):
+class _StoredCommit(NamedTuple):
     id: str
     content: Content
 
 
-class Hub(Dialect):
+class HubFrontend(Frontend):
     """The fallback front end, because Hub clients require an endpoint without a path prefix."""
 
-    def __init__(self, shared: Shared) -> None:
-        super().__init__(shared)
+    def __init__(self, context: FrontendContext) -> None:
+        super().__init__(context)
         self._commits: dict[str, Commit] = {}
         """LRU cache of decoded commits, by digest."""
-        address = shared.node.services.config.gateway.hub_origin
-        self._mirror = Mirror(shared, None if address is None else Origin(address))
-        self._long_work = trio.Lock()
-        self._committing: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+        address = context.node.services.config.gateway.hub_origin
+        self._mirror = HubMirror(context, None if address is None else UpstreamHub(address))
+        self._offload_lock = trio.Lock()
+        self._commit_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the mirror's upstream requests."""
         await self._mirror.run(task_status=task_status)
 
-    def needed_right(self, request: HttpRequest) -> Right:
+    def get_required_permission(self, request: HttpRequest) -> Permission:
         """Treat `paths-info` as a read although it is a POST."""
         with suppress(TaskNotFound):  # The path may not name a repository.
-            if request.method == "POST" and _read_path(request)[1] == "paths-info":
+            if request.method == "POST" and _parse_repo_path(request)[1] == "paths-info":
                 return "read"
-        return super().needed_right(request)
+        return super().get_required_permission(request)
 
-    def given_right(self, request: HttpRequest) -> Right | None:
+    def get_granted_permission(self, request: HttpRequest) -> Permission | None:
         """Also accept signed upload URLs, because clients send no token with LFS uploads."""
         is_upload = request.method == "PUT" and request.path[0] == "lfs" and len(request.path) == 2
         if not is_upload or self.access.tokens is None:
-            return super().given_right(request)
+            return super().get_granted_permission(request)
         until, signature = request.query.get("until", ""), request.query.get("signature", "")
         if (parse_uint(until) or 0) < self.now():
             return None
@@ -142,41 +147,41 @@ class Hub(Dialect):
             right
             for right, token in self.access.tokens
             if hmac.compare_digest(
-                _signature(token, request.path[-1], until).encode(), signature.encode()
+                _sign_upload_url(token, request.path[-1], until).encode(), signature.encode()
             )
         ]
         return rights[0] if rights else None
 
-    async def answer(self, exchange: Exchange) -> None:
+    async def result(self, exchange: Exchange) -> None:
         request = exchange.request
         match request.method, *request.path:
             case "GET", "api", "whoami-v2":
-                await _reply(exchange, {"type": "user", "name": USER, "orgs": []})
+                await _respond_json(exchange, {"type": "user", "name": DEFAULT_OWNER, "orgs": []})
             case "POST", "api", "validate-yaml":
-                await _reply(exchange, {"errors": [], "warnings": []})
+                await _respond_json(exchange, {"errors": [], "warnings": []})
             case "POST", "api", "repos", "create":
-                await self._create(exchange)
+                await self._create_repo(exchange)
             case "DELETE", "api", "repos", "delete":
-                await self._delete(exchange)
+                await self._delete_repo(exchange)
             case "PUT", "lfs", oid if _SHA256.fullmatch(oid):
-                await self.contents.receive(exchange, f"sha256:{oid}")
+                await self.blobs.receive(exchange, f"sha256:{oid}")
                 await exchange.respond(200, b"", [])
             case _:
-                await self._answer_about(exchange, *_read_path(request))
+                await self._handle_repo_request(exchange, *_parse_repo_path(request))
 
-    async def _answer_about(
-        self, exchange: Exchange, repository: Repository, verb: str, rest: Sequence[str]
+    async def _handle_repo_request(
+        self, exchange: Exchange, repository: Repository, action: str, rest: Sequence[str]
     ) -> None:
         """Dispatch a request for one repository; `rest` holds the segments after the action."""
-        revision, path = rest[0] if rest else MAIN, "/".join(rest[1:])
-        match exchange.request.method, verb:
+        revision, path = rest[0] if rest else MAIN_BRANCH, "/".join(rest[1:])
+        match exchange.request.method, action:
             case "GET" | "HEAD", "resolve":
                 await self._send_file(exchange, repository, revision, path)
             case "GET", "revision":
-                commit = await self._commit(repository, revision)
+                commit = await self._resolve_commit(repository, revision)
                 with_sizes = _is_true(exchange.request.query.get("blobs"))
-                about = partial(_about, repository, commit, with_sizes=with_sizes)
-                await self._reply_aside(exchange, commit, about)
+                about = partial(_build_repo_info, repository, commit, with_sizes=with_sizes)
+                await self._respond_offloaded(exchange, commit, about)
             case "GET", "tree":
                 await self._send_tree(exchange, repository, revision, path)
             case "POST", "paths-info":
@@ -192,12 +197,12 @@ class Hub(Dialect):
             case "POST", "commit":
                 await self._receive_commit(exchange, repository, revision)
             case "POST", "branch":
-                await self._branch(exchange, repository, revision)
+                await self._create_branch(exchange, repository, revision)
             case "POST", "tag":
-                await self._tag(exchange, repository, revision)
+                await self._create_tag(exchange, repository, revision)
             case "DELETE", "branch" | "tag":
-                if revision == MAIN or not await self.names.delete(repository.cid, revision):
-                    raise _no_revision(repository, revision)
+                if revision == MAIN_BRANCH or not await self.refs.delete(repository.cid, revision):
+                    raise _revision_not_found_error(repository, revision)
                 await exchange.respond(200, b"", [])
             case "GET", "xet-write-token":
                 # The client's error shows only the URL, so we put the instructions there.
@@ -208,12 +213,12 @@ class Hub(Dialect):
                     f"no such endpoint: {method} {exchange.request.target}", PATHS_HINT
                 )
 
-    async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
+    async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an error, with the headers by which Hub clients classify it."""
         text = str(error)
-        line = text.encode("ascii", "replace").decode().replace("\n", " ")[:MAX_ERROR_BYTES]
-        headers = [JSON, ("x-error-message", line), *challenge(error)]
-        if isinstance(error, NotInHub):
+        line = text.encode("ascii", "replace").decode().replace("\n", " ")[:MAX_ERROR_HEADER_BYTES]
+        headers = [JSON, ("x-error-message", line), *build_challenge_headers(error)]
+        if isinstance(error, HubNotFound):
             headers.append(("x-error-code", error.missing))
         await exchange.respond(
             status_for_error(error), msgspec.json.encode({"error": text}), headers
@@ -221,63 +226,69 @@ class Hub(Dialect):
 
     # Reading
 
-    async def _commit(self, repository: Repository, revision: str) -> Commit:
+    async def _resolve_commit(self, repository: Repository, revision: str) -> Commit:
         """Return the commit that a revision points to, or raise `HubNotFound`."""
-        return await self._read_commit((await self._find(repository, revision)).value)
+        return await self._read_commit((await self._resolve_revision(repository, revision)).value)
 
-    async def _find(self, repository: Repository, revision: str) -> Revision:
+    async def _resolve_revision(self, repository: Repository, revision: str) -> Revision:
         """Resolve a revision, or raise `HubNotFound`."""
         if (found := await self._mirror.resolve(repository, revision)) is not None:
             return found
-        if revision != MAIN and await self.names.find(repository.cid, MAIN) is not None:
-            raise _no_revision(repository, revision)
-        raise NotInHub("RepoNotFound", f"no such repository: {repository.path}", "upload it first")
+        if (
+            revision != MAIN_BRANCH
+            and await self.refs.find(repository.cid, MAIN_BRANCH) is not None
+        ):
+            raise _revision_not_found_error(repository, revision)
+        raise HubNotFound(
+            "RepoNotFound", f"no such repository: {repository.path}", "upload it first"
+        )
 
     async def _read_commit(self, value: Value) -> Commit:
         commit = self._commits.pop(value.digest, None)
         if commit is None:
             content = value.contents[0]
             if content.size > MAX_COMMIT_BYTES:
-                raise _too_many()
-            data = await self.contents.read(content)
-            commit = await self._aside(
+                raise _commit_too_large_error()
+            data = await self.blobs.read(content)
+            commit = await self._offload(
                 partial(_verify_commit, data, value.digest),
                 is_long=len(data) > MAX_BATCHED_FILE_BYTES,
             )
         self._commits[value.digest] = commit
-        while len(self._commits) > KEPT_COMMITS or (
+        while len(self._commits) > MAX_CACHED_COMMITS or (
             len(self._commits) > 1
-            and sum(len(one.files) for one in self._commits.values()) > KEPT_FILES
+            and sum(len(item.files) for item in self._commits.values()) > MAX_CACHED_FILES
         ):
             del self._commits[next(iter(self._commits))]
         return commit
 
-    async def _aside(self, work: Callable[[], T], *, is_long: bool) -> T:
+    async def _offload(self, work: Callable[[], T], *, is_long: bool) -> T:
         """Run `work`, in a worker thread if it is long, so that the event loop stays responsive.
 
         Long jobs run one at a time, because they compete with the event loop for the GIL.
         """
         if not is_long:
             return work()
-        async with self._long_work:
+        async with self._offload_lock:
             return await self.node.services.env.workers.run(work)
 
-    async def _reply_aside(
-        self, exchange: Exchange, commit: Commit, tell: Callable[[], object]
+    async def _respond_offloaded(
+        self, exchange: Exchange, commit: Commit, build_body: Callable[[], object]
     ) -> None:
         """Respond with JSON that is built, possibly in a worker thread, from a commit."""
-        told = await self._aside(
-            lambda: msgspec.json.encode(tell()), is_long=len(commit.files) > MANY_FILES
+        body = await self._offload(
+            lambda: msgspec.json.encode(build_body()),
+            is_long=len(commit.files) > OFFLOAD_THRESHOLD_FILES,
         )
-        await exchange.respond(200, told, [JSON])
+        await exchange.respond(200, body, [JSON])
 
     async def _send_file(
         self, exchange: Exchange, repository: Repository, revision: str, path: str
     ) -> None:
-        commit = await self._commit(repository, revision)
+        commit = await self._resolve_commit(repository, revision)
         file = commit.files.get(path)
         if file is None:
-            raise _no_entry(repository, path)
+            raise _entry_not_found_error(repository, path)
         etag = f'"{file.etag}"'
         headers = [
             ("x-repo-commit", commit.id),
@@ -288,34 +299,36 @@ class Hub(Dialect):
         if exchange.request.method == "GET" and self._mirror.must_verify(file):
             await self._mirror.send_file(exchange, repository, path, file, headers)
         else:
-            await self.contents.send(exchange, [Content(file.digest, file.size)], etag, headers)
+            await self.blobs.send(exchange, [Content(file.digest, file.size)], etag, headers)
 
     async def _send_tree(
-        self, exchange: Exchange, repository: Repository, revision: str, folder: str
+        self, exchange: Exchange, repository: Repository, revision: str, directory: str
     ) -> None:
         """Send one page of a directory listing."""
         request = exchange.request
-        commit = await self._commit(repository, revision)
+        commit = await self._resolve_commit(repository, revision)
         start = request.query.get("cursor", "")
         is_recursive = _is_true(request.query.get("recursive"))
 
-        def look() -> tuple[dict[str, File | None], list[str]]:
-            found = _folder(commit.files, folder, recursive=is_recursive)
+        def list_paths() -> tuple[dict[str, RepoFile | None], list[str]]:
+            found = _list_directory(commit.files, directory, recursive=is_recursive)
             return found, sorted(path for path in found if path > start)
 
-        found, paths = await self._aside(look, is_long=len(commit.files) > MANY_FILES)
-        if folder and not found:
-            raise _no_entry(repository, folder)
+        found, paths = await self._offload(
+            list_paths, is_long=len(commit.files) > OFFLOAD_THRESHOLD_FILES
+        )
+        if directory and not found:
+            raise _entry_not_found_error(repository, directory)
         headers = []
-        if len(paths) > PAGE:
-            paths = paths[:PAGE]
+        if len(paths) > TREE_PAGE_SIZE:
+            paths = paths[:TREE_PAGE_SIZE]
             others = [(name, text) for name, text in request.query_items if name != "cursor"]
             query = "&".join(f"{quote(n)}={quote(t)}" for n, t in [*others, ("cursor", paths[-1])])
-            link = f"{_endpoint(request)}{request.target.partition('?')[0]}?{query}"
+            link = f"{_get_base_url(request)}{request.target.partition('?')[0]}?{query}"
             headers.append(("link", f'<{link}>; rel="next"'))
         expand = _is_true(request.query.get("expand"))
-        entries = [_entry(commit, path, found[path], expand=expand) for path in paths]
-        await _reply(exchange, entries, headers)
+        entries = [_build_tree_entry(commit, path, found[path], expand=expand) for path in paths]
+        await _respond_json(exchange, entries, headers)
 
     async def _send_entries(
         self, exchange: Exchange, repository: Repository, revision: str
@@ -323,30 +336,32 @@ class Hub(Dialect):
         """Send the entries for the requested paths, omitting those that do not exist."""
         data = await exchange.read_body(MAX_REQUEST_BYTES)
         if exchange.request.headers.get("content-type", "").startswith("application/json"):
-            wanted = _decode(data, _Wanted)
+            query = _decode(data, _PathsInfoRequest)
         else:
             try:
                 form = parse_qsl(data.decode("utf-8", "replace"), max_num_fields=MAX_FILES)
             except ValueError as error:
-                raise _too_many() from error
+                raise _commit_too_large_error() from error
             paths = [text for name, text in form if name == "paths"]
-            wanted = _Wanted(paths, _is_true(dict(form).get("expand")))
-        commit = await self._commit(repository, revision)
+            query = _PathsInfoRequest(paths, _is_true(dict(form).get("expand")))
+        commit = await self._resolve_commit(repository, revision)
 
-        def tell() -> list[dict[str, Any]]:
-            found = _folder(commit.files, "", recursive=True)
+        def build_body() -> list[dict[str, Any]]:
+            found = _list_directory(commit.files, "", recursive=True)
             return [
-                _entry(commit, path, found[path], expand=wanted.expand)
-                for path in dict.fromkeys(wanted.paths)
+                _build_tree_entry(commit, path, found[path], expand=query.expand)
+                for path in dict.fromkeys(query.paths)
                 if path in found
             ]
 
-        await self._reply_aside(exchange, commit, tell)
+        await self._respond_offloaded(exchange, commit, build_body)
 
     async def _send_branches(self, exchange: Exchange, repository: Repository) -> None:
-        revisions = {MAIN: (await self._find(repository, MAIN)).value.metadata}
-        async for name in self._revisions(repository):
-            if name != MAIN and not _COMMIT_ID.fullmatch(name):
+        revisions = {
+            MAIN_BRANCH: (await self._resolve_revision(repository, MAIN_BRANCH)).value.metadata
+        }
+        async for name in self._iter_revisions(repository):
+            if name != MAIN_BRANCH and not _COMMIT_ID.fullmatch(name):
                 revision = await self._mirror.find_stored(repository, name)
                 if revision is not None:
                     revisions[name] = revision.value.metadata
@@ -356,87 +371,91 @@ class Hub(Dialect):
             if kind in found:
                 ref = f"refs/{kind}/{name}"
                 found[kind].append({"name": name, "ref": ref, "targetCommit": commit or ""})
-        await _reply(exchange, {"branches": found["heads"], "tags": found["tags"], "converts": []})
+        await _respond_json(
+            exchange, {"branches": found["heads"], "tags": found["tags"], "converts": []}
+        )
 
-    async def _revisions(self, repository: Repository) -> AsyncGenerator[str, None]:
-        async with aclosing(self.names.entries(repository.cid)) as entries:
+    async def _iter_revisions(self, repository: Repository) -> AsyncGenerator[str, None]:
+        async with aclosing(self.refs.entries(repository.cid)) as entries:
             async for entry in entries:
                 if entry.cid != repository.cid:
                     return
-                if entry.value is not None and entry.value.type != CLAIM:
+                if entry.value is not None and entry.value.type != CLAIM_MEDIA_TYPE:
                     yield entry.tag  # noqa: ASYNC119 (no cancel scope)
 
     async def _send_history(
         self, exchange: Exchange, repository: Repository, revision: str
     ) -> None:
-        commit = await self._commit(repository, revision)
-        history = [_about_commit(commit)]
-        while commit.parent and len(history) < MAX_HISTORY:
-            commit = await self._commit(repository, commit.parent)
-            history.append(_about_commit(commit))
-        await _reply(exchange, history)
+        commit = await self._resolve_commit(repository, revision)
+        history = [_build_commit_info(commit)]
+        while commit.parent and len(history) < MAX_HISTORY_COMMITS:
+            commit = await self._resolve_commit(repository, commit.parent)
+            history.append(_build_commit_info(commit))
+        await _respond_json(exchange, history)
 
     # Writing
 
-    async def _create(self, exchange: Exchange) -> None:
-        repository = _decode(await exchange.read_body(), _Naming).repository
+    async def _create_repo(self, exchange: Exchange) -> None:
+        repository = _decode(await exchange.read_body(), _RepoRequest).repository
         await self._mirror.check_upload(repository)
-        link = {"url": f"{_endpoint(exchange.request)}/{repository.path}"}
-        if await self.names.find(repository.cid, MAIN) is None:
-            first = await self._save(repository, Commit({}, "initial commit", self._date()))
+        link = {"url": f"{_get_base_url(exchange.request)}/{repository.path}"}
+        if await self.refs.find(repository.cid, MAIN_BRANCH) is None:
+            first = await self._store_commit(
+                repository, Commit({}, "initial commit", self._format_now())
+            )
             with suppress(PreconditionFailed):  # Another client created it concurrently.
-                await self._point(repository, MAIN, first, instead_of="none")
-                await _reply(exchange, link)
+                await self._set_revision(repository, MAIN_BRANCH, first, instead_of="none")
+                await _respond_json(exchange, link)
                 return
         # Clients that pass exist_ok=True read the URL from this response.
-        told = {"error": f"{repository.path} already exists"} | link
-        await exchange.respond(409, msgspec.json.encode(told), [JSON])
+        body = {"error": f"{repository.path} already exists"} | link
+        await exchange.respond(409, msgspec.json.encode(body), [JSON])
 
-    async def _delete(self, exchange: Exchange) -> None:
+    async def _delete_repo(self, exchange: Exchange) -> None:
         """Delete a repository's refs, but not its blobs, which other repositories may share."""
-        repository = _decode(await exchange.read_body(), _Naming).repository
-        await self._commit(repository, MAIN)
+        repository = _decode(await exchange.read_body(), _RepoRequest).repository
+        await self._resolve_commit(repository, MAIN_BRANCH)
         # Delete `main` last, so that the deletion can be retried after a failure.
-        names = [name async for name in self._revisions(repository)]
-        for name in sorted(names, key=MAIN.__eq__):
-            await self.names.delete(repository.cid, name)
+        names = [name async for name in self._iter_revisions(repository)]
+        for name in sorted(names, key=MAIN_BRANCH.__eq__):
+            await self.refs.delete(repository.cid, name)
         await exchange.respond(200, b"", [])
 
     async def _plan_upload(self, exchange: Exchange, repository: Repository, revision: str) -> None:
         """Tell the client which files to send inline and which already exist."""
-        plan = _decode(await exchange.read_body(MAX_REQUEST_BYTES), _Plan)
-        commit = await self._commit(repository, revision)
-        answers = []
+        plan = _decode(await exchange.read_body(MAX_REQUEST_BYTES), _PreuploadRequest)
+        commit = await self._resolve_commit(repository, revision)
+        results = []
         for file in plan.files:
             # `push_to_hub` of datasets deletes its Parquet files before the commit.
             is_small = file.size <= MAX_BATCHED_FILE_BYTES and not file.path.endswith(".parquet")
             mode = "regular" if is_small else "lfs"
-            answer = {"path": file.path, "uploadMode": mode, "shouldIgnore": False}
+            result = {"path": file.path, "uploadMode": mode, "shouldIgnore": False}
             if (present := commit.files.get(file.path)) is not None:
-                answer["oid"] = present.etag
-            answers.append(answer)
-        await _reply(exchange, {"files": answers})
+                result["oid"] = present.etag
+            results.append(result)
+        await _respond_json(exchange, {"files": results})
 
     async def _plan_lfs(self, exchange: Exchange) -> None:
         """Return upload URLs for the missing objects (Git LFS batch API)."""
         batch = _decode(await exchange.read_body(MAX_REQUEST_BYTES), _LfsBatch)
-        found = await self.contents.find_all(f"sha256:{one.oid}" for one in batch.objects)
-        answers: list[dict[str, Any]] = []
-        for one in batch.objects:
-            answer: dict[str, Any] = {"oid": one.oid, "size": one.size}
-            if f"sha256:{one.oid}" not in found:
-                link = self._upload_link(exchange.request, one.oid)
-                answer["actions"] = {"upload": {"href": link}}
-            answers.append(answer)
-        await _reply(exchange, {"transfer": "basic", "objects": answers})
+        found = await self.blobs.find_all(f"sha256:{item.oid}" for item in batch.objects)
+        results: list[dict[str, Any]] = []
+        for item in batch.objects:
+            result: dict[str, Any] = {"oid": item.oid, "size": item.size}
+            if f"sha256:{item.oid}" not in found:
+                link = self._build_upload_url(exchange.request, item.oid)
+                result["actions"] = {"upload": {"href": link}}
+            results.append(result)
+        await _respond_json(exchange, {"transfer": "basic", "objects": results})
 
-    def _upload_link(self, request: HttpRequest, oid: str) -> str:
-        link = f"{_endpoint(request)}/lfs/{oid}"
+    def _build_upload_url(self, request: HttpRequest, oid: str) -> str:
+        link = f"{_get_base_url(request)}/lfs/{oid}"
         if self.access.tokens is None:
             return link
         token = request.headers.get("authorization", "").partition(" ")[2].strip()
-        until = str(int(self.now()) + UPLOAD_LINK_S)
-        return f"{link}?until={until}&signature={_signature(token, oid, until)}"
+        until = str(int(self.now()) + UPLOAD_URL_LIFETIME_S)
+        return f"{link}?until={until}&signature={_sign_upload_url(token, oid, until)}"
 
     async def _receive_commit(
         self, exchange: Exchange, repository: Repository, revision: str
@@ -444,69 +463,74 @@ class Hub(Dialect):
         if "create_pr" in exchange.request.query or _COMMIT_ID.fullmatch(revision):
             raise UsageError("cannot commit: the target must be a branch", "use a branch like main")
         await self._mirror.check_upload(repository)
-        changes = _Changes()
-        async with aclosing(exchange.iter_body()) as body, aclosing(_lines(body)) as lines:
+        changes = _CommitChanges()
+        async with aclosing(exchange.iter_body()) as body, aclosing(_iter_lines(body)) as lines:
             async for line in lines:
-                changes.note(_decode(line, _Line))
-                if not changes.count % MANY_FILES:
+                changes.add_line(_decode(line, _CommitLine))
+                if not changes.count % OFFLOAD_THRESHOLD_FILES:
                     await trio.lowlevel.checkpoint()
-                if changes.small_bytes > BATCH_BYTES or len(changes.small) >= MAX_BATCH_ENTRIES:
-                    await self._store_small(changes)
-        await self._store_small(changes)
-        found = await self.contents.find_all(changes.large.values())
-        for path, digest in changes.large.items():
+                if (
+                    changes.inline_bytes > INLINE_BATCH_BYTES
+                    or len(changes.inline_files) >= MAX_BATCH_ENTRIES
+                ):
+                    await self._store_inline_files(changes)
+        await self._store_inline_files(changes)
+        found = await self.blobs.find_all(changes.lfs_digests.values())
+        for path, digest in changes.lfs_digests.items():
             if digest not in found:
                 raise UsageError(
                     f"cannot commit {path!r}: its content is missing", "upload it again"
                 )
-            changes.files[path] = File(found[digest].size, digest)
+            changes.files[path] = RepoFile(found[digest].size, digest)
         # Serialize commits, because all but one of several concurrent ones would have to retry.
-        async with self._committing.setdefault(repository.cid, trio.Lock()):
+        async with self._commit_locks.setdefault(repository.cid, trio.Lock()):
             commit_id = await self._add_commit(repository, revision, changes)
-        link = f"{_endpoint(exchange.request)}/{repository.path}/commit/{commit_id}"
+        link = f"{_get_base_url(exchange.request)}/{repository.path}/commit/{commit_id}"
         told = {"success": True, "commitOid": commit_id, "commitUrl": link, "hookOutput": ""}
-        await _reply(exchange, told)
+        await _respond_json(exchange, told)
 
-    async def _store_small(self, changes: _Changes) -> None:
-        small, changes.small, changes.small_bytes = changes.small, {}, 0
-        contents = await self.contents.put_batch(list(small.values()))
+    async def _store_inline_files(self, changes: _CommitChanges) -> None:
+        small, changes.inline_files, changes.inline_bytes = changes.inline_files, {}, 0
+        contents = await self.blobs.put_batch(list(small.values()))
         for (path, data), content in zip(small.items(), contents, strict=True):
-            changes.files[path] = File(content.size, content.digest, git_id_of(data))
+            changes.files[path] = RepoFile(content.size, content.digest, compute_git_blob_id(data))
 
-    async def _add_commit(self, repository: Repository, branch: str, changes: _Changes) -> str:
+    async def _add_commit(
+        self, repository: Repository, branch: str, changes: _CommitChanges
+    ) -> str:
         """Add a commit to a branch and return its id, rebasing over concurrent commits.
 
         Raises:
             PreconditionFailed: The client named a parent that is no longer the branch's head.
         """
         while True:
-            standing = await self._find(repository, branch)
-            if standing.version is None:
+            head = await self._resolve_revision(repository, branch)
+            if head.version is None:
                 raise NotPermitted(
                     f"cannot commit to {repository.path}: another node has published {branch!r}",
                     "use another name, or upload through the gateway of that node",
                 )
-            parent = await self._read_commit(standing.value)
+            parent = await self._read_commit(head.value)
             if changes.parent not in ("", parent.id):
                 raise PreconditionFailed(f"{branch} has a newer commit", "download it first")
-            is_long = len(parent.files) + len(changes.files) > MANY_FILES
-            files = await self._aside(partial(changes.applied, parent.files), is_long=is_long)
+            is_long = len(parent.files) + len(changes.files) > OFFLOAD_THRESHOLD_FILES
+            files = await self._offload(partial(changes.apply, parent.files), is_long=is_long)
             if files == parent.files:
                 return parent.id
-            commit = Commit(files, changes.title, self._date(), parent.id, about=parent.about)
-            saved = await self._save(repository, commit)
+            commit = Commit(files, changes.title, self._format_now(), parent.id, about=parent.about)
+            saved = await self._store_commit(repository, commit)
             try:
-                await self._point(repository, branch, saved, instead_of=standing.version)
+                await self._set_revision(repository, branch, saved, instead_of=head.version)
             except PreconditionFailed:
                 continue
             return saved.id
 
-    async def _branch(self, exchange: Exchange, repository: Repository, name: str) -> None:
-        start = _decode(await exchange.read_body() or b"{}", _Start).starting_point
+    async def _create_branch(self, exchange: Exchange, repository: Repository, name: str) -> None:
+        start = _decode(await exchange.read_body() or b"{}", _CreateBranchRequest).starting_point
         await self._add_revision(exchange, repository, name, start, "heads")
 
-    async def _tag(self, exchange: Exchange, repository: Repository, revision: str) -> None:
-        name = _decode(await exchange.read_body(), _Tag).tag
+    async def _create_tag(self, exchange: Exchange, repository: Repository, revision: str) -> None:
+        name = _decode(await exchange.read_body(), _CreateTagRequest).tag
         await self._add_revision(exchange, repository, name, revision, "tags")
 
     async def _add_revision(
@@ -516,44 +540,44 @@ class Hub(Dialect):
         if _COMMIT_ID.fullmatch(name):
             raise UsageError("invalid revision name: it looks like a commit id", "use another name")
         await self._mirror.check_upload(repository)
-        value = (await self._find(repository, start)).value
-        saved = _Saved(value.metadata["commit"], value.contents[0])
+        value = (await self._resolve_revision(repository, start)).value
+        saved = _StoredCommit(value.metadata["commit"], value.contents[0])
         try:
-            await self._point(repository, name, saved, kind, instead_of="none")
+            await self._set_revision(repository, name, saved, kind, instead_of="none")
         except PreconditionFailed as error:
             raise Conflict(f"revision {name!r} already exists", "use another name") from error
         await exchange.respond(200, b"", [])
 
-    async def _save(self, repository: Repository, commit: Commit) -> _Saved:
+    async def _store_commit(self, repository: Repository, commit: Commit) -> _StoredCommit:
         """Store a commit and create the ref for its id."""
-        is_long = len(commit.files) > MANY_FILES
-        commit_id, data = await self._aside(partial(write_commit, commit), is_long=is_long)
+        is_long = len(commit.files) > OFFLOAD_THRESHOLD_FILES
+        commit_id, data = await self._offload(partial(encode_commit, commit), is_long=is_long)
         if len(data) > MAX_COMMIT_BYTES:
-            raise _too_many()
-        needer = derive_task_id(f"sha256:{hashlib.sha256(data).hexdigest()}", "")
-        await self.room.note_need(
-            [file.digest for file in commit.files.values() if not file.source], needer
+            raise _commit_too_large_error()
+        referrer = derive_task_id(f"sha256:{hashlib.sha256(data).hexdigest()}", "")
+        await self.collector.note_need(
+            [file.digest for file in commit.files.values() if not file.source], referrer
         )
-        saved = _Saved(commit_id, await self.contents.put_bytes(data))
-        await self._point(repository, commit_id, saved)
+        saved = _StoredCommit(commit_id, await self.blobs.put_bytes(data))
+        await self._set_revision(repository, commit_id, saved)
         return saved
 
-    def _date(self) -> str:
+    def _format_now(self) -> str:
         now = datetime.fromtimestamp(self.now(), UTC)
         return now.strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3] + "Z"
 
-    async def _point(
+    async def _set_revision(
         self,
         repository: Repository,
         revision: str,
-        saved: _Saved,
+        saved: _StoredCommit,
         kind: RefKind = "heads",
         *,
         instead_of: str | None = None,
     ) -> None:
         """Point a revision at a commit; see `Names.put`."""
         metadata = {"commit": saved.id, "kind": kind}
-        await self.store(
+        await self.put_ref(
             repository.cid,
             saved.content,
             revision,
@@ -566,33 +590,33 @@ class Hub(Dialect):
 # Request bodies
 
 
-class _Wanted(msgspec.Struct):
+class _PathsInfoRequest(msgspec.Struct):
     paths: list[str]
     expand: bool = False
 
 
-class _Naming(msgspec.Struct):
+class _RepoRequest(msgspec.Struct):
     name: str
     organization: str | None = None
     type: Literal["model", "dataset", "space"] | None = None
 
     @property
     def repository(self) -> Repository:
-        parts = [self.organization or USER, *self.name.split("/")][-2:]
+        parts = [self.organization or DEFAULT_OWNER, *self.name.split("/")][-2:]
         kind = f"{self.type or 'model'}s"
-        is_free = kind != "models" or parts[0] not in _NOT_OWNERS
+        is_free = kind != "models" or parts[0] not in _RESERVED_OWNERS
         if not all(map(_NAME.fullmatch, parts)) or not is_free:
             raise UsageError(f"invalid repository name: {'/'.join(parts)!r}", "use another name")
         return Repository(kind, "/".join(parts))
 
 
-class _PlannedFile(msgspec.Struct):
+class _PreuploadFile(msgspec.Struct):
     path: str
     size: int
 
 
-class _Plan(msgspec.Struct):
-    files: list[_PlannedFile]
+class _PreuploadRequest(msgspec.Struct):
+    files: list[_PreuploadFile]
 
 
 class _LfsObject(msgspec.Struct):
@@ -604,15 +628,15 @@ class _LfsBatch(msgspec.Struct):
     objects: list[_LfsObject]
 
 
-class _Start(msgspec.Struct, rename="camel"):
-    starting_point: str = MAIN
+class _CreateBranchRequest(msgspec.Struct, rename="camel"):
+    starting_point: str = MAIN_BRANCH
 
 
-class _Tag(msgspec.Struct):
+class _CreateTagRequest(msgspec.Struct):
     tag: str
 
 
-class _Fields(msgspec.Struct, rename="camel"):
+class _CommitLineFields(msgspec.Struct, rename="camel"):
     """The union of the fields of all kinds of commit line."""
 
     path: str = ""
@@ -622,30 +646,30 @@ class _Fields(msgspec.Struct, rename="camel"):
     parent_commit: str = ""
 
 
-class _Line(msgspec.Struct):
+class _CommitLine(msgspec.Struct):
     key: Literal["header", "file", "lfsFile", "deletedFile", "deletedFolder"]
-    value: _Fields
+    value: _CommitLineFields
 
 
-class _Changes:
+class _CommitChanges:
     """The changes that a commit request describes."""
 
     def __init__(self) -> None:
         self.title = ""
         self.parent = ""
         """The required parent commit, or "" for any."""
-        self.files: dict[str, File] = {}
-        self.large: dict[str, str] = {}
+        self.files: dict[str, RepoFile] = {}
+        self.lfs_digests: dict[str, str] = {}
         """Digests of the files uploaded through Git LFS, by path."""
-        self.small: dict[str, bytes] = {}
+        self.inline_files: dict[str, bytes] = {}
         """Inline files that have not been stored yet, by path."""
-        self.small_bytes = 0
+        self.inline_bytes = 0
         self._deleted: set[str] = set()
-        self._deleted_folders: set[str] = set()
+        self._deleted_directories: set[str] = set()
         self.count = 0
         """Number of files and directories that the request has named."""
 
-    def note(self, line: _Line) -> None:
+    def add_line(self, line: _CommitLine) -> None:
         """Record one line of the request; raise `UsageError` if it is invalid."""
         value = line.value
         if line.key == "header":
@@ -655,32 +679,33 @@ class _Changes:
         check_path(path)
         match line.key:
             case "file":
-                self.small[path] = value.content
-                self.small_bytes += len(value.content)
+                self.inline_files[path] = value.content
+                self.inline_bytes += len(value.content)
             case "lfsFile":
-                self.large[path] = f"sha256:{value.oid}"
+                self.lfs_digests[path] = f"sha256:{value.oid}"
             case "deletedFile":
                 self._deleted.add(path)
             case "deletedFolder":
-                self._deleted_folders.add(path)
+                self._deleted_directories.add(path)
         self.count += 1
         if self.count > MAX_FILES:
-            raise _too_many()
+            raise _commit_too_large_error()
 
-    def applied(self, files: Mapping[str, File]) -> dict[str, File]:
+    def apply(self, files: Mapping[str, RepoFile]) -> dict[str, RepoFile]:
         """Return `files` with the changes applied; raise `UsageError` if the result is invalid."""
         kept = {
             path: file
             for path, file in files.items()
-            if path not in self._deleted and self._deleted_folders.isdisjoint(_folders_of(path))
+            if path not in self._deleted
+            and self._deleted_directories.isdisjoint(_iter_parents(path))
         }
         after = dict(sorted((kept | self.files).items()))
-        folders: set[str] = set()
+        directories: set[str] = set()
         for path in after:
-            folders.update(_folders_of(path))
-            if max(len(after), len(folders)) > MAX_FILES:
-                raise _too_many()
-        if both := folders & after.keys():
+            directories.update(_iter_parents(path))
+            if max(len(after), len(directories)) > MAX_FILES:
+                raise _commit_too_large_error()
+        if both := directories & after.keys():
             raise UsageError(
                 f"cannot commit {min(both)!r}: it would be both a file and a directory",
                 "delete it first",
@@ -691,7 +716,7 @@ class _Changes:
 # Response bodies
 
 
-def _about(repository: Repository, commit: Commit, *, with_sizes: bool) -> dict[str, Any]:
+def _build_repo_info(repository: Repository, commit: Commit, *, with_sizes: bool) -> dict[str, Any]:
     """Build the repository info for a commit."""
     files: list[dict[str, Any]] = []
     for path, file in commit.files.items():
@@ -700,12 +725,14 @@ def _about(repository: Repository, commit: Commit, *, with_sizes: bool) -> dict[
             files[-1] |= {"size": file.size, "blobId": file.git_id}
             if not file.blob:
                 files[-1]["lfs"] = {"sha256": file.etag, **file.pointer}
-    told = {"id": repository.id, "tags": [], "downloads": 0, "likes": 0, **commit.about}
-    told |= {"private": False, "gated": False, "disabled": False}
-    return told | {"sha": commit.id, "lastModified": commit.date, "siblings": files}
+    body = {"id": repository.id, "tags": [], "downloads": 0, "likes": 0, **commit.about}
+    body |= {"private": False, "gated": False, "disabled": False}
+    return body | {"sha": commit.id, "lastModified": commit.date, "siblings": files}
 
 
-def _entry(commit: Commit, path: str, file: File | None, *, expand: bool) -> dict[str, Any]:
+def _build_tree_entry(
+    commit: Commit, path: str, file: RepoFile | None, *, expand: bool
+) -> dict[str, Any]:
     """Build a tree entry for a file, or for a directory if `file` is None."""
     entry: dict[str, Any] = {"type": "directory", "path": path, "size": 0, "oid": commit.id}
     if file is not None:
@@ -713,23 +740,25 @@ def _entry(commit: Commit, path: str, file: File | None, *, expand: bool) -> dic
         if not file.blob:
             entry["lfs"] = {"oid": file.etag, **file.pointer}
     if expand:
-        entry["lastCommit"] = _about_commit(commit)
+        entry["lastCommit"] = _build_commit_info(commit)
     return entry
 
 
-def _about_commit(commit: Commit) -> dict[str, Any]:
-    told = {"id": commit.id, "title": commit.title, "message": "", "date": commit.date}
-    return told | {"authors": []}
+def _build_commit_info(commit: Commit) -> dict[str, Any]:
+    body = {"id": commit.id, "title": commit.title, "message": "", "date": commit.date}
+    return body | {"authors": []}
 
 
-def _folder(files: Mapping[str, File], folder: str, *, recursive: bool) -> dict[str, File | None]:
+def _list_directory(
+    files: Mapping[str, RepoFile], directory: str, *, recursive: bool
+) -> dict[str, RepoFile | None]:
     """Return the entries of a directory by path, with None for subdirectories."""
-    start = f"{folder}/" if folder else ""
-    found: dict[str, File | None] = {}
+    start = f"{directory}/" if directory else ""
+    found: dict[str, RepoFile | None] = {}
     for path, file in files.items():
         if not path.startswith(start):
             continue
-        inner = [parent for parent in _folders_of(path) if len(parent) > len(folder)]
+        inner = [parent for parent in _iter_parents(path) if len(parent) > len(directory)]
         if recursive or not inner:
             found[path] = file
         for parent in inner if recursive else inner[:1]:
@@ -737,7 +766,7 @@ def _folder(files: Mapping[str, File], folder: str, *, recursive: bool) -> dict[
     return found
 
 
-def _folders_of(path: str) -> Iterator[str]:
+def _iter_parents(path: str) -> Iterator[str]:
     """Yield the parent directories of a path, outermost first."""
     parts = path.split("/")[:-1]
     return accumulate(parts, "{}/{}".format)
@@ -748,34 +777,34 @@ def _verify_commit(data: bytes, digest: str) -> Commit:
     # Under a peer's false manifest, `data` may be only a range, and ranges are not verified.
     if (found := f"sha256:{hashlib.sha256(data).hexdigest()}") != digest:
         raise IntegrityError(f"digest mismatch for a commit: expected {digest}, found {found}")
-    return read_commit(data)
+    return decode_commit(data)
 
 
-def _signature(token: str, oid: str, until: str) -> str:
+def _sign_upload_url(token: str, oid: str, until: str) -> str:
     return hmac.new(token.encode(), f"PUT {oid} {until}".encode(), "sha256").hexdigest()
 
 
 # Paths and bodies
 
 
-def _read_path(request: HttpRequest) -> tuple[Repository, str, Sequence[str]]:
+def _parse_repo_path(request: HttpRequest) -> tuple[Repository, str, Sequence[str]]:
     """Split a URL path into the repository, the action and the remaining segments."""
     kind, parts = "models", request.path
     if parts[0] == "api":
         kind, parts = (parts[1], parts[2:]) if len(parts) > 1 else ("", ())
-    elif parts[0] in _KINDS:
+    elif parts[0] in _REPO_KINDS:
         kind, parts = parts[0], parts[1:]
-    is_verb = [_VERB.fullmatch(part) is not None for part in parts[1:3]]
+    is_verb = [_ACTION.fullmatch(part) is not None for part in parts[1:3]]
     if len(parts) == 1 or is_verb in ([True], [True, False]):
-        parts = (USER, *parts)
-    owner, name, verb, *rest = *parts, *("", "", "revision")[len(parts) :]
+        parts = (DEFAULT_OWNER, *parts)
+    owner, name, action, *rest = *parts, *("", "", "revision")[len(parts) :]
     name = name.removesuffix(".git")
-    if kind not in _KINDS or not _NAME.fullmatch(owner) or not _NAME.fullmatch(name):
+    if kind not in _REPO_KINDS or not _NAME.fullmatch(owner) or not _NAME.fullmatch(name):
         raise TaskNotFound(f"no such path: /{'/'.join(request.path)}", PATHS_HINT)
-    return Repository(kind, f"{owner}/{name}"), verb, rest
+    return Repository(kind, f"{owner}/{name}"), action, rest
 
 
-async def _lines(body: AsyncIterator[Buffer]) -> AsyncGenerator[bytes, None]:
+async def _iter_lines(body: AsyncIterator[Buffer]) -> AsyncGenerator[bytes, None]:
     """Yield the lines of a body; raise `UsageError` if one is too long."""
     rest = bytearray()
     async for part in body:
@@ -799,11 +828,11 @@ def _decode(data: bytes, kind: type[T]) -> T:
         raise UsageError(f"invalid request body: {error}", "upgrade the client") from error
 
 
-async def _reply(exchange: Exchange, told: object, headers: Headers = ()) -> None:
-    await exchange.respond(200, msgspec.json.encode(told), [JSON, *headers])
+async def _respond_json(exchange: Exchange, body: object, headers: Headers = ()) -> None:
+    await exchange.respond(200, msgspec.json.encode(body), [JSON, *headers])
 
 
-def _endpoint(request: HttpRequest) -> str:
+def _get_base_url(request: HttpRequest) -> str:
     """Return the gateway's URL as the client sees it, possibly through a TLS proxy."""
     scheme = request.headers.get("x-forwarded-proto", request.scheme)
     return f"{scheme}://{request.headers.get('host', '')}"
@@ -813,15 +842,15 @@ def _is_true(text: str | None) -> bool:
     return (text or "").lower() in ("true", "1")
 
 
-def _too_many() -> GossipcacheError:
+def _commit_too_large_error() -> GossipcacheError:
     return UsageError(
         f"invalid commit: more than {MAX_FILES} files or directories", "use several repositories"
     )
 
 
-def _no_revision(repository: Repository, revision: str) -> GossipcacheError:
-    return NotInHub("RevisionNotFound", f"{repository.path} has no revision {revision!r}")
+def _revision_not_found_error(repository: Repository, revision: str) -> GossipcacheError:
+    return HubNotFound("RevisionNotFound", f"{repository.path} has no revision {revision!r}")
 
 
-def _no_entry(repository: Repository, path: str) -> GossipcacheError:
-    return NotInHub("EntryNotFound", f"no such file in {repository.path}: {path!r}", "upload it")
+def _entry_not_found_error(repository: Repository, path: str) -> GossipcacheError:
+    return HubNotFound("EntryNotFound", f"no such file in {repository.path}: {path!r}", "upload it")

@@ -11,26 +11,26 @@ import msgspec
 from gossipcache.errors import TaskNotFound, UsageError
 from gossipcache.httpd.exchange import decode_json
 
-USER = "gossipcache"
+DEFAULT_OWNER = "gossipcache"
 """The owner that we assign to repositories without one, such as `gpt2`."""
-MAIN = "main"
+MAIN_BRANCH = "main"
 COMMIT_TYPE = "application/json; charset=utf-8"
 MAX_PATH_BYTES = 1024
-MAX_FOLDERS = 32
+MAX_PATH_DEPTH = 32
 """Bounded because a listing repeats the full path of every parent directory."""
-_FORBIDDEN = frozenset(("", ".", "..", ".git"))
-Missing = Literal["RepoNotFound", "RevisionNotFound", "EntryNotFound"]
+_FORBIDDEN_SEGMENTS = frozenset(("", ".", "..", ".git"))
+HubErrorCode = Literal["RepoNotFound", "RevisionNotFound", "EntryNotFound"]
 
 
-class NotInHub(TaskNotFound):
+class HubNotFound(TaskNotFound):
     """A repository, revision or file does not exist."""
 
-    def __init__(self, missing: Missing, message: str, hint: str | None = None) -> None:
+    def __init__(self, missing: HubErrorCode, message: str, hint: str | None = None) -> None:
         super().__init__(message, hint)
         self.missing = missing
 
 
-class File(msgspec.Struct, frozen=True):
+class RepoFile(msgspec.Struct, frozen=True):
     """One file in a commit."""
 
     size: int
@@ -49,7 +49,7 @@ class File(msgspec.Struct, frozen=True):
     @property
     def git_id(self) -> str:
         """The id of the Git object, which for an LFS file is its pointer."""
-        return self.blob or git_id_of(self._pointer)
+        return self.blob or compute_git_blob_id(self._pointer)
 
     @property
     def pointer(self) -> dict[str, int]:
@@ -66,7 +66,7 @@ class File(msgspec.Struct, frozen=True):
 class Commit(msgspec.Struct, frozen=True):
     """A snapshot of a repository."""
 
-    files: dict[str, File]
+    files: dict[str, RepoFile]
     """Keyed and sorted by path."""
     title: str = ""
     date: str = ""
@@ -96,12 +96,12 @@ class Repository:
         """The URL path of the repository."""
         return self.id if self.kind == "models" else f"{self.kind}/{self.id}"
 
-    def at_origin(self) -> Repository:
+    def to_upstream(self) -> Repository:
         """Return the repository as the upstream names it, without our placeholder owner."""
-        return Repository(self.kind, self.id.removeprefix(f"{USER}/"))
+        return Repository(self.kind, self.id.removeprefix(f"{DEFAULT_OWNER}/"))
 
 
-def git_id_of(data: bytes) -> str:
+def compute_git_blob_id(data: bytes) -> str:
     """Return the Git blob id of `data`."""
     blob_hash = start_git_hash(len(data))
     blob_hash.update(data)
@@ -113,13 +113,13 @@ def start_git_hash(size: int) -> hashlib._Hash:
     return hashlib.sha1(b"blob %d\0" % size, usedforsecurity=False)
 
 
-def write_commit(commit: Commit) -> tuple[str, bytes]:
+def encode_commit(commit: Commit) -> tuple[str, bytes]:
     """Assign an id to a commit, and return the id and the commit's JSON encoding."""
     commit_id = hashlib.sha256(msgspec.json.encode(commit)).hexdigest()[:40]
     return commit_id, msgspec.json.encode(msgspec.structs.replace(commit, id=commit_id))
 
 
-def read_commit(data: bytes) -> Commit:
+def decode_commit(data: bytes) -> Commit:
     """Decode and validate an untrusted commit; raise `UsageError` if it is invalid."""
     try:
         commit = decode_json(data, Commit)
@@ -133,6 +133,6 @@ def read_commit(data: bytes) -> Commit:
 def check_path(path: str) -> None:
     """Raise `UsageError` unless `path` is a valid path within a repository."""
     parts = path.split("/")
-    is_short = len(path.encode()) <= MAX_PATH_BYTES and len(parts) <= MAX_FOLDERS + 1
-    if not _FORBIDDEN.isdisjoint(parts) or not is_short:
+    is_short = len(path.encode()) <= MAX_PATH_BYTES and len(parts) <= MAX_PATH_DEPTH + 1
+    if not _FORBIDDEN_SEGMENTS.isdisjoint(parts) or not is_short:
         raise UsageError(f"invalid path: {path[:100]!r}", "use another name")

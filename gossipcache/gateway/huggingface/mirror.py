@@ -27,16 +27,16 @@ from gossipcache.errors import (
     NotPermitted,
     PreconditionFailed,
 )
-from gossipcache.gateway.frontend import Shared
+from gossipcache.gateway.frontend import FrontendContext
 from gossipcache.gateway.huggingface.commits import (
     COMMIT_TYPE,
-    MAIN,
-    File,
+    MAIN_BRANCH,
+    RepoFile,
     Repository,
     start_git_hash,
 )
-from gossipcache.gateway.huggingface.single_flight import CLAIM, Claims
-from gossipcache.gateway.huggingface.upstream import Origin
+from gossipcache.gateway.huggingface.single_flight import CLAIM_MEDIA_TYPE, SingleFlight
+from gossipcache.gateway.huggingface.upstream import UpstreamHub
 from gossipcache.gateway.objects.blobs import SANDBOX
 from gossipcache.gateway.objects.refs import Standing, Value, unless_gone
 from gossipcache.httpd.connection import Headers
@@ -47,10 +47,10 @@ from gossipcache.node.commands.read import TaskReader
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import run_and_log_errors, run_with_background
 
-SHA256 = "sha256"
-ORIGIN = "origin"
+SHA256_KEY = "sha256"
+UPSTREAM_KEY = "origin"
 """The metadata key that marks a cached upstream response, which can become stale."""
-ORIGIN_AGE_S = 60.0
+UPSTREAM_TTL_S = 60.0
 RESPONSE_TIMEOUT_S = 4.0
 """Maximum time between responses to a client, which times out after 10 s."""
 PEER_DOWNLOAD_GRACE_S = 60.0
@@ -74,16 +74,16 @@ class _Refresh:
     done: trio.Event = field(default_factory=trio.Event)
 
 
-class Mirror:
+class HubMirror:
     """A cache of the origin's revisions and files. Without an origin, every name is trusted."""
 
-    def __init__(self, shared: Shared, origin: Origin | None) -> None:
-        self._node = shared.node
-        self._names = shared.names
-        self._contents = shared.contents
-        self._room = shared.room
+    def __init__(self, context: FrontendContext, origin: UpstreamHub | None) -> None:
+        self._node = context.node
+        self._refs = context.refs
+        self._blobs = context.blobs
+        self._collector = context.collector
         self._origin = origin
-        self._claims = Claims(shared.node, shared.names)
+        self._single_flight = SingleFlight(context.node, context.refs)
         self._refreshes: dict[tuple[Repository, str], _Refresh] = {}
         self._nursery: trio.Nursery | None = None
 
@@ -92,7 +92,7 @@ class Mirror:
         async with trio.open_nursery() as self._nursery:
             if self._origin is not None:
                 await self._nursery.start(self._origin.run)
-            await self._nursery.start(self._claims.run)
+            await self._nursery.start(self._single_flight.run)
             task_status.started()
 
     # Revisions
@@ -100,22 +100,22 @@ class Mirror:
     async def resolve(self, repository: Repository, revision: str) -> Revision | None:
         """Return what a revision points to, or None if it does not exist.
 
-        Raise the errors of `Origin.commit` if the origin has to be queried.
+        Raise the errors of `UpstreamHub.fetch_commit` if the origin has to be queried.
         """
         origin = self._origin
         if origin is None:
-            return _to_revision(await self._names.find(repository.cid, revision))
+            return _to_revision(await self._refs.find(repository.cid, revision))
         if (known := await self._find_trusted(repository, revision)) is not None:
             if self._is_stale(known.value):
                 return await self._refresh(origin, repository, revision, known)
             return known
-        publisher = await self._names.find_publisher(repository.cid, revision, wait_for_ring=True)
-        is_by_peer = publisher is not None and not self._names.is_trusted(publisher)
+        publisher = await self._refs.find_publisher(repository.cid, revision, wait_for_ring=True)
+        is_by_peer = publisher is not None and not self._refs.is_trusted(publisher)
         if is_by_peer and await self._is_absent(origin, repository):
-            return _to_revision(await self._names.find(repository.cid, revision))
-        cid = repository.cid if self._is_scheduler else self._own_cid(repository)
+            return _to_revision(await self._refs.find(repository.cid, revision))
+        cid = repository.cid if self._is_scheduler else self._build_private_cid(repository)
         fetch = partial(self._fetch_revision, origin, repository, revision)
-        value = await self._claims.once(cid, fetch, tag=revision)
+        value = await self._single_flight.run_once(cid, fetch, tag=revision)
         return await self._find_trusted(repository, revision) or await self._record(
             repository, revision, Revision(value)
         )
@@ -130,14 +130,14 @@ class Mirror:
                     return None
             except GossipcacheError:
                 return None
-        return _to_revision(await self._names.find(repository.cid, revision))
+        return _to_revision(await self._refs.find(repository.cid, revision))
 
     async def check_upload(self, repository: Repository) -> None:
         """Raise `NotPermitted` if other gateways would ignore an upload through this node."""
         if self._origin is None or self._is_scheduler:
             return
-        known = await self._find_trusted(repository, MAIN)
-        is_mirrored = known is not None and ORIGIN in known.value.metadata
+        known = await self._find_trusted(repository, MAIN_BRANCH)
+        is_mirrored = known is not None and UPSTREAM_KEY in known.value.metadata
         with suppress(GossipcacheError):  # An outage of the origin must not block uploads.
             is_mirrored = is_mirrored or not await self._is_absent(self._origin, repository)
         if is_mirrored:
@@ -148,10 +148,12 @@ class Mirror:
 
     async def _find_trusted(self, repository: Repository, revision: str) -> Revision | None:
         """Return a trusted upload, or else the latest recorded response of the origin."""
-        shared = _to_revision(await self._names.find_trusted(repository.cid, revision))
+        shared = _to_revision(await self._refs.find_trusted(repository.cid, revision))
         if shared is not None and not self._is_stale(shared.value):
             return shared
-        own = _to_revision(await self._names.find_trusted(self._own_cid(repository), revision))
+        own = _to_revision(
+            await self._refs.find_trusted(self._build_private_cid(repository), revision)
+        )
         if own is None or (shared is not None and shared.value.modified_at > own.value.modified_at):
             return shared
         return Revision(own.value)
@@ -161,16 +163,16 @@ class Mirror:
 
         Raise `PreconditionFailed` if the repository's name no longer has `found.version`.
         """
-        put = partial(self._names.put, value=found.value, tag=revision)
+        put = partial(self._refs.put, value=found.value, tag=revision)
         if found.version is not None and self._is_scheduler:
             with suppress(NotPermitted):
                 return Revision(found.value, await put(repository.cid, instead_of=found.version))
         with suppress(NotPermitted):  # If a peer owns this name, we query the origin each time.
-            await put(self._own_cid(repository))
+            await put(self._build_private_cid(repository))
         return Revision(found.value)
 
     async def _refresh(
-        self, origin: Origin, repository: Repository, revision: str, known: Revision
+        self, origin: UpstreamHub, repository: Repository, revision: str, known: Revision
     ) -> Revision:
         """Follow a branch of the origin. Return `known` if the origin is slow or fails."""
         key = repository, revision
@@ -204,13 +206,13 @@ class Mirror:
         return refresh.result
 
     async def _fetch_revision(
-        self, origin: Origin, repository: Repository, revision: str, known: Value | None = None
+        self, origin: UpstreamHub, repository: Repository, revision: str, known: Value | None = None
     ) -> Value:
         """Store the listing that the origin has at a revision, unless it is the `known` one."""
-        commit = await origin.commit(repository.at_origin(), revision)
+        commit = await origin.fetch_commit(repository.to_upstream(), revision)
         if known is not None and known.metadata["commit"] == commit.id:
             return known  # Other fields, such as the download count, change all the time.
-        content = await self._contents.put_bytes(msgspec.json.encode(commit))
+        content = await self._blobs.put_bytes(msgspec.json.encode(commit))
         value = Value(
             digest=content.digest,
             size=content.size,
@@ -225,33 +227,37 @@ class Mirror:
                 await self._record(repository, commit.id, Revision(value, "none"))
             except PreconditionFailed:
                 await self._record(repository, commit.id, Revision(value))
-        return msgspec.structs.replace(value, metadata=value.metadata | {ORIGIN: origin.address})
+        return msgspec.structs.replace(
+            value, metadata=value.metadata | {UPSTREAM_KEY: origin.address}
+        )
 
-    async def _is_absent(self, origin: Origin, repository: Repository) -> bool:
+    async def _is_absent(self, origin: UpstreamHub, repository: Repository) -> bool:
         """Return whether the origin lacks a repository, so that peers may use its name.
 
         We record that it does, so that their uploads stay available during an outage.
         """
-        cid = self._own_cid(repository, "absent")
-        known = await self._names.find_trusted(cid)
+        cid = self._build_private_cid(repository, "absent")
+        known = await self._refs.find_trusted(cid)
         if known is None:
-            if await origin.has_repository(repository.at_origin()):
+            if await origin.has_repository(repository.to_upstream()):
                 return False
         elif self._is_stale(known.value):
             exists = False
             with trio.move_on_after(RESPONSE_TIMEOUT_S), suppress(GossipcacheError):
-                exists = await origin.has_repository(repository.at_origin())
+                exists = await origin.has_repository(repository.to_upstream())
             if exists:
-                await self._names.delete(cid)
+                await self._refs.delete(cid)
                 return False
         else:
             return True
-        value = Value(digest="", size=0, modified_at=self._now(), metadata={ORIGIN: origin.address})
+        value = Value(
+            digest="", size=0, modified_at=self._now(), metadata={UPSTREAM_KEY: origin.address}
+        )
         with suppress(NotPermitted):
-            await self._names.put(cid, value)
+            await self._refs.put(cid, value)
         return True
 
-    def _own_cid(self, repository: Repository, purpose: str = "revisions") -> str:
+    def _build_private_cid(self, repository: Repository, purpose: str = "revisions") -> str:
         return f"hub/nodes/{self._node.node_id.hex()}/{purpose}/{repository.kind}/{repository.id}"
 
     @property
@@ -259,7 +265,7 @@ class Mirror:
         return self._node.services.policy.trust.is_scheduler(self._node.node_id)
 
     def _is_stale(self, value: Value) -> bool:
-        return ORIGIN in value.metadata and value.modified_at + ORIGIN_AGE_S < self._now()
+        return UPSTREAM_KEY in value.metadata and value.modified_at + UPSTREAM_TTL_S < self._now()
 
     def _now(self) -> float:
         # Not the local clock, because other gateways judge staleness by the times that we record.
@@ -267,7 +273,7 @@ class Mirror:
 
     # Files
 
-    def must_verify(self, file: File) -> bool:
+    def must_verify(self, file: RepoFile) -> bool:
         """Return whether `file` has to be served by `send_file`.
 
         That includes uploads if there is an origin: a scheduler's upload replaces a public model,
@@ -276,20 +282,25 @@ class Mirror:
         return file.size > 0 and (bool(file.source) or self._origin is not None)
 
     async def send_file(
-        self, exchange: Exchange, repository: Repository, path: str, file: File, headers: Headers
+        self,
+        exchange: Exchange,
+        repository: Repository,
+        path: str,
+        file: RepoFile,
+        headers: Headers,
     ) -> None:
         """Respond with a file, or a range of it, once all of it is verified.
 
         Aborting a corrupt response before its last byte is not enough, because clients keep what
         they have received and request the rest. Raise `IntegrityError` and the errors of
-        `Origin.parts`.
+        `UpstreamHub.iter_file`.
         """
         digest, etag = file.digest, f'"{file.etag}"'
         if file.source:
             digest = await _keep_alive(exchange, partial(self._fetch_file, repository, path, file))
         else:
-            file = File(file.size, digest)  # The SHA-256 is known, so we skip the blob id.
-            await self._room.evict_for_read(digest, file.size)
+            file = RepoFile(file.size, digest)  # The SHA-256 is known, so we skip the blob id.
+            await self._collector.evict_for_read(digest, file.size)
         query = TaskQuery(digest)
         # We verify what we have opened, because a peer may have replaced the task meanwhile.
         async with self._node.open_reader(query) as reader:
@@ -303,21 +314,21 @@ class Mirror:
                 lambda start, stop: aclosing(reader.iter_chunks(start, stop)),
             )
 
-    async def _fetch_file(self, repository: Repository, path: str, file: File) -> str:
+    async def _fetch_file(self, repository: Repository, path: str, file: RepoFile) -> str:
         """Get a file from other nodes, or else from the origin, and return its SHA-256 digest."""
         # The name maps a git blob id to a digest. It is no reference, so the file can be evicted.
         name = f"hub/files/{file.etag}"
 
         def get_digest(value: Value) -> str:
-            return file.digest or f"sha256:{value.metadata.get(SHA256)}"
+            return file.digest or f"sha256:{value.metadata.get(SHA256_KEY)}"
 
         async def is_available(digest: str) -> bool:
             query = TaskQuery(digest)
             try:
-                content = await self._contents.find(digest)
+                content = await self._blobs.find(digest)
                 if content is None or content.size != file.size:
                     return False
-                await self._room.evict_for_read(digest, file.size)
+                await self._collector.evict_for_read(digest, file.size)
                 async with self._node.open_reader(query) as reader:
                     await unless_gone(self._node, query, partial(_verify_file, reader, file))
             except NoSpace:
@@ -330,14 +341,16 @@ class Mirror:
             if self._origin is None:
                 raise NodeUnreachable(f"no node has {path!r} yet", "set gateway.hub_origin")
             digest, referrers = file.digest or None, (derive_task_id(name, ""),)
-            async with aclosing(self._origin.parts(repository.at_origin(), path, file)) as parts:
-                content = await self._contents.put(parts, digest, referrers, no_wait=True)
-            found = {SHA256: content.digest.partition(":")[2]}
+            async with aclosing(
+                self._origin.iter_file(repository.to_upstream(), path, file)
+            ) as parts:
+                content = await self._blobs.put(parts, digest, referrers, no_wait=True)
+            found = {SHA256_KEY: content.digest.partition(":")[2]}
             return Value(digest="", size=0, modified_at=self._now(), metadata=found)
 
         if file.digest and await is_available(file.digest):
             return file.digest
-        value = await self._claims.once(
+        value = await self._single_flight.run_once(
             name,
             download,
             is_valid=lambda value: is_available(get_digest(value)),
@@ -347,12 +360,12 @@ class Mirror:
 
 
 def _to_revision(ref: Standing | None) -> Revision | None:
-    if ref is None or ref.value.type == CLAIM:
+    if ref is None or ref.value.type == CLAIM_MEDIA_TYPE:
         return None
     return Revision(ref.value, ref.version)
 
 
-async def _verify_file(reader: TaskReader, file: File) -> None:
+async def _verify_file(reader: TaskReader, file: RepoFile) -> None:
     """Raise `IntegrityError` unless the content has its SHA-256 and the file's size and blob id."""
     if reader.size != file.size:
         raise IntegrityError(f"size mismatch for {file.etag}: expected {file.size} bytes")

@@ -30,31 +30,31 @@ from gossipcache.node.node import Node
 from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import log_errors
 
-CLAIM = "application/vnd.gossipcache.claim"
+CLAIM_MEDIA_TYPE = "application/vnd.gossipcache.claim"
 """The media type of a claim."""
-CHECK_S = 1.5
+LIVENESS_CHECK_INTERVAL_S = 1.5
 """How often a waiting node checks that the claimant is alive."""
-MISSED = 3
+MAX_FAILED_CHECKS = 3
 """Number of failed checks after which another node takes over."""
-NODE = "node"
-START = "start"
+NODE_KEY = "node"
+START_TIME_KEY = "start"
 """Identifies the claimant's process, so that a restart invalidates its claims."""
-TURN_S = 0.1
+CLAIM_DELAY_PER_JOB_S = 0.1
 """Delay before claiming, per job already running here, which spreads jobs across nodes."""
-RETRY_S = 1.0
-AT_ONCE = 8
+WRITE_RETRY_DELAY_S = 1.0
+MAX_CONCURRENT_JOBS = 8
 
 Work = Callable[[], Awaitable[Value]]
 Validator = Callable[[Value], Awaitable[bool]]
 
 
-class Claims:
+class SingleFlight:
     """Deduplicates jobs across the cluster."""
 
-    def __init__(self, node: Node, names: Names) -> None:
+    def __init__(self, node: Node, refs: Names) -> None:
         self._node = node
-        self._names = names
-        self._places = trio.CapacityLimiter(AT_ONCE)
+        self._refs = refs
+        self._limiter = trio.CapacityLimiter(MAX_CONCURRENT_JOBS)
         self._jobs: dict[tuple[str, str], _Job] = {}
         self._nursery: trio.Nursery | None = None
 
@@ -64,7 +64,7 @@ class Claims:
             task_status.started()
             await trio.sleep_forever()
 
-    async def once(
+    async def run_once(
         self,
         cid: str,
         work: Work,
@@ -82,7 +82,7 @@ class Claims:
         if job is None:
             job = self._jobs[cid, tag] = _Job()
             assert self._nursery is not None, "the gateway is not running"
-            result = partial(self._result, cid, tag, work, is_valid, peer_timeout_s)
+            result = partial(self._await_or_claim, cid, tag, work, is_valid, peer_timeout_s)
             self._nursery.start_soon(self._run_job, job, cid, tag, result)
         await job.done.wait()
         if isinstance(job.outcome, GossipcacheError):
@@ -100,58 +100,62 @@ class Claims:
             del self._jobs[cid, tag]
             job.done.set()
 
-    async def _result(
+    async def _await_or_claim(
         self, cid: str, tag: str, work: Work, is_valid: Validator | None, peer_timeout_s: float
     ) -> Value:
         missed, known = 0, 0
         deadline = trio.current_time() + peer_timeout_s
         while True:
-            publisher = await self._names.find_publisher(cid, tag)
-            is_by_peer = publisher is not None and not self._names.is_trusted(publisher)
+            publisher = await self._refs.find_publisher(cid, tag)
+            is_by_peer = publisher is not None and not self._refs.is_trusted(publisher)
             if is_by_peer and trio.current_time() >= deadline:
                 break
             try:
-                standing = await self._names.find(cid, tag, publisher) if publisher else None
+                current = await self._refs.find(cid, tag, publisher) if publisher else None
             except GossipcacheError:
                 break  # The value is malformed, or its holders are gone.
-            if standing is not None and standing.value.type == CLAIM:
-                missed = 0 if self._is_at_work(standing.value) else missed + 1
-                if missed < MISSED:
+            if current is not None and current.value.type == CLAIM_MEDIA_TYPE:
+                missed = 0 if self._is_claimant_alive(current.value) else missed + 1
+                if missed < MAX_FAILED_CHECKS:
                     query = TaskQuery(cid, tag)
-                    news = await self._node.wait_for_version(query, known, timeout_s=CHECK_S)
-                    known = known if news.version is None else news.version.version
+                    update = await self._node.wait_for_version(
+                        query, known, timeout_s=LIVENESS_CHECK_INTERVAL_S
+                    )
+                    known = known if update.version is None else update.version.version
                     continue
-            elif standing is not None and (is_valid is None or await is_valid(standing.value)):
-                return standing.value
-            await trio.sleep(TURN_S * self._places.borrowed_tokens)
-            async with self._places:
+            elif current is not None and (is_valid is None or await is_valid(current.value)):
+                return current.value
+            await trio.sleep(CLAIM_DELAY_PER_JOB_S * self._limiter.borrowed_tokens)
+            async with self._limiter:
                 me = self._node.services.node_id.hex()
-                own = next(_signs_of(one) for one in self._node.members() if one.id == me)
-                claim = Value(digest="", size=0, modified_at=0, type=CLAIM, metadata=own)
-                before = "none" if standing is None else standing.version
+                own = next(
+                    _identify_process(member) for member in self._node.members() if member.id == me
+                )
+                claim = Value(digest="", size=0, modified_at=0, type=CLAIM_MEDIA_TYPE, metadata=own)
+                before = "none" if current is None else current.version
                 try:
-                    version = await self._names.put(cid, claim, tag, instead_of=before)
+                    version = await self._refs.put(cid, claim, tag, instead_of=before)
                 except PreconditionFailed:
                     continue  # Another node claimed it first.
                 except NotPermitted:
                     break
-                return await self._work(cid, tag, version, work)
-        async with self._places:
+                return await self._run_claimed(cid, tag, version, work)
+        async with self._limiter:
             return await work()
 
-    async def _work(self, cid: str, tag: str, claim: str, work: Work) -> Value:
+    async def _run_claimed(self, cid: str, tag: str, claim: str, work: Work) -> Value:
         """Run the job and replace our claim with its result, or release the claim on failure."""
         try:
             value = await work()
             with suppress(PreconditionFailed):  # Another node has taken over.
-                await _insist(partial(self._names.put, cid, value, tag, instead_of=claim))
+                await _retry_write(partial(self._refs.put, cid, value, tag, instead_of=claim))
             return value
         except Exception:
             with suppress(GossipcacheError):
-                await _insist(partial(self._names.delete, cid, tag, version=claim))
+                await _retry_write(partial(self._refs.delete, cid, tag, version=claim))
             raise
 
-    def _is_at_work(self, claim: Value) -> bool:
+    def _is_claimant_alive(self, claim: Value) -> bool:
         """Return whether the claim belongs to another node that is reachable.
 
         A claim of our own must predate our last restart, since running jobs are deduplicated
@@ -159,21 +163,23 @@ class Claims:
         """
         me = self._node.services.node_id.hex()
         others = (member for member in self._node.members() if member.id != me)
-        return any(other.reachable and _signs_of(other) == claim.metadata for other in others)
+        return any(
+            other.reachable and _identify_process(other) == claim.metadata for other in others
+        )
 
 
-def _signs_of(member: MemberInfo) -> dict[str, str]:
+def _identify_process(member: MemberInfo) -> dict[str, str]:
     """Return the metadata that identifies a member's current process in a claim."""
-    return {NODE: member.id, START: str(member.incarnation >> COUNTER_BITS)}
+    return {NODE_KEY: member.id, START_TIME_KEY: str(member.incarnation >> COUNTER_BITS)}
 
 
-async def _insist(write: Callable[[], Awaitable[object]]) -> None:
+async def _retry_write(write: Callable[[], Awaitable[object]]) -> None:
     """Retry a write until the schedulers respond."""
     while True:
         with suppress(Busy, NodeUnreachable, NotReady, TimedOut):
             await write()
             return
-        await trio.sleep(RETRY_S)
+        await trio.sleep(WRITE_RETRY_DELAY_S)
 
 
 class _Job:

@@ -23,11 +23,11 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.gateway.huggingface.commits import (
-    MAIN,
+    MAIN_BRANCH,
     Commit,
-    File,
-    Missing,
-    NotInHub,
+    HubErrorCode,
+    HubNotFound,
+    RepoFile,
     Repository,
     check_path,
     start_git_hash,
@@ -37,16 +37,16 @@ from gossipcache.httpd.exchange import decode_json
 if TYPE_CHECKING:
     import httpx2
 
-CONNECT_S = 10.0
-SILENCE_S = 30.0
-TRIES = 5
+UPSTREAM_CONNECT_TIMEOUT_S = 10.0
+UPSTREAM_READ_TIMEOUT_S = 30.0
+MAX_DOWNLOAD_ATTEMPTS = 5
 """A download fails after this many consecutive attempts that each yield less than one chunk."""
-RETRY_S = 1.0
-PART_BYTES = 2**20
-MAX_ANSWER_BYTES = 64 * 2**20
+INITIAL_BACKOFF_S = 1.0
+CHUNK_BYTES = 2**20
+MAX_JSON_RESPONSE_BYTES = 64 * 2**20
 T = TypeVar("T")
 
-_LEFT_OUT = frozenset(("siblings", "spaces", "widgetData"))
+_OMITTED_FIELDS = frozenset(("siblings", "spaces", "widgetData"))
 """Large metadata fields that are not needed to load a model."""
 
 
@@ -62,7 +62,7 @@ class _Entry(msgspec.Struct):
     lfs: _Lfs | None = None
 
 
-async def check_target(origin: httpx2.URL, request: httpx2.Request) -> None:
+async def check_redirect(origin: httpx2.URL, request: httpx2.Request) -> None:
     """Raise `NotPermitted` if a redirect leads to plain HTTP or into a private network (SSRF).
 
     An upstream that is itself private may redirect to other private servers.
@@ -90,7 +90,7 @@ async def _is_public(host: str) -> bool:
     return all(ip_address(address[0]).is_global for *_, address in found)
 
 
-class Origin:
+class UpstreamHub:
     """A client for the Hub at `address`."""
 
     def __init__(self, address: str) -> None:
@@ -105,13 +105,13 @@ class Origin:
             raise UsageError(
                 "cannot use gateway.hub_origin: httpx2 is not installed", "run `pip install httpx2`"
             ) from error
-        limits = httpx2.Timeout(SILENCE_S, connect=CONNECT_S)
+        limits = httpx2.Timeout(UPSTREAM_READ_TIMEOUT_S, connect=UPSTREAM_CONNECT_TIMEOUT_S)
         async with httpx2.AsyncClient(
             base_url=self.address,
             follow_redirects=True,
             timeout=limits,
             # The hook also runs for every redirect.
-            event_hooks={"request": [partial(check_target, httpx2.URL(self.address))]},
+            event_hooks={"request": [partial(check_redirect, httpx2.URL(self.address))]},
         ) as self._client:
             task_status.started()
             await trio.sleep_forever()
@@ -121,38 +121,40 @@ class Origin:
 
         Raise `NodeUnreachable`, `Busy` or `NotPermitted` if its response is inconclusive.
         """
-        path = f"/api/{repository.kind}/{quote(repository.id)}/revision/{MAIN}"
+        path = f"/api/{repository.kind}/{quote(repository.id)}/revision/{MAIN_BRANCH}"
         try:
-            await self._ask(path, dict[str, Any])
-        except NotInHub as error:
+            await self._fetch_json(path, dict[str, Any])
+        except HubNotFound as error:
             return error.missing != "RepoNotFound"
         return True
 
-    async def commit(self, repository: Repository, revision: str) -> Commit:
+    async def fetch_commit(self, repository: Repository, revision: str) -> Commit:
         """Fetch the commit at a revision; raise `HubNotFound` or `NodeUnreachable`."""
-        place = f"/api/{repository.kind}/{quote(repository.id)}"
-        about, _ = await self._ask(f"{place}/revision/{quote(revision, safe='')}", dict[str, Any])
+        url = f"/api/{repository.kind}/{quote(repository.id)}"
+        about, _ = await self._fetch_json(
+            f"{url}/revision/{quote(revision, safe='')}", dict[str, Any]
+        )
         commit_id = str(about["sha"])
-        files: dict[str, File] = {}
-        page = f"{place}/tree/{commit_id}?recursive=true"
+        files: dict[str, RepoFile] = {}
+        page = f"{url}/tree/{commit_id}?recursive=true"
         while page:
-            entries, page = await self._ask(page, list[_Entry])
+            entries, page = await self._fetch_json(page, list[_Entry])
             for entry in entries:
                 if entry.type == "file":
                     check_path(entry.path)
                     digest, blob = ("", entry.oid)
                     if entry.lfs is not None:
                         digest, blob = f"sha256:{entry.lfs.oid}", ""
-                    files[entry.path] = File(entry.size, digest, blob, commit_id)
+                    files[entry.path] = RepoFile(entry.size, digest, blob, commit_id)
         return Commit(
             dict(sorted(files.items())),
             date=str(about.get("lastModified") or ""),
             id=commit_id,
-            about={name: about[name] for name in about.keys() - _LEFT_OUT},
+            about={name: about[name] for name in about.keys() - _OMITTED_FIELDS},
         )
 
-    async def parts(
-        self, repository: Repository, path: str, file: File
+    async def iter_file(
+        self, repository: Repository, path: str, file: RepoFile
     ) -> AsyncGenerator[bytes, None]:
         """Yield a file's content, resuming if the connection breaks.
 
@@ -163,19 +165,19 @@ class Origin:
         """
         import httpx2
 
-        no_way = httpx2.ConnectError | httpx2.ConnectTimeout
-        place = f"/{repository.path}/resolve/{quote(file.source, safe='')}/{quote(path)}"
+        connect_errors = httpx2.ConnectError | httpx2.ConnectTimeout
+        url = f"/{repository.path}/resolve/{quote(file.source, safe='')}/{quote(path)}"
         blob = start_git_hash(file.size)
-        received, tries = 0, 0
+        received, attempts = 0, 0
         while received < file.size:
             headers, before = {"accept-encoding": "identity"}, received
             if received:
                 headers["range"] = f"bytes={received}-"
             try:
-                async with self._request(place, headers) as answer:
-                    if received and answer.status_code != 206:
+                async with self._request(url, headers) as response:
+                    if received and response.status_code != 206:
                         raise NodeUnreachable(f"cannot resume {path!r} from {self.address}")
-                    async for part in answer.aiter_raw(PART_BYTES):
+                    async for part in response.aiter_raw(CHUNK_BYTES):
                         received += len(part)
                         if file.blob:
                             blob.update(part)
@@ -185,30 +187,34 @@ class Origin:
                         f"incomplete response for {path!r} from {self.address}", "try again later"
                     )
             except (Busy, NodeUnreachable) as error:
-                tries = 1 if received >= before + PART_BYTES else tries + 1
-                if tries == TRIES or (not received and isinstance(error.__cause__, no_way)):
+                attempts = 1 if received >= before + CHUNK_BYTES else attempts + 1
+                if attempts == MAX_DOWNLOAD_ATTEMPTS or (
+                    not received and isinstance(error.__cause__, connect_errors)
+                ):
                     raise
                 # Back off for longer once giving up would discard received data.
-                await trio.sleep(RETRY_S * 2 ** (tries - 1) if received else RETRY_S)
+                await trio.sleep(
+                    INITIAL_BACKOFF_S * 2 ** (attempts - 1) if received else INITIAL_BACKOFF_S
+                )
         if received != file.size or (file.blob and blob.hexdigest() != file.blob):
             raise IntegrityError(f"content mismatch for {path!r} from {self.address}")
 
     @asynccontextmanager
     async def _request(
-        self, place: str, headers: Mapping[str, str]
+        self, url: str, headers: Mapping[str, str]
     ) -> AsyncGenerator[httpx2.Response, None]:
         import httpx2
 
         assert self._client is not None, "the gateway is not running"
         try:
-            async with self._client.stream("GET", place, headers=headers) as answer:
-                if not answer.is_success:
-                    raise self._refusal(answer)
-                yield answer
+            async with self._client.stream("GET", url, headers=headers) as response:
+                if not response.is_success:
+                    raise self._translate_error_response(response)
+                yield response
         except httpx2.RequestError as error:
-            raise self._unreachable(error) from error
+            raise self._translate_connection_error(error) from error
 
-    def _unreachable(self, error: Exception) -> NodeUnreachable:
+    def _translate_connection_error(self, error: Exception) -> NodeUnreachable:
         """Translate a connection failure, looking for its cause along the exception chain."""
         import httpx2
 
@@ -227,15 +233,15 @@ class Origin:
             hint = "set SSL_CERT_FILE to a file with its CA certificate, and restart the node"
         return NodeUnreachable(f"cannot reach {self.address}: {reason}", hint)
 
-    async def _ask(self, place: str, kind: type[T]) -> tuple[T, str]:
+    async def _fetch_json(self, url: str, kind: type[T]) -> tuple[T, str]:
         """Fetch a JSON document, and return it with the URL of the next page or ""."""
         data = bytearray()
-        async with self._request(place, {}) as answer:
-            async for part in answer.aiter_bytes():
+        async with self._request(url, {}) as response:
+            async for part in response.aiter_bytes():
                 data += part
-                if len(data) > MAX_ANSWER_BYTES:
-                    raise UsageError(f"cannot read {place}: the response is too large")
-            following = answer.links.get("next", {}).get("url", "")
+                if len(data) > MAX_JSON_RESPONSE_BYTES:
+                    raise UsageError(f"cannot read {url}: the response is too large")
+            following = response.links.get("next", {}).get("url", "")
         try:
             return decode_json(data, kind), following
         except msgspec.DecodeError as error:
@@ -243,15 +249,15 @@ class Origin:
                 f"invalid response from {self.address}: {error}", "check gateway.hub_origin"
             ) from error
 
-    def _refusal(self, answer: httpx2.Response) -> GossipcacheError:
-        status, code = answer.status_code, answer.headers.get("x-error-code", "")
-        said = answer.headers.get("x-error-message") or f"status {status}"
-        message = f"cannot fetch {answer.request.url.path} from {self.address}: {said}"
+    def _translate_error_response(self, response: httpx2.Response) -> GossipcacheError:
+        status, code = response.status_code, response.headers.get("x-error-code", "")
+        reason = response.headers.get("x-error-message") or f"status {status}"
+        message = f"cannot fetch {response.request.url.path} from {self.address}: {reason}"
         if status == 429:
             return Busy(message)
         if code == "GatedRepo" or status == 403:
             return NotPermitted(message, "download it with your own token, and upload it")
         if status in (401, 404):
-            known = {str(each): each for each in get_args(Missing)}
-            return NotInHub(known.get(code, "RepoNotFound"), message, "check the name")
+            known = {str(each): each for each in get_args(HubErrorCode)}
+            return HubNotFound(known.get(code, "RepoNotFound"), message, "check the name")
         return NodeUnreachable(message, "try again later")

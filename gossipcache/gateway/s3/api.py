@@ -29,10 +29,10 @@ from gossipcache.errors import (
     TaskNotFound,
     UsageError,
 )
-from gossipcache.gateway.auth import Right
-from gossipcache.gateway.frontend import Dialect, is_modified_since, names_etag
+from gossipcache.gateway.auth import Permission
+from gossipcache.gateway.frontend import Frontend, is_modified_since, matches_etag
 from gossipcache.gateway.objects.refs import OCTETS, Content, Value
-from gossipcache.gateway.s3.chunked import CHECKSUM_HEADERS, AwsChunks, Checksums
+from gossipcache.gateway.s3.chunked import CHECKSUM_HEADERS, AwsChunkedDecoder, Checksums
 from gossipcache.gateway.s3.operations import (
     STORED_HEADERS,
     S3Error,
@@ -41,12 +41,12 @@ from gossipcache.gateway.s3.operations import (
     unsupported_error,
 )
 from gossipcache.gateway.s3.sigv4 import (
-    ChunkSignatures,
-    Claim,
-    UrlClaim,
+    ChunkSignatureVerifier,
+    SigV2Signature,
+    SigV4Signature,
     move_query_headers,
-    read_claim,
-    read_url_claim,
+    parse_sigv2,
+    parse_sigv4,
 )
 from gossipcache.httpd.exchange import (
     Exchange,
@@ -68,12 +68,12 @@ MAX_XML_ELEMENTS = 100_000
 """Enough for 10,000 parts, each with all its checksums."""
 MAX_XML_TEXT = 4096
 """The longest key has 1,024 bytes."""
-XML_STEP_BYTES = 64 * 1024
+XML_CHUNK_BYTES = 64 * 1024
 """A new element must start in every chunk of this size, which bounds the parser's work."""
 MAX_KEYS = 1000
 """Per listing and per DeleteObjects request."""
 MAX_PARTS = 10_000
-AT_ONCE = 32
+MAX_CONCURRENT_DELETES = 32
 NO_TAGS = b"<Tagging><TagSet></TagSet></Tagging>"
 NAMESPACE = ' xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
 _BUCKET = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
@@ -90,10 +90,10 @@ class UploadHeaders(msgspec.Struct):
     """Makes the upload id unique."""
 
 
-class S3(Dialect):
+class S3Frontend(Frontend):
     """The front end for `/s3/`."""
 
-    async def answer(self, exchange: Exchange) -> None:
+    async def result(self, exchange: Exchange) -> None:
         request = move_query_headers(exchange.request)
         path = unquote(request.target.partition("?")[0]).lstrip("/")
         bucket, _, key = path.partition("/")[2].partition("/")
@@ -104,23 +104,25 @@ class S3(Dialect):
             hint = "use 3 to 63 lowercase letters, digits, dots and hyphens"
             raise S3Error(400, "InvalidBucketName", f"invalid bucket name: {bucket!r}", hint)
         elif not key:
-            await self._answer_bucket(exchange, identify_operation(request, "bucket"), bucket)
+            await self._handle_bucket(exchange, identify_operation(request, "bucket"), bucket)
         else:
-            await self._answer_object(exchange, identify_operation(request, "object"), bucket, key)
+            await self._handle_object(exchange, identify_operation(request, "object"), bucket, key)
 
-    async def fail(self, exchange: Exchange, error: GossipcacheError) -> None:
+    async def send_error(self, exchange: Exchange, error: GossipcacheError) -> None:
         """Send an S3 XML error document."""
         status, fields = _describe_error(error)
-        await exchange.respond(status, _document("Error", fields, namespace=""), [XML])
+        await exchange.respond(status, _xml_document("Error", fields, namespace=""), [XML])
 
     # Signatures
 
-    def given_right(self, request: HttpRequest) -> Right | None:
+    def get_granted_permission(self, request: HttpRequest) -> Permission | None:
         """Return the permission of the token that signed or accompanies the request."""
-        signer = self._signer(request)
-        return super().given_right(request) if signer is None else signer[0]
+        signer = self._verify_signature(request)
+        return super().get_granted_permission(request) if signer is None else signer[0]
 
-    def _signer(self, request: HttpRequest) -> tuple[Right, str, Claim | UrlClaim] | None:
+    def _verify_signature(
+        self, request: HttpRequest
+    ) -> tuple[Permission, str, SigV4Signature | SigV2Signature] | None:
         """Verify the request's signature and return the permission, token and signature.
 
         Return None if the request is unsigned or no token is required. Raise `S3Error` if the
@@ -129,16 +131,20 @@ class S3(Dialect):
         if self.access.tokens is None:
             return None
         try:
-            claim = read_claim(request) or read_url_claim(request)
+            signature = parse_sigv4(request) or parse_sigv2(request)
         except ValueError as error:
             raise S3Error(400, "AuthorizationHeaderMalformed", str(error)) from error
-        if claim is None:
+        if signature is None:
             return None
         # Not `now`: a client on this machine signs by the local clock, even if that is wrong.
-        if not claim.begins_at <= self.node.services.env.wall_time() <= claim.ends_at:
+        if not signature.not_before <= self.node.services.env.wall_time() <= signature.not_after:
             hint = "check the client's clock"
             raise S3Error(403, "RequestTimeTooSkewed", "the signature has expired", hint)
-        found = [(right, token, claim) for right, token in self.access.tokens if claim.is_by(token)]
+        found = [
+            (right, token, signature)
+            for right, token in self.access.tokens
+            if signature.is_signed_by(token)
+        ]
         if not found:
             hint = "the secret key must be a token of this gateway"
             raise S3Error(403, "SignatureDoesNotMatch", "the signature matches no token", hint)
@@ -146,88 +152,92 @@ class S3(Dialect):
 
     # Buckets
 
-    async def _answer_bucket(self, exchange: Exchange, operation: str, bucket: str) -> None:
+    async def _handle_bucket(self, exchange: Exchange, operation: str, bucket: str) -> None:
         match operation:
             case "GetBucketTagging":
                 await exchange.respond(200, NO_TAGS, [XML])
             case "GetBucketVersioning":
-                await exchange.respond(200, _document("VersioningConfiguration", ""), [XML])
+                await exchange.respond(200, _xml_document("VersioningConfiguration", ""), [XML])
             case "GetBucketLocation":
                 await self._check_bucket(bucket)
-                await exchange.respond(200, _document("LocationConstraint", ""), [XML])
+                await exchange.respond(200, _xml_document("LocationConstraint", ""), [XML])
             case "ListMultipartUploads":
-                await exchange.respond(200, _document("ListMultipartUploadsResult", ""), [XML])
+                await exchange.respond(200, _xml_document("ListMultipartUploadsResult", ""), [XML])
             case "ListObjects":
                 await self._list_objects(exchange, bucket)
             case "HeadBucket":
                 await self._check_bucket(bucket)
                 await exchange.respond(200, b"", [])
             case "CreateBucket":
-                await self._read_document(exchange, _headers(exchange))
-                if await self._made_at(bucket) is None:
+                await self._read_document(exchange, _get_headers(exchange))
+                if await self._get_bucket_ctime(bucket) is None:
                     value = Value(digest="", size=0, modified_at=self.now())
-                    await self.names.put(_cid(bucket), value)
+                    await self.refs.put(_build_cid(bucket), value)
                 await exchange.respond(200, b"", [("location", f"/{bucket}")])
             case "DeleteBucket":
-                async for _ in self.names.entries(_cid(bucket, "")):
+                async for _ in self.refs.entries(_build_cid(bucket, "")):
                     raise S3Error(409, "BucketNotEmpty", f"cannot delete {bucket}: it is not empty")
                 # An implicit bucket has no ref, and disappeared with its last object.
-                await self.names.delete(_cid(bucket))
+                await self.refs.delete(_build_cid(bucket))
                 await exchange.respond(204, b"", [])
             case "DeleteObjects":
                 await self._delete_objects(exchange, bucket)
             case _:
                 raise AssertionError(operation)
 
-    async def _made_at(self, bucket: str) -> float | None:
+    async def _get_bucket_ctime(self, bucket: str) -> float | None:
         """Return the bucket's creation time (or an object's mtime), or None if it is missing."""
-        if found := await self.names.find(_cid(bucket)):
+        if found := await self.refs.find(_build_cid(bucket)):
             return found.value.modified_at
-        async for entry in self.names.entries(_cid(bucket, "")):
+        async for entry in self.refs.entries(_build_cid(bucket, "")):
             if entry.value is not None:
                 return entry.value.modified_at
         return None
 
     async def _check_bucket(self, bucket: str) -> None:
-        if await self.names.find(_cid(bucket)) is None and not await self.names.any(
-            _cid(bucket, "")
+        if await self.refs.find(_build_cid(bucket)) is None and not await self.refs.any(
+            _build_cid(bucket, "")
         ):
-            raise _no_bucket(bucket)
+            raise _no_such_bucket_error(bucket)
 
     async def _list_buckets(self, exchange: Exchange) -> None:
-        names = [entry.cid async for entry in self.names.entries("s3/", delimiter="/")]
+        names = [entry.cid async for entry in self.refs.entries("s3/", delimiter="/")]
         rows = []
         for name in dict.fromkeys(name.split("/")[1] for name in names):
-            made_at = await self._made_at(name)
-            if made_at is not None:
+            created_at = await self._get_bucket_ctime(name)
+            if created_at is not None:
                 rows.append(
-                    _element("Bucket", _text("Name", name), _text("CreationDate", _date(made_at)))
+                    _xml_element(
+                        "Bucket",
+                        _xml_text("Name", name),
+                        _xml_text("CreationDate", _format_timestamp(created_at)),
+                    )
                 )
         owner = "<Owner><ID>gossipcache</ID><DisplayName>gossipcache</DisplayName></Owner>"
-        fields = owner + _element("Buckets", *rows)
-        await exchange.respond(200, _document("ListAllMyBucketsResult", fields), [XML])
+        fields = owner + _xml_element("Buckets", *rows)
+        await exchange.respond(200, _xml_document("ListAllMyBucketsResult", fields), [XML])
 
     async def _list_objects(self, exchange: Exchange, bucket: str) -> None:
         """Handle ListObjects and ListObjectsV2 (`list-type=2`)."""
         query = exchange.request.query
         prefix, delimiter = query.get("prefix", ""), query.get("delimiter", "")
-        is_first = query.get("list-type") != "2"
+        is_v1 = query.get("list-type") != "2"
         token = query.get("continuation-token", "")
-        after = query.get("marker" if is_first else "start-after", "")
+        after = query.get("marker" if is_v1 else "start-after", "")
         limit = query.get("max-keys", str(MAX_KEYS))
         wanted = parse_uint(limit)
         if wanted is None:
             raise S3Error(400, "InvalidArgument", f"invalid max-keys: {limit!r}")
         count = min(wanted, MAX_KEYS)
-        coded = quote if query.get("encoding-type") == "url" else str
-        base = _cid(bucket, "")
+        encode = quote if query.get("encoding-type") == "url" else str
+        base = _build_cid(bucket, "")
         rows: list[str] = []
         last, is_truncated = "", False
         try:
-            begin = _decoded(token).decode() if token else after
+            begin = _decode_base64url(token).decode() if token else after
         except ValueError as error:
             raise S3Error(400, "InvalidArgument", "invalid continuation token") from error
-        entries = self.names.entries(
+        entries = self.refs.entries(
             base + prefix, after=base + begin if begin else "", delimiter=delimiter
         )
         async with aclosing(entries):
@@ -237,83 +247,90 @@ class S3(Dialect):
                     break
                 last = entry.cid.removeprefix(base)
                 if entry.value is None:
-                    rows.append(_element("CommonPrefixes", _text("Prefix", coded(last))))
+                    rows.append(_xml_element("CommonPrefixes", _xml_text("Prefix", encode(last))))
                 else:
-                    rows.append(_contents(coded(last), entry.value))
+                    rows.append(_xml_object_entry(encode(last), entry.value))
         if not rows:
             await self._check_bucket(bucket)
         fields = [
-            _text("Name", bucket),
-            _text("Prefix", coded(prefix)),
-            _text("MaxKeys", count),
-            _text("IsTruncated", "true" if is_truncated else "false"),
+            _xml_text("Name", bucket),
+            _xml_text("Prefix", encode(prefix)),
+            _xml_text("MaxKeys", count),
+            _xml_text("IsTruncated", "true" if is_truncated else "false"),
         ]
         if delimiter:
-            fields.append(_text("Delimiter", coded(delimiter)))
-        if coded is quote:
-            fields.append(_text("EncodingType", "url"))
-        if is_first:
-            fields.append(_text("Marker", coded(after)))
-            fields += [_text("NextMarker", coded(last))] if is_truncated else []
+            fields.append(_xml_text("Delimiter", encode(delimiter)))
+        if encode is quote:
+            fields.append(_xml_text("EncodingType", "url"))
+        if is_v1:
+            fields.append(_xml_text("Marker", encode(after)))
+            fields += [_xml_text("NextMarker", encode(last))] if is_truncated else []
         else:
-            fields.append(_text("KeyCount", len(rows)))
-            fields += [_text("StartAfter", coded(after))] if after else []
-            fields += [_text("ContinuationToken", token)] if token else []
+            fields.append(_xml_text("KeyCount", len(rows)))
+            fields += [_xml_text("StartAfter", encode(after))] if after else []
+            fields += [_xml_text("ContinuationToken", token)] if token else []
             fields += (
-                [_text("NextContinuationToken", _encoded(last.encode()))] if is_truncated else []
+                [_xml_text("NextContinuationToken", _encode_base64url(last.encode()))]
+                if is_truncated
+                else []
             )
-        await exchange.respond(200, _document("ListBucketResult", *fields, *rows), [XML])
+        await exchange.respond(200, _xml_document("ListBucketResult", *fields, *rows), [XML])
 
     async def _delete_objects(self, exchange: Exchange, bucket: str) -> None:
-        objects, options = await self._read_xml(exchange, _headers(exchange), "Object", "Delete")
-        keys = [one.get("Key", "") for one in objects]
+        objects, options = await self._read_xml(
+            exchange, _get_headers(exchange), "Object", "Delete"
+        )
+        keys = [item.get("Key", "") for item in objects]
         if not 0 < len(keys) <= MAX_KEYS or "" in keys:
             raise S3Error(400, "MalformedXML", f"invalid request: expected 1 to {MAX_KEYS} keys")
-        is_quiet = any(one.get("Quiet") == "true" for one in options)
+        is_quiet = any(item.get("Quiet") == "true" for item in options)
         rows: list[str] = []
 
         async def delete(entry: dict[str, str]) -> None:
-            key = _text("Key", entry["Key"])
+            key = _xml_text("Key", entry["Key"])
             try:
                 check_delete_entry(entry)
                 conditions = {"if-match": entry["ETag"]} if "ETag" in entry else {}
-                await self._delete(_cid(bucket, entry["Key"]), conditions)
+                await self._delete(_build_cid(bucket, entry["Key"]), conditions)
             except GossipcacheError as error:
-                rows.append(_element("Error", key, _describe_error(error)[1]))
+                rows.append(_xml_element("Error", key, _describe_error(error)[1]))
             else:
                 if not is_quiet:
-                    rows.append(_element("Deleted", key))
+                    rows.append(_xml_element("Deleted", key))
 
         unique = {tuple(entry.items()): entry for entry in objects}
-        await for_each_concurrent(unique.values(), delete, limit=AT_ONCE)
-        await exchange.respond(200, _document("DeleteResult", *rows), [XML])
+        await for_each_concurrent(unique.values(), delete, limit=MAX_CONCURRENT_DELETES)
+        await exchange.respond(200, _xml_document("DeleteResult", *rows), [XML])
 
     # Objects
 
-    async def _answer_object(
+    async def _handle_object(
         self, exchange: Exchange, operation: str, bucket: str, key: str
     ) -> None:
-        headers, cid = _headers(exchange), _cid(bucket, key)
+        headers, cid = _get_headers(exchange), _build_cid(bucket, key)
         match operation:
             case "GetObjectTagging":
                 await exchange.respond(200, NO_TAGS, [XML])
             case "GetObject" | "HeadObject":
-                await self._send(exchange, await self._value(bucket, key))
+                await self._send_object(exchange, await self._get_object(bucket, key))
             case "CopyObject":
-                source = await self._copied(headers)
+                source = await self._get_copy_source(headers)
                 value = msgspec.structs.replace(source, modified_at=self.now())
                 if headers.get("x-amz-metadata-directive") == "REPLACE":
-                    kind, metadata = _described(headers)
+                    kind, metadata = _extract_metadata(headers)
                     value = msgspec.structs.replace(value, type=kind, metadata=metadata)
-                instead_of = await self.condition(headers, cid)
-                await self.names.put(cid, value, instead_of=instead_of)
-                fields = _text("LastModified", _date(value.modified_at)), _text("ETag", value.etag)
-                await exchange.respond(200, _document("CopyObjectResult", *fields), [XML])
+                instead_of = await self.check_preconditions(headers, cid)
+                await self.refs.put(cid, value, instead_of=instead_of)
+                fields = (
+                    _xml_text("LastModified", _format_timestamp(value.modified_at)),
+                    _xml_text("ETag", value.etag),
+                )
+                await exchange.respond(200, _xml_document("CopyObjectResult", *fields), [XML])
             case "PutObject":
-                instead_of = await self.condition(headers, cid)
+                instead_of = await self.check_preconditions(headers, cid)
                 content = await self._receive(exchange, (derive_task_id(cid, ""),))
-                kind, metadata = _described(headers)
-                value = await self.store(
+                kind, metadata = _extract_metadata(headers)
+                value = await self.put_ref(
                     cid, content, kind=kind, metadata=metadata, instead_of=instead_of
                 )
                 await exchange.respond(200, b"", [("etag", value.etag)])
@@ -321,77 +338,82 @@ class S3(Dialect):
                 await self._delete(cid, headers)
                 await exchange.respond(204, b"", [])
             case _:
-                await self._answer_upload(exchange, operation, bucket, key)
+                await self._handle_multipart(exchange, operation, bucket, key)
 
     async def _delete(self, cid: str, conditions: Mapping[str, str]) -> None:
-        version = await self.condition(conditions, cid)
+        version = await self.check_preconditions(conditions, cid)
         if version is None:
-            await self.names.delete(cid)
+            await self.refs.delete(cid)
         elif version != "none":
             with suppress(Conflict):
-                if await self.names.delete(cid, version=version):
+                if await self.refs.delete(cid, version=version):
                     return
             raise PreconditionFailed("the object has changed")
 
-    async def _value(self, bucket: str, key: str) -> Value:
-        found = await self.names.find(_cid(bucket, key))
+    async def _get_object(self, bucket: str, key: str) -> Value:
+        found = await self.refs.find(_build_cid(bucket, key))
         if found is None:
             raise TaskNotFound(f"no such key in {bucket}: {key!r}", "check the key")
         return found.value
 
-    async def _send(self, exchange: Exchange, value: Value) -> None:
+    async def _send_object(self, exchange: Exchange, value: Value) -> None:
         request = exchange.request
         if "partNumber" in request.query and value.parts:
             raise unsupported_error("'partNumber'")
         if not _evaluate_read_conditions(request.headers, value):
             await exchange.respond(304, b"", [("etag", value.etag)])
             return
-        headers = {"content-type": value.type, **_kept(value.metadata)}
+        headers = {"content-type": value.type, **_select_stored_headers(value.metadata)}
         headers["last-modified"] = formatdate(value.modified_at, usegmt=True)
         # A presigned URL can override these response headers.
         for name in ("content-type", *STORED_HEADERS):
             if text := request.query.get(f"response-{name}"):
                 headers[name] = text
-        await self.contents.send(exchange, value.contents, value.etag, list(headers.items()))
+        await self.blobs.send(exchange, value.contents, value.etag, list(headers.items()))
 
-    async def _copied(self, headers: Mapping[str, str]) -> Value:
+    async def _get_copy_source(self, headers: Mapping[str, str]) -> Value:
         """Return the source object of a copy request, after checking its conditions."""
         name = unquote(headers["x-amz-copy-source"].partition("?")[0])
         bucket, _, key = name.lstrip("/").partition("/")
-        value = await self._value(bucket, key)
+        value = await self._get_object(bucket, key)
         if not _evaluate_read_conditions(headers, value, "x-amz-copy-source-"):
             raise PreconditionFailed("the source has not changed")
         return value
 
     # Multipart uploads
 
-    async def _answer_upload(
+    async def _handle_multipart(
         self, exchange: Exchange, operation: str, bucket: str, key: str
     ) -> None:
         match operation:
             case "CreateMultipartUpload":
                 salt = self.node.services.env.entropy(8).hex()
-                headers = msgspec.json.encode(UploadHeaders(*_described(_headers(exchange)), salt))
-                fields = [_text("Bucket", bucket), _text("Key", key)]
-                fields.append(_text("UploadId", _encoded(headers)))
-                document = _document("InitiateMultipartUploadResult", *fields)
+                headers = msgspec.json.encode(
+                    UploadHeaders(*_extract_metadata(_get_headers(exchange)), salt)
+                )
+                fields = [_xml_text("Bucket", bucket), _xml_text("Key", key)]
+                fields.append(_xml_text("UploadId", _encode_base64url(headers)))
+                document = _xml_document("InitiateMultipartUploadResult", *fields)
                 await exchange.respond(200, document, [XML])
             case "UploadPartCopy":
-                part = await self._copy_part(_headers(exchange))
-                fields = [_text("LastModified", _date(self.now())), _text("ETag", _part_etag(part))]
-                await exchange.respond(200, _document("CopyPartResult", *fields), [XML])
+                part = await self._copy_part(_get_headers(exchange))
+                fields = [
+                    _xml_text("LastModified", _format_timestamp(self.now())),
+                    _xml_text("ETag", _format_part_etag(part)),
+                ]
+                await exchange.respond(200, _xml_document("CopyPartResult", *fields), [XML])
             case "UploadPart":
                 part = await self._receive(exchange, ())
-                await exchange.respond(200, b"", [("etag", _part_etag(part))])
+                await exchange.respond(200, b"", [("etag", _format_part_etag(part))])
             case "CompleteMultipartUpload":
-                await self._complete(exchange, bucket, key)
+                await self._complete_multipart(exchange, bucket, key)
             case "AbortMultipartUpload":
                 await exchange.respond(204, b"", [])
             case _:
                 raise AssertionError(operation)
 
     async def _copy_part(self, headers: Mapping[str, str]) -> Content:
-        value = await self._copied(headers)
+        value = await self._get_copy_source(headers)
         wanted = headers.get("x-amz-copy-source-range")
         start, stop = parse_range(wanted, value.size) or (0, value.size)
         if wanted not in (None, f"bytes={start}-{stop - 1}"):  # The source may be shorter by now.
@@ -402,29 +424,29 @@ class S3(Dialect):
             if (start, stop) == (at, at + content.size):
                 return content
             at += content.size
-        async with self.contents.chunks(value.contents, start, stop) as parts:
-            return await self.contents.put(parts, needed_by=())
+        async with self.blobs.chunks(value.contents, start, stop) as parts:
+            return await self.blobs.put(parts, needed_by=())
 
-    async def _complete(self, exchange: Exchange, bucket: str, key: str) -> None:
+    async def _complete_multipart(self, exchange: Exchange, bucket: str, key: str) -> None:
         """Create the object from references to its parts, without copying them."""
-        request, cid = exchange.request, _cid(bucket, key)
-        upload = _read_upload_id(request.query["uploadId"])
+        request, cid = exchange.request, _build_cid(bucket, key)
+        upload = _parse_upload_id(request.query["uploadId"])
         # Here the x-amz-checksum-* headers describe the object, not the request's body.
-        headers = _headers(exchange)
+        headers = _get_headers(exchange)
         checksums = {name: headers.pop(name) for name in CHECKSUM_HEADERS if name in headers}
         (records,) = await self._read_xml(exchange, headers, "Part")
-        numbers = [parse_uint(one.get("PartNumber", "").strip()) or 0 for one in records]
+        numbers = [parse_uint(item.get("PartNumber", "").strip()) or 0 for item in records]
         if numbers != sorted(set(numbers)) or not 0 < len(numbers) <= MAX_PARTS:
             raise S3Error(400, "InvalidPartOrder", "the parts are not in ascending order")
-        digests = ["sha256:" + one.get("ETag", "").strip().strip('"') for one in records]
+        digests = ["sha256:" + item.get("ETag", "").strip().strip('"') for item in records]
         known = [digest for digest in digests if _SHA256.fullmatch(digest.removeprefix("sha256:"))]
-        found = await self.contents.find_all(known)
+        found = await self.blobs.find_all(known)
         parts = tuple(found[digest] for digest in digests if digest in found)
         if len(parts) < len(digests):
             raise S3Error(400, "InvalidPart", "a part is missing", "upload all parts again")
-        whole = hashlib.sha256("".join(digests).encode()).hexdigest()
+        combined_hash = hashlib.sha256("".join(digests).encode()).hexdigest()
         value = Value(
-            digest=digests[0] if len(parts) == 1 else f"sha256:{whole}",
+            digest=digests[0] if len(parts) == 1 else f"sha256:{combined_hash}",
             size=sum(part.size for part in parts),
             modified_at=self.now(),
             type=upload.type,
@@ -434,9 +456,9 @@ class S3(Dialect):
         if headers.get("x-amz-mp-object-size", str(value.size)) != str(value.size):
             raise UsageError(f"invalid x-amz-mp-object-size: the parts have {value.size} bytes")
         await self._verify_stored(parts, checksums)
-        await self.names.put(cid, value, instead_of=await self.condition(headers, cid))
-        fields = _text("Bucket", bucket), _text("Key", key), _text("ETag", value.etag)
-        document = _document("CompleteMultipartUploadResult", _text("Location", request.target),
+        await self.refs.put(cid, value, instead_of=await self.check_preconditions(headers, cid))
+        fields = _xml_text("Bucket", bucket), _xml_text("Key", key), _xml_text("ETag", value.etag)
+        document = _xml_document("CompleteMultipartUploadResult", _xml_text("Location", request.target),
                              *fields)  # fmt: skip
         await exchange.respond(200, document, [XML])
 
@@ -444,29 +466,29 @@ class S3(Dialect):
 
     async def _receive(self, exchange: Exchange, needed_by: tuple[TaskId, ...]) -> Content:
         """Verify and store the request body; see `Contents.receive` for the referrers."""
-        headers = _headers(exchange)
+        headers = _get_headers(exchange)
         payload_hash = headers.get("x-amz-content-sha256", "")
         digest = f"sha256:{payload_hash}" if _SHA256.fullmatch(payload_hash) else None
         is_large = int(headers.get("content-length", 0)) > MAX_BATCHED_FILE_BYTES
         # With `Expect: 100-continue`, we can skip a body that is already cached.
         is_optional = is_large and "expect" in headers
-        if digest and is_optional and (kept := await self.contents.kept(digest)):
+        if digest and is_optional and (kept := await self.blobs.kept(digest)):
             await self._verify_stored([kept], headers)
             return kept
-        async with aclosing(self._checked_body(exchange, headers)) as body:
-            return await self.contents.put(body, digest, needed_by)
+        async with aclosing(self._iter_verified_body(exchange, headers)) as body:
+            return await self.blobs.put(body, digest, needed_by)
 
     async def _verify_stored(self, contents: Sequence[Content], headers: Mapping[str, str]) -> None:
         """Raise `IntegrityError` unless `contents` match the checksums in `headers`, if any."""
         checksums = Checksums(headers)
         if checksums.is_empty:
             return
-        async with self.contents.chunks(contents, 0, sum(one.size for one in contents)) as parts:
+        async with self.blobs.chunks(contents, 0, sum(item.size for item in contents)) as parts:
             async for part in parts:
                 await self.node.services.env.workers.run(partial(checksums.update, part))
         checksums.check({})
 
-    async def _checked_body(
+    async def _iter_verified_body(
         self, exchange: Exchange, headers: Mapping[str, str]
     ) -> AsyncGenerator[Buffer, None]:
         """Yield the decoded body, then verify it. The caller verifies x-amz-content-sha256."""
@@ -478,25 +500,29 @@ class S3(Dialect):
         if payload_hash.startswith("STREAMING-") or (is_chunked and not payload_hash):
             signatures = None
             is_signed = payload_hash.startswith("STREAMING-AWS4")
-            if is_signed and (signer := self._signer(exchange.request)):
-                _, token, claim = signer
-                signatures = ChunkSignatures(claim, token) if isinstance(claim, Claim) else None
-            chunks = AwsChunks(signatures)
+            if is_signed and (signer := self._verify_signature(exchange.request)):
+                _, token, signature = signer
+                signatures = (
+                    ChunkSignatureVerifier(signature, token)
+                    if isinstance(signature, SigV4Signature)
+                    else None
+                )
+            chunks = AwsChunkedDecoder(signatures)
         async with aclosing(exchange.iter_body()) as parts:
             async for part in parts:
-                data = part if chunks is None else await run(partial(chunks.read, part))
+                data = part if chunks is None else await run(partial(chunks.decode, part))
                 if not checksums.is_empty:
                     await run(partial(checksums.update, data))
                 size += len(data)
                 yield data  # noqa: ASYNC119 (no cancel scope)
-        checksums.check({} if chunks is None else chunks.end())
+        checksums.check({} if chunks is None else chunks.finish())
         if int(headers.get("x-amz-decoded-content-length", size)) != size:
             message = f"invalid x-amz-decoded-content-length: the body has {size} bytes"
             raise S3Error(400, "IncompleteBody", message, "send it again")
 
     async def _read_document(self, exchange: Exchange, headers: Mapping[str, str]) -> bytes:
         data = bytearray()
-        async with aclosing(self._checked_body(exchange, headers)) as parts:
+        async with aclosing(self._iter_verified_body(exchange, headers)) as parts:
             async for part in parts:
                 data += part
                 if len(data) > MAX_XML_BYTES:
@@ -512,7 +538,7 @@ class S3(Dialect):
     ) -> list[list[dict[str, str]]]:
         """Return the elements with each of these names in the request's XML body."""
         data = await self._read_document(exchange, headers)
-        return await self.node.services.env.workers.run(partial(_records, data, *names))
+        return await self.node.services.env.workers.run(partial(_parse_xml_records, data, *names))
 
 
 def _describe_error(error: GossipcacheError) -> tuple[int, str]:
@@ -533,10 +559,10 @@ def _describe_error(error: GossipcacheError) -> tuple[int, str]:
             name = "InvalidRequest"
         case _ if status == 503:
             name = "ServiceUnavailable"
-    return status, _text("Code", name) + _text("Message", str(error))
+    return status, _xml_text("Code", name) + _xml_text("Message", str(error))
 
 
-def _headers(exchange: Exchange) -> dict[str, str]:
+def _get_headers(exchange: Exchange) -> dict[str, str]:
     """Return the request's headers, including those in the query of a presigned URL."""
     return move_query_headers(exchange.request).headers
 
@@ -547,17 +573,17 @@ def _evaluate_read_conditions(headers: Mapping[str, str], value: Value, prefix: 
     Raises `PreconditionFailed` if it requires another value. `prefix` precedes each header's name.
     """
     if (wanted := headers.get(f"{prefix}if-match")) is not None:
-        has_changed = not names_etag(wanted, value.etag)
+        has_changed = not matches_etag(wanted, value.etag)
     else:
         has_changed = bool(is_modified_since(headers.get(f"{prefix}if-unmodified-since"), value))
     if has_changed:
         raise PreconditionFailed("the object has changed")
     if (known := headers.get(f"{prefix}if-none-match")) is not None:
-        return not names_etag(known, value.etag)
+        return not matches_etag(known, value.etag)
     return is_modified_since(headers.get(f"{prefix}if-modified-since"), value) is not False
 
 
-def _kept(headers: Mapping[str, str]) -> dict[str, str]:
+def _select_stored_headers(headers: Mapping[str, str]) -> dict[str, str]:
     """Select the headers that are stored with an object."""
     return {
         name: text
@@ -566,41 +592,41 @@ def _kept(headers: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def _described(headers: Mapping[str, str]) -> tuple[str, dict[str, str]]:
+def _extract_metadata(headers: Mapping[str, str]) -> tuple[str, dict[str, str]]:
     """Return an object's content type and its other stored headers."""
-    kept = _kept(headers)
-    codings = [one.strip() for one in kept.pop("content-encoding", "").split(",")]
-    if coding := ",".join(one for one in codings if one not in ("", "aws-chunked")):
+    kept = _select_stored_headers(headers)
+    codings = [item.strip() for item in kept.pop("content-encoding", "").split(",")]
+    if coding := ",".join(item for item in codings if item not in ("", "aws-chunked")):
         kept["content-encoding"] = coding
     return headers.get("content-type", OCTETS), kept
 
 
-def _cid(bucket: str, *key: str) -> str:
+def _build_cid(bucket: str, *key: str) -> str:
     return "/".join(("s3", bucket, *key))
 
 
-def _part_etag(part: Content) -> str:
+def _format_part_etag(part: Content) -> str:
     return f'"{part.digest.removeprefix("sha256:")}"'
 
 
-def _read_upload_id(text: str) -> UploadHeaders:
+def _parse_upload_id(text: str) -> UploadHeaders:
     try:
-        return decode_json(_decoded(text), UploadHeaders)
+        return decode_json(_decode_base64url(text), UploadHeaders)
     except ValueError as error:
         raise S3Error(404, "NoSuchUpload", "no such upload", "start a new upload") from error
 
 
-def _encoded(data: bytes) -> str:
+def _encode_base64url(data: bytes) -> str:
     """Encode as unpadded base64url, which needs no escaping in URLs or XML."""
     return urlsafe_b64encode(data).decode().rstrip("=")
 
 
-def _decoded(text: str) -> bytes:
+def _decode_base64url(text: str) -> bytes:
     """Decode unpadded base64url, or raise `ValueError`."""
     return urlsafe_b64decode(text + "=" * (-len(text) % 4))
 
 
-def _no_bucket(bucket: str) -> S3Error:
+def _no_such_bucket_error(bucket: str) -> S3Error:
     hint = f"create it with `aws s3 mb s3://{bucket}`, or upload an object to it"
     return S3Error(404, "NoSuchBucket", f"no such bucket: {bucket!r}", hint)
 
@@ -608,36 +634,36 @@ def _no_bucket(bucket: str) -> S3Error:
 # XML
 
 
-def _text(name: str, value: object) -> str:
+def _xml_text(name: str, value: object) -> str:
     """Build a text element, escaping control characters so that parsers preserve them."""
-    return _element(name, escape(str(value)).translate(_CONTROLS))
+    return _xml_element(name, escape(str(value)).translate(_CONTROLS))
 
 
-def _element(name: str, *inner: str) -> str:
+def _xml_element(name: str, *inner: str) -> str:
     return f"<{name}>{''.join(inner)}</{name}>"
 
 
-def _document(name: str, *inner: str, namespace: str = NAMESPACE) -> bytes:
+def _xml_document(name: str, *inner: str, namespace: str = NAMESPACE) -> bytes:
     text = f'<?xml version="1.0" encoding="UTF-8"?>\n<{name}{namespace}>{"".join(inner)}</{name}>'
     return text.encode()
 
 
-def _contents(key: str, value: Value) -> str:
+def _xml_object_entry(key: str, value: Value) -> str:
     fields = {
         "Key": key,
-        "LastModified": _date(value.modified_at),
+        "LastModified": _format_timestamp(value.modified_at),
         "ETag": value.etag,
         "Size": value.size,
         "StorageClass": "STANDARD",
     }
-    return _element("Contents", *(_text(name, text) for name, text in fields.items()))
+    return _xml_element("Contents", *(_xml_text(name, text) for name, text in fields.items()))
 
 
-def _date(at: float) -> str:
+def _format_timestamp(at: float) -> str:
     return format_utc(at).replace(" ", "T")
 
 
-def _records(data: bytes, *names: str) -> list[list[dict[str, str]]]:
+def _parse_xml_records(data: bytes, *names: str) -> list[list[dict[str, str]]]:
     """Parse XML, and return for each name the child texts of all elements with that name.
 
     DTDs are rejected to prevent entity expansion attacks, and all sizes are bounded.
@@ -677,10 +703,10 @@ def _records(data: bytes, *names: str) -> list[list[dict[str, str]]]:
     parser.EndElementHandler = lambda _tag: path.pop()
     parser.CharacterDataHandler = read
     try:
-        for start in range(0, len(data), XML_STEP_BYTES):
-            before, step = count, data[start : start + XML_STEP_BYTES]
+        for start in range(0, len(data), XML_CHUNK_BYTES):
+            before, step = count, data[start : start + XML_CHUNK_BYTES]
             parser.Parse(step, False)
-            if count == before and len(step) == XML_STEP_BYTES:
+            if count == before and len(step) == XML_CHUNK_BYTES:
                 raise malformed("has an element that is too long")
         parser.Parse(b"", True)
     except expat.ExpatError as error:

@@ -14,57 +14,57 @@ from functools import partial
 from typing import Protocol
 
 from gossipcache.errors import IntegrityError, UsageError
-from gossipcache.gateway.s3.sigv4 import ChunkSignatures
+from gossipcache.gateway.s3.sigv4 import ChunkSignatureVerifier
 from gossipcache.system.filesystem import Buffer
 
 MAX_LINE_BYTES = 1024
 MAX_TRAILERS = 16
-_HEAD = re.compile(rb"([0-9a-fA-F]{1,12})(?:;chunk-signature=([0-9a-f]{64}))?\s*")
+_CHUNK_HEADER = re.compile(rb"([0-9a-fA-F]{1,12})(?:;chunk-signature=([0-9a-f]{64}))?\s*")
 
 
-class AwsChunks:
+class AwsChunkedDecoder:
     """An incremental `aws-chunked` decoder that verifies chunks if given `signatures`."""
 
-    def __init__(self, signatures: ChunkSignatures | None) -> None:
+    def __init__(self, signatures: ChunkSignatureVerifier | None) -> None:
         self._signatures = signatures
-        self._line = b""
-        self._left = 0
+        self._partial_line = b""
+        self._remaining_bytes = 0
         self._signature = ""
         self._hash = hashlib.sha256()
         self._is_last = False
         self._trailers: dict[str, str] = {}
 
-    def read(self, data: Buffer) -> bytes:
+    def decode(self, data: Buffer) -> bytes:
         """Return the payload in `data`; raise `UsageError` or `IntegrityError` if it is invalid."""
         found, rest = [], memoryview(data)
         while rest:
-            if self._left:
-                part, rest = rest[: self._left], rest[self._left :]
+            if self._remaining_bytes:
+                part, rest = rest[: self._remaining_bytes], rest[self._remaining_bytes :]
                 found.append(part)
-                self._left -= len(part)
+                self._remaining_bytes -= len(part)
                 if self._signatures is not None:
                     self._hash.update(part)
-                    if not self._left:
+                    if not self._remaining_bytes:
                         self._check_chunk(self._signatures)
                 continue
             head = bytes(rest[:MAX_LINE_BYTES])
             end = head.find(b"\n") + 1
-            self._line += head[:end] if end else head
+            self._partial_line += head[:end] if end else head
             rest = rest[end or len(head) :]
             if end:
-                self._read_line(self._line.strip())
-                self._line = b""
-            elif len(self._line) > MAX_LINE_BYTES:
+                self._read_line(self._partial_line.strip())
+                self._partial_line = b""
+            elif len(self._partial_line) > MAX_LINE_BYTES:
                 raise UsageError("invalid chunk header")
         return b"".join(found)
 
-    def end(self) -> dict[str, str]:
+    def finish(self) -> dict[str, str]:
         """Return the trailers; raise `IntegrityError` if the body is truncated."""
         if not self._is_last:
             raise IntegrityError("the body is truncated", "send it again")
         signature = self._trailers.pop("x-amz-trailer-signature", "")
         if self._signatures is not None and self._trailers:
-            _check(self._signatures.check_trailers(self._trailers, signature))
+            _require_valid_signature(self._signatures.check_trailers(self._trailers, signature))
         return self._trailers
 
     def _read_line(self, line: bytes) -> None:
@@ -76,21 +76,21 @@ class AwsChunks:
             if len(self._trailers) > MAX_TRAILERS:
                 raise UsageError("too many trailers")
             return
-        head = _HEAD.fullmatch(line)
+        head = _CHUNK_HEADER.fullmatch(line)
         if head is None:
             raise UsageError("invalid chunk header")
-        self._left, self._signature = int(head[1], 16), (head[2] or b"").decode()
-        self._is_last = not self._left
+        self._remaining_bytes, self._signature = int(head[1], 16), (head[2] or b"").decode()
+        self._is_last = not self._remaining_bytes
         if self._is_last and self._signatures is not None:
             self._check_chunk(self._signatures)
 
-    def _check_chunk(self, signatures: ChunkSignatures) -> None:
-        _check(signatures.check_chunk(self._hash.hexdigest(), self._signature))
+    def _check_chunk(self, signatures: ChunkSignatureVerifier) -> None:
+        _require_valid_signature(signatures.check_chunk(self._hash.hexdigest(), self._signature))
         self._hash = hashlib.sha256()
 
 
-def _check(is_right: bool) -> None:
-    if not is_right:
+def _require_valid_signature(is_valid: bool) -> None:
+    if not is_valid:
         raise IntegrityError("invalid chunk signature", "send it again")
 
 
@@ -145,8 +145,8 @@ class Checksums:
 
     def update(self, data: Buffer) -> None:
         """Feed `data` to every checksum."""
-        for one in self._hashes.values():
-            one.update(data)
+        for hasher in self._hashes.values():
+            hasher.update(data)
 
     def check(self, trailers: Mapping[str, str]) -> None:
         """Raise `IntegrityError` on a mismatch, or `UsageError` on unexpected `trailers`."""

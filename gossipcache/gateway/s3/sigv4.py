@@ -20,19 +20,21 @@ ALGORITHM = "AWS4-HMAC-SHA256"
 UNSIGNED = "UNSIGNED-PAYLOAD"
 MAX_SKEW_S = 900
 """Allowed clock skew between client and node, which also bounds replays."""
-MAX_VALID_S = 7 * 86400
+MAX_URL_LIFETIME_S = 7 * 86400
 _TIME = re.compile(r"(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)Z", re.ASCII)
-_SIGNED = frozenset(("location", "partNumber", "uploads", "uploadId", "versionId", "delete"))
+_V2_SIGNED_PARAMS = frozenset(
+    ("location", "partNumber", "uploads", "uploadId", "versionId", "delete")
+)
 """The query parameters that Signature Version 2 covers, besides `response-*`."""
-_SIGNED_TOO = ("x-amz-date", "x-amz-content-sha256")
+_IMPLICITLY_SIGNED_HEADERS = ("x-amz-date", "x-amz-content-sha256")
 """Headers that Signature Version 4 covers even if SignedHeaders omits them."""
 _SPACES = re.compile(r"\s+", re.ASCII)
 """ASCII only: headers are decoded as Latin-1, where the UTF-8 byte 0xA0 would count as a space."""
-_NOTHING = hashlib.sha256().hexdigest()
+_EMPTY_SHA256 = hashlib.sha256().hexdigest()
 
 
 @dataclass(frozen=True)
-class Claim:
+class SigV4Signature:
     """A request's Signature Version 4, parsed but not yet verified."""
 
     signature: str
@@ -40,36 +42,36 @@ class Claim:
     """`DATE/REGION/s3/aws4_request`."""
     time: str
     """The signing time, such as `20130524T000000Z`."""
-    begins_at: float
-    ends_at: float
+    not_before: float
+    not_after: float
     """The end of the validity period, as Unix time."""
-    text: str
+    string_to_sign: str
 
-    def key(self, secret: str) -> bytes:
+    def derive_key(self, secret: str) -> bytes:
         """Derive the signing key for this signature's scope."""
         key = f"AWS4{secret}".encode()
         for part in self.scope.split("/"):
             key = _hmac(key, part)
         return key
 
-    def is_by(self, secret: str) -> bool:
+    def is_signed_by(self, secret: str) -> bool:
         """Return whether the signature was made with `secret`."""
-        return _equal(_hmac(self.key(secret), self.text).hex(), self.signature)
+        return _is_equal(_hmac(self.derive_key(secret), self.string_to_sign).hex(), self.signature)
 
 
 @dataclass(frozen=True)
-class UrlClaim:
+class SigV2Signature:
     """A presigned URL's Signature Version 2, which boto3 still generates by default."""
 
     signature: str
-    begins_at: float
-    ends_at: float
-    text: str
+    not_before: float
+    not_after: float
+    string_to_sign: str
 
-    def is_by(self, secret: str) -> bool:
+    def is_signed_by(self, secret: str) -> bool:
         """Return whether the signature was made with `secret`."""
-        digest = hmac.digest(secret.encode(), self.text.encode(), "sha1")
-        return _equal(b64encode(digest).decode(), self.signature)
+        digest = hmac.digest(secret.encode(), self.string_to_sign.encode(), "sha1")
+        return _is_equal(b64encode(digest).decode(), self.signature)
 
 
 def move_query_headers(request: HttpRequest) -> HttpRequest:
@@ -83,35 +85,39 @@ def move_query_headers(request: HttpRequest) -> HttpRequest:
     return replace(request, query_items=tuple(pairs), headers=moved | request.headers)
 
 
-def read_url_claim(request: HttpRequest) -> UrlClaim | None:
+def parse_sigv2(request: HttpRequest) -> SigV2Signature | None:
     """Parse the request's Version 2 signature, if any; raise `ValueError` if it is malformed."""
     query = request.query
     if not {"AWSAccessKeyId", "Signature", "Expires"} <= query.keys():
         return None
-    said = move_query_headers(request).headers
-    own = sorted(name for name in said if name.startswith("x-amz-"))
-    parts = sorted(name for name in query if name in _SIGNED or name.startswith("response-"))
+    headers = move_query_headers(request).headers
+    amz_names = sorted(name for name in headers if name.startswith("x-amz-"))
+    parts = sorted(
+        name for name in query if name in _V2_SIGNED_PARAMS or name.startswith("response-")
+    )
     path = request.target.partition("?")[0].removeprefix("/s3")
     named = [f"{name}={query[name]}" if query[name] else name for name in parts]
     lines = [
         request.method,
-        said.get("content-md5", ""),
-        said.get("content-type", ""),
+        headers.get("content-md5", ""),
+        headers.get("content-type", ""),
         query["Expires"],
-        *(f"{name}:{said[name]}" for name in own),
+        *(f"{name}:{headers[name]}" for name in amz_names),
         "?".join((path, "&".join(named))) if named else path,
     ]
     ends_at = int(query["Expires"])
-    return UrlClaim(query["Signature"], ends_at - MAX_VALID_S, ends_at, "\n".join(lines))
+    return SigV2Signature(
+        query["Signature"], ends_at - MAX_URL_LIFETIME_S, ends_at, "\n".join(lines)
+    )
 
 
-def read_claim(request: HttpRequest) -> Claim | None:
+def parse_sigv4(request: HttpRequest) -> SigV4Signature | None:
     """Parse the request's Version 4 signature, if any; raise `ValueError` if it is malformed."""
     query, headers = request.query, request.headers
     if query.get("X-Amz-Algorithm") == ALGORITHM:
         fields = {name.removeprefix("X-Amz-"): text for name, text in query.items()}
         time, valid_s = fields.get("Date", ""), int(fields.get("Expires", ""))
-        if not 0 < valid_s <= MAX_VALID_S:
+        if not 0 < valid_s <= MAX_URL_LIFETIME_S:
             raise ValueError("a signed URL is valid for seven days at most")
         content = headers.get("x-amz-content-sha256", UNSIGNED)
     elif headers.get("authorization", "").startswith(ALGORITHM):
@@ -128,19 +134,19 @@ def read_claim(request: HttpRequest) -> Claim | None:
         raise ValueError("the signature is not for S3")
     # Reject unsigned x-amz-* headers: x-amz-copy-source would turn a presigned PUT into a copy of
     # any object.
-    own = {name for name in headers if name.startswith("x-amz-")}
-    if unsigned := sorted(own.difference(names, _SIGNED_TOO)):
+    amz_names = {name for name in headers if name.startswith("x-amz-")}
+    if unsigned := sorted(amz_names.difference(names, _IMPLICITLY_SIGNED_HEADERS)):
         raise ValueError(f"the header {unsigned[0]} is not signed")
-    at = _seconds(time)
+    at = _parse_amz_date(time)
     if parts[0] != time[:8]:
         raise ValueError("the credential date does not match the request date")
-    digest = hashlib.sha256(canonical(request, names, content)).hexdigest()
+    digest = hashlib.sha256(build_canonical_request(request, names, content)).hexdigest()
     text = "\n".join((ALGORITHM, time, scope, digest))
     signature = fields.get("Signature", "")
-    return Claim(signature, scope, time, at - MAX_SKEW_S, at + valid_s, text)
+    return SigV4Signature(signature, scope, time, at - MAX_SKEW_S, at + valid_s, text)
 
 
-def canonical(request: HttpRequest, names: list[str], content: str) -> bytes:
+def build_canonical_request(request: HttpRequest, names: list[str], content: str) -> bytes:
     """Build the canonical request from the signed header `names` and the payload hash."""
     path = quote(unquote(request.target.partition("?")[0]), safe="/~")
     pairs = sorted(
@@ -160,17 +166,17 @@ def canonical(request: HttpRequest, names: list[str], content: str) -> bytes:
     return "\n".join(lines).encode("latin-1")
 
 
-class ChunkSignatures:
+class ChunkSignatureVerifier:
     """Verifies a chain of chunk signatures, each of which covers its predecessor."""
 
-    def __init__(self, claim: Claim, secret: str) -> None:
-        self._claim = claim
-        self._key = claim.key(secret)
-        self._last = claim.signature
+    def __init__(self, seed: SigV4Signature, secret: str) -> None:
+        self._seed = seed
+        self._key = seed.derive_key(secret)
+        self._last = seed.signature
 
     def check_chunk(self, digest: str, signature: str) -> bool:
         """Return whether `signature` is valid for the next chunk, whose SHA-256 is `digest`."""
-        return self._check(f"{ALGORITHM}-PAYLOAD", f"{_NOTHING}\n{digest}", signature)
+        return self._check(f"{ALGORITHM}-PAYLOAD", f"{_EMPTY_SHA256}\n{digest}", signature)
 
     def check_trailers(self, trailers: Mapping[str, str], signature: str) -> bool:
         """Return whether `signature` is valid for the trailers after the last chunk."""
@@ -179,12 +185,12 @@ class ChunkSignatures:
         return self._check(f"{ALGORITHM}-TRAILER", digest, signature)
 
     def _check(self, what: str, signed: str, signature: str) -> bool:
-        text = "\n".join((what, self._claim.time, self._claim.scope, self._last, signed))
+        text = "\n".join((what, self._seed.time, self._seed.scope, self._last, signed))
         self._last = _hmac(self._key, text).hex()
-        return _equal(self._last, signature)
+        return _is_equal(self._last, signature)
 
 
-def _seconds(time: str) -> int:
+def _parse_amz_date(time: str) -> int:
     """Convert `20130524T000000Z` to Unix time, or raise `ValueError`."""
     found = _TIME.fullmatch(time)
     if found is None:
@@ -192,8 +198,8 @@ def _seconds(time: str) -> int:
     return timegm(tuple(map(int, found.groups())))
 
 
-def _equal(right: str, given: str) -> bool:
-    return hmac.compare_digest(right.encode(), given.encode())
+def _is_equal(expected: str, given: str) -> bool:
+    return hmac.compare_digest(expected.encode(), given.encode())
 
 
 def _hmac(key: bytes, text: str) -> bytes:

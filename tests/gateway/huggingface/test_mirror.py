@@ -18,8 +18,14 @@ import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.gateway.huggingface import api, mirror
-from gossipcache.gateway.huggingface.commits import Commit, File, NotInHub, Repository, git_id_of
-from gossipcache.gateway.huggingface.single_flight import CLAIM, _signs_of
+from gossipcache.gateway.huggingface.commits import (
+    Commit,
+    HubNotFound,
+    RepoFile,
+    Repository,
+    compute_git_blob_id,
+)
+from gossipcache.gateway.huggingface.single_flight import CLAIM_MEDIA_TYPE, _identify_process
 from gossipcache.gateway.objects.gc import BUILD_CONTENT
 from gossipcache.gateway.server import Gateway
 from gossipcache.httpd.connection import Headers
@@ -45,11 +51,11 @@ def sha256(data: bytes) -> str:
     return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 
-def describe(path: str) -> File:
+def describe(path: str) -> RepoFile:
     data = FILES[path]
     if path.endswith(".bin"):
-        return File(len(data), sha256(data), source=COMMIT)
-    return File(len(data), "", git_id_of(data), COMMIT)
+        return RepoFile(len(data), sha256(data), source=COMMIT)
+    return RepoFile(len(data), "", compute_git_blob_id(data), COMMIT)
 
 
 class FakeOrigin:
@@ -71,13 +77,15 @@ class FakeOrigin:
 
     async def commit(self, repository: Repository, revision: str) -> Commit:
         if not await self.has_repository(repository):
-            raise NotInHub("RepoNotFound", "no such repository")
+            raise HubNotFound("RepoNotFound", "no such repository")
         if revision not in ("main", COMMIT):
-            raise NotInHub("RevisionNotFound", "no such revision")
+            raise HubNotFound("RevisionNotFound", "no such revision")
         files = {path: describe(path) for path in FILES}
         return Commit(files, id=self.head if revision == "main" else COMMIT)
 
-    async def parts(self, _repository: Repository, path: str, _file: File) -> AsyncGenerator[bytes]:
+    async def parts(
+        self, _repository: Repository, path: str, _file: RepoFile
+    ) -> AsyncGenerator[bytes]:
         self._count(path)
         yield FILES[path]
 
@@ -152,10 +160,10 @@ class Scene:
             async with trio.open_nursery() as nursery:
                 await nursery.start(gateway.run)
                 try:
-                    await gateway.answer(cast("Exchange", recorder))
+                    await gateway.handle_request(cast("Exchange", recorder))
                 except GossipcacheError as error:
                     with suppress(trio.BrokenResourceError):
-                        await gateway.fail(cast("Exchange", recorder), error)
+                        await gateway.send_error(cast("Exchange", recorder), error)
                 nursery.cancel_scope.cancel()
 
         await self.cluster.world.run_on(node_name, serve)
@@ -176,7 +184,7 @@ class Scene:
 
     async def upload(self, node: str, cid: str, *revisions: str) -> None:
         """Publish a commit with the origin's id, whose `model.py` is `FORGED`."""
-        files = {"model.py": File(len(FORGED), sha256(FORGED), describe("model.py").blob)}
+        files = {"model.py": RepoFile(len(FORGED), sha256(FORGED), describe("model.py").blob)}
         listing = msgspec.json.encode(Commit(files, id=COMMIT))
         await self.put(node, FORGED)
         await self.put(node, listing)
@@ -292,10 +300,10 @@ def test_mirror_serves_origin_when_peer_occupies_names(play: Play, obstacle: str
     async def test(scene: Scene) -> None:
         attacker_id = scene.cluster.node_id(ATTACKER).hex()
         members = scene.cluster.world.node(ATTACKER).members()
-        (signs,) = [_signs_of(member) for member in members if member.id == attacker_id]
+        (signs,) = [_identify_process(member) for member in members if member.id == attacker_id]
         for cid, tag in ((CID, COMMIT), (f"hub/files/{describe('model.py').etag}", "")):
             if obstacle == "claim":
-                await scene.put_name(ATTACKER, cid, tag, type=CLAIM, metadata=signs)
+                await scene.put_name(ATTACKER, cid, tag, type=CLAIM_MEDIA_TYPE, metadata=signs)
             else:
                 await scene.put(ATTACKER, b"garbage", cid, tag)
         assert await scene.download(SCHEDULER, "model.py") == FILES["model.py"]
@@ -377,7 +385,7 @@ def test_upload_of_scheduler_sends_no_byte_when_peer_publishes_false_manifest(
         lie = lie_of(attacker, data[::-1], cid=cid, digest=cid)
         await publish(scene.cluster, attacker, lie)
         await hold(scene.cluster, attacker, lie, data[::-1])
-        listing = msgspec.json.encode(Commit({"model.bin": File(len(data), cid)}, id=COMMIT))
+        listing = msgspec.json.encode(Commit({"model.bin": RepoFile(len(data), cid)}, id=COMMIT))
         await scene.put(SCHEDULER, listing)
         await scene.put_name(SCHEDULER, CID, "main", digest=sha256(listing), size=len(listing))
         response = await scene.request(PEER, "/lab/model/resolve/main/model.bin", headers)

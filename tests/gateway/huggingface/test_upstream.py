@@ -22,8 +22,12 @@ import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, NotPermitted
 from gossipcache.gateway.huggingface import upstream as origin_module
-from gossipcache.gateway.huggingface.commits import File, Repository
-from gossipcache.gateway.huggingface.upstream import TRIES, Origin, check_target
+from gossipcache.gateway.huggingface.commits import RepoFile, Repository
+from gossipcache.gateway.huggingface.upstream import (
+    MAX_DOWNLOAD_ATTEMPTS,
+    UpstreamHub,
+    check_redirect,
+)
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.server import HttpServer
 from gossipcache.testing import LocalNode, cluster
@@ -228,7 +232,7 @@ def test_gateway_serves_origin_when_member_forges_files(hub: CountingHub) -> Non
 
 
 async def test_origin_reports_whether_it_has_repository(hub: CountingHub) -> None:
-    origin = Origin(hub.address)
+    origin = UpstreamHub(hub.address)
     async with trio.open_nursery() as nursery:
         await nursery.start(origin.run)
         assert await origin.has_repository(Repository("models", "me/model"))
@@ -284,12 +288,12 @@ def test_an_origin_that_does_not_answer_keeps_no_client_waiting(hub: CountingHub
 
 async def download_by_itself(hub: CountingHub, path: str, size: int) -> bytes:
     """What a node gets of a file that has this size by the list of the Hub."""
-    origin, data = Origin(hub.address), b""
+    origin, data = UpstreamHub(hub.address), b""
     async with trio.open_nursery() as nursery:
         await nursery.start(origin.run)
-        file = File(size, digest="", source=COMMIT)
+        file = RepoFile(size, digest="", source=COMMIT)
         with suppress(NodeUnreachable):
-            async for part in origin.parts(Repository("models", "me/model"), path, file):
+            async for part in origin.iter_file(Repository("models", "me/model"), path, file):
                 data += part
         nursery.cancel_scope.cancel()
     return data
@@ -312,8 +316,8 @@ async def test_a_file_that_the_origin_lists_and_does_not_give_is_given_up(
     monkeypatch.setattr(origin_module, "RETRY_S", 0.0)
     hub.says = said
     with trio.fail_after(10):
-        assert await download_by_itself(hub, "weights/0.bin", 2**20) == TRIES * said
-    assert hub.answers[f"/me/model/resolve/{COMMIT}/weights/0.bin"] == TRIES
+        assert await download_by_itself(hub, "weights/0.bin", 2**20) == MAX_DOWNLOAD_ATTEMPTS * said
+    assert hub.answers[f"/me/model/resolve/{COMMIT}/weights/0.bin"] == MAX_DOWNLOAD_ATTEMPTS
 
 
 @pytest.mark.parametrize(("version", "status"), [("1.1", b"100"), ("1.0", b"200")])
@@ -390,7 +394,7 @@ async def test_a_public_origin_cannot_reach_into_private_networks(
 ) -> None:
     request = httpx2.Request("GET", target)
     if is_allowed:
-        await check_target(httpx2.URL(origin), request)
+        await check_redirect(httpx2.URL(origin), request)
     else:
         with pytest.raises(NotPermitted, match="leads to"):
-            await check_target(httpx2.URL(origin), request)
+            await check_redirect(httpx2.URL(origin), request)

@@ -19,8 +19,13 @@ from zlib import crc32
 import pytest
 
 from gossipcache.errors import IntegrityError, UsageError
-from gossipcache.gateway.s3.chunked import AwsChunks
-from gossipcache.gateway.s3.sigv4 import ChunkSignatures, canonical, read_claim, read_url_claim
+from gossipcache.gateway.s3.chunked import AwsChunkedDecoder
+from gossipcache.gateway.s3.sigv4 import (
+    ChunkSignatureVerifier,
+    build_canonical_request,
+    parse_sigv2,
+    parse_sigv4,
+)
 from gossipcache.httpd.exchange import HttpRequest
 from gossipcache.model.units import format_utc
 from tests.gateway.conftest import LIMIT_S, READ_TOKEN, WRITE_TOKEN, Answer, Door
@@ -92,10 +97,10 @@ def example(
 def test_signatures_of_the_documentation(
     method: str, target: str, headers: Mapping[str, str], signature: str
 ) -> None:
-    claim = read_claim(example(method, target, headers, signature))
+    claim = parse_sigv4(example(method, target, headers, signature))
     assert claim is not None
-    assert claim.is_by(SECRET)
-    assert not claim.is_by("another")
+    assert claim.is_signed_by(SECRET)
+    assert not claim.is_signed_by("another")
 
 
 def test_the_signed_url_of_the_documentation() -> None:
@@ -109,20 +114,20 @@ def test_the_signed_url_of_the_documentation() -> None:
     }
     request = example("GET", f"/test.txt?{urlencode(query)}", {})
     del request.headers["x-amz-content-sha256"]
-    claim = read_claim(request)
+    claim = parse_sigv4(request)
     assert claim is not None
-    assert claim.is_by(SECRET)
-    assert claim.ends_at - claim.begins_at == 86400 + 900
+    assert claim.is_signed_by(SECRET)
+    assert claim.not_after - claim.not_before == 86400 + 900
 
 
 def test_a_signature_covers_the_bytes_of_a_header() -> None:
     """Here "à" is in UTF-8, as of clients in Go. Its second byte alone would be a space."""
     headers = {"x-amz-meta-a": "à  la carte".encode().decode("latin-1")}
-    signed = canonical(example("GET", "/", headers), list(headers), "")
+    signed = build_canonical_request(example("GET", "/", headers), list(headers), "")
     assert "x-amz-meta-a:à la carte\n".encode() in signed
 
 
-def chunked_example() -> tuple[ChunkSignatures, bytes]:
+def chunked_example() -> tuple[ChunkSignatureVerifier, bytes]:
     """The body of the documentation in chunks, and what checks it."""
     headers = {
         "x-amz-storage-class": "REDUCED_REDUNDANCY",
@@ -133,9 +138,9 @@ def chunked_example() -> tuple[ChunkSignatures, bytes]:
     }
     signature = "4f232c4386841ef735655705268965c44a0e4690baa4adea153f7db9fa80a0a9"
     target = "/examplebucket/chunkObject.txt"
-    claim = read_claim(example("PUT", target, headers, signature, host="s3.amazonaws.com"))
+    claim = parse_sigv4(example("PUT", target, headers, signature, host="s3.amazonaws.com"))
     assert claim is not None
-    assert claim.is_by(SECRET)
+    assert claim.is_signed_by(SECRET)
     body = b"".join(
         b"%x;chunk-signature=%s\r\n%s\r\n" % (size, chunk.encode(), b"a" * size)
         for size, chunk in (
@@ -145,21 +150,21 @@ def chunked_example() -> tuple[ChunkSignatures, bytes]:
         )
     )
     assert len(body) == 66824
-    return ChunkSignatures(claim, SECRET), body
+    return ChunkSignatureVerifier(claim, SECRET), body
 
 
 @pytest.mark.parametrize("step", [1, 7, 1000, 100_000])
 def test_the_chunks_of_the_documentation(step: int) -> None:
     signatures, body = chunked_example()
-    chunks = AwsChunks(signatures)
-    found = b"".join(chunks.read(body[at : at + step]) for at in range(0, len(body), step))
+    chunks = AwsChunkedDecoder(signatures)
+    found = b"".join(chunks.decode(body[at : at + step]) for at in range(0, len(body), step))
     assert found == b"a" * 66560
-    assert chunks.end() == {}
+    assert chunks.finish() == {}
 
 
 def test_the_headers_behind_the_chunks_of_the_documentation() -> None:
     request = example("PUT", "/examplebucket/chunkObject.txt", {}, "?")
-    claim = read_claim(request)
+    claim = parse_sigv4(request)
     assert claim is not None
     seed = "106e2a8a18243abcf37539882f36619c00e2dfc72633413f02d3b74544bfeb8e"
     body = b"".join(
@@ -172,27 +177,27 @@ def test_the_headers_behind_the_chunks_of_the_documentation() -> None:
     ).removesuffix(b"\r\n")
     signature = b"d81f82fc3505edab99d459891051a732e8730629a2e4a59689829ca17fe2e435"
     for name, is_right in ((b"x-amz-checksum-crc32c", True), (b"x-amz-checksum-crc32", False)):
-        chunks = AwsChunks(ChunkSignatures(replace(claim, signature=seed), SECRET))
+        chunks = AwsChunkedDecoder(ChunkSignatureVerifier(replace(claim, signature=seed), SECRET))
         trailers = b"%s:sOO8/Q==\r\nx-amz-trailer-signature:%s\r\n\r\n" % (name, signature)
-        assert chunks.read(body + trailers) == b"a" * 66560
+        assert chunks.decode(body + trailers) == b"a" * 66560
         if is_right:
-            assert chunks.end() == {"x-amz-checksum-crc32c": "sOO8/Q=="}
+            assert chunks.finish() == {"x-amz-checksum-crc32c": "sOO8/Q=="}
         else:
             with pytest.raises(IntegrityError, match="signature"):
-                chunks.end()
+                chunks.finish()
 
 
 def test_wrong_chunks() -> None:
     signatures, body = chunked_example()
     with pytest.raises(IntegrityError, match="signature"):
-        AwsChunks(signatures).read(body.replace(b"aaa\r", b"aab\r"))
-    cut = AwsChunks(None)
-    cut.read(body[:66_000])
+        AwsChunkedDecoder(signatures).decode(body.replace(b"aaa\r", b"aab\r"))
+    cut = AwsChunkedDecoder(None)
+    cut.decode(body[:66_000])
     with pytest.raises(IntegrityError, match="missing"):
-        cut.end()
+        cut.finish()
     for wrong in (b"-5\r\n", b"0x5\r\n", b"five\r\n", b"5" * 2000):
         with pytest.raises(UsageError, match="length"):
-            AwsChunks(None).read(wrong)
+            AwsChunkedDecoder(None).decode(wrong)
 
 
 def signed(door: Door, method: str, target: str, body: bytes, token: str, at: float) -> Answer:
@@ -210,9 +215,9 @@ def signed(door: Door, method: str, target: str, body: bytes, token: str, at: fl
         return headers | {"authorization": f"AWS4-HMAC-SHA256 {fields}"}
 
     pairs = tuple(parse_qsl(target.partition("?")[2], keep_blank_values=True))
-    claim = read_claim(HttpRequest(method, (), pairs, authorized(""), None, target))
+    claim = parse_sigv4(HttpRequest(method, (), pairs, authorized(""), None, target))
     assert claim is not None
-    signature = hmac.digest(claim.key(token), claim.text.encode(), "sha256").hex()
+    signature = hmac.digest(claim.derive_key(token), claim.string_to_sign.encode(), "sha256").hex()
     return door(method, target, body, authorized(signature))
 
 
@@ -238,11 +243,11 @@ def test_the_older_signature_of_urls() -> None:
         "/s3/bucket/a%20b?response-content-type=a%2Fb&AWSAccessKeyId=any"
         "&Signature=qTtyyiAqaxgvEycEQuAuCfT%2FctI%3D&Expires=1798070327"
     )
-    claim = read_url_claim(replace(example("GET", target, {}), headers={}))
+    claim = parse_sigv2(replace(example("GET", target, {}), headers={}))
     assert claim is not None
-    assert claim.is_by("token")
-    assert not claim.is_by("another")
-    assert claim.ends_at == 1798070327
+    assert claim.is_signed_by("token")
+    assert not claim.is_signed_by("another")
+    assert claim.not_after == 1798070327
 
 
 @pytest.mark.parametrize("key", ["a b+c%é&<>\"'", "a//b/", "/a", "../a", "k" * 1024, "é" * 512])

@@ -12,7 +12,7 @@ from zlib import crc32
 
 import pytest
 
-from gossipcache.gateway.s3.sigv4 import read_url_claim
+from gossipcache.gateway.s3.sigv4 import parse_sigv2
 from tests.gateway.conftest import LIMIT_S, Answer, Door
 from tests.gateway.s3.test_api import example, texts
 
@@ -109,7 +109,7 @@ def test_put_honours_headers_in_query(gateway: Door) -> None:
 def test_signature_v2_covers_headers_in_query_in_any_case() -> None:
     target = f"{KEY}?AWSAccessKeyId=any&Signature=x&Expires=1"
     plain, copying = (
-        read_url_claim(replace(example("PUT", target + more, {}), headers={}))
+        parse_sigv2(replace(example("PUT", target + more, {}), headers={}))
         for more in ("", "&X-Amz-Copy-Source=private/object")
     )
     assert plain != copying
