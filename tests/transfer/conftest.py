@@ -14,7 +14,7 @@ from tests.transfer.samples import Shop
 
 @pytest.fixture(params=["os", "sim"])
 def shop(request: pytest.FixtureRequest) -> Iterator[Shop]:
-    """A shop on the real disk, and one on the simulated. No file may stay open."""
+    """Yield a store on the real disk or a simulated one, and check for leaked files."""
     if request.param == "os":
         yield request.getfixturevalue("os_shop")
         return
@@ -26,14 +26,14 @@ def shop(request: pytest.FixtureRequest) -> Iterator[Shop]:
 
 @pytest.fixture
 def os_shop(tmp_path: Path) -> Iterator[Shop]:
-    """A shop on the real disk. No file may stay open but the index of the store."""
+    """Yield a store on the real disk, and check that only its index is left open."""
     yield Shop(OsDisk(), PurePath(tmp_path))
     index = str(tmp_path / "store" / "index")
     assert [path for path in open_below(tmp_path) if not path.startswith(index)] == []
 
 
 def open_below(folder: Path) -> Iterator[str]:
-    """The files and folders in `folder` that this process has open."""
+    """Yield the paths under a directory that this process has open."""
     for descriptor in os.listdir("/proc/self/fd"):
         with suppress(FileNotFoundError):
             path = os.readlink(f"/proc/self/fd/{descriptor}")

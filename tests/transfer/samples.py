@@ -1,4 +1,4 @@
-"""A store to test with."""
+"""A store harness and import and export helpers for tests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.fakes.manifests import PIECE, TASK, manifest_for, manifest_of, tree_o
 
 @dataclass
 class Shop:
-    """A disk, a store on it, and a clock that stands."""
+    """A store on a disk, with a manually controlled clock."""
 
     disk: Disk
     root: PurePath
@@ -34,18 +34,18 @@ class Shop:
     now: float = 1000.0
     store: Store = field(init=False)
     open_files: int = field(init=False)
-    """How many files of a simulated disk an idle store keeps open."""
+    """Number of files that the idle store keeps open on a simulated disk."""
 
     def __post_init__(self) -> None:
         self.reopen()
 
     def reopen(self) -> None:
-        """A new process takes the store over."""
+        """Reopen the store, as after a process restart."""
         self.store = open_store(self.disk, self.root / "store", lambda: self.now, self.config)
         self.open_files = getattr(self.disk, "open_files", 0)
 
     def write_source(self, name: str, content: bytes) -> PurePath:
-        """A file of the user's."""
+        """Create a file outside the store and return its path."""
         path = self.root / name
         self.disk.make_dirs(path.parent)
         self.disk.remove(path)
@@ -54,7 +54,6 @@ class Shop:
         return path
 
     def read(self, path: PurePath) -> bytes:
-        """What stands at `path`."""
         with closing(self.disk.open(path, "read")) as file:
             return file.read_at(0, file.size())
 
@@ -71,7 +70,7 @@ class Shop:
         executable: bool = False,
         user: int | None = None,
     ) -> TaskId:
-        """Imports `content` as a published task."""
+        """Import `content` as a published task."""
         staging = self.store.stage()
         try:
             stream = StreamIngester(self.disk, staging, want_sha256=False, piece_size=PIECE)
@@ -94,7 +93,7 @@ class Shop:
         return signed.task_id
 
     def keep_folder(self, cid: str, files: Mapping[str, bytes]) -> SignedManifest:
-        """Imports a folder with `files` as a published task."""
+        """Import a directory containing `files` as a published task."""
         for name, content in files.items():
             self.write_source(f"{cid}/{name}", content)
         staging = self.store.stage()
@@ -105,7 +104,7 @@ class Shop:
         return signed
 
     def keep_packed(self, content: bytes, *cids: str) -> list[TaskId]:
-        """Imports `content` under each of `cids` at once."""
+        """Import `content` under each of `cids` in one batch."""
         packing = self.store.pack()
         try:
             for cid in cids:
@@ -117,7 +116,7 @@ class Shop:
         return taken
 
     def keep_linked(self, path: PurePath) -> TaskId:
-        """Imports the file at `path` by a hard link."""
+        """Import the file at `path` as a hard link."""
         staging = self.store.stage()
         ingested = ingest(self.disk, staging, path, piece_size=PIECE, link=True)
         signed = manifest_of(ingested)
@@ -125,7 +124,7 @@ class Shop:
         return signed.task_id
 
     def manifest(self, task_id: TaskId = TASK) -> SignedManifest:
-        """Return the manifest that a task has now."""
+        """Return the task's current manifest."""
         return self.store.require(task_id).signed
 
     def share(self, task_id: TaskId = TASK, umask: int = 0o077) -> DiskFile:
@@ -140,13 +139,13 @@ class Shop:
         return file
 
     def content(self, task_id: TaskId = TASK) -> bytes:
-        """What the store would serve of a task."""
+        """Return the bytes that the store would serve for a task."""
         task = self.store.require(task_id)
         with closing(self.store.open_data(task.signed)) as file:
             return file.read_at(0, task.size if task.packed else file.size())
 
     def download(self, content: bytes, signed: SignedManifest, pieces: list[int]) -> None:
-        """Writes and marks those of `pieces` that are missing, as a download does."""
+        """Write and checkpoint any of `pieces` that are missing, as a download would."""
         have = self.store.require(signed.task_id).have
         pieces = [index for index in pieces if index not in have]
         if not pieces:
@@ -155,7 +154,7 @@ class Shop:
         self.store.mark(signed.task_id, pieces, manifest_name=signed.hash)
 
     def write(self, content: bytes, signed: SignedManifest, pieces: list[int]) -> None:
-        """Writes `pieces` of a task that is not complete."""
+        """Write `pieces` unless the task is already complete."""
         if self.store.require(signed.task_id).complete:
             return
         with closing(self.store.open_data(signed)) as file:
@@ -164,7 +163,7 @@ class Shop:
 
 
 def ingest(disk: Disk, staging: Staging, path: PurePath, **options: Any) -> IngestResult:
-    """Stores the file at `path`, as a client and its node do together."""
+    """Ingest the file at `path`, performing both the client's and the node's steps."""
     with closing(disk.open(path, "read")) as file:
         return ingest_file(disk, staging, file, path, **options)
 
@@ -172,7 +171,7 @@ def ingest(disk: Disk, staging: Staging, path: PurePath, **options: Any) -> Inge
 def ingest_tree(
     disk: Disk, staging: Staging, path: PurePath, *, piece_size: int, follow_links: bool = False
 ) -> tuple[IngestResult, list[str]]:
-    """The same for a folder. Also returns the paths that were left out."""
+    """Ingest the directory at `path` and return the result and the skipped paths."""
     found = scan_tree(disk, path, follow_links=follow_links)
     with closing(TreeStreamIngester(disk, staging, piece_size=piece_size)) as stream:
         for part in serialize_tree(disk, path, found, follow_links=follow_links):
@@ -189,7 +188,7 @@ def put_out(
     link: bool = False,
     progress: OnBytesDone = ignore_progress,
 ) -> CopyMethod:
-    """Exports `TASK`, which is complete in the store, as a node and its client do together."""
+    """Export `TASK` from the store, performing both the node's and the client's steps."""
     store, signed = shop.store, shop.manifest()
     manifest = signed.manifest
     with closing(store.open_complete(signed)) as file:

@@ -1,4 +1,4 @@
-"""Nodes that consist of a store, a piece server and a downloader, joined by fake channels."""
+"""Minimal nodes (store, piece server and downloader) connected by fake channels."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ R = TypeVar("R")
 
 
 class SwarmNode:
-    """One node; `name` is one letter."""
+    """A minimal node, identified by a one-letter `name`."""
 
     def __init__(
         self,
@@ -60,13 +60,13 @@ class SwarmNode:
         )
 
     def serve(self, wire: Wire | None = None) -> None:
-        """Answers piece channels from now on."""
+        """Start accepting piece channels."""
         self.links.wire = wire or Wire()
         self.links.register_channel_handler(self.server.serve)
 
 
 class FakeSwarm:
-    """Implements `Swarm`: says what a test tells it to say."""
+    """A `ParentSource` controlled by the test."""
 
     def __init__(self, *parents: NodeId) -> None:
         self._send, self._receive = trio.open_memory_channel[tuple[NodeId, ...]](16)
@@ -79,7 +79,7 @@ class FakeSwarm:
         self._send.send_nowait(parents)
 
     def delete(self) -> None:
-        """The task has been deleted."""
+        """Simulate deletion of the task."""
         self._send.close()
 
     async def next_parents(self) -> tuple[NodeId, ...]:
@@ -103,5 +103,5 @@ class FakeSwarm:
     async def session(
         self, _signed: SignedManifest, _have: Collection[int]
     ) -> AsyncIterator[ParentSource]:
-        """This swarm as what `DownloadManager` opens."""
+        """Yield this object as the session that `DownloadManager` opens."""
         yield self

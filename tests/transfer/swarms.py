@@ -1,4 +1,4 @@
-"""A download core among parents that run on a list of events instead of a network."""
+"""A discrete-event simulation of a download core and its parents."""
 
 from __future__ import annotations
 
@@ -41,28 +41,28 @@ BUDGET = 8
 
 @dataclass
 class FakeParent:
-    """A parent that answers requests in order."""
+    """A simulated parent that serves requests in order."""
 
     piece_s: float = 0.1
     pieces: int = -1
-    """Bitmap; -1: all."""
+    """Bitmap of the pieces it has, or -1 for all."""
     lies: bool = False
     breaks_off: bool = False
-    """It closes the connection when it is asked for a piece, as with a disk that gives errors."""
+    """Whether it closes the connection on a piece request, as it would after a disk error."""
     starts_at: float = 0.0
     dies_at: float = float("inf")
     freezes_at: float = float("inf")
     trickles: bool = False
-    """Bytes keep coming while a piece is on its way."""
+    """Whether it reports partial progress while a piece is in transit."""
     chats: bool = False
-    """Messages keep coming, also if no piece does."""
+    """Whether it keeps sending control messages even if it sends no piece."""
     busy_until: float = 0.0
     queue_s: float = 0.0
-    """For this long other children come first, before each piece."""
+    """Time that each request spends queued behind other children."""
     queues_for_ever: bool = False
-    """It says again and again that others come first, and gives nothing."""
+    """Whether it sends queue notices indefinitely and never serves a piece."""
     withholds: frozenset[int] = frozenset()
-    """Pieces it says it has, and refuses."""
+    """Pieces that it announces but refuses to serve."""
     free_at: float = 0.0
     requests: dict[int, int] = field(default_factory=dict)
     served: list[int] = field(default_factory=list)
@@ -70,7 +70,7 @@ class FakeParent:
 
 
 class Swarm:
-    """Runs one core against `parents` and checks, at every step, what must always hold."""
+    """A simulation that runs one core against `parents`, checking invariants at each step."""
 
     def __init__(self, piece_count: int, parents: dict[NodeId, FakeParent], seed: int = 0) -> None:
         self.manifest = manifest_for(content_of(piece_count * PIECE - 1))
@@ -93,7 +93,7 @@ class Swarm:
         heapq.heappush(self._due, (when, next(self._order), event))
 
     def run(self, until: float = 300.0) -> Swarm:
-        """Goes on until the download is finished or `until` is reached."""
+        """Run until the download finishes or the clock reaches `until`."""
         for _ in range(20_000):
             timeout = self.core.next_timeout()
             due = self._due[0][0] if self._due else float("inf")
@@ -108,7 +108,7 @@ class Swarm:
         raise AssertionError("the core spins")
 
     def start(self, present: int = 0) -> Swarm:
-        """The store has `present`; all parents are assigned."""
+        """Open the store with the pieces in `present` and assign all parents."""
         self.present = present
         self.at(0.0, DigestTreeReady())
         self.at(0.0, StoreReady(present))
@@ -211,7 +211,7 @@ class Swarm:
         self.at(parent.free_at, PieceReceived(request_id))
 
     def _tell_queued(self, node: NodeId, request_id: int, turn_at: float) -> None:
-        """What a parent says until `turn_at`."""
+        """Schedule the queue notices that a parent sends until `turn_at`."""
         at = self.now + QUEUED_NOTICE_INTERVAL_S
         while at < turn_at:
             self.at(at, RequestQueued(node, request_id))

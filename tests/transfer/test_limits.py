@@ -1,4 +1,4 @@
-"""Uploads wait for a slot, and hear of changed limits at once."""
+"""Tests for waiting on upload slots and changing limits at runtime."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gossipcache.transfer.upload.slots import INITIAL_SLOW_THRESHOLD_S, TARGET_C
 
 @asynccontextmanager
 async def uploads(limits: TransferLimits, count: int) -> AsyncIterator[list[float]]:
-    """Uploads to `count` children that never end. Yields when each began."""
+    """Start endless uploads to `count` children and yield the list of their start times."""
     begun: list[float] = []
 
     async def upload(child: int) -> None:
@@ -33,7 +33,7 @@ async def uploads(limits: TransferLimits, count: int) -> AsyncIterator[list[floa
         nursery.cancel_scope.cancel()
 
 
-async def test_with_a_higher_limit_waiting_uploads_begin_at_once(autojump_clock: MockClock) -> None:
+async def test_raising_limit_starts_waiting_uploads_immediately(autojump_clock: MockClock) -> None:
     limits = TransferLimits(TransferConfig(max_uploads=1))
     async with uploads(limits, 2) as begun:
         await trio.sleep(0.1)
@@ -43,7 +43,7 @@ async def test_with_a_higher_limit_waiting_uploads_begin_at_once(autojump_clock:
         assert len(begun) == 2
 
 
-async def test_uploads_that_take_unusually_long_hold_up_nobody(autojump_clock: MockClock) -> None:
+async def test_slow_uploads_do_not_block_waiting_uploads(autojump_clock: MockClock) -> None:
     limits = TransferLimits(TransferConfig(max_uploads=64))
     started_at = trio.current_time()
     async with uploads(limits, TARGET_CONCURRENT_UPLOADS + 1) as begun:

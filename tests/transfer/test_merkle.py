@@ -20,7 +20,7 @@ def tree_of(piece_count: int) -> DigestTree:
 
 
 @pytest.mark.parametrize("piece_count", [0, 1, 2, FANOUT, FANOUT + 1, 3 * FANOUT + 7])
-def test_a_child_gets_the_tree_by_pages_in_any_order(piece_count: int) -> None:
+def test_builder_accepts_pages_in_any_order(piece_count: int) -> None:
     tree, rng = tree_of(piece_count), random.Random(1)
     assembly = DigestTreeBuilder(tree.root, piece_count)
     while assembly.tree is None:
@@ -33,7 +33,7 @@ def test_a_child_gets_the_tree_by_pages_in_any_order(piece_count: int) -> None:
     assert assembly.missing_pages() == ()
 
 
-def test_three_levels() -> None:
+def test_page_counts_of_three_level_tree() -> None:
     piece_count = FANOUT * FANOUT + 1
     tree = DigestTree(bytes(32 * piece_count))
     assert tree.levels == 3
@@ -42,20 +42,20 @@ def test_three_levels() -> None:
 
 
 @pytest.mark.parametrize("forged", [b"", bytes(32), bytes(MAX_PAGE_BYTES)])
-def test_a_forged_page_is_refused(forged: bytes) -> None:
+def test_forged_page_is_rejected(forged: bytes) -> None:
     assembly = DigestTreeBuilder(tree_of(5).root, 5)
     with pytest.raises(IntegrityError):
         assembly.add_page(0, 0, forged)
     assert assembly.missing_pages() == ((0, 0),)
 
 
-def test_a_page_of_one_level_does_not_pass_for_one_of_another() -> None:
-    # Two pages of digests whose digests, listed, look like a page of two pieces.
+def test_page_digests_are_domain_separated_by_level() -> None:
+    # The level-1 page holds two digests, just like the leaf page of a two-piece file.
     tree = tree_of(FANOUT + 1)
     assert DigestTree(tree.page(1, 0)).root != tree.root
 
 
-def test_a_page_does_not_pass_for_another_of_its_level() -> None:
+def test_page_with_wrong_index_is_rejected() -> None:
     tree = tree_of(2 * FANOUT)
     assembly = DigestTreeBuilder(tree.root, 2 * FANOUT)
     assembly.add_page(1, 0, tree.page(1, 0))
@@ -63,13 +63,13 @@ def test_a_page_does_not_pass_for_another_of_its_level() -> None:
         assembly.add_page(0, 0, tree.page(0, 1))
 
 
-def test_a_page_that_nobody_waits_for_is_ignored() -> None:
+def test_unexpected_page_is_ignored() -> None:
     assembly = DigestTreeBuilder(tree_of(2 * FANOUT).root, 2 * FANOUT)
     assembly.add_page(0, 0, b"early")
     assert assembly.missing_pages() == ((1, 0),)
 
 
-def test_an_empty_file_has_a_fixed_root() -> None:
+def test_empty_file_has_fixed_root() -> None:
     fixed = "a7e6628415ae27c722d7a3c7a08f9a9f9af9a908f3a0c17520746312e70de230"
     assert DigestTree(b"").root.hex() == fixed
     assert DigestTreeBuilder(DigestTree(b"").root, 0).tree is not None
@@ -77,14 +77,14 @@ def test_an_empty_file_has_a_fixed_root() -> None:
         DigestTreeBuilder(bytes(32), 0)
 
 
-def test_it_names_whole_pieces_of_zeros() -> None:
+def test_find_zero_pieces_returns_only_full_size_pieces() -> None:
     pieces = (bytes(8), b"12345678", bytes(8), bytes(7))
     tree = DigestTree(b"".join(map(piece_digest, pieces)))
     assert tree.find_zero_pieces(8) == [0, 2]
     assert tree_of(3).find_zero_pieces(8) == []
 
 
-def test_it_tells_a_good_piece_from_a_bad_one() -> None:
+def test_verify_piece_detects_corruption() -> None:
     tree = tree_of(3)
     assert tree.verify_piece(1, b"1")
     assert not tree.verify_piece(1, b"2")

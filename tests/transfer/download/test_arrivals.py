@@ -1,4 +1,4 @@
-"""What a running download has got."""
+"""Tests for tracking the pieces of running downloads."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from gossipcache.transfer.download.runner import LivePieces
 from tests.fakes.manifests import TASK
 
 
-def test_what_came_in_is_told_until_the_download_ends() -> None:
+def test_live_pieces_are_reported_until_unregistered() -> None:
     arrivals = LivePieces()
     arrivals.register(TASK, PieceSet.empty(8))
     arrivals.add(TASK, 3)

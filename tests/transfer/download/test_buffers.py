@@ -1,4 +1,4 @@
-"""The buffers that all downloads of a node share."""
+"""Tests for the piece buffer pool shared by all downloads on a node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def buffers() -> PieceBufferPool:
     return PieceBufferPool(limit_bytes=8 * PIECE)
 
 
-def test_a_download_that_ended_gives_its_share_back() -> None:
+def test_finished_download_releases_its_buffer_budget() -> None:
     shared = buffers()
     for _ in range(3):
         with shared.track_download(), shared.track_download():
@@ -20,7 +20,7 @@ def test_a_download_that_ended_gives_its_share_back() -> None:
         assert shared.budget_per_download(PIECE) == 8
 
 
-def test_no_more_buffers_are_kept_than_a_download_may_use() -> None:
+def test_pool_retains_at_most_one_download_budget_of_buffers() -> None:
     shared = buffers()
     with shared.track_download():
         taken = [shared.acquire(PIECE) for _ in range(9)]
@@ -30,7 +30,7 @@ def test_no_more_buffers_are_kept_than_a_download_may_use() -> None:
         assert sum(any(one is other for other in taken) for one in again) == 8
 
 
-def test_buffers_are_kept_while_a_download_runs() -> None:
+def test_buffers_are_reused_only_while_download_runs() -> None:
     shared = buffers()
     with shared.track_download():
         buffer = shared.acquire(PIECE)

@@ -1,4 +1,4 @@
-"""The pages of the digest tree, which several parents bring, and the end of a connection."""
+"""Tests for fetching digest pages from several parents and for connection shutdown."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def page(level: int, index: int) -> DigestPageResponse:
     return DigestPageResponse(level=level, index=index, data=TREE.page(level, index))
 
 
-def test_parents_share_the_pages_of_a_large_tree() -> None:
+def test_digest_pages_are_split_across_parents() -> None:
     size = PAGES * FANOUT * PIECE
     pages = SharedDigestTree(manifest_of(IngestResult(size, PIECE, TREE, blake3="0" * 64)))
     assert [pages.next_page_range(turn) for turn in range(2)] == [(1, 0, 1)] * 2
@@ -59,7 +59,7 @@ PARENT = NodeId(b"p" * 32)
 
 
 class BreakingChannel:
-    """Breaks when the child sends something, just as the parent's last word comes in."""
+    """A channel whose flush fails just as the parent's final message arrives."""
 
     def __init__(self, last_word: TaskRefused | Exception) -> None:
         self.on_break: Callable[[], None] = lambda: None
@@ -106,20 +106,23 @@ class BreakingChannel:
         (trio.EndOfChannel(), ParentLost(PARENT, graceful=True)),
     ],
 )
-async def test_the_last_word_of_a_parent_counts_more_than_the_broken_connection(
+async def test_final_parent_message_takes_precedence_over_connection_error(
     last_word: TaskRefused | Exception, ending: Event
 ) -> None:
     assert (await events_of(BreakingChannel(last_word)))[-1] == ending
 
 
-async def test_nothing_is_said_of_a_connection_that_breaks_while_it_is_closed() -> None:
-    """The parent may be connected anew by then."""
+async def test_connection_error_during_close_emits_no_event() -> None:
+    """A late event could be mistaken for one from a new connection to the same parent."""
     events = await events_of(BreakingChannel(trio.EndOfChannel()), closes=True)
     assert [type(event) for event in events] == [SlotOpened, ParentHasPieces]
 
 
 async def events_of(channel: BreakingChannel, *, closes: bool = False) -> list[Event]:
-    """All events of a connection that breaks at once. With `closes` the child closes it then."""
+    """Run a connection until it breaks and return its events.
+
+    With `closes`, the child closes the connection at the moment it breaks.
+    """
 
     def emit(event: Event) -> None:
         events.append(event)

@@ -56,13 +56,13 @@ from tests.transfer.swarms import BUDGET, FakeParent, Swarm
 A, B, C, D, E, F = (NodeId(bytes([byte]) * 16) for byte in b"abcdef")
 
 
-def test_fetches_every_piece_once_from_a_single_parent() -> None:
+def test_single_parent_serves_each_piece_once() -> None:
     swarm = Swarm(20, {A: FakeParent()}).start().run()
     assert swarm.finished_at is not None
     assert swarm.fetched == list(range(20))
 
 
-def test_opens_parents_before_the_store_is_ready_and_asks_after() -> None:
+def test_parents_connect_early_but_requests_wait_for_store() -> None:
     core = Swarm(20, {}).core
     assert core.handle(ParentsAssigned((A,)), 0.0) == [OpenParent(A, 2)]
     assert core.handle(SlotOpened(A, 0, 0.001), 0.0) == []
@@ -70,7 +70,7 @@ def test_opens_parents_before_the_store_is_ready_and_asks_after() -> None:
     assert core.handle(StoreReady(0), 1.0) == [FetchPiece(A, 0, 0, request_id=1)]
 
 
-def test_a_gateway_fetches_only_its_share_from_another_zone() -> None:
+def test_zone_relay_fetches_only_its_stripe_from_other_zone() -> None:
     core = Swarm(16, {}).core
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A,), CrossZonePlan(parents=(A,), stripes=0b1)), 0.0)
@@ -79,7 +79,7 @@ def test_a_gateway_fetches_only_its_share_from_another_zone() -> None:
     assert [one.index for one in effects if isinstance(one, FetchPiece)] == [0, 8]
 
 
-def test_requests_are_spread_over_both_connections() -> None:
+def test_requests_alternate_between_connections() -> None:
     core = Swarm(20, {}).core
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A,)), 0.0)
@@ -90,22 +90,22 @@ def test_requests_are_spread_over_both_connections() -> None:
     assert slots == [0, 1] * (BUDGET // 2)
 
 
-def test_a_small_task_takes_one_connection() -> None:
+def test_small_task_uses_one_connection() -> None:
     core = Swarm(2, {}).core
     assert core.handle(ParentsAssigned((A,)), 0.0) == [OpenParent(A, 1)]
 
 
-def test_what_is_present_is_not_fetched() -> None:
+def test_present_pieces_are_not_fetched() -> None:
     swarm = Swarm(20, {A: FakeParent()}).start(present=0b1111).run()
     assert sorted(swarm.fetched) == list(range(4, 20))
 
 
-def test_a_complete_task_finishes_at_once() -> None:
+def test_complete_task_finishes_immediately() -> None:
     swarm = Swarm(3, {})
     assert swarm.core.handle(StoreReady(0b111), 0.0) == [FinishDownload()]
 
 
-def test_several_parents_share_the_work_by_their_speed() -> None:
+def test_faster_parent_serves_more_pieces() -> None:
     slow, fast = FakeParent(piece_s=0.4), FakeParent(piece_s=0.1)
     swarm = Swarm(100, {A: slow, B: fast}).start().run()
     assert swarm.finished_at is not None
@@ -113,7 +113,7 @@ def test_several_parents_share_the_work_by_their_speed() -> None:
     assert len(fast.served) > 2 * len(slow.served)
 
 
-def test_equal_parents_take_turns_where_little_is_asked_for_at_a_time() -> None:
+def test_equal_parents_are_used_round_robin_when_budget_is_small() -> None:
     core = opened(A, B, C)
     core.handle(BufferBudgetChanged(1), 0.0)
     asked = core.handle(ParentHasPieces(A, 0b1111), 0.0)
@@ -126,7 +126,7 @@ def test_equal_parents_take_turns_where_little_is_asked_for_at_a_time() -> None:
     assert asked_of == [A, B, C, A]
 
 
-def test_the_parent_that_uses_the_least_of_its_window_is_next() -> None:
+def test_parent_load_is_relative_to_its_window() -> None:
     slow, quick = (
         ParentState(node, window, 0.0, slots={0: 0}) for node, window in ((A, 2), (B, 8))
     )
@@ -135,7 +135,7 @@ def test_the_parent_that_uses_the_least_of_its_window_is_next() -> None:
     assert quick.load < slow.load
 
 
-def test_a_lying_parent_is_dropped_for_good_and_its_pieces_fetched_elsewhere() -> None:
+def test_malicious_parent_is_banned_and_its_pieces_refetched() -> None:
     liar, honest = FakeParent(lies=True), FakeParent()
     swarm = Swarm(30, {A: liar, B: honest}).start()
     swarm.at(1.5, ParentsAssigned((A, B)))
@@ -145,13 +145,13 @@ def test_a_lying_parent_is_dropped_for_good_and_its_pieces_fetched_elsewhere() -
     assert len(liar.served) == 1
 
 
-def test_a_parent_that_dies_is_replaced_without_fetching_anything_again() -> None:
+def test_parent_crash_causes_no_duplicate_fetches() -> None:
     swarm = Swarm(30, {A: FakeParent(dies_at=0.55), B: FakeParent()}).start().run()
     assert swarm.finished_at is not None
     assert len(swarm.fetched) == 30
 
 
-def test_with_no_parent_left_it_waits_for_the_next_assignment() -> None:
+def test_download_waits_for_new_assignment_when_all_parents_are_lost() -> None:
     swarm = Swarm(30, {A: FakeParent(dies_at=0.55), B: FakeParent()})
     swarm.at(0.0, StoreReady(0))
     swarm.at(0.0, ParentsAssigned((A,)))
@@ -162,7 +162,7 @@ def test_with_no_parent_left_it_waits_for_the_next_assignment() -> None:
     assert len(swarm.fetched) == 30
 
 
-def test_a_frozen_parent_loses_its_requests_after_the_stall_time() -> None:
+def test_stalled_parent_requests_are_reassigned() -> None:
     frozen = FakeParent(freezes_at=0.25)
     swarm = Swarm(12, {A: frozen, B: FakeParent(piece_s=0.5)}).start().run()
     assert swarm.finished_at is not None
@@ -170,14 +170,14 @@ def test_a_frozen_parent_loses_its_requests_after_the_stall_time() -> None:
     assert A not in swarm.dropped
 
 
-def test_a_lone_frozen_parent_is_given_up_at_last_and_tried_again() -> None:
+def test_only_parent_is_dropped_when_it_stops_sending() -> None:
     swarm = Swarm(3, {A: FakeParent(freezes_at=0.15)}).start()
     swarm.at(60.0, ParentsAssigned((A,)))
     swarm.run(until=59.0)
     assert swarm.dropped == {A: "stopped sending data"}
 
 
-def test_a_slow_parent_that_keeps_sending_is_not_given_up() -> None:
+def test_slow_parent_is_kept_while_it_sends_data() -> None:
     slow = FakeParent(piece_s=40.0, trickles=True)
     swarm = Swarm(4, {A: slow}).start().run(until=1000.0)
     assert swarm.finished_at is not None
@@ -185,14 +185,14 @@ def test_a_slow_parent_that_keeps_sending_is_not_given_up() -> None:
     assert slow.served == [0, 1, 2, 3]
 
 
-def test_the_last_pieces_of_a_slow_parent_come_from_an_idle_fast_one() -> None:
+def test_endgame_moves_last_pieces_to_idle_fast_parent() -> None:
     slow, fast = FakeParent(piece_s=10.0, trickles=True), FakeParent(piece_s=0.1)
     swarm = Swarm(16, {A: slow, B: fast}).start().run()
     assert swarm.finished_at is not None
     assert swarm.finished_at < 5.0
 
 
-def test_a_parent_of_unknown_speed_takes_only_its_fair_share() -> None:
+def test_unmeasured_parent_gets_equal_share_of_budget() -> None:
     core = Swarm(40, {}).core
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A, B)), 0.0)
@@ -200,21 +200,21 @@ def test_a_parent_of_unknown_speed_takes_only_its_fair_share() -> None:
     assert len(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == BUDGET // 2
 
 
-def test_equally_fast_parents_do_hardly_anything_twice() -> None:
+def test_equally_fast_parents_get_few_duplicate_requests() -> None:
     swarm = Swarm(50, {A: FakeParent(), B: FakeParent()}).start().run()
     asked = sum(len(parent.asked_at) for parent in swarm.parents.values())
     assert asked <= 52
 
 
 @pytest.mark.parametrize(("piece_s", "owed"), [(1.0, 3), (0.005, 7)])
-def test_a_parent_owes_a_piece_more_than_its_link_holds(piece_s: float, owed: int) -> None:
-    """It has two connections. A piece takes 21 ms on the way: four of them, if it is quick."""
+def test_request_window_exceeds_bandwidth_delay_product_by_one(piece_s: float, owed: int) -> None:
+    """With two connections and 21 ms of latency, a fast parent has four pieces in transit."""
     parent = FakeParent(piece_s=piece_s)
     Swarm(1000, {A: parent}).start().run(until=20 * piece_s)
     assert len(parent.requests) == owed
 
 
-def test_the_next_piece_is_asked_for_as_soon_as_the_rate_limit_allows() -> None:
+def test_next_piece_is_requested_as_soon_as_rate_limit_allows() -> None:
     pace = RateLimiter(TokenBucket(PIECE / 100, burst=0.0))
     manifest = Swarm(4, {}).manifest.manifest
     core = DownloadCore(TransferConfig(), manifest, BUDGET, random.Random(0), pace)
@@ -232,14 +232,14 @@ def test_the_next_piece_is_asked_for_as_soon_as_the_rate_limit_allows() -> None:
     assert due > 300.0, "nothing is left to ask for"
 
 
-def test_the_speed_of_a_parent_is_what_it_sends_in_a_second() -> None:
+def test_throughput_estimate_is_in_bytes_per_second() -> None:
     meter = ThroughputEstimator()
     for tenth in range(1, 50):
         meter.record(100, tenth / 10)
     assert meter.rate == pytest.approx(1000)
 
 
-def test_the_time_for_a_piece_does_not_count_for_the_next_one() -> None:
+def test_piece_duration_excludes_time_spent_on_previous_piece() -> None:
     core = opened(A)
     core.handle(ParentHasPieces(A, 0b1111), 0.0)
     for request_id in (1, 2):
@@ -248,25 +248,25 @@ def test_the_time_for_a_piece_does_not_count_for_the_next_one() -> None:
         assert check.elapsed_s == 1.0
 
 
-def test_a_single_piece_is_asked_of_one_parent() -> None:
+def test_single_piece_is_requested_from_one_parent() -> None:
     swarm = Swarm(1, {A: FakeParent(), B: FakeParent()}).start().run()
     assert sum(len(parent.asked_at) for parent in swarm.parents.values()) == 1
 
 
-def test_a_busy_parent_is_asked_later() -> None:
+def test_busy_parent_is_retried() -> None:
     swarm = Swarm(5, {A: FakeParent(busy_until=3.0)}).start().run()
     assert swarm.finished_at is not None
     assert 3.0 < swarm.finished_at < 10.0
     assert swarm.dropped == {}
 
 
-def test_a_refused_piece_is_fetched_elsewhere() -> None:
+def test_refused_piece_is_fetched_from_other_parent() -> None:
     swarm = Swarm(5, {A: FakeParent(withholds=frozenset((2,))), B: FakeParent()}).start().run()
     assert swarm.finished_at is not None
     assert 2 in swarm.parents[B].served
 
 
-def test_a_parent_cannot_refuse_in_the_name_of_another() -> None:
+def test_parent_cannot_reject_request_sent_to_other_parent() -> None:
     core = Swarm(5, {}).core
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A, B)), 0.0)
@@ -277,7 +277,7 @@ def test_a_parent_cannot_refuse_in_the_name_of_another() -> None:
     assert core.handle(RequestRejected(B, 1), 0.0) == []
 
 
-def test_partial_parents_are_asked_for_what_they_have_as_they_get_it() -> None:
+def test_partial_parent_serves_pieces_as_it_announces_them() -> None:
     partial = FakeParent(pieces=0b0011)
     swarm = Swarm(4, {A: partial}).start()
     swarm.run(until=5.0)
@@ -288,7 +288,7 @@ def test_partial_parents_are_asked_for_what_they_have_as_they_get_it() -> None:
     assert swarm.finished_at is not None
 
 
-def test_newly_assigned_parents_take_the_places_of_unassigned_ones() -> None:
+def test_newly_assigned_parent_replaces_unassigned_parent() -> None:
     parents = {node: FakeParent(piece_s=1.0) for node in (A, B, C, D, E, F)}
     swarm = Swarm(60, parents)
     swarm.at(0.0, StoreReady(0))
@@ -300,14 +300,14 @@ def test_newly_assigned_parents_take_the_places_of_unassigned_ones() -> None:
     assert swarm.finished_at is not None
 
 
-def test_an_empty_assignment_stops_nobody() -> None:
+def test_empty_assignment_keeps_current_parents() -> None:
     swarm = Swarm(30, {node: FakeParent() for node in (A, B, C, D)}).start()
     swarm.at(0.5, ParentsAssigned(()))
     assert swarm.run().finished_at is not None
     assert swarm.dropped == {}
 
 
-def test_what_a_lost_parent_owed_is_asked_of_the_next_one_before_all_else() -> None:
+def test_pending_pieces_of_lost_parent_are_requested_first() -> None:
     core, everything = opened(A, B, total=40), (1 << 40) - 1
     owed = pieces_asked(core.handle(ParentHasPieces(A, everything), 0.0))
     core.handle(ParentLost(A), 0.0)
@@ -315,7 +315,7 @@ def test_what_a_lost_parent_owed_is_asked_of_the_next_one_before_all_else() -> N
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_same_seed_asks_the_same(seed: int) -> None:
+def test_requests_are_deterministic_for_given_seed(seed: int) -> None:
     def asked() -> list[int]:
         parents = {A: FakeParent(pieces=0x5555555), B: FakeParent(piece_s=0.03)}
         return Swarm(28, parents, seed).start().run().fetched
@@ -338,7 +338,7 @@ fake_parents = st.builds(
 )
 
 
-def test_parents_that_trickle_for_ever_keep_no_piece_to_themselves() -> None:
+def test_slowloris_parents_cannot_block_download() -> None:
     loris, other = (FakeParent(freezes_at=0.0, trickles=True) for _ in range(2))
     parents = {A: loris, B: other, C: FakeParent()}
     assert Swarm(3, parents).start().run().finished_at is not None
@@ -351,7 +351,7 @@ def test_parents_that_trickle_for_ever_keep_no_piece_to_themselves() -> None:
     present=st.integers(0, 2**24 - 1),
     seed=st.integers(0, 9),
 )
-def test_one_honest_parent_is_enough(
+def test_download_completes_with_one_honest_parent(
     others: list[FakeParent], piece_count: int, present: int, seed: int
 ) -> None:
     honest = FakeParent(piece_s=0.2)
@@ -369,14 +369,14 @@ def others_of(parents: dict[NodeId, FakeParent]) -> list[NodeId]:
     return [node for node in parents if node != E]
 
 
-def test_several_parents_get_one_connection_each_and_a_single_one_two() -> None:
+def test_parent_gets_two_connections_only_when_it_is_sole_parent() -> None:
     for parents, connections in (((A,), 2), ((A, B), 1)):
         core = Swarm(40, {}).core
         opened = core.handle(ParentsAssigned(parents), 0.0)
         assert opened == [OpenParent(node, connections) for node in parents]
 
 
-def test_a_partial_parent_is_asked_for_two_pieces_until_one_is_here() -> None:
+def test_partial_parent_gets_two_requests_until_first_piece_arrives() -> None:
     core = opened(A, total=40)
     first = core.handle(ParentHasPieces(A, (1 << 20) - 1), 0.0)
     assert len(pieces_asked(first)) == 2
@@ -385,7 +385,7 @@ def test_a_partial_parent_is_asked_for_two_pieces_until_one_is_here() -> None:
     assert more, "its speed is known now"
 
 
-def test_what_few_pieces_there_are_is_not_asked_of_one_alone_who_tells_by_and_by() -> None:
+def test_scarce_pieces_are_spread_across_partial_parents() -> None:
     core = Swarm(40, {}).core
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A, B)), 0.0)
@@ -398,7 +398,7 @@ def test_what_few_pieces_there_are_is_not_asked_of_one_alone_who_tells_by_and_by
     assert {fetch.index for fetch in asked} == {0, 1}
 
 
-def test_slow_parents_that_are_replaced_do_not_hold_their_places_for_what_they_owe() -> None:
+def test_replaced_slow_parents_are_dropped_despite_pending_requests() -> None:
     slow = {NodeId(bytes([n]) * 16): FakeParent(piece_s=4.0, trickles=True) for n in range(5)}
     quick = {NodeId(bytes([n]) * 16): FakeParent(piece_s=0.1) for n in range(5, 10)}
     swarm = Swarm(60, slow | quick)
@@ -412,7 +412,7 @@ def test_slow_parents_that_are_replaced_do_not_hold_their_places_for_what_they_o
 
 
 def offered_by_a(*others: NodeId) -> DownloadCore:
-    """A core whose parent A offers its pieces one by one; `others` are open as well."""
+    """Return a core connected to `others` and to A, which is super-seeding."""
     core = Swarm(8, {}).core
     core.handle(StoreReady(0), 0.0)
     core.handle(ParentsAssigned((A, *others)), 0.0)
@@ -422,7 +422,7 @@ def offered_by_a(*others: NodeId) -> DownloadCore:
     return core
 
 
-def test_what_a_partial_parent_has_is_not_asked_of_one_that_offers() -> None:
+def test_partial_parent_is_preferred_over_super_seeder() -> None:
     core = offered_by_a(B)
     core.handle(ParentHasPieces(B, 0b11), 0.0)
     asked = core.handle(ParentHasPieces(A, 0b110), 0.0)
@@ -431,7 +431,7 @@ def test_what_a_partial_parent_has_is_not_asked_of_one_that_offers() -> None:
     ]
 
 
-def test_a_parent_that_offers_hears_what_others_gave_of_it() -> None:
+def test_super_seeder_is_notified_of_pieces_requested_elsewhere() -> None:
     core = offered_by_a(B)
     core.handle(SuperSeedingAnnounced(B), 0.0)
     asked = core.handle(ParentHasPieces(B, 0b11), 0.0)
@@ -440,7 +440,7 @@ def test_a_parent_that_offers_hears_what_others_gave_of_it() -> None:
     assert core.handle(ParentHasPieces(A, 0b100), 0.0) == [FetchPiece(A, 0, 2, request_id=3)]
 
 
-def test_a_parent_that_offers_and_refuses_is_left() -> None:
+def test_super_seeder_is_dropped_when_it_rejects_request() -> None:
     core = offered_by_a(B)
     core.handle(ParentHasPieces(A, 0b1), 0.0)
     dropped, *_ = core.handle(RequestRejected(A, 1), 0.0)
@@ -448,7 +448,7 @@ def test_a_parent_that_offers_and_refuses_is_left() -> None:
     assert dropped.fault is not None
 
 
-def test_a_parent_that_does_not_open_keeps_nobody_from_hearing_what_others_gave() -> None:
+def test_unconnected_parent_does_not_delay_have_updates() -> None:
     core = offered_by_a(B)
     core.handle(ParentsAssigned((A, B, C)), 0.0)
     core.handle(SuperSeedingAnnounced(B), 0.0)
@@ -456,13 +456,13 @@ def test_a_parent_that_does_not_open_keeps_nobody_from_hearing_what_others_gave(
     assert core.handle(ParentHasPieces(A, 0b11), 0.0) == [SendHave(A, 0b11)]
 
 
-def test_a_parent_that_offers_hears_nothing_where_one_that_does_not_may_bring_the_rest() -> None:
+def test_have_update_is_withheld_when_regular_parent_is_connected() -> None:
     core = offered_by_a(B)
     core.handle(ParentHasPieces(B, 0b11), 0.0)
     assert core.handle(ParentHasPieces(A, 0b11), 0.0) == []
 
 
-def test_a_parent_that_offers_is_asked_for_anything_once_nothing_else_comes() -> None:
+def test_unoffered_pieces_are_requested_after_offer_timeout() -> None:
     core = offered_by_a()
     assert core.next_timeout() == OFFER_TIMEOUT_S
     assert core.handle_timeout(0.0) == []
@@ -472,7 +472,7 @@ def test_a_parent_that_offers_is_asked_for_anything_once_nothing_else_comes() ->
     assert timeout > OFFER_TIMEOUT_S
 
 
-def test_a_parent_that_offers_is_asked_for_anything_while_others_let_requests_wait() -> None:
+def test_unoffered_pieces_are_requested_when_other_parents_queue() -> None:
     core = offered_by_a(B)
     assert core.handle(ParentHasPieces(B, 1 << 7), 0.0) == [FetchPiece(B, 0, 7, request_id=1)]
     core.handle(RequestQueued(B, 1), 0.0)
@@ -480,7 +480,7 @@ def test_a_parent_that_offers_is_asked_for_anything_while_others_let_requests_wa
 
 
 @pytest.mark.parametrize("trickles", [False, True])
-def test_a_parent_that_offers_gives_all_while_another_one_says_it_has_all_and_gives_nothing(
+def test_super_seeder_takes_over_when_complete_parent_stalls(
     trickles: bool,
 ) -> None:
     core = offered_by_a(B)
@@ -493,7 +493,7 @@ def test_a_parent_that_offers_gives_all_while_another_one_says_it_has_all_and_gi
     assert {one.parent for one in asked} == {A}
 
 
-def test_a_parent_that_offers_is_left_to_its_offers_as_soon_as_another_gives() -> None:
+def test_unoffered_requests_stop_when_other_parent_has_pieces() -> None:
     core = offered_by_a(B)
     core.handle_timeout(0.0)
     assert pieces_asked(core.handle_timeout(OFFER_TIMEOUT_S)) == [0, 1]
@@ -502,7 +502,10 @@ def test_a_parent_that_offers_is_left_to_its_offers_as_soon_as_another_gives() -
 
 
 def opened(*parents: NodeId, total: int = 4, present: int = 0) -> DownloadCore:
-    """A core of `total` pieces, of which `present` are here. The parents have told nothing yet."""
+    """Return a core with `total` pieces, connected to parents that have announced none yet.
+
+    `present` is the bitmap of pieces that are already stored.
+    """
     core = Swarm(total, {}).core
     core.handle(StoreReady(present), 0.0)
     core.handle(ParentsAssigned(parents), 0.0)
@@ -512,8 +515,10 @@ def opened(*parents: NodeId, total: int = 4, present: int = 0) -> DownloadCore:
 
 
 def queued_by_a(*others: NodeId) -> DownloadCore:
-    """A core whose parent A was asked for the two missing pieces, and says that they wait in its
-    queue. The parents `others` are open as well, and have nothing yet."""
+    """Return a core whose requests for the two missing pieces are queued at parent A.
+
+    The parents in `others` are connected but have no pieces yet.
+    """
     core = opened(A, *others, present=0b1100)
     asked = core.handle(ParentHasPieces(A, 0b1111), 0.0)
     assert asked == [FetchPiece(A, 0, 0, request_id=1), FetchPiece(A, 0, 1, request_id=2)]
@@ -521,7 +526,7 @@ def queued_by_a(*others: NodeId) -> DownloadCore:
     return core
 
 
-def test_a_queued_piece_is_asked_of_others_and_cancelled_when_it_comes() -> None:
+def test_queued_request_is_duplicated_and_cancelled_on_arrival() -> None:
     core = queued_by_a(B)
     asked = core.handle(ParentHasPieces(B, 0b1111), 1.0)
     assert asked == [FetchPiece(B, 0, 0, request_id=3), FetchPiece(B, 0, 1, request_id=4)]
@@ -530,7 +535,7 @@ def test_a_queued_piece_is_asked_of_others_and_cancelled_when_it_comes() -> None
     assert others == [CancelPiece(A, 0, 1)]
 
 
-def test_a_place_in_a_queue_is_kept_by_a_request_for_another_missing_piece() -> None:
+def test_queue_position_is_kept_by_requesting_another_piece() -> None:
     core = opened(A, B)
     assert core.handle(ParentHasPieces(A, 0b0001), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
     core.handle(RequestQueued(A, 1), 0.0)
@@ -540,7 +545,7 @@ def test_a_place_in_a_queue_is_kept_by_a_request_for_another_missing_piece() -> 
     assert effects == [CancelPiece(A, 0, 1), FetchPiece(A, 0, 1, request_id=3)]
 
 
-def test_a_parent_that_is_asked_again_after_long_may_let_that_request_wait_too() -> None:
+def test_queue_timeout_restarts_after_idle_period() -> None:
     core, later = opened(A, B), PARENT_QUEUE_TIMEOUT_S + 100.0
     core.handle(ParentHasPieces(A, 0b0001), 0.0)
     core.handle(RequestQueued(A, 1), 0.0)
@@ -550,20 +555,20 @@ def test_a_parent_that_is_asked_again_after_long_may_let_that_request_wait_too()
     assert dropped_by(core.handle_timeout(later + 1.0)) == []
 
 
-def test_when_a_queued_piece_begins_requests_in_other_queues_are_cancelled() -> None:
+def test_dequeued_request_cancels_queued_duplicates() -> None:
     core = queued_by_a(B)
     core.handle(ParentHasPieces(B, 0b1111), 1.0)
     core.handle(RequestQueued(B, 3), 1.0)
     assert core.handle(RequestQueued(A, 1, is_dequeued=True), 2.0) == [CancelPiece(B, 0, 3)]
 
 
-def test_when_a_queued_piece_begins_another_parent_that_is_sending_it_goes_on() -> None:
+def test_dequeued_request_keeps_duplicate_that_is_in_transit() -> None:
     core = queued_by_a(B)
     core.handle(ParentHasPieces(B, 0b1111), 1.0)
     assert core.handle(RequestQueued(A, 1, is_dequeued=True), 2.0) == []
 
 
-def test_a_piece_whose_turn_has_come_is_asked_of_others_only_once_it_is_late() -> None:
+def test_dequeued_request_is_duplicated_only_after_piece_timeout() -> None:
     core = opened(A, B)
     assert core.handle(ParentHasPieces(A, 0b0001), 0.0) == [FetchPiece(A, 0, 0, request_id=1)]
     core.handle(RequestQueued(A, 1), 0.0)
@@ -576,7 +581,7 @@ def test_a_piece_whose_turn_has_come_is_asked_of_others_only_once_it_is_late() -
     assert core.handle_timeout(late_at) == [FetchPiece(B, 0, 0, request_id=2)]
 
 
-def test_a_parent_whose_pieces_are_late_is_asked_for_no_more_of_them() -> None:
+def test_parent_with_overdue_pieces_gets_no_new_requests() -> None:
     core, late_at = opened(A, total=40), PIECE_TIMEOUT_S
     core.handle(BufferBudgetChanged(2), 0.0)
     assert pieces_asked(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
@@ -586,7 +591,7 @@ def test_a_parent_whose_pieces_are_late_is_asked_for_no_more_of_them() -> None:
     assert pieces_asked(core.handle(PieceReceived(1), late_at)) == [2], "until one comes"
 
 
-def test_a_parent_that_no_longer_says_that_requests_are_queued_has_stalled() -> None:
+def test_parent_is_dropped_when_queue_notices_stop() -> None:
     core = queued_by_a()
     core.handle(RequestQueued(A, 1), 8.0)
     assert core.next_timeout() == 8.0 + PARENT_STALL_TIMEOUT_S
@@ -597,14 +602,14 @@ def test_a_parent_that_no_longer_says_that_requests_are_queued_has_stalled() -> 
     assert [fault.cause for fault in core.collect_faults(8.0 + PIECE_TIMEOUT_S)] == ["silent"]
 
 
-def test_a_sign_of_life_does_not_end_the_wait_in_a_queue() -> None:
+def test_parent_activity_does_not_clear_queued_state() -> None:
     core, stall_s = queued_by_a(B), PARENT_STALL_TIMEOUT_S
     core.handle_timeout(stall_s)
     core.handle(ParentProgressed(A), stall_s + 1.0)
     assert pieces_asked(core.handle(ParentHasPieces(B, 0b1111), stall_s + 1.0)) == [0, 1]
 
 
-def test_a_busy_parent_is_waited_for_and_every_piece_comes_once() -> None:
+def test_download_waits_in_queue_without_duplicate_requests() -> None:
     swarm = Swarm(4, {A: FakeParent(queue_s=200.0)}).start().run(until=2000.0)
     assert swarm.finished_at is not None
     assert swarm.finished_at < 4 * 200.2 + 1
@@ -612,7 +617,7 @@ def test_a_busy_parent_is_waited_for_and_every_piece_comes_once() -> None:
     assert len(swarm.parents[A].asked_at) == 4
 
 
-def test_a_child_of_a_busy_and_a_free_parent_waits_for_the_free_one_only() -> None:
+def test_busy_parent_does_not_delay_download_from_idle_parent() -> None:
     busy, free = FakeParent(queue_s=100.0), FakeParent(piece_s=0.5)
     swarm = Swarm(20, {A: busy, B: free}).start().run()
     assert swarm.finished_at is not None
@@ -620,7 +625,7 @@ def test_a_child_of_a_busy_and_a_free_parent_waits_for_the_free_one_only() -> No
     assert swarm.dropped == {}
 
 
-def test_a_parent_that_queues_requests_for_ever_is_given_up() -> None:
+def test_parent_is_dropped_after_queue_timeout() -> None:
     swarm = (
         Swarm(4, {A: FakeParent(queues_for_ever=True)}).start().run(until=PARENT_QUEUE_TIMEOUT_S)
     )
@@ -629,7 +634,7 @@ def test_a_parent_that_queues_requests_for_ever_is_given_up() -> None:
     assert swarm.dropped == {A: "timed out waiting for an upload slot"}
 
 
-def test_parents_that_queue_requests_for_ever_delay_nobody_with_an_honest_one() -> None:
+def test_endlessly_queueing_parents_do_not_delay_download() -> None:
     liars = {node: FakeParent(queues_for_ever=True) for node in (A, B, C, D)}
     swarm = Swarm(20, {**liars, E: FakeParent()}).start().run()
     assert swarm.finished_at is not None
@@ -637,7 +642,7 @@ def test_parents_that_queue_requests_for_ever_delay_nobody_with_an_honest_one() 
 
 
 @pytest.mark.parametrize("answer", [PieceReceived(1), RequestRejected(A, 1)])
-def test_a_parent_that_answers_again_after_a_stall_is_asked_again(answer: Event) -> None:
+def test_stalled_parent_is_used_again_after_it_responds(answer: Event) -> None:
     core, stall_s = opened(A, total=40), PARENT_STALL_TIMEOUT_S
     core.handle(BufferBudgetChanged(2), 0.0)
     assert pieces_asked(core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)) == [0, 1]
@@ -647,7 +652,7 @@ def test_a_parent_that_answers_again_after_a_stall_is_asked_again(answer: Event)
     assert len(pieces_asked(asked)) == 1
 
 
-def test_a_parent_that_was_asked_for_nothing_for_long_has_time_to_answer() -> None:
+def test_idle_time_does_not_count_toward_piece_timeout() -> None:
     core = opened(A)
     core.handle(ParentHasPieces(A, 0b0001), 0.0)
     core.handle(PieceReceived(1), 1.0)
@@ -671,7 +676,7 @@ LIMIT_S = TransferConfig().no_progress_timeout_s
         (FakeParent(breaks_off=True), "broken"),
     ],
 )
-def test_a_download_ends_when_nobody_gives_for_too_long(parent: FakeParent, cause: str) -> None:
+def test_download_fails_after_no_progress_timeout(parent: FakeParent, cause: str) -> None:
     swarm = Swarm(3, {A: parent}).start().run()
     assert swarm.given_up_at == pytest.approx(LIMIT_S, abs=PARENT_STALL_TIMEOUT_S)
     assert [(fault.parent, fault.cause) for fault in swarm.core.collect_faults(swarm.now)] == [
@@ -679,19 +684,19 @@ def test_a_download_ends_when_nobody_gives_for_too_long(parent: FakeParent, caus
     ]
 
 
-def test_a_download_that_gets_bytes_goes_on_however_slowly() -> None:
+def test_slow_download_does_not_time_out_while_bytes_arrive() -> None:
     swarm = Swarm(3, {A: FakeParent(piece_s=400.0, trickles=True)}).start().run(until=2000.0)
     assert swarm.finished_at is not None
     assert swarm.given_up_at is None
 
 
-def test_a_download_ends_when_the_only_parent_sends_messages_and_no_piece() -> None:
+def test_download_times_out_when_parent_sends_only_control_messages() -> None:
     parent = FakeParent(piece_s=float("inf"), chats=True)
     swarm = Swarm(3, {A: parent}).start().run(until=1000.0)
     assert swarm.given_up_at == LIMIT_S
 
 
-def test_the_only_parent_is_relied_on_when_it_becomes_slow() -> None:
+def test_only_parent_is_kept_when_it_slows_down() -> None:
     parent = FakeParent(piece_s=0.1, trickles=True)
     swarm = Swarm(30, {A: parent}).start().run(until=1.0)
     parent.piece_s = 100.0
@@ -700,13 +705,13 @@ def test_the_only_parent_is_relied_on_when_it_becomes_slow() -> None:
     assert swarm.dropped == {}
 
 
-def test_a_parent_that_comes_back_in_time_ends_the_wait() -> None:
+def test_download_recovers_when_parent_returns_before_timeout() -> None:
     swarm = Swarm(3, {A: FakeParent(starts_at=LIMIT_S - 30.0)}).start().run()
     assert swarm.finished_at is not None
     assert swarm.core.collect_faults(swarm.now) == ()
 
 
-def test_what_a_parent_refused_is_asked_for_again_after_ten_seconds_without_progress() -> None:
+def test_refused_piece_is_retried_after_ten_seconds_without_progress() -> None:
     parent = FakeParent(piece_s=5.0, withholds=frozenset((2,)))
     swarm = Swarm(5, {A: parent}).start().run(until=24.0)
     assert swarm.present == 0b11011
@@ -717,7 +722,7 @@ def test_what_a_parent_refused_is_asked_for_again_after_ten_seconds_without_prog
     assert 20.0 + PARENT_OPEN_TIMEOUT_S < swarm.finished_at - parent.piece_s < 36.0
 
 
-def test_pieces_that_are_copied_on_this_node_are_progress_while_no_parent_gives_any() -> None:
+def test_locally_copied_pieces_count_as_progress() -> None:
     core = Swarm(40, {}).core
     core.handle(StoreReady(0), 0.0)
     core.handle(DemandChanged(1 << 39, fetch_all=False), 0.0)
@@ -727,21 +732,21 @@ def test_pieces_that_are_copied_on_this_node_are_progress_while_no_parent_gives_
         assert DiagnoseStall(timed_out=True) not in core.handle_timeout(now + 5.0)
 
 
-def test_messages_are_no_progress_and_pieces_are_however_slowly_their_bytes_come() -> None:
+def test_stall_detector_resets_only_after_minimum_bytes() -> None:
     standstill, most_bytes = StallDetector(45.0, now=0.0), StallDetector.MIN_PROGRESS_BYTES - 1
     for now, size_bytes, since in ((10, most_bytes, 0), (20, 1, 20), (30, most_bytes, 20)):
         standstill.record_bytes(size_bytes, now)
         assert standstill.since == since
 
 
-def test_a_place_in_a_queue_does_not_shorten_the_wait_for_an_own_limit() -> None:
+def test_queue_notice_does_not_shorten_rate_limit_postponement() -> None:
     standstill = StallDetector(45.0, now=0.0)
     standstill.postpone(100.0)
     standstill.record_queued(50.0)
     assert standstill.since == 100.0
 
 
-def test_the_cause_of_a_standstill_is_looked_for_more_and_more_seldom() -> None:
+def test_stall_checks_back_off_exponentially() -> None:
     standstill, looks = StallDetector(45.0, now=100.0), list[float]()
     for _ in range(7):
         now = standstill.next_check_at
@@ -750,13 +755,13 @@ def test_the_cause_of_a_standstill_is_looked_for_more_and_more_seldom() -> None:
     assert looks == [1, 3, 7, 15, 31, 45, 90]
 
 
-def test_a_standstill_leaves_a_parent_the_time_to_open() -> None:
+def test_stall_does_not_drop_parent_that_is_still_connecting() -> None:
     core = opened(A)
     core.handle(ParentsAssigned((A, B)), 8.0)
     assert dropped_by(core.handle_timeout(15.0)) == [DropParent(A, None)]
 
 
-def test_a_good_piece_that_is_checked_after_a_bad_one_hides_no_damage() -> None:
+def test_valid_piece_does_not_clear_earlier_corruption_fault() -> None:
     core = opened(A)
     core.handle(ParentHasPieces(A, 0b11), 0.0)
     for request_id in (1, 2):
@@ -766,14 +771,14 @@ def test_a_good_piece_that_is_checked_after_a_bad_one_hides_no_damage() -> None:
     assert [fault.cause for fault in core.collect_faults(0.3)] == ["damaged"]
 
 
-def test_a_download_does_not_wait_in_queues_for_ever() -> None:
+def test_total_time_in_upload_queues_is_bounded() -> None:
     liar = FakeParent(queues_for_ever=True)
     swarm = Swarm(3, {A: liar}).start().run(until=10_000.0)
     assert swarm.given_up_at is not None
     assert 3600.0 < swarm.given_up_at < 3600.0 + PARENT_QUEUE_TIMEOUT_S + LIMIT_S
 
 
-def test_waiting_in_line_and_an_own_limit_are_no_lack_of_progress() -> None:
+def test_queueing_and_opening_store_do_not_count_as_stall() -> None:
     swarm = Swarm(3, {A: FakeParent(queue_s=3 * LIMIT_S)}).start().run(until=1000.0)
     assert swarm.finished_at is not None
     core = DownloadCore(TransferConfig(), swarm.manifest.manifest, BUDGET, random.Random(0))
@@ -781,7 +786,7 @@ def test_waiting_in_line_and_an_own_limit_are_no_lack_of_progress() -> None:
     assert core.next_timeout() is None, "the store is being opened, however long that takes"
 
 
-def test_children_return_to_a_busy_parent_at_different_times() -> None:
+def test_busy_parent_retry_is_jittered() -> None:
     opened_at: set[float | None] = set()
     for seed in range(5):
         core = Swarm(4, {}, seed).core
@@ -795,14 +800,14 @@ def test_children_return_to_a_busy_parent_at_different_times() -> None:
 
 
 def opens_at(core: DownloadCore) -> float:
-    """When the core opens A again."""
+    """Advance the core until it reconnects to A, and return that time."""
     while (due := core.next_timeout()) is not None:
         if OpenParent(A, 1) in core.handle_timeout(due):
             return due
     raise AssertionError("A is not opened again")
 
 
-def test_the_pause_before_a_parent_is_tried_again_grows_until_it_gives_a_piece() -> None:
+def test_reconnect_backoff_grows_and_resets_after_valid_piece() -> None:
     core, now = opened(A), 0.0
     for pause_s in (1.0, 2.0, 4.0):
         core.handle(ParentLost(A), now)
@@ -817,8 +822,8 @@ def test_the_pause_before_a_parent_is_tried_again_grows_until_it_gives_a_piece()
     assert opens_at(core) <= now + 1.5
 
 
-def test_a_parent_that_closes_idle_connections_is_always_opened_again_soon() -> None:
-    """A reader may come back after an hour."""
+def test_graceful_close_does_not_increase_reconnect_backoff() -> None:
+    """Parents close idle connections, and a reader may resume after an hour."""
     core, now = opened(A), 0.0
     for _ in range(10):
         core.handle(ParentLost(A, graceful=True), now)
@@ -830,12 +835,12 @@ def test_a_parent_that_closes_idle_connections_is_always_opened_again_soon() -> 
 
 
 def among_quick(slow: FakeParent, pieces: int = 400) -> Swarm:
-    """A download from A, which is `slow`, and three parents that are not."""
+    """Start a download from `slow` (as A) and three fast parents."""
     quick = {node: FakeParent() for node in (B, C, D)}
     return Swarm(pieces, {A: slow, **quick}).start()
 
 
-def test_where_all_are_alike_nobody_is_slow() -> None:
+def test_parent_of_similar_speed_is_not_treated_as_slow() -> None:
     parent = FakeParent(piece_s=0.2)
     swarm = among_quick(parent).run()
     asked = sum(len(one.asked_at) for one in swarm.parents.values())
@@ -843,7 +848,7 @@ def test_where_all_are_alike_nobody_is_slow() -> None:
     assert len(parent.served) > 50
 
 
-def test_a_piece_that_trickles_in_is_asked_of_others_once_it_is_late() -> None:
+def test_trickling_piece_is_requested_elsewhere_when_overdue() -> None:
     loris = FakeParent(freezes_at=0.0, trickles=True)
     swarm = among_quick(loris, pieces=300).run(until=0.0)
     asked = list(loris.requests.values())
@@ -861,7 +866,7 @@ def pieces_asked(effects: list[Effect]) -> list[int]:
     return [fetch.index for fetch in fetches(effects)]
 
 
-def test_a_piece_that_a_reader_waits_for_is_asked_for_first() -> None:
+def test_priority_piece_is_requested_first() -> None:
     swarm = Swarm(100, {A: FakeParent()}).start()
     swarm.at(1.0, DemandChanged(1 << 99))
     swarm.run()
@@ -869,13 +874,13 @@ def test_a_piece_that_a_reader_waits_for_is_asked_for_first() -> None:
     assert swarm.fetched.index(99) <= 12, "about ten pieces came in the first second"
 
 
-def test_a_parent_is_asked_for_what_a_reader_waits_for_even_if_it_did_not_offer_it() -> None:
+def test_priority_piece_is_requested_from_super_seeder_without_offer() -> None:
     core = offered_by_a()
     assert pieces_asked(core.handle(DemandChanged(1 << 7), 0.0)) == [7]
     assert pieces_asked(core.handle(DemandChanged(0), 0.0)) == []
 
 
-def test_on_a_slow_link_other_pieces_make_way_for_that_of_a_reader() -> None:
+def test_priority_piece_preempts_pending_requests_on_slow_link() -> None:
     swarm = Swarm(50, {A: FakeParent(piece_s=1.0)}).start()
     swarm.run(until=10.5)
     before, owed = len(swarm.fetched), len(swarm.parents[A].requests)
@@ -888,21 +893,21 @@ def test_on_a_slow_link_other_pieces_make_way_for_that_of_a_reader() -> None:
     assert sorted(swarm.fetched) == list(range(50))
 
 
-def test_a_parent_is_asked_for_a_few_pieces_at_a_time_also_if_readers_wait_for_many() -> None:
+def test_priority_requests_respect_pipeline_depth() -> None:
     core, everything = opened(A, B, total=40), (1 << 40) - 1
     core.handle(DemandChanged(everything, fetch_all=False), 0.0)
     asked = pieces_asked(core.handle(ParentHasPieces(A, everything), 0.0))
     assert len(asked) == PIPELINE_DEPTH
 
 
-def test_a_reader_does_not_wait_for_a_busy_parent_if_another_has_the_piece() -> None:
+def test_priority_piece_bypasses_busy_parent() -> None:
     core = queued_by_a(B)
     core.handle(DemandChanged(0b0001), 0.0)
     asked = core.handle(ParentHasPieces(B, 0b0011), 1.0)
     assert FetchPiece(B, 0, 0, request_id=3) in asked
 
 
-def test_a_reader_does_not_wait_for_a_silent_parent_if_another_has_the_piece() -> None:
+def test_priority_piece_bypasses_stalled_parent() -> None:
     core, stall_s = opened(A, B, total=40), PARENT_STALL_TIMEOUT_S
     core.handle(ParentHasPieces(A, (1 << 40) - 1), 0.0)
     core.handle_timeout(stall_s)
@@ -910,7 +915,7 @@ def test_a_reader_does_not_wait_for_a_silent_parent_if_another_has_the_piece() -
     assert pieces_asked(core.handle(ParentHasPieces(B, 1 << 39), stall_s)) == [39]
 
 
-def test_a_piece_that_a_reader_waits_for_is_asked_of_one_parent() -> None:
+def test_priority_piece_is_requested_from_one_parent() -> None:
     core, everything = opened(A, B, total=40), (1 << 40) - 1
     for parent in (A, B):
         core.handle(DemandChanged(0, fetch_all=False), 0.0)
@@ -918,7 +923,7 @@ def test_a_piece_that_a_reader_waits_for_is_asked_of_one_parent() -> None:
     assert pieces_asked(core.handle(DemandChanged(1 << 39, fetch_all=False), 0.0)) == [39]
 
 
-def test_only_what_readers_wait_for_is_fetched_if_nobody_wants_the_rest() -> None:
+def test_only_priority_pieces_are_fetched_without_fetch_all() -> None:
     swarm = Swarm(100, {A: FakeParent()})
     swarm.at(0.0, DemandChanged(0b11 << 50, fetch_all=False))
     swarm.start()
@@ -931,7 +936,7 @@ def test_only_what_readers_wait_for_is_fetched_if_nobody_wants_the_rest() -> Non
     assert sorted(swarm.fetched) == list(range(100))
 
 
-def test_a_reader_that_gets_nothing_learns_it_also_if_nobody_wants_the_rest() -> None:
+def test_partial_read_times_out_when_parent_stalls() -> None:
     swarm = Swarm(100, {A: FakeParent(freezes_at=10.0)})
     swarm.at(0.0, DemandChanged(0, fetch_all=False))
     swarm.start()

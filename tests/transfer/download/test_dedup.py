@@ -1,4 +1,4 @@
-"""What other tasks of a node hold of a download: each piece as it would be fetched."""
+"""Tests for copying the pieces of a download from other tasks in the local store."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def here() -> Shop:
 
 @pytest.fixture
 def elsewhere() -> Shop:
-    """Where the content to download comes from."""
+    """Return the remote store that holds the content to download."""
     return Shop(SimDisk(), PurePath("/home"))
 
 
 def found(here: Shop, elsewhere: Shop, signed: SignedManifest) -> LocalDedup:
-    """What `here` holds of a folder. Its listing has been fetched."""
+    """Return the local matches for a task, as they are once its listing has been fetched."""
     local = LocalDedup(here.store, signed)
     if local.may_share_files:
         with closing(elsewhere.store.open_data(signed)) as file:
@@ -50,13 +50,14 @@ def in_pieces(content: bytes, indexes: Iterable[int]) -> dict[int, bytes | None]
     return {index: content[index * PIECE : (index + 1) * PIECE] for index in indexes}
 
 
-def test_the_files_that_a_stored_folder_has_too_are_found(here: Shop, elsewhere: Shop) -> None:
+def test_dedup_finds_files_shared_with_stored_directory(here: Shop, elsewhere: Shop) -> None:
     here.keep_folder("old", OLD)
     signed = elsewhere.keep_folder("new", NEW)
     content = elsewhere.content(signed.task_id)
     listing_size = signed.manifest.listing_size
     assert listing_size < PIECE
-    ends = [listing_size + end for end in (5 * PIECE + 1, 8 * PIECE + 1)]  # of the changed file
+    # Start and end of the changed file.
+    ends = [listing_size + end for end in (5 * PIECE + 1, 8 * PIECE + 1)]
     inside = [
         index
         for index in range(1, signed.manifest.piece_count)
@@ -65,7 +66,7 @@ def test_the_files_that_a_stored_folder_has_too_are_found(here: Shop, elsewhere:
     assert pieces(found(here, elsewhere, signed)) == in_pieces(content, inside)
 
 
-def test_a_file_is_found_in_a_folder_and_under_another_name(here: Shop, elsewhere: Shop) -> None:
+def test_dedup_finds_file_inside_directory_or_under_other_name(here: Shop, elsewhere: Shop) -> None:
     here.keep_folder("old", OLD)
     here.keep(content_of(3 * PIECE), cid="of the same size")
     here.keep(CHANGED, cid="alone")
@@ -75,7 +76,7 @@ def test_a_file_is_found_in_a_folder_and_under_another_name(here: Shop, elsewher
         assert pieces(local) == in_pieces(content, range(-(-len(content) // PIECE)))
 
 
-def test_a_file_of_a_folder_is_found_as_a_task(here: Shop, elsewhere: Shop) -> None:
+def test_dedup_finds_directory_member_stored_as_single_file(here: Shop, elsewhere: Shop) -> None:
     here.keep(OLD["a"], cid="alone")
     signed = elsewhere.keep_folder("old", OLD)
     content = elsewhere.content(signed.task_id)
@@ -83,7 +84,7 @@ def test_a_file_of_a_folder_is_found_as_a_task(here: Shop, elsewhere: Shop) -> N
 
 
 @pytest.mark.parametrize("piece_size", [PIECE, 2 * PIECE])
-def test_the_same_folder_is_found_with_its_listing(
+def test_dedup_finds_identical_directory_including_listing(
     here: Shop, elsewhere: Shop, piece_size: int
 ) -> None:
     here.keep_folder("old", OLD)
@@ -96,14 +97,14 @@ def test_the_same_folder_is_found_with_its_listing(
     )
 
 
-def test_the_same_pieces_are_found_under_another_digest(here: Shop) -> None:
+def test_dedup_finds_identical_pieces_under_different_digest(here: Shop) -> None:
     here.keep(OLD["a"], cid="alone")
     other = manifest_for(OLD["a"], cid="other", digest=f"sha256:{'0' * 64}")
     local = LocalDedup(here.store, other)
     assert pieces(local) == in_pieces(OLD["a"], range(6))
 
 
-def test_the_pieces_of_another_version_are_found(here: Shop) -> None:
+def test_dedup_finds_pieces_of_other_version(here: Shop) -> None:
     old = content_of(9 * PIECE + 5)
     new = old[: 2 * PIECE] + CHANGED[:PIECE] + old[5 * PIECE :]
     here.keep(old, cid="model", tag="1")
@@ -117,20 +118,20 @@ def test_the_pieces_of_another_version_are_found(here: Shop) -> None:
     assert pieces(unrelated) == {}
 
 
-def test_a_task_that_is_not_complete_gives_nothing(here: Shop) -> None:
+def test_dedup_ignores_incomplete_task(here: Shop) -> None:
     partial = manifest_for(OLD["a"], cid="partial")
     here.store.begin(partial, tree_of(OLD["a"]))
     assert pieces(LocalDedup(here.store, manifest_for(OLD["a"], cid="other"))) == {}
 
 
-def test_a_task_that_was_removed_gives_nothing(here: Shop) -> None:
+def test_dedup_reads_nothing_from_removed_task(here: Shop) -> None:
     here.keep(OLD["a"], cid="alone")
     local = LocalDedup(here.store, manifest_for(OLD["a"], cid="other"))
     here.store.remove(here.store.tasks()[0].task_id, "deleted")
     assert set(pieces(local).values()) == {None}
 
 
-def test_only_the_listings_of_the_folders_used_last_are_read(
+def test_dedup_scans_only_most_recently_used_listings(
     here: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes = set()

@@ -1,4 +1,4 @@
-"""A download that is cancelled, or whose disk fails, at any moment."""
+"""Tests that inject a cancellation or disk error at many points in a download."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SIGNED = manifest_for(CONTENT)
 
 
 class After(trio.abc.Instrument):
-    """Calls `interrupt` once, after so many steps of the event loop."""
+    """An instrument that calls `interrupt` once, after a given number of task steps."""
 
     def __init__(self, steps: int, interrupt: Callable[[], None]) -> None:
         self._left = steps
@@ -37,7 +37,7 @@ class After(trio.abc.Instrument):
 
 
 def check_pieces(store: Store) -> int:
-    """Checks each stored piece against the content. Returns the number of pieces."""
+    """Verify every stored piece and return how many there are."""
     stored = store.find(TASK)
     if stored is None or not stored.have.count:
         return 0
@@ -49,7 +49,7 @@ def check_pieces(store: Store) -> int:
 
 
 @pytest.mark.parametrize("fault", ["cancel", "sync", "write"])
-async def test_it_leaves_nothing_open_and_claims_no_piece_that_is_lost(
+async def test_interrupted_download_leaks_no_files_and_records_no_lost_pieces(
     nursery: trio.Nursery, fault: str, autojump_clock: MockClock
 ) -> None:
     outcomes = set[int]()

@@ -1,4 +1,4 @@
-"""What a download tells the schedulers about its parents."""
+"""Tests for the download statistics reported to schedulers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.fakes.manifests import PIECE, content_of, manifest_for
 A, B = (NodeId(name * 16) for name in (b"a", b"b"))
 
 
-def test_each_report_has_what_a_parent_gave_since_the_last_one() -> None:
+def test_reports_cover_only_pieces_since_previous_report() -> None:
     ledger = DownloadStats(manifest_for(content_of(3 * PIECE + 1)).manifest)
     ledger.record_received(A, 0, elapsed_s=0.5)
     ledger.record_received(A, 3, elapsed_s=0.25)
@@ -26,7 +26,7 @@ def test_each_report_has_what_a_parent_gave_since_the_last_one() -> None:
     assert ledger.take_reports() == ()
 
 
-def test_what_was_here_before_and_what_was_copied_counts_as_done_and_as_resumed() -> None:
+def test_resumed_and_copied_pieces_count_as_done_and_resumed() -> None:
     ledger = DownloadStats(manifest_for(content_of(3 * PIECE + 1)).manifest)
     assert ledger.progress() == DownloadProgress(0, 0, {})
     ledger.record_resumed(PieceSet.empty(4).with_pieces([0, 3]))

@@ -26,7 +26,7 @@ SIGNED = manifest_for(CONTENT)
 
 
 class Bench:
-    """A child with its downloads, and one parent that gives a piece a second on each connection."""
+    """A child with a download manager, and a parent that sends one piece/s per connection."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         board = Switchboard(nursery)
@@ -38,7 +38,7 @@ class Bench:
         self.swarm = FakeSwarm(parent.node_id)
         self.sessions = 0
         self.had: list[int] = []
-        """The pieces that the schedulers were told of at the beginning of the last session."""
+        """The pieces announced to the schedulers when the most recent session started."""
         self.downloads = DownloadManager(self.child.downloader, self._session)
 
     def _session(
@@ -50,14 +50,14 @@ class Bench:
 
 
 class Output:
-    """The content as one user of the download gets it."""
+    """A consumer of the download that records whether it saw the complete content."""
 
     def __init__(self, bench: Bench) -> None:
         self._bench = bench
         self.is_whole = False
 
     async def export(self) -> None:
-        """Takes part in the download until every piece is here."""
+        """Join the download and wait until it is durable."""
         async with self._bench.downloads.join(SIGNED) as joined:
             await joined.wait_durable()
         self.is_whole = self._bench.child.shop.content() == CONTENT
@@ -81,7 +81,7 @@ async def test_late_joiners_share_one_download(bench: Bench, autojump_clock: Moc
     assert bench.child.metrics.value("pieces_received") == 21
 
 
-async def test_one_who_leaves_does_not_disturb_the_others(
+async def test_download_continues_when_one_consumer_leaves(
     bench: Bench, autojump_clock: MockClock
 ) -> None:
     output = Output(bench)
@@ -94,7 +94,7 @@ async def test_one_who_leaves_does_not_disturb_the_others(
     assert bench.sessions == 1
 
 
-async def test_the_last_one_to_leave_stops_it_and_progress_is_kept(
+async def test_download_stops_and_keeps_progress_when_last_consumer_leaves(
     bench: Bench, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED):
@@ -114,7 +114,7 @@ async def test_the_last_one_to_leave_stops_it_and_progress_is_kept(
     assert bench.had == list(stored.have)
 
 
-async def test_who_joins_while_the_last_leaves_begins_anew(
+async def test_join_during_shutdown_starts_new_download(
     bench: Bench, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED):
@@ -125,7 +125,9 @@ async def test_who_joins_while_the_last_leaves_begins_anew(
     assert output.is_whole
 
 
-async def test_pieces_can_be_waited_for_one_by_one(bench: Bench, autojump_clock: MockClock) -> None:
+async def test_wait_for_piece_returns_before_download_completes(
+    bench: Bench, autojump_clock: MockClock
+) -> None:
     async with bench.downloads.join(SIGNED) as joined:
         await joined.wait_for_piece(3)
         assert 3 in joined.have
@@ -135,7 +137,7 @@ async def test_pieces_can_be_waited_for_one_by_one(bench: Bench, autojump_clock:
     assert sum(outcome.bytes_by_source.values()) == len(CONTENT)
 
 
-async def test_all_hear_of_a_deletion(bench: Bench, autojump_clock: MockClock) -> None:
+async def test_deletion_fails_all_consumers(bench: Bench, autojump_clock: MockClock) -> None:
     async with bench.downloads.join(SIGNED) as one, bench.downloads.join(SIGNED) as other:
         await trio.sleep(2.5)
         bench.swarm.delete()
@@ -145,7 +147,7 @@ async def test_all_hear_of_a_deletion(bench: Bench, autojump_clock: MockClock) -
     assert bench.child.metrics.value("downloads_unsettled") == 0
 
 
-async def test_another_generation_is_refused_meanwhile(
+async def test_join_rejects_other_generation_during_download(
     bench: Bench, autojump_clock: MockClock
 ) -> None:
     later = manifest_for(CONTENT, generation=2)
@@ -158,7 +160,7 @@ async def test_another_generation_is_refused_meanwhile(
     assert not await bench.downloads.wait_for_conflicting(later)
 
 
-async def test_a_late_joiner_can_ask_for_the_digest_of_the_whole(
+async def test_late_joiner_can_request_digest_check(
     bench: Bench, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED) as one:
@@ -175,7 +177,7 @@ async def test_a_late_joiner_can_ask_for_the_digest_of_the_whole(
 
 
 class SlowSettling:
-    """Keeps the child's store from settling until it is told to go on."""
+    """A patch that blocks the child's final sync until the test releases it."""
 
     def __init__(self, bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
         self.begun, self._go_on = trio.Event(), trio.Event()
@@ -194,7 +196,7 @@ class SlowSettling:
         self._go_on.set()
 
 
-async def test_a_download_is_written_before_it_is_durable(
+async def test_wait_written_returns_before_sync(
     bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settling, ended = SlowSettling(bench, monkeypatch), list[TaskId]()
@@ -207,7 +209,7 @@ async def test_a_download_is_written_before_it_is_durable(
     assert not found.settled
     assert bench.child.shop.content() == CONTENT
     assert bench.downloads.active_manifest(TASK) is None
-    # Who comes now takes part in the same download, and may wait for its end.
+    # A late joiner shares the same download and can wait for the sync.
     async with bench.downloads.join(SIGNED) as late:
         assert late.have.complete
         await late.wait_written()
@@ -218,7 +220,7 @@ async def test_a_download_is_written_before_it_is_durable(
     assert ended == [TASK]
 
 
-async def test_who_wants_the_digest_of_the_whole_afterwards_waits_for_it(
+async def test_digest_check_requested_during_sync_is_awaited(
     bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settling = SlowSettling(bench, monkeypatch)
@@ -230,7 +232,7 @@ async def test_who_wants_the_digest_of_the_whole_afterwards_waits_for_it(
             assert bench.child.store.require(TASK).digest_checked
 
 
-async def test_settling_goes_on_when_the_node_stops(
+async def test_sync_completes_during_node_shutdown(
     bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settling = SlowSettling(bench, monkeypatch)
@@ -245,7 +247,7 @@ async def test_settling_goes_on_when_the_node_stops(
     assert bench.child.store.require(TASK).settled
 
 
-async def test_a_failed_sync_ends_it_for_those_who_wait_for_the_end(
+async def test_failed_sync_raises_from_wait_durable(
     bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settling = SlowSettling(bench, monkeypatch)
@@ -261,7 +263,7 @@ async def test_a_failed_sync_ends_it_for_those_who_wait_for_the_end(
     assert bench.child.metrics.value("downloads_unsettled") == 1
 
 
-async def test_a_deletion_in_the_midst_of_settling_stands(
+async def test_deletion_during_sync_is_not_undone(
     bench: Bench, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settling = SlowSettling(bench, monkeypatch)
@@ -274,7 +276,7 @@ async def test_a_deletion_in_the_midst_of_settling_stands(
     assert bench.child.store.find(TASK) is None
 
 
-async def test_who_comes_after_a_deletion_in_the_midst_of_fetching_begins_anew(
+async def test_join_after_deletion_during_fetch_starts_new_download(
     bench: Bench, autojump_clock: MockClock
 ) -> None:
     before, after = Output(bench), Output(bench)
@@ -295,7 +297,7 @@ async def test_who_comes_after_a_deletion_in_the_midst_of_fetching_begins_anew(
 
 
 @pytest.mark.parametrize("loss", ["a deletion", "damage"])
-async def test_who_comes_after_a_loss_in_the_midst_of_settling_begins_anew(
+async def test_join_after_data_loss_during_sync_starts_new_download(
     bench: Bench, loss: str, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settling, output = SlowSettling(bench, monkeypatch), Output(bench)
@@ -319,7 +321,7 @@ async def test_who_comes_after_a_loss_in_the_midst_of_settling_begins_anew(
     assert bench.sessions == 2
 
 
-async def test_a_download_past_the_store_ends_one_without_users_and_the_next_one_waits_for_it(
+async def test_uncached_download_cancels_idle_download_and_blocks_next(
     bench: Bench, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED, linger_s=1000.0):
@@ -344,7 +346,7 @@ async def test_a_download_past_the_store_ends_one_without_users_and_the_next_one
     assert late.is_whole
 
 
-async def test_a_download_past_the_store_waits_for_one_with_users(
+async def test_uncached_download_waits_for_download_with_consumers(
     bench: Bench, autojump_clock: MockClock
 ) -> None:
     output = Output(bench)
@@ -360,9 +362,7 @@ async def test_a_download_past_the_store_waits_for_one_with_users(
     assert output.is_whole
 
 
-async def test_a_reader_gets_its_piece_long_before_the_rest(
-    bench: Bench, autojump_clock: MockClock
-) -> None:
+async def test_prioritized_piece_arrives_early(bench: Bench, autojump_clock: MockClock) -> None:
     output = Output(bench)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(output.export)
@@ -374,7 +374,7 @@ async def test_a_reader_gets_its_piece_long_before_the_rest(
     assert output.is_whole
 
 
-async def test_a_download_goes_on_for_a_while_after_its_last_reader(
+async def test_download_lingers_after_last_reader_leaves(
     bench: Bench, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED, linger_s=3.0):
@@ -393,7 +393,7 @@ async def test_a_download_goes_on_for_a_while_after_its_last_reader(
     assert stored.have.count < 21
 
 
-async def test_all_is_fetched_if_its_last_reader_stays_away_for_a_short_time_only(
+async def test_download_completes_within_linger_period(
     bench: Bench, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED, linger_s=20.0):
@@ -402,7 +402,7 @@ async def test_all_is_fetched_if_its_last_reader_stays_away_for_a_short_time_onl
     assert bench.child.store.require(TASK).complete
 
 
-async def test_the_schedulers_hear_of_no_pieces_of_earlier_content(
+async def test_pieces_of_superseded_content_are_not_announced(
     bench: Bench, autojump_clock: MockClock
 ) -> None:
     bench.child.shop.keep(content_of(5 * PIECE, seed=1))
@@ -412,9 +412,7 @@ async def test_the_schedulers_hear_of_no_pieces_of_earlier_content(
         assert bench.had == []
 
 
-async def test_a_deletion_ends_a_download_after_its_last_reader(
-    bench: Bench, autojump_clock: MockClock
-) -> None:
+async def test_deletion_cancels_lingering_download(bench: Bench, autojump_clock: MockClock) -> None:
     async with bench.downloads.join(SIGNED, linger_s=1000.0):
         await trio.sleep(2.5)
     assert bench.downloads.active_manifest(TASK) == SIGNED
@@ -427,7 +425,7 @@ async def test_a_deletion_ends_a_download_after_its_last_reader(
     assert bench.child.metrics.value("pieces_received") == before
 
 
-async def test_another_generation_does_not_wait_until_readers_of_the_old_one_come_back(
+async def test_new_generation_does_not_wait_for_lingering_download(
     bench: Bench, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED, linger_s=1000.0):
@@ -436,7 +434,7 @@ async def test_another_generation_does_not_wait_until_readers_of_the_old_one_com
         assert trio.current_time() < 100
 
 
-async def test_the_rest_is_fetched_as_long_as_a_user_wants_it(
+async def test_remaining_pieces_are_fetched_only_while_consumer_wants_all(
     bench: Bench, autojump_clock: MockClock
 ) -> None:
     async with bench.downloads.join(SIGNED, fetch_all=False, linger_s=100.0) as reader:

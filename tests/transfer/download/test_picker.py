@@ -20,13 +20,13 @@ def bitmap(*pieces: int) -> int:
     return sum(1 << index for index in pieces)
 
 
-def test_takes_pieces_of_complete_parents_in_order() -> None:
+def test_picker_is_sequential_for_complete_parent() -> None:
     picker = picker_of(4)
     picker.add_parent_pieces(A, picker.all_pieces)
     assert [picker.pick(A) for _ in range(5)] == [0, 1, 2, 3, None]
 
 
-def test_takes_the_rarest_piece_first() -> None:
+def test_picker_chooses_rarest_piece_first() -> None:
     picker = picker_of(4)
     picker.add_parent_pieces(A, bitmap(0, 1, 2))
     picker.add_parent_pieces(B, bitmap(0, 1))
@@ -34,7 +34,7 @@ def test_takes_the_rarest_piece_first() -> None:
     assert [picker.pick(A) for _ in range(3)] == [2, 1, 0]
 
 
-def test_of_equally_rare_pieces_takes_what_it_heard_of_last() -> None:
+def test_picker_breaks_ties_by_most_recent_announcement() -> None:
     picker = picker_of(8)
     picker.add_parent_pieces(A, bitmap(3, 6))
     picker.add_parent_pieces(B, bitmap(0, 6))
@@ -43,7 +43,7 @@ def test_of_equally_rare_pieces_takes_what_it_heard_of_last() -> None:
     assert [picker.pick(A) for _ in range(4)] == [1, 5, 3, 6]
 
 
-def test_an_old_piece_is_no_news_when_another_parent_has_it_too() -> None:
+def test_second_announcement_does_not_make_piece_recent() -> None:
     chosen = set()
     for seed in range(20):
         picker = PiecePicker(8, random.Random(seed))
@@ -54,7 +54,7 @@ def test_an_old_piece_is_no_news_when_another_parent_has_it_too() -> None:
     assert chosen == {5}
 
 
-def test_a_parent_that_offered_its_pieces_can_come_back_with_fewer() -> None:
+def test_removing_parent_clears_super_seeding_state() -> None:
     picker = picker_of(4)
     picker.mark_super_seeding(A)
     picker.remove_parent(A)
@@ -63,14 +63,14 @@ def test_a_parent_that_offered_its_pieces_can_come_back_with_fewer() -> None:
     assert [picker.can_serve(A, index) for index in range(3)] == [False, True, False]
 
 
-def test_what_no_partial_parent_has_is_rarest() -> None:
+def test_piece_missing_from_all_partial_parents_is_rarest() -> None:
     picker = picker_of(8)
     picker.add_parent_pieces(A, picker.all_pieces)
     picker.add_parent_pieces(B, bitmap(0, 1, 2, 3, 4, 5, 6))
     assert picker.pick(A) == 7
 
 
-def test_children_of_partial_parents_differ_in_their_choice() -> None:
+def test_choice_from_partial_parent_is_randomized() -> None:
     choices = set()
     for seed in range(20):
         picker = PiecePicker(64, random.Random(seed))
@@ -79,7 +79,7 @@ def test_children_of_partial_parents_differ_in_their_choice() -> None:
     assert len(choices) > 5
 
 
-def test_a_parent_that_left_no_longer_counts() -> None:
+def test_removed_parent_does_not_affect_rarity() -> None:
     picker = picker_of(2)
     picker.add_parent_pieces(A, picker.all_pieces)
     picker.add_parent_pieces(B, bitmap(0))
@@ -89,9 +89,7 @@ def test_a_parent_that_left_no_longer_counts() -> None:
     assert picker.pick(B) is None
 
 
-def test_pieces_are_scarce_while_few_of_those_that_partial_parents_have_are_to_be_asked_for() -> (
-    None
-):
+def test_pieces_are_scarce_when_partial_parents_have_few_left() -> None:
     picker = picker_of(8)
     picker.add_parent_pieces(A, bitmap(0, 1, 2))
     assert not picker.is_scarce(A)
@@ -105,7 +103,7 @@ def test_pieces_are_scarce_while_few_of_those_that_partial_parents_have_are_to_b
     assert not picker.is_scarce(B), "it has everything already"
 
 
-def test_what_nobody_was_asked_for_comes_before_what_may_still_arrive() -> None:
+def test_unrequested_piece_is_picked_before_in_flight_piece() -> None:
     picker = picker_of(3)
     picker.add_parent_pieces(A, picker.all_pieces)
     assert picker.pick(A) == 0
@@ -115,7 +113,7 @@ def test_what_nobody_was_asked_for_comes_before_what_may_still_arrive() -> None:
     assert picker.pick(A) == 0
 
 
-def test_of_a_parent_in_another_zone_only_the_own_shares_are_asked_that_are_not_near() -> None:
+def test_cross_zone_parent_serves_only_own_stripes_missing_from_zone() -> None:
     picker = picker_of(18)
     picker.set_cross_zone_plan(CrossZonePlan(parents=(A,), stripes=0b11))
     picker.add_parent_pieces(A, picker.all_pieces & ~1)
@@ -124,7 +122,7 @@ def test_of_a_parent_in_another_zone_only_the_own_shares_are_asked_that_are_not_
     assert picker.pick(B) == 9
 
 
-def test_a_parent_in_another_zone_gives_what_it_offers() -> None:
+def test_cross_zone_super_seeder_serves_offered_piece_outside_stripe() -> None:
     picker = picker_of(18)
     picker.set_cross_zone_plan(CrossZonePlan(parents=(A,), stripes=0b1))
     picker.mark_super_seeding(A)
@@ -133,7 +131,7 @@ def test_a_parent_in_another_zone_gives_what_it_offers() -> None:
     assert picker.pick_unoffered(A) in (0, 8, 16)
 
 
-def test_one_that_offers_hears_what_others_gave_of_it_once_little_is_left_to_ask_it_for() -> None:
+def test_have_update_is_sent_when_offers_are_nearly_exhausted() -> None:
     picker = picker_of(18)
     for parent in (A, B):
         picker.mark_super_seeding(parent)
@@ -148,7 +146,7 @@ def test_one_that_offers_hears_what_others_gave_of_it_once_little_is_left_to_ask
     assert picker.pick(A) == 4, "it was not to offer it, and gives it"
 
 
-def test_a_parent_stays_in_another_zone_when_it_is_not_assigned_any_more() -> None:
+def test_unassigned_parent_remains_cross_zone() -> None:
     picker = picker_of(18)
     picker.set_cross_zone_plan(CrossZonePlan(parents=(A,), stripes=0b1))
     picker.add_parent_pieces(A, bitmap(0, 1))
@@ -156,7 +154,7 @@ def test_a_parent_stays_in_another_zone_when_it_is_not_assigned_any_more() -> No
     assert picker.pick(A) is None
 
 
-def test_a_released_piece_is_to_be_had_again_unless_it_is_there() -> None:
+def test_released_piece_is_picked_again_unless_present() -> None:
     picker = picker_of(2)
     picker.add_parent_pieces(A, picker.all_pieces)
     assert picker.pick(A) == 0
@@ -169,7 +167,7 @@ def test_a_released_piece_is_to_be_had_again_unless_it_is_there() -> None:
     assert picker.missing == 0
 
 
-def test_a_piece_that_is_expected_again_is_not_asked_of_others() -> None:
+def test_reclaimed_piece_is_not_picked_again() -> None:
     picker = picker_of(2)
     picker.add_parent_pieces(A, picker.all_pieces)
     assert picker.pick(A) == 0
@@ -178,7 +176,7 @@ def test_a_piece_that_is_expected_again_is_not_asked_of_others() -> None:
     assert [picker.pick(A), picker.pick(A)] == [1, None]
 
 
-def test_a_parent_gives_the_pieces_it_has_and_in_another_zone_only_those_of_the_share() -> None:
+def test_can_serve_respects_bitmap_and_zone_stripes() -> None:
     picker = picker_of(16)
     picker.set_cross_zone_plan(CrossZonePlan(parents=(B,), stripes=0b10))
     for parent in (A, B):
@@ -187,7 +185,7 @@ def test_a_parent_gives_the_pieces_it_has_and_in_another_zone_only_those_of_the_
         assert {index for index in range(16) if picker.can_serve(parent, index)} == pieces
 
 
-def test_a_withdrawn_piece_is_asked_of_others_only() -> None:
+def test_withdrawn_piece_is_picked_only_from_other_parents() -> None:
     picker = picker_of(1)
     picker.add_parent_pieces(A, picker.all_pieces)
     picker.add_parent_pieces(B, picker.all_pieces)
@@ -202,7 +200,7 @@ def test_a_withdrawn_piece_is_asked_of_others_only() -> None:
     present=st.integers(0, 2**24 - 1),
     seed=st.integers(0, 99),
 )
-def test_every_piece_that_somebody_has_is_claimed_once(
+def test_every_available_piece_is_picked_exactly_once(
     holdings: list[int], present: int, seed: int
 ) -> None:
     picker = PiecePicker(24, random.Random(seed))
@@ -222,7 +220,7 @@ def test_every_piece_that_somebody_has_is_claimed_once(
     assert bitmap(*claimed) == union & ~present
 
 
-def test_readers_get_pieces_of_other_zones_only_if_no_parent_in_this_zone_has_them() -> None:
+def test_priority_piece_crosses_zones_only_when_missing_from_zone() -> None:
     picker = picker_of(16)
     picker.set_cross_zone_plan(CrossZonePlan(parents=(A,), stripes=0b0001))
     picker.add_parent_pieces(A, picker.all_pieces)

@@ -56,7 +56,7 @@ def child(board: Switchboard) -> SwarmNode:
 
 
 def holder(board: Switchboard, name: str, wire: Wire | None = None) -> SwarmNode:
-    """A node that has the task and serves it."""
+    """Return a node that stores and serves the task."""
     node = SwarmNode(board, name)
     node.shop.keep(CONTENT)
     node.serve(wire or Wire(piece_s=0.1))
@@ -69,8 +69,7 @@ def is_whole(node: SwarmNode) -> bool:
 
 
 async def refuse_pieces(channel: PieceChannel, *, complete: bool) -> None:
-    """Serves a child as a parent that says it has all pieces (`complete`) or none, and gives
-    none."""
+    """Act as a parent that announces all pieces (if `complete`) or none, and refuses each."""
     assert isinstance(await channel.receive(), OpenTaskRequest)
     await channel.send(OpenTaskResponse(complete=complete))
     with suppress(trio.EndOfChannel):
@@ -84,7 +83,7 @@ async def refuse_pieces(channel: PieceChannel, *, complete: bool) -> None:
                     await channel.send(PieceRefused(request_id=request_id))
 
 
-async def test_downloads_from_several_parents_and_reports_it(
+async def test_download_uses_and_reports_all_parents(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parents = [holder(board, name) for name in "ab"]
@@ -100,7 +99,7 @@ async def test_downloads_from_several_parents_and_reports_it(
     assert not any(parent.store.files.in_use() for parent in parents), "all channels are closed"
 
 
-async def test_each_parent_hears_which_pieces_it_need_not_offer(
+async def test_each_parent_receives_have_updates(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parents = [holder(board, name).node_id for name in "ab"]
@@ -112,7 +111,7 @@ async def test_each_parent_hears_which_pieces_it_need_not_offer(
     assert {near.peer.node_id for near, _ in board.channels} == set(parents)
 
 
-async def test_the_schedulers_hear_of_new_pieces_while_the_download_runs(
+async def test_new_pieces_are_reported_to_schedulers_during_download(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     swarm = FakeSwarm(holder(board, "a", Wire(piece_s=1.0)).node_id)
@@ -123,7 +122,7 @@ async def test_the_schedulers_hear_of_new_pieces_while_the_download_runs(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_new_limit_counts_for_the_present_download(
+async def test_rate_limit_change_applies_to_running_download(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     child.downloader.limits.update(LimitsChange(download_rate=1))
@@ -136,7 +135,7 @@ async def test_a_new_limit_counts_for_the_present_download(
         assert is_whole(child)
 
 
-async def test_progress_never_goes_back(
+async def test_progress_is_monotonic(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent = holder(board, "a")
@@ -146,7 +145,7 @@ async def test_progress_never_goes_back(
     assert (progress[0].done_bytes, progress[-1].done_bytes) == (0, len(CONTENT))
 
 
-async def test_a_user_hears_what_a_download_without_progress_waits_for(
+async def test_stalled_download_reports_cause_in_progress(
     child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     async def judge(*_facts: object) -> StallVerdict:
@@ -159,7 +158,7 @@ async def test_a_user_hears_what_a_download_without_progress_waits_for(
     assert progress[-1].waits_for == "the only holder, which is off"
 
 
-async def test_what_comes_in_while_the_cause_is_looked_for_ends_the_wait(
+async def test_progress_during_stall_diagnosis_cancels_timeout(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     async def judge(
@@ -182,7 +181,7 @@ async def test_what_comes_in_while_the_cause_is_looked_for_ends_the_wait(
     assert {step.waits_for for step in progress if step.done_bytes} == {""}
 
 
-async def test_a_piece_that_is_fetched_and_copied_at_once_counts_once(
+async def test_piece_both_fetched_and_copied_is_counted_once(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     child.shop.keep(CONTENT[: 20 * PIECE], tag="old")
@@ -193,7 +192,7 @@ async def test_a_piece_that_is_fetched_and_copied_at_once_counts_once(
     assert (outcome.resumed_bytes, sum(outcome.bytes_by_source.values())) == (20 * PIECE, 1)
 
 
-async def test_for_a_reader_of_a_part_nothing_is_copied_until_somebody_wants_all(
+async def test_local_copying_is_deferred_until_fetch_all(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     child.shop.keep(CONTENT[: 20 * PIECE], tag="old")
@@ -210,7 +209,7 @@ async def test_for_a_reader_of_a_part_nothing_is_copied_until_somebody_wants_all
     assert (progress[-1].resumed_bytes, progress[-1].done_bytes) == (19 * PIECE, len(CONTENT))
 
 
-async def test_later_content_is_fetched_although_the_earlier_one_is_still_here(
+async def test_new_generation_is_fetched_while_old_one_is_stored(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     child.shop.keep(content_of(5 * PIECE, seed=1))
@@ -223,7 +222,9 @@ async def test_later_content_is_fetched_although_the_earlier_one_is_still_here(
     assert is_whole(child)
 
 
-async def test_an_empty_task_needs_no_parent(child: SwarmNode, autojump_clock: MockClock) -> None:
+async def test_empty_task_completes_without_parents(
+    child: SwarmNode, autojump_clock: MockClock
+) -> None:
     signed = manifest_for(b"")
     await child.downloader.download(signed, FakeSwarm())
     stored = child.store.find(TASK)
@@ -231,7 +232,7 @@ async def test_an_empty_task_needs_no_parent(child: SwarmNode, autojump_clock: M
     assert stored.complete
 
 
-async def test_a_lying_parent_changes_nothing_but_the_source(
+async def test_corrupt_pieces_are_refetched_from_honest_parent(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     liar = holder(board, "a", Wire(tamper=lambda piece: bytes(len(piece))))
@@ -244,7 +245,7 @@ async def test_a_lying_parent_changes_nothing_but_the_source(
     assert child.metrics.value("pieces_bad") >= 1
 
 
-async def test_a_lie_about_the_digest_tree_is_found_out(
+async def test_forged_digest_page_is_detected(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     async def lie(channel: PieceChannel) -> None:
@@ -265,7 +266,7 @@ async def test_a_lie_about_the_digest_tree_is_found_out(
     assert is_whole(child)
 
 
-async def test_the_schedulers_hear_of_a_parent_without_the_task_but_not_of_a_busy_one(
+async def test_parent_without_task_is_reported_but_busy_parent_is_not(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     async def refuse(channel: PieceChannel) -> None:
@@ -281,7 +282,7 @@ async def test_the_schedulers_hear_of_a_parent_without_the_task_but_not_of_a_bus
     assert set(swarm.failures) == {(without.node_id, "refused to serve the task (not_found)")}
 
 
-async def test_a_parent_with_room_for_one_channel_only_gives_all_by_that(
+async def test_download_completes_when_parent_allows_only_one_channel(
     board: Switchboard, child: SwarmNode, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     monkeypatch.setattr(server, "MAX_CHANNELS", 1)
@@ -292,13 +293,13 @@ async def test_a_parent_with_room_for_one_channel_only_gives_all_by_that(
     assert len(board.dialled) == 2, "the refused one is not dialled again"
 
 
-async def test_requests_that_a_parent_refuses_keep_no_memory(
+async def test_refused_requests_release_their_buffers(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
-    """A parent could say that it has everything, and refuse each piece."""
+    """A malicious parent could announce every piece and then refuse each request."""
 
     class Memory(bytearray):
-        """Tells when it is freed, as a plain `bytearray` does not."""
+        """A `bytearray` that supports weak references."""
 
     class Counted(PieceBufferPool):
         def acquire(self, piece_size: int) -> memoryview:
@@ -319,7 +320,7 @@ async def test_requests_that_a_parent_refuses_keep_no_memory(
 
 
 @pytest.mark.parametrize("stays", [False, True])
-async def test_a_parent_that_has_nothing_yet_does_nothing_wrong(
+async def test_parent_without_pieces_is_not_reported_as_failed(
     board: Switchboard, child: SwarmNode, stays: bool, autojump_clock: MockClock
 ) -> None:
     async def serve(channel: PieceChannel) -> None:
@@ -336,7 +337,7 @@ async def test_a_parent_that_has_nothing_yet_does_nothing_wrong(
     assert swarm.failures == []
 
 
-async def test_when_a_parent_dies_the_rest_comes_from_another(
+async def test_download_fails_over_when_parent_dies(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     first, second = holder(board, "a"), holder(board, "b")
@@ -354,7 +355,7 @@ async def test_when_a_parent_dies_the_rest_comes_from_another(
     assert failed == {first.node_id}, "the schedulers hear of it"
 
 
-async def test_a_download_takes_over_the_memory_of_another_that_has_ended(
+async def test_download_uses_buffer_budget_freed_by_other_download(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     def asked() -> int:
@@ -369,13 +370,13 @@ async def test_a_download_takes_over_the_memory_of_another_that_has_ended(
             nursery.start_soon(child.downloader.download, SIGNED, swarm)
             await trio.sleep(2)
             assert asked() == 1
-        swarm.assign(parent.node_id)  # any news will do
+        swarm.assign(parent.node_id)  # Any event makes the download recompute its budget.
         await trio.sleep(1)
         assert asked() == 2
         nursery.cancel_scope.cancel()
 
 
-async def test_a_parent_that_dies_as_another_download_ends_is_asked_for_nothing_more(
+async def test_dead_parent_gets_no_requests_when_buffer_budget_grows(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     content = content_of(4 * PIECE)
@@ -386,9 +387,7 @@ async def test_a_parent_that_dies_as_another_download_ends_is_asked_for_nothing_
     swarm = FakeSwarm(first.node_id)
     child.downloader.buffers = PieceBufferPool(limit_bytes=4 * PIECE)
     async with trio.open_nursery() as nursery:
-        with (
-            child.downloader.buffers.track_download()
-        ):  # Half of the buffers are for the other one.
+        with child.downloader.buffers.track_download():  # Reserves half of the buffers.
             nursery.start_soon(child.downloader.download, manifest_for(content), swarm)
             await trio.sleep(0.05)
         board.refuse(first.node_id)
@@ -397,7 +396,7 @@ async def test_a_parent_that_dies_as_another_download_ends_is_asked_for_nothing_
     assert child.shop.content() == content
 
 
-async def test_a_frozen_parent_loses_its_pieces_to_others(
+async def test_stalled_parent_requests_are_cancelled_and_reassigned(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     wire = Wire(piece_s=0.1)
@@ -413,7 +412,7 @@ async def test_a_frozen_parent_loses_its_pieces_to_others(
     assert any(isinstance(message, PieceCancel) for message in sent), "they are not sent twice"
 
 
-async def test_goes_on_where_it_was_interrupted(
+async def test_interrupted_download_resumes(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent = holder(board, "a")
@@ -429,7 +428,7 @@ async def test_goes_on_where_it_was_interrupted(
     assert child.metrics.value("pieces_received") == 21
 
 
-async def test_of_a_folder_only_the_listing_and_the_new_files_are_fetched(
+async def test_directory_download_fetches_only_listing_and_changed_files(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     old = {name: content_of(10 * PIECE, seed) for seed, name in enumerate("abc")}
@@ -445,7 +444,7 @@ async def test_of_a_folder_only_the_listing_and_the_new_files_are_fetched(
     assert outcome.resumed_bytes + fetched == signed.manifest.size
 
 
-async def test_progress_is_durable_while_it_runs(
+async def test_running_download_checkpoints_progress(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent = holder(board, "a", Wire(piece_s=1.0))
@@ -461,7 +460,7 @@ async def test_progress_is_durable_while_it_runs(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_child_serves_what_it_has_before_it_is_durable(
+async def test_child_serves_pieces_before_they_are_durable(
     board: Switchboard, autojump_clock: MockClock
 ) -> None:
     parent = holder(board, "a", Wire(piece_s=1.0))
@@ -476,7 +475,7 @@ async def test_a_child_serves_what_it_has_before_it_is_durable(
     assert set(outcome.bytes_by_source) == {first.node_id}
 
 
-async def test_a_deleted_task_ends_the_download(
+async def test_download_fails_when_scheduler_reports_deletion(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent = holder(board, "a", Wire(piece_s=1.0))
@@ -487,7 +486,7 @@ async def test_a_deleted_task_ends_the_download(
             await child.downloader.download(SIGNED, swarm)
 
 
-async def test_a_download_that_nobody_gives_anything_ends(
+async def test_download_times_out_when_no_parent_sends(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     frozen = Wire(piece_s=0.1)
@@ -497,7 +496,7 @@ async def test_a_download_that_nobody_gives_anything_ends(
         await child.downloader.download(SIGNED, FakeSwarm(parent.node_id))
 
 
-async def test_a_task_deleted_from_the_store_ends_the_download(
+async def test_download_fails_when_task_is_removed_from_store(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent = holder(board, "a", Wire(piece_s=1.0))
@@ -513,7 +512,7 @@ async def call_after(delay_s: float, call: Callable[[], object]) -> None:
 
 
 @pytest.mark.parametrize("honest", [True, False])
-async def test_a_sha256_cid_is_verified_end_to_end(
+async def test_sha256_cid_is_verified_end_to_end(
     board: Switchboard, child: SwarmNode, honest: bool, autojump_clock: MockClock
 ) -> None:
     digest = f"sha256:{hashlib.sha256(CONTENT if honest else b'other').hexdigest()}"
@@ -533,7 +532,7 @@ async def test_a_sha256_cid_is_verified_end_to_end(
     assert stored.complete == honest
 
 
-async def test_a_digest_that_the_user_named_is_verified_too(
+async def test_digest_is_verified_when_check_digest_is_set(
     board: Switchboard, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
     signed = manifest_for(CONTENT, digest=f"blake3:{bytes(32).hex()}")
@@ -548,7 +547,7 @@ async def test_a_digest_that_the_user_named_is_verified_too(
 
 
 @pytest.mark.parametrize("honest", [True, False])
-async def test_a_download_into_a_file_leaves_the_store_as_it_is_and_offers_nothing(
+async def test_uncached_download_stores_and_announces_nothing(
     board: Switchboard, child: SwarmNode, honest: bool, autojump_clock: MockClock
 ) -> None:
     digest = f"sha256:{hashlib.sha256(CONTENT if honest else b'other').hexdigest()}"
@@ -577,10 +576,8 @@ async def test_a_download_into_a_file_leaves_the_store_as_it_is_and_offers_nothi
 
 @settings(max_examples=30)
 @given(order=st.permutations(range(8)), present=st.sets(st.integers(0, 7)), kept=st.integers(0, 3))
-@example(order=[1, 0, 3, 4, 2, 5, 6, 7], present=set(), kept=2)  # two take a freed buffer
-def test_the_whole_digest_takes_pieces_in_any_order(
-    order: list[int], present: set[int], kept: int
-) -> None:
+@example(order=[1, 0, 3, 4, 2, 5, 6, 7], present=set(), kept=2)  # Two pieces reuse a buffer.
+def test_hasher_accepts_pieces_in_any_order(order: list[int], present: set[int], kept: int) -> None:
     content = content_of(7 * PIECE + 5)
     digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
     manifest = manifest_for(content, digest=digest).manifest
@@ -609,7 +606,7 @@ def test_buffers_are_shared_between_downloads() -> None:
         assert buffers.acquire(100) is first
 
 
-async def test_many_children_of_a_slow_parent_with_one_slot_wait_and_all_get_their_task(
+async def test_all_children_complete_from_slow_parent_with_one_slot(
     board: Switchboard, autojump_clock: MockClock
 ) -> None:
     parent, content = SwarmNode(board, "p"), content_of(3 * PIECE)

@@ -1,4 +1,4 @@
-"""The queue of pieces: each is written once, whenever it comes, and none is left behind."""
+"""Tests for verifying, writing and syncing downloaded pieces."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ PARENT = NodeId(b"p" * 32)
 
 
 class Writer(PieceWriter):
-    """A writer that only notes the pieces."""
+    """A writer that records pieces instead of storing them."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ def add(writer: PieceWriter, index: int, *, is_awaited: bool = False) -> None:
 
 @pytest.mark.parametrize("workers", [InlineWorkers, ThreadWorkerPool])
 @pytest.mark.parametrize("at_once", [1, WRITER_THREADS, 5])
-async def test_each_piece_is_checked_once_whenever_it_comes(
+async def test_each_piece_is_verified_exactly_once(
     workers: Callable[[], WorkerPool], at_once: int
 ) -> None:
     count, told = 60, dict[int, bool]()
@@ -90,7 +90,7 @@ async def test_each_piece_is_checked_once_whenever_it_comes(
     assert sorted(writer.written) == [(index, b"%04d" % index) for index in range(count)]
 
 
-async def test_a_piece_that_a_reader_waits_for_comes_first() -> None:
+async def test_priority_piece_is_written_first() -> None:
     writer = Writer(InlineWorkers(), lambda _checked: None)
     for index in range(4):
         add(writer, index, is_awaited=index == 2)
@@ -101,7 +101,7 @@ async def test_a_piece_that_a_reader_waits_for_comes_first() -> None:
     assert [index for index, _ in writer.written] == [2, 0, 1, 3]
 
 
-async def test_a_cancellation_waits_for_the_piece_under_way_and_drops_what_is_cleared() -> None:
+async def test_cancellation_finishes_current_piece_and_drops_cleared_queue() -> None:
     begun, may_end, told = trio.Event(), threading.Event(), list[int]()
     token = trio.lowlevel.current_trio_token()
 
@@ -122,7 +122,7 @@ async def test_a_cancellation_waits_for_the_piece_under_way_and_drops_what_is_cl
     assert [index for index, _ in writer.written] == [0]
 
 
-async def test_what_cannot_be_written_ends_its_worker_and_the_others_go_on() -> None:
+async def test_write_error_stops_only_its_own_worker() -> None:
     failed, told = trio.Event(), list[int]()
     all_told = trio.Event()
 
@@ -161,7 +161,7 @@ CONTENT = content_of(4 * PIECE + 1)
 async def stored(
     shop: Shop, *, pieces: int = 5, generation: int = 1, check_digest: bool = False
 ) -> PieceWriter:
-    """A writer that has put the first pieces of `CONTENT` into the store of `shop`."""
+    """Return a writer that has written the first `pieces` pieces of `CONTENT` to the store."""
     signed = manifest_for(CONTENT, generation=generation)
     writer = PieceWriter(InlineWorkers(), shop.store, signed, None, lambda _checked: None)
     present = await writer.open(tree_of(CONTENT), check_digest=check_digest)
@@ -173,10 +173,10 @@ async def stored(
 
 
 @pytest.mark.parametrize("is_accepted", [False, True])
-async def test_after_a_failed_sync_no_piece_counts_although_the_next_sync_succeeds(
+async def test_failed_checkpoint_discards_pieces_even_if_next_sync_succeeds(
     is_accepted: bool,
 ) -> None:
-    """The last piece can come while the disk is syncing. Then the task is accepted all the same."""
+    """The last piece can arrive during the failing sync, so the task may still be finalized."""
     disk = SimDisk()
     shop = Shop(disk, PurePath("/home"))
     open_before = disk.open_files
@@ -191,7 +191,7 @@ async def test_after_a_failed_sync_no_piece_counts_although_the_next_sync_succee
     assert disk.open_files == open_before
 
 
-async def test_what_the_last_sync_has_lost_does_not_count_although_the_next_one_succeeds() -> None:
+async def test_failed_final_sync_discards_pieces_even_if_next_sync_succeeds() -> None:
     disk = SimDisk()
     shop = Shop(disk, PurePath("/home"))
     writer = await stored(shop)
@@ -204,7 +204,7 @@ async def test_what_the_last_sync_has_lost_does_not_count_although_the_next_one_
 
 
 @pytest.mark.parametrize("failed", [False, True])
-async def test_an_accepted_task_does_not_stay_complete_if_the_sync_at_the_end_fails(
+async def test_finalized_task_is_reset_when_sync_on_close_fails(
     failed: bool,
 ) -> None:
     disk = SimDisk()
@@ -216,7 +216,7 @@ async def test_an_accepted_task_does_not_stay_complete_if_the_sync_at_the_end_fa
     assert shop.store.require(TASK).have.count == 0
 
 
-async def test_a_download_that_fails_after_its_last_piece_keeps_its_pieces() -> None:
+async def test_failure_after_last_piece_keeps_pieces() -> None:
     shop = Shop(SimDisk(), PurePath("/home"))
     writer = await stored(shop)
     await writer.finalize()
@@ -225,7 +225,7 @@ async def test_a_download_that_fails_after_its_last_piece_keeps_its_pieces() -> 
     assert (task.complete, task.durable.count) == (False, 5)
 
 
-async def test_a_piece_that_comes_during_a_sync_is_durable_after_the_next_one(
+async def test_piece_written_during_checkpoint_is_covered_by_next_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def slow(*args: Any, **options: Any) -> None:
@@ -243,7 +243,7 @@ async def test_a_piece_that_comes_during_a_sync_is_durable_after_the_next_one(
     await writer.close(failed=False)
 
 
-async def test_a_task_that_is_deleted_while_its_download_begins_is_not_found(
+async def test_open_raises_not_found_when_task_is_deleted_concurrently(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     shop = Shop(SimDisk(), PurePath("/home"))
@@ -258,7 +258,7 @@ async def test_a_task_that_is_deleted_while_its_download_begins_is_not_found(
         await stored(shop)
 
 
-async def test_pieces_of_zeros_are_kept_like_all_others() -> None:
+async def test_zero_pieces_are_recorded_as_present() -> None:
     shop, content = Shop(SimDisk(), PurePath("/home")), CONTENT[:PIECE] + bytes(2 * PIECE)
     signed = manifest_for(content)
     writer = PieceWriter(InlineWorkers(), shop.store, signed, None, lambda _checked: None)
@@ -267,8 +267,8 @@ async def test_pieces_of_zeros_are_kept_like_all_others() -> None:
     assert list(shop.store.require(TASK).have) == [1, 2]
 
 
-async def test_resumed_pieces_are_hashed_before_the_last_one_comes() -> None:
-    """Otherwise the user would wait for the hash of all of them at the end."""
+async def test_resumed_pieces_are_hashed_before_finalize() -> None:
+    """Otherwise the user would have to wait for all of them to be hashed at the end."""
     disk = SimDisk()
     shop = Shop(disk, PurePath("/home"))
     await (await stored(shop, pieces=4)).close(failed=False)
@@ -279,7 +279,7 @@ async def test_resumed_pieces_are_hashed_before_the_last_one_comes() -> None:
     await writer.close(failed=False)
 
 
-async def test_the_end_of_a_failed_download_does_no_harm_to_what_has_taken_its_place() -> None:
+async def test_closing_failed_writer_does_not_affect_newer_generation() -> None:
     shop = Shop(SimDisk(), PurePath("/home"))
     failed = await stored(shop)
     shop.store.remove(TASK, "deleted")
@@ -290,7 +290,7 @@ async def test_the_end_of_a_failed_download_does_no_harm_to_what_has_taken_its_p
     await later.close(failed=False)
 
 
-async def test_a_download_that_ends_before_it_is_durable_becomes_so() -> None:
+async def test_close_syncs_finalized_task() -> None:
     shop = Shop(SimDisk(), PurePath("/home"))
     writer = await stored(shop)
     await writer.finalize()
@@ -300,7 +300,7 @@ async def test_a_download_that_ends_before_it_is_durable_becomes_so() -> None:
 
 
 @pytest.mark.parametrize(("order", "read_back"), [((1, 0, 3, 2, 4), []), ((1, 0, 4, 3, 2), [3])])
-def test_an_early_piece_is_hashed_from_memory_and_more_of_them_are_read_back(
+def test_hasher_rereads_pieces_that_overflow_reorder_buffer(
     monkeypatch: pytest.MonkeyPatch, order: tuple[int, ...], read_back: list[int]
 ) -> None:
     monkeypatch.setattr(writer_module, "_REORDER_BUFFER_BYTES", PIECE)

@@ -27,7 +27,7 @@ from tests.transfer.samples import Shop, put_out
 
 
 class OutputFile:
-    """An output of a single file."""
+    """A `StagedOutput` that holds a single file."""
 
     def __init__(self, shop: Shop, name: str, options: OutputOptions) -> None:
         target = shop.root / name
@@ -64,7 +64,7 @@ def names(shop: Shop) -> list[str]:
     return [name for name in shop.disk.list_dir(shop.root) if name != "store"]
 
 
-def test_nothing_stands_at_the_target_before_the_commit(shop: Shop) -> None:
+def test_target_does_not_exist_before_commit(shop: Shop) -> None:
     out = output(shop)
     out.write(2, b"cd")
     assert names(shop) == [".gossipcache-1234.part"], "a hidden folder"
@@ -77,7 +77,7 @@ def test_nothing_stands_at_the_target_before_the_commit(shop: Shop) -> None:
     assert stamp.mode == 0o640
 
 
-def test_an_output_with_sync_outlives_a_power_loss() -> None:
+def test_synced_output_survives_power_loss() -> None:
     disk = SimDisk()
     disk.make_dirs(PurePath("/home"))
     disk.sync_dir(PurePath("/"))
@@ -88,7 +88,7 @@ def test_an_output_with_sync_outlives_a_power_loss() -> None:
     assert left.read(left.root / "out") == b"abcd"
 
 
-def test_an_output_whose_name_does_not_become_durable_is_taken_back(
+def test_commit_rolls_back_when_directory_sync_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk = SimDisk()
@@ -108,14 +108,14 @@ def test_an_output_whose_name_does_not_become_durable_is_taken_back(
     assert names(shop) == []
 
 
-def test_an_aborted_output_leaves_nothing(shop: Shop) -> None:
+def test_abort_leaves_no_files(shop: Shop) -> None:
     out = output(shop)
     out.write(0, b"ab")
     out.abort()
     assert names(shop) == []
 
 
-def test_what_stands_there_is_replaced_only_if_asked(shop: Shop) -> None:
+def test_existing_file_is_replaced_only_with_overwrite(shop: Shop) -> None:
     shop.write_source("out", b"old")
     with pytest.raises(Conflict):
         output(shop)
@@ -128,8 +128,8 @@ def test_what_stands_there_is_replaced_only_if_asked(shop: Shop) -> None:
     assert names(shop) == ["out"]
 
 
-def test_a_replaced_file_goes_also_on_btrfs(os_shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    """There a descriptor lists only what was in the folder when it was opened."""
+def test_replaced_file_is_removed_on_btrfs(os_shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On Btrfs, a directory descriptor lists only the entries that existed when it was opened."""
     listed: dict[int, list[str]] = {}
     os_open, listdir = os.open, os.listdir
 
@@ -146,7 +146,7 @@ def test_a_replaced_file_goes_also_on_btrfs(os_shop: Shop, monkeypatch: pytest.M
     assert names(os_shop) == ["out"]
 
 
-def test_what_comes_there_meanwhile_is_not_replaced(shop: Shop) -> None:
+def test_file_created_before_commit_is_not_replaced(shop: Shop) -> None:
     out = output(shop)
     shop.write_source("out", b"theirs")
     with pytest.raises(Conflict):
@@ -155,13 +155,15 @@ def test_what_comes_there_meanwhile_is_not_replaced(shop: Shop) -> None:
     assert names(shop) == ["out"]
 
 
-def test_a_race_for_the_target_has_one_winner(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_created_just_before_rename_is_not_replaced(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with closing(shop.disk.open_dir(shop.root)) as opened:
         kind = type(opened)
     rename = kind.rename
 
     def racing(folder: Any, name: str, other: Any, new: str, mode: RenameMode) -> None:
-        """Somebody else puts a file there between the last look and the rename."""
+        """Create the target between the last existence check and the rename."""
         if new == "out":
             with closing(shop.disk.open(shop.root / "out", "create")) as file:
                 file.write_at(0, b"theirs")
@@ -175,7 +177,7 @@ def test_a_race_for_the_target_has_one_winner(shop: Shop, monkeypatch: pytest.Mo
     assert names(shop) == ["out"]
 
 
-def test_a_folder_that_comes_there_at_the_last_moment_stays(
+def test_directory_created_just_before_rename_is_not_replaced(
     os_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     target, rename = Path(os_shop.write_source("out", b"old")), OsDirHandle.rename
@@ -198,7 +200,7 @@ def test_a_folder_that_comes_there_at_the_last_moment_stays(
 
 
 @pytest.mark.parametrize("is_new", [False, True])
-def test_what_others_write_over_an_output_stays_when_the_output_is_taken_back(
+def test_rollback_preserves_file_written_by_other_process(
     os_shop: Shop, monkeypatch: pytest.MonkeyPatch, is_new: bool
 ) -> None:
     first, rename = Path(os_shop.root) / "first", OsDirHandle.rename
@@ -226,8 +228,8 @@ def test_what_others_write_over_an_output_stays_when_the_output_is_taken_back(
     assert names(os_shop) == (["first"] if is_new else ["first", "second"])
 
 
-def test_files_in_many_folders_are_replaced_at_once(os_shop: Shop) -> None:
-    """More folders than are open at a time."""
+def test_commit_replaces_files_in_many_directories(os_shop: Shop) -> None:
+    """There are more directories than the output keeps open at a time."""
     paths = [("top",), *((f"{number}", "deep", "file") for number in range(50))]
     for path in paths:
         os_shop.write_source("/".join(path), b"old")
@@ -242,10 +244,8 @@ def test_files_in_many_folders_are_replaced_at_once(os_shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("when", ["write", "commit"])
-def test_a_link_in_place_of_the_hidden_folder_leads_nothing_astray(
-    os_shop: Shop, when: str
-) -> None:
-    """Another user who may write to the folder can do this at any time."""
+def test_symlink_swapped_for_staging_directory_is_not_followed(os_shop: Shop, when: str) -> None:
+    """Any user with write access to the parent directory can do this."""
     root = Path(os_shop.root)
     (root / "private").mkdir(mode=0o700)
     (root / "private" / "staged-0").write_bytes(b"secret")
@@ -265,10 +265,10 @@ def test_a_link_in_place_of_the_hidden_folder_leads_nothing_astray(
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives a folder to another user")
-def test_a_folder_of_another_user_with_the_number_of_the_hidden_one_is_not_used(
+def test_staging_directory_with_same_inode_but_other_owner_is_rejected(
     os_shop: Shop,
 ) -> None:
-    """File systems give the inode number of a removed folder to the next new one."""
+    """File systems reuse the inode number of a removed directory for the next new one."""
     root = Path(os_shop.root)
     folders = [f"folder-{number}" for number in range(40)]
     for name in folders:
@@ -282,7 +282,7 @@ def test_a_folder_of_another_user_with_the_number_of_the_hidden_one_is_not_used(
 
 
 @pytest.mark.parametrize(("depth", "umask"), [(300, 0o022), (5, 0o777)])
-def test_nothing_stays_of_a_tree_whatever_its_depth_and_modes(
+def test_close_removes_staged_tree_of_any_depth_and_mode(
     os_shop: Shop, depth: int, umask: int
 ) -> None:
     options = OutputOptions(umask=umask)
@@ -296,11 +296,11 @@ def test_nothing_stays_of_a_tree_whatever_its_depth_and_modes(
 
 
 @pytest.mark.parametrize("sync", [False, True])
-def test_a_folder_that_may_be_written_but_not_listed_will_do(
+def test_output_works_in_write_only_directory(
     os_shop: Shop, sync: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def opened(path: PurePath | str, flags: int, folder: int | None = None) -> int:
-        is_box = str(path).endswith("drop box")  # Root may list it all the same.
+        is_box = str(path).endswith("drop box")  # Root ignores the mode, so simulate it.
         return os.open(path, flags | (os.O_PATH if is_box else 0), dir_fd=folder)
 
     monkeypatch.setattr("gossipcache.system.disk._open_dir_fd", opened)
@@ -314,7 +314,7 @@ def test_a_folder_that_may_be_written_but_not_listed_will_do(
     assert os.listdir(folder) == ["out"]
 
 
-def test_an_output_has_the_group_and_the_acl_of_other_new_files(os_shop: Shop) -> None:
+def test_output_inherits_group_and_default_acl(os_shop: Shop) -> None:
     folder = Path(os_shop.root) / "shared"
     folder.mkdir()
     if os.geteuid() == 0:
@@ -337,7 +337,7 @@ def test_an_output_has_the_group_and_the_acl_of_other_new_files(os_shop: Shop) -
 
 
 @pytest.mark.parametrize("parts", [("out",), ("folder", "out")])
-def test_a_mounted_file_is_written_to(
+def test_bind_mounted_file_is_overwritten_in_place(
     os_shop: Shop, monkeypatch: pytest.MonkeyPatch, parts: tuple[str, ...]
 ) -> None:
     def busy(source: int, name: str, target: int, new: str, flags: int) -> None:
@@ -358,7 +358,7 @@ def test_a_mounted_file_is_written_to(
     assert names(os_shop) == [parts[0]]
 
 
-def test_a_mounted_file_stays_as_it_is_if_the_new_content_has_no_room() -> None:
+def test_overwrite_in_place_keeps_old_content_when_disk_is_full() -> None:
     disk = SimDisk()
     disk.put(PurePath("/mounted"), b"old")
     disk.put(PurePath("/new"), content_of(3 * 2**20))
@@ -373,7 +373,7 @@ def test_a_mounted_file_stays_as_it_is_if_the_new_content_has_no_room() -> None:
 
 
 @pytest.mark.parametrize("has_links", [True, False])
-def test_a_file_system_without_renameat2_works_too(
+def test_commit_works_without_renameat2(
     os_shop: Shop, monkeypatch: pytest.MonkeyPatch, has_links: bool
 ) -> None:
     def not_known(*_arguments: object, **_options: object) -> None:
@@ -392,7 +392,7 @@ def test_a_file_system_without_renameat2_works_too(
     assert names(os_shop) == ["out"]
 
 
-def test_a_later_export_removes_what_a_killed_process_left(os_shop: Shop) -> None:
+def test_export_removes_stale_staging_directories(os_shop: Shop) -> None:
     root = Path(os_shop.root)
     for name in ("busy", "new", "old", "theirs"):
         hidden = root / f".gossipcache-{name}.part"
@@ -400,9 +400,9 @@ def test_a_later_export_removes_what_a_killed_process_left(os_shop: Shop) -> Non
         (hidden / ("thesis" if name == "theirs" else "staged-0")).write_bytes(b"x")
         if name in ("old", "theirs"):
             os.utime(hidden / os.listdir(hidden)[0], (1, 1))
-        if name != "new":  # Since a day, `busy` writes a large file.
+        if name != "new":  # `busy` has been writing one large file for a day.
             os.utime(hidden, (1, 1))
-    for name in (".gossipcache-notes", "film.part"):  # folders of the user, empty for long
+    for name in (".gossipcache-notes", "film.part"):  # The user's own old, empty directories.
         (root / name).mkdir()
         os.utime(root / name, (1, 1))
     output(os_shop).commit()
@@ -411,7 +411,7 @@ def test_a_later_export_removes_what_a_killed_process_left(os_shop: Shop) -> Non
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives a folder to another user")
-def test_a_later_export_removes_nothing_of_another_user(os_shop: Shop) -> None:
+def test_export_keeps_stale_staging_directory_of_other_user(os_shop: Shop) -> None:
     hidden = Path(os_shop.root) / ".gossipcache-old.part"
     hidden.mkdir()
     os.utime(hidden, (1, 1))
@@ -420,7 +420,7 @@ def test_a_later_export_removes_nothing_of_another_user(os_shop: Shop) -> None:
     assert names(os_shop) == [".gossipcache-old.part", "out"]
 
 
-def test_a_large_folder_is_seldom_looked_through(
+def test_large_directory_is_rarely_scanned_for_stale_staging(
     os_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listed: list[OsDirHandle] = []
@@ -429,7 +429,8 @@ def test_a_large_folder_is_seldom_looked_through(
         listed.append(folder)
         return []
 
-    # As if the folder was large. An empty one takes 4 KiB on ext4, and next to nothing on Btrfs.
+    # Make the directory count as large. An empty one has a size of 4 KiB on ext4 and almost zero on
+    # Btrfs.
     size = Path(os_shop.root).stat().st_size
     monkeypatch.setattr(output_module, "_ALWAYS_SCAN_DIR_BYTES", max(1, size // 40))
     monkeypatch.setattr(OsDirHandle, "list_names", note)
@@ -441,7 +442,7 @@ def test_a_large_folder_is_seldom_looked_through(
     assert 0 < len(listed) < 20
 
 
-def test_a_folder_and_a_device_are_never_replaced_by_a_file(os_shop: Shop) -> None:
+def test_file_never_replaces_directory_or_special_file(os_shop: Shop) -> None:
     root = Path(os_shop.root)
     (root / "folder").mkdir()
     (root / "link").symlink_to("folder")
@@ -457,7 +458,7 @@ def test_a_folder_and_a_device_are_never_replaced_by_a_file(os_shop: Shop) -> No
     assert names(os_shop) == ["folder", "link", "pipe"]
 
 
-def test_a_symbolic_link_at_the_target_is_replaced_not_followed(os_shop: Shop) -> None:
+def test_symlink_at_target_is_replaced_not_followed(os_shop: Shop) -> None:
     root = Path(os_shop.root)
     (root / "precious").write_bytes(b"precious")
     (root / "out").symlink_to("precious")
@@ -469,7 +470,7 @@ def test_a_symbolic_link_at_the_target_is_replaced_not_followed(os_shop: Shop) -
 
 
 @pytest.mark.parametrize("size", [0, 1, PIECE, 2 * 2**20 + 1])
-def test_a_complete_task_is_exported_from_here(shop: Shop, size: int) -> None:
+def test_complete_task_is_exported_from_local_store(shop: Shop, size: int) -> None:
     content, target = content_of(size), shop.root / "out"
     shop.keep(content)
     put_out(shop, target)
@@ -480,7 +481,7 @@ def test_a_complete_task_is_exported_from_here(shop: Shop, size: int) -> None:
     assert names(shop) == ["out"]
 
 
-def test_a_rotten_piece_is_not_exported(shop: Shop) -> None:
+def test_corrupt_piece_fails_export(shop: Shop) -> None:
     shop.keep(content_of(3 * PIECE))
     with closing(shop.disk.open(shop.store.data_path(TASK), "write")) as file:
         file.write_at(PIECE, b"rot")
@@ -492,7 +493,7 @@ def test_a_rotten_piece_is_not_exported(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("end", [b"end", b""], ids=["data", "hole"])
-def test_holes_stay_holes(os_shop: Shop, end: bytes) -> None:
+def test_export_preserves_holes(os_shop: Shop, end: bytes) -> None:
     source, target = Path(os_shop.root) / "source", Path(os_shop.root) / "out"
     with source.open("wb") as file:
         file.write(b"begin")
@@ -505,7 +506,7 @@ def test_holes_stay_holes(os_shop: Shop, end: bytes) -> None:
     assert target.stat().st_blocks * 512 < 2**20
 
 
-def test_an_export_by_link_shares_one_read_only_file(os_shop: Shop) -> None:
+def test_link_export_shares_read_only_inode_with_store(os_shop: Shop) -> None:
     content = content_of(2 * PIECE)
     os_shop.keep(content)
     target = Path(os_shop.root) / "out"
@@ -528,7 +529,7 @@ def test_an_export_by_link_shares_one_read_only_file(os_shop: Shop) -> None:
     assert os_shop.store.verify(TASK) == (0,)
 
 
-def test_an_export_by_link_to_another_file_system_is_a_copy() -> None:
+def test_link_export_falls_back_to_copy_across_file_systems() -> None:
     disk = SimDisk()
     shop = Shop(disk, PurePath("/home"))
     shop.keep(content_of(2 * PIECE))
@@ -537,17 +538,17 @@ def test_an_export_by_link_to_another_file_system_is_a_copy() -> None:
     assert shop.read(shop.root / "out") == content_of(2 * PIECE)
 
 
-def test_a_link_is_open_to_nobody_whom_the_umask_forbids(os_shop: Shop) -> None:
+def test_link_export_respects_umask(os_shop: Shop) -> None:
     os_shop.keep(content_of(2 * PIECE))
     root = Path(os_shop.root)
     for name in ("private", "private too"):
         put_out(os_shop, root / name, umask=0o077, link=True)
         assert stat.S_IMODE((root / name).stat().st_mode) == 0o400
-    with pytest.raises(PermissionError):  # The node then gives the file for a copy.
+    with pytest.raises(PermissionError):  # The node then falls back to a copy.
         os_shop.share(TASK, 0o022)
 
 
-def test_a_link_to_a_file_of_the_user_leaves_its_mode_alone(os_shop: Shop) -> None:
+def test_link_export_keeps_mode_of_linked_source(os_shop: Shop) -> None:
     source, target = Path(os_shop.root) / "source", Path(os_shop.root) / "out"
     source.write_bytes(content_of(2 * PIECE))
     source.chmod(0o644)

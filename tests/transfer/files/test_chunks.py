@@ -1,4 +1,4 @@
-"""What is written of a chunk that may hold zeros."""
+"""Tests for sparse writes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ZEROS, DATA, LATE = bytes(MIB), b"\1" * MIB, bytes(MIB - 1) + b"\1"
         ([ZEROS, b"\0\1"], [(MIB, 2)]),
     ],
 )
-def test_whole_mebibytes_of_zeros_are_left_out(
+def test_write_sparse_skips_megabyte_blocks_of_zeros(
     parts: list[bytes], written: list[tuple[int, int]]
 ) -> None:
     chunk, found = b"".join(parts), []
@@ -33,7 +33,7 @@ def test_whole_mebibytes_of_zeros_are_left_out(
     assert found == written
 
 
-def test_only_the_room_of_the_zeros_is_given_back() -> None:
+def test_write_sparse_punches_holes_only_for_zeros() -> None:
     punched: list[tuple[int, int]] = []
 
     def punch(offset: int, count: int) -> bool:

@@ -23,7 +23,7 @@ from tests.transfer.samples import Shop, ingest
 
 @pytest.mark.parametrize("size", [0, 1, PIECE, 2 * PIECE + 1, 3 * 2**20 + 5])
 @pytest.mark.parametrize("want_sha256", [False, True])
-def test_a_file_is_copied_and_hashed(shop: Shop, size: int, want_sha256: bool) -> None:
+def test_ingest_copies_and_hashes_file(shop: Shop, size: int, want_sha256: bool) -> None:
     content = content_of(size)
     path = shop.write_source("a file", content)
     staging = shop.store.stage()
@@ -43,7 +43,7 @@ def test_a_file_is_copied_and_hashed(shop: Shop, size: int, want_sha256: bool) -
 
 
 @pytest.mark.parametrize("want_sha256", [False, True])
-def test_a_large_file_is_read_by_several_threads(os_shop: Shop, want_sha256: bool) -> None:
+def test_threaded_ingest_copies_and_hashes_large_file(os_shop: Shop, want_sha256: bool) -> None:
     content = content_of(MIN_THREADED_BYTES + 12_345)
     path = os_shop.write_source("large", content)
     staging = os_shop.store.stage()
@@ -61,7 +61,7 @@ def test_a_large_file_is_read_by_several_threads(os_shop: Shop, want_sha256: boo
     assert ingested.digest.partition(":")[2] == whole.hexdigest()
 
 
-def test_a_stream_gives_what_a_file_gives(shop: Shop) -> None:
+def test_stream_and_file_ingest_produce_same_digests(shop: Shop) -> None:
     content = content_of(5 * PIECE + 3)
     stream = StreamIngester(shop.disk, shop.store.stage(), want_sha256=True, piece_size=PIECE)
     with closing(stream):
@@ -74,8 +74,8 @@ def test_a_stream_gives_what_a_file_gives(shop: Shop) -> None:
     assert streamed.tree.root == read.tree.root
 
 
-def test_a_stream_may_end_with_zeros(shop: Shop) -> None:
-    """They are not written."""
+def test_stream_keeps_trailing_zeros(shop: Shop) -> None:
+    """Zeros are skipped when writing, so the file must be extended to its full size."""
     staging = shop.store.stage()
     with closing(StreamIngester(shop.disk, staging, want_sha256=True, piece_size=PIECE)) as stream:
         for part in (b"x", bytes(5)):
@@ -84,7 +84,7 @@ def test_a_stream_may_end_with_zeros(shop: Shop) -> None:
     assert shop.read(staging.data) == b"x" + bytes(5)
 
 
-def test_a_disk_that_is_full_at_the_end_of_a_large_file_ends_the_import(
+def test_threaded_ingest_fails_when_disk_fills_on_last_write(
     os_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, write_at = os_shop.write_source("l", b"x" * (MIN_THREADED_BYTES + 1)), OsFile.write_at
@@ -95,7 +95,7 @@ def test_a_disk_that_is_full_at_the_end_of_a_large_file_ends_the_import(
         write_at(file, offset, data)
 
     monkeypatch.setattr(OsFile, "write_at", write)
-    monkeypatch.setattr(OsDisk, "clone", lambda *_: False)  # as XFS and Btrfs can
+    monkeypatch.setattr(OsDisk, "clone", lambda *_: False)  # XFS and Btrfs would clone the file.
     with pytest.raises(NoSpace):
         ingest(
             os_shop.disk,
@@ -106,7 +106,7 @@ def test_a_disk_that_is_full_at_the_end_of_a_large_file_ends_the_import(
         )
 
 
-def test_a_stream_that_does_not_fit_is_refused(shop: Shop) -> None:
+def test_stream_over_quota_is_rejected(shop: Shop) -> None:
     shop.config = StoreConfig(quota_bytes=2500)
     shop.reopen()
     stream = StreamIngester(shop.disk, shop.store.stage(), want_sha256=False, piece_size=PIECE)
@@ -132,7 +132,7 @@ def cut(path: PurePath) -> None:
 
 @pytest.mark.parametrize("link", [False, True])
 @pytest.mark.parametrize("change", [write_more, rewrite, cut])
-def test_a_file_that_changes_while_it_is_read_is_refused(
+def test_ingest_fails_when_source_changes(
     os_shop: Shop, change: Callable[[PurePath], None], link: bool
 ) -> None:
     path = os_shop.write_source("file", content_of(LARGE_CHUNK_BYTES + 1))
@@ -148,7 +148,7 @@ def test_a_file_that_changes_while_it_is_read_is_refused(
         )
 
 
-def test_a_sparse_file_of_10_gib_takes_no_room(os_shop: Shop) -> None:
+def test_sparse_10_gib_file_stays_sparse(os_shop: Shop) -> None:
     path = Path(os_shop.root) / "sparse"
     with path.open("wb") as file:
         file.truncate(10 * 2**30)
@@ -166,7 +166,7 @@ def test_a_sparse_file_of_10_gib_takes_no_room(os_shop: Shop) -> None:
 
 
 class Reading:
-    """Ends an ingest after `limit` bytes."""
+    """A progress callback that aborts the ingest after `limit` bytes."""
 
     class Enough(Exception):
         pass
@@ -179,7 +179,7 @@ class Reading:
             raise self.Enough
 
 
-def test_a_linked_file_is_served_while_it_is_left_alone(shop: Shop) -> None:
+def test_unmodified_linked_file_is_served(shop: Shop) -> None:
     content = content_of(2 * PIECE)
     path = shop.write_source("file", content)
     shop.keep_linked(path)
@@ -189,7 +189,7 @@ def test_a_linked_file_is_served_while_it_is_left_alone(shop: Shop) -> None:
     assert shop.store.used_bytes == 0
 
 
-def test_an_edited_linked_file_is_never_served(shop: Shop) -> None:
+def test_modified_linked_file_is_not_served(shop: Shop) -> None:
     content = content_of(2 * PIECE)
     path = shop.write_source("file", content)
     shop.keep_linked(path)
@@ -200,7 +200,7 @@ def test_an_edited_linked_file_is_never_served(shop: Shop) -> None:
     assert not shop.store.require(TASK).complete
     assert shop.store.require(TASK).have.count == 0
 
-    # What is still good counts again, and the rest is mended without touching the user's file.
+    # Intact pieces are recovered, and the rest are repaired without touching the user's file.
     assert shop.store.verify(TASK) == (0,)
     signed = shop.store.require(TASK).signed
     shop.store.begin(signed, tree_of(content))
@@ -211,7 +211,7 @@ def test_an_edited_linked_file_is_never_served(shop: Shop) -> None:
     assert shop.store.require(TASK).linked is None
 
 
-def test_a_touched_but_unchanged_linked_file_counts_again_once_verified(os_shop: Shop) -> None:
+def test_touched_linked_file_is_served_again_after_verify(os_shop: Shop) -> None:
     path = os_shop.write_source("file", content_of(2 * PIECE))
     os_shop.keep_linked(path)
     os.utime(path)
@@ -222,7 +222,7 @@ def test_a_touched_but_unchanged_linked_file_counts_again_once_verified(os_shop:
     os_shop.store.open_data(os_shop.manifest()).close()
 
 
-def test_a_removed_source_leaves_the_linked_task_its_bytes(shop: Shop) -> None:
+def test_linked_task_survives_removal_of_source(shop: Shop) -> None:
     content = content_of(PIECE)
     path = shop.write_source("file", content)
     shop.keep_linked(path)
@@ -230,7 +230,7 @@ def test_a_removed_source_leaves_the_linked_task_its_bytes(shop: Shop) -> None:
     assert shop.content() == content
 
 
-def test_a_file_that_cannot_be_linked_is_copied() -> None:
+def test_ingest_falls_back_to_copy_when_link_fails() -> None:
     disk = SimDisk()
     shop = Shop(disk, PurePath("/home"))
     path = shop.write_source("file", b"x")
@@ -240,7 +240,7 @@ def test_a_file_that_cannot_be_linked_is_copied() -> None:
     assert ingested.linked is None
 
 
-def test_another_name_for_the_file_does_not_disturb_its_import(os_shop: Shop) -> None:
+def test_new_hard_link_to_source_does_not_fail_ingest(os_shop: Shop) -> None:
     path = Path(os_shop.write_source("file", content_of(3 * 2**20)))
     names = iter(range(10))
 
@@ -250,7 +250,7 @@ def test_another_name_for_the_file_does_not_disturb_its_import(os_shop: Shop) ->
     assert ingest(os_shop.disk, os_shop.store.stage(), path, piece_size=PIECE, progress=link).size
 
 
-def test_the_store_has_a_copy_of_its_own(shop: Shop) -> None:
+def test_stored_copy_is_independent_of_source(shop: Shop) -> None:
     path = shop.write_source("file", b"content")
     staging = shop.store.stage()
     ingested = ingest(shop.disk, staging, path, piece_size=PIECE)

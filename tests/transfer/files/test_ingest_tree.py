@@ -1,4 +1,4 @@
-"""Taking in a folder: the caller of an import reads it, and the node stores the stream."""
+"""Tests for importing a directory, which the client serializes and the node stores."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ PIECE = 1000
 
 @pytest.fixture
 def folder(os_shop: Shop, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder with files of several sizes, an executable one, an empty folder and a link. The
-    largest file is read in two steps."""
+    """Create a directory with files of several sizes, an empty subdirectory and a symlink.
+
+    One file is executable, and the largest spans two read chunks.
+    """
     monkeypatch.setattr(ingest_tree_module, "CHUNK_BYTES", 2 * PIECE)
     path = Path(os_shop.root) / "folder"
     (path / "sub" / "empty").mkdir(parents=True)
@@ -37,7 +39,7 @@ def folder(os_shop: Shop, monkeypatch: pytest.MonkeyPatch) -> Path:
 def take_in(
     shop: Shop, path: Path, *, follow_links: bool = False
 ) -> tuple[IngestResult, bytes, list[str]]:
-    """Also returns the stored content, and the paths that were left out."""
+    """Ingest a directory and return the result, the stored content and the skipped paths."""
     staging = shop.store.stage()
     ingested, skipped = ingest_tree(
         shop.disk, staging, path, piece_size=PIECE, follow_links=follow_links
@@ -46,7 +48,7 @@ def take_in(
 
 
 def names(ingested: IngestResult, data: bytes) -> list[str]:
-    """The paths in the listing at the head of `data`."""
+    """Return the paths in the listing at the start of `data`."""
     return [entry.path.decode() for entry in decode_listing(data[: ingested.listing_size]).entries]
 
 
@@ -56,7 +58,7 @@ def parts_of(shop: Shop, path: Path) -> Iterator[bytes]:
 
 
 @pytest.mark.parametrize("part_bytes", [1, 7, 1000, 10**6])
-def test_a_folder_may_come_in_parts_of_any_length(
+def test_tree_stream_accepts_chunks_of_any_size(
     os_shop: Shop, folder: Path, part_bytes: int
 ) -> None:
     staging = os_shop.store.stage()
@@ -71,7 +73,7 @@ def test_a_folder_may_come_in_parts_of_any_length(
     assert Path(staging.data).read_bytes() == data
 
 
-def test_the_home_of_a_node_is_skipped_with_its_keys(os_shop: Shop, folder: Path) -> None:
+def test_nested_node_home_is_skipped(os_shop: Shop, folder: Path) -> None:
     before, data, _ = take_in(os_shop, folder)
     home = folder / "sub" / "home"
     home.mkdir()
@@ -82,7 +84,7 @@ def test_the_home_of_a_node_is_skipped_with_its_keys(os_shop: Shop, folder: Path
     assert (after.digest, same) == (before.digest, data)
 
 
-def test_a_home_is_not_imported_by_its_name(os_shop: Shop, folder: Path) -> None:
+def test_importing_node_home_is_rejected(os_shop: Shop, folder: Path) -> None:
     (folder / "node.key").write_text("no node has a key without a lock")
     ingested, data, _ = take_in(os_shop, folder)
     assert "node.key" in names(ingested, data)
@@ -91,7 +93,7 @@ def test_a_home_is_not_imported_by_its_name(os_shop: Shop, folder: Path) -> None
         take_in(os_shop, folder)
 
 
-def test_a_folder_that_is_sent_in_part_or_with_more_is_refused(os_shop: Shop, folder: Path) -> None:
+def test_truncated_or_overlong_tree_stream_is_rejected(os_shop: Shop, folder: Path) -> None:
     sent = b"".join(parts_of(os_shop, folder))
     for wrong in (b"", sent[:5], sent[:50], sent[:-1], sent + b"x", b"\xff" * 100):
         stream = TreeStreamIngester(os_shop.disk, os_shop.store.stage(), piece_size=PIECE)
@@ -101,7 +103,7 @@ def test_a_folder_that_is_sent_in_part_or_with_more_is_refused(os_shop: Shop, fo
         stream.close()
 
 
-def test_sockets_and_pipes_are_skipped_and_named(os_shop: Shop, folder: Path) -> None:
+def test_sockets_and_fifos_are_skipped_and_reported(os_shop: Shop, folder: Path) -> None:
     before, data, _ = take_in(os_shop, folder)
     os.mkfifo(folder / "sub" / "empty" / "pipe")
     with socket.socket(socket.AF_UNIX) as one:
@@ -113,7 +115,7 @@ def test_sockets_and_pipes_are_skipped_and_named(os_shop: Shop, folder: Path) ->
     assert (after.digest, same) == (before.digest, data)
 
 
-def test_what_an_interrupted_export_has_left_is_skipped(os_shop: Shop, folder: Path) -> None:
+def test_leftover_staging_directory_is_skipped(os_shop: Shop, folder: Path) -> None:
     before, data, _ = take_in(os_shop, folder)
     output = StagedOutput(os_shop.disk, folder, OutputOptions(), token="interrupted")
     output.reserve([(("model",), "file")])
@@ -132,7 +134,7 @@ def test_what_an_interrupted_export_has_left_is_skipped(os_shop: Shop, folder: P
         ("sub/../../outside", "outside the directory"),
     ],
 )
-def test_a_link_that_leads_out_is_refused_with_the_flag_that_helps(
+def test_escaping_symlink_is_rejected_with_follow_links_hint(
     os_shop: Shop, folder: Path, target: str, cause: str
 ) -> None:
     (folder / "out").symlink_to(target)
@@ -141,7 +143,7 @@ def test_a_link_that_leads_out_is_refused_with_the_flag_that_helps(
     assert "--follow-links" in (refused.value.hint or "")
 
 
-def test_links_are_followed_if_asked(os_shop: Shop, folder: Path) -> None:
+def test_follow_links_imports_symlink_targets(os_shop: Shop, folder: Path) -> None:
     blobs = folder.with_name("blobs")
     (blobs / "deep").mkdir(parents=True)
     (blobs / "1").write_bytes(b"weights")
@@ -156,7 +158,7 @@ def test_links_are_followed_if_asked(os_shop: Shop, folder: Path) -> None:
     assert data[ingested.listing_size :] == b"moreweights"
 
 
-def test_links_that_lead_nowhere_or_in_a_circle_are_refused(os_shop: Shop, folder: Path) -> None:
+def test_dangling_and_cyclic_symlinks_are_rejected(os_shop: Shop, folder: Path) -> None:
     circle = "ancestor"
     for target, why in (("nothing", "does not exist"), ("..", circle), (".", circle)):
         (folder / "sub" / "bad").symlink_to(target)
@@ -165,7 +167,7 @@ def test_links_that_lead_nowhere_or_in_a_circle_are_refused(os_shop: Shop, folde
         (folder / "sub" / "bad").unlink()
 
 
-def test_a_file_that_changes_while_it_is_sent_ends_the_import(os_shop: Shop, folder: Path) -> None:
+def test_serialize_tree_fails_when_file_changes(os_shop: Shop, folder: Path) -> None:
     parts = parts_of(os_shop, folder)
     next(parts)
     (folder / "sub-d").write_bytes(b"other")
@@ -173,7 +175,7 @@ def test_a_file_that_changes_while_it_is_sent_ends_the_import(os_shop: Shop, fol
         list(parts)
 
 
-def test_a_change_is_noticed_before_the_rest_of_a_large_folder_is_sent(
+def test_serialize_tree_detects_change_before_sending_remaining_files(
     os_shop: Shop, folder: Path
 ) -> None:
     parts = parts_of(os_shop, folder)
@@ -184,18 +186,14 @@ def test_a_change_is_noticed_before_the_rest_of_a_large_folder_is_sent(
         next(parts)
 
 
-def test_another_name_for_a_file_does_not_disturb_the_import_of_its_folder(
-    os_shop: Shop, folder: Path
-) -> None:
+def test_new_hard_link_does_not_fail_directory_import(os_shop: Shop, folder: Path) -> None:
     parts = parts_of(os_shop, folder)
     next(parts)
     os.link(folder / "sub-d", folder.parent / "new")
     assert list(parts)
 
 
-def test_a_link_in_place_of_a_listed_folder_leads_to_no_other_file(
-    os_shop: Shop, folder: Path
-) -> None:
+def test_symlink_swapped_for_scanned_directory_leaks_no_data(os_shop: Shop, folder: Path) -> None:
     parts = parts_of(os_shop, folder)
     sent = next(parts)
     private = folder.with_name("private")

@@ -28,7 +28,7 @@ def a_file(path: bytes, size: int = 1) -> FileEntry:
     return FileEntry(path, size, False, ZERO)
 
 
-def test_a_listing_survives_the_wire() -> None:
+def test_listing_round_trip() -> None:
     entries: list[TreeEntry] = [
         a_file(b"b/\xff not unicode"),
         FileEntry(b"a", 0, True, ZERO),
@@ -52,7 +52,7 @@ paths = st.lists(names, min_size=1, max_size=3).map(b"/".join)
 
 @settings(max_examples=60)
 @given(st.sets(paths, max_size=6))
-def test_any_set_of_paths_is_a_tree_or_refused(chosen: set[bytes]) -> None:
+def test_paths_form_valid_listing_unless_they_conflict(chosen: set[bytes]) -> None:
     clashing = any(
         other.startswith(path + b"/") for path in chosen for other in chosen if other != path
     )
@@ -71,7 +71,7 @@ def test_any_set_of_paths_is_a_tree_or_refused(chosen: set[bytes]) -> None:
     [b"..", b"../x", b"a/../b", b"/etc/passwd", b"a//b", b"a/", b".", b"./a", b"a\0b", b"x" * 256],
 )
 @pytest.mark.parametrize("kind", [a_file, DirectoryEntry, lambda path: SymlinkEntry(path, b"x")])
-def test_a_path_that_is_not_plain_is_refused(path: bytes, kind: type[DirectoryEntry]) -> None:
+def test_non_normalized_path_is_rejected(path: bytes, kind: type[DirectoryEntry]) -> None:
     with pytest.raises(ProtocolError):
         decode_listing(encode(Listing(1, (kind(path),))))
 
@@ -79,13 +79,13 @@ def test_a_path_that_is_not_plain_is_refused(path: bytes, kind: type[DirectoryEn
 @pytest.mark.parametrize(
     "target", [b"/etc", b"..", b"../../x", b"x/../y", b"d/../../x", b"./../..", b"a\0"]
 )
-def test_a_link_that_may_lead_out_is_refused(target: bytes) -> None:
+def test_potentially_escaping_symlink_is_rejected(target: bytes) -> None:
     with pytest.raises(ProtocolError):
         decode_listing(encode(Listing(1, (SymlinkEntry(b"link", target),))))
 
 
 @pytest.mark.parametrize("depth", [1, 2, 3])
-def test_a_link_climbs_as_high_as_the_tree_and_no_higher(depth: int) -> None:
+def test_symlink_may_ascend_to_root_but_not_beyond(depth: int) -> None:
     path = b"folder/" * depth + b"link"
     build_listing([SymlinkEntry(path, b"../" * depth)])
     with pytest.raises(ProtocolError):
@@ -93,7 +93,7 @@ def test_a_link_climbs_as_high_as_the_tree_and_no_higher(depth: int) -> None:
 
 
 @pytest.mark.parametrize("target", [b"x", b"../x", b"..", b"../.", b"./x/y", b"../other/x"])
-def test_a_link_that_stays_inside_is_kept(target: bytes) -> None:
+def test_internal_symlink_is_accepted(target: bytes) -> None:
     listing = build_listing([SymlinkEntry(b"folder/link", target)])
     assert decode_listing(encode_listing(listing)) == listing
 
@@ -109,21 +109,21 @@ def test_a_link_that_stays_inside_is_kept(target: bytes) -> None:
         (a_file(b"a"), a_file(b"a/b/c")),
     ],
 )
-def test_entries_that_meet_or_are_out_of_order_are_refused(
+def test_conflicting_or_unsorted_entries_are_rejected(
     entries: tuple[TreeEntry, ...],
 ) -> None:
     with pytest.raises(ProtocolError):
         decode_listing(encode(Listing(1, entries)))
 
 
-def test_bytes_that_are_no_listing_are_refused() -> None:
+def test_malformed_listing_is_rejected() -> None:
     for garbage in (b"", b"\x00", b"\x82\x02\x80", b"\x82\x01\x81\x81\x05"):
         with pytest.raises(ProtocolError):
             decode_listing(garbage)
 
 
 @pytest.mark.parametrize("count", [0, 1, 23, 24, 255, 256, 1000, 1001, 2500])
-def test_any_number_of_entries_is_decoded(count: int) -> None:
+def test_listing_round_trip_for_any_entry_count(count: int) -> None:
     listing = build_listing(a_file(b"%05d" % number, number) for number in range(count))
     encoded = encode_listing(listing)
     assert decode_listing(encoded) == listing == decode(encoded, Listing, len(encoded))
@@ -133,13 +133,13 @@ def test_any_number_of_entries_is_decoded(count: int) -> None:
 
 
 @pytest.mark.parametrize("size", range(49))
-def test_a_listing_cut_off_is_refused(size: int) -> None:
+def test_truncated_listing_is_rejected(size: int) -> None:
     encoded = encode_listing(build_listing([a_file(b"a"), SymlinkEntry(b"b", b"a")]))
     with pytest.raises(ProtocolError):
         decode_listing(encoded[:size])
 
 
-def test_a_listing_cannot_unfold_to_many_times_its_size() -> None:
+def test_malicious_listing_cannot_amplify_memory_use() -> None:
     empty_arrays = b"\x80" * 2**20
     for hostile in (
         b"\x82\x01\x9a\x00\x10\x00\x00" + empty_arrays,
@@ -156,9 +156,7 @@ def test_a_listing_cannot_unfold_to_many_times_its_size() -> None:
 
 
 @pytest.mark.parametrize("limit", [3, 4])
-def test_a_short_listing_cannot_make_any_number_of_folders(
-    limit: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_implied_directory_count_is_limited(limit: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tree, "MAX_DIRECTORIES", limit)
     files = [a_file(path) for path in (b"a/b/1", b"a/b/2", b"a/c/1", b"a/c/d/3", b"e")]
     if limit == 4:
@@ -168,7 +166,7 @@ def test_a_short_listing_cannot_make_any_number_of_folders(
         build_listing(files)
 
 
-def test_a_listing_in_another_form_is_refused() -> None:
+def test_non_canonical_encoding_is_rejected() -> None:
     entry = b"\x82\x01\x41a"
     assert decode_listing(b"\x82\x01\x81" + entry)
     for wrong in (

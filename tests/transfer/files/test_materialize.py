@@ -1,4 +1,4 @@
-"""Folders in and out."""
+"""Tests for exporting directories, to disk and as tar archives."""
 
 from __future__ import annotations
 
@@ -74,7 +74,9 @@ def tree_path(os_shop: Shop) -> Path:
     return path
 
 
-def test_a_tree_comes_back_as_it_was(os_shop: Shop, tree_path: Path) -> None:
+def test_directory_round_trip_preserves_content_modes_and_symlinks(
+    os_shop: Shop, tree_path: Path
+) -> None:
     task_id, ingested = keep_tree(os_shop, tree_path)
     content = os_shop.content(task_id)
     assert ingested.tree.digests == tree_of(content).digests
@@ -91,8 +93,10 @@ def test_a_tree_comes_back_as_it_was(os_shop: Shop, tree_path: Path) -> None:
         check_whole(file, os_shop.store.require(task_id).signed.manifest)
 
 
-def test_a_large_folder_needs_its_room_once(os_shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the store is full, the content comes in a file beside the output."""
+def test_export_frees_temporary_content_as_it_copies(
+    os_shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """When the store is full, the content is downloaded to a temporary file next to the output."""
     monkeypatch.setattr(materialize, "COPY_STEP_BYTES", 2**16)
     path = Path(os_shop.root) / "folder"
     path.mkdir()
@@ -108,9 +112,7 @@ def test_a_large_folder_needs_its_room_once(os_shop: Shop, monkeypatch: pytest.M
     assert os.stat(data).st_blocks * 512 < 2**18
 
 
-def test_a_publisher_whose_listing_names_false_digests_is_found_out(
-    os_shop: Shop, tree_path: Path
-) -> None:
+def test_listing_with_wrong_file_digest_is_detected(os_shop: Shop, tree_path: Path) -> None:
     task_id, ingested = keep_tree(os_shop, tree_path)
     content = bytearray(os_shop.content(task_id))
     content[-1] ^= 1
@@ -122,7 +124,7 @@ def test_a_publisher_whose_listing_names_false_digests_is_found_out(
         os_shop.store.finish(lie.task_id, check_digest=True)
 
 
-def test_the_digest_is_that_of_the_tree_alone(os_shop: Shop, tree_path: Path) -> None:
+def test_tree_digest_ignores_mtimes_location_and_piece_size(os_shop: Shop, tree_path: Path) -> None:
     first, _ = ingest_tree(os_shop.disk, os_shop.store.stage(), tree_path, piece_size=PIECE)
     os.utime(tree_path / "sub" / "nothing", (1, 1))
     moved = tree_path.rename(tree_path.with_name("elsewhere"))
@@ -135,7 +137,7 @@ def test_the_digest_is_that_of_the_tree_alone(os_shop: Shop, tree_path: Path) ->
 
 
 @pytest.mark.parametrize("piece_size", [1, 10, 1000, 10**6])
-def test_pieces_are_right_whatever_the_listing_overlaps(
+def test_piece_digests_are_correct_for_any_listing_alignment(
     os_shop: Shop, tree_path: Path, piece_size: int
 ) -> None:
     staging = os_shop.store.stage()
@@ -144,7 +146,7 @@ def test_pieces_are_right_whatever_the_listing_overlaps(
     assert ingested.tree.digests == tree_of(content, piece_size).digests
 
 
-def test_an_empty_folder_is_a_tree_too(os_shop: Shop) -> None:
+def test_empty_directory_round_trip(os_shop: Shop) -> None:
     path = Path(os_shop.root) / "empty"
     path.mkdir()
     keep_tree(os_shop, path)
@@ -153,9 +155,7 @@ def test_an_empty_folder_is_a_tree_too(os_shop: Shop) -> None:
     assert list(target.iterdir()) == []
 
 
-def test_a_tree_goes_into_a_folder_and_leaves_all_else_there(
-    os_shop: Shop, tree_path: Path
-) -> None:
+def test_export_merges_into_existing_directory(os_shop: Shop, tree_path: Path) -> None:
     keep_tree(os_shop, tree_path)
     target = Path(os_shop.root) / "out"
     (target / "sub" / "own").mkdir(parents=True)
@@ -170,7 +170,7 @@ def test_a_tree_goes_into_a_folder_and_leaves_all_else_there(
     assert sorted(os.listdir(os_shop.root)) == ["a tree", "out", "store"]
 
 
-def test_files_in_the_way_are_all_named_and_replaced_only_on_demand(
+def test_conflicting_files_are_listed_and_replaced_only_with_overwrite(
     os_shop: Shop, tree_path: Path
 ) -> None:
     keep_tree(os_shop, tree_path)
@@ -189,7 +189,7 @@ def test_files_in_the_way_are_all_named_and_replaced_only_on_demand(
 
 
 @pytest.mark.parametrize("in_the_way", ["file", "folder", "link to a folder", "pipe"])
-def test_a_folder_and_a_file_never_replace_each_other(
+def test_overwrite_rejects_file_type_mismatch(
     os_shop: Shop, tree_path: Path, in_the_way: str
 ) -> None:
     keep_tree(os_shop, tree_path)
@@ -214,7 +214,7 @@ def test_a_folder_and_a_file_never_replace_each_other(
     assert os.listdir(other) == []
 
 
-def test_a_link_that_the_user_names_leads_to_the_folder(os_shop: Shop, tree_path: Path) -> None:
+def test_export_follows_symlink_given_as_target(os_shop: Shop, tree_path: Path) -> None:
     keep_tree(os_shop, tree_path)
     target = Path(os_shop.root) / "out"
     target.mkdir()
@@ -223,9 +223,7 @@ def test_a_link_that_the_user_names_leads_to_the_folder(os_shop: Shop, tree_path
     assert seen(target) == seen(tree_path)
 
 
-def test_what_comes_there_during_the_export_stays_and_the_rest_is_taken_back(
-    os_shop: Shop, tree_path: Path
-) -> None:
+def test_concurrent_conflict_rolls_back_export(os_shop: Shop, tree_path: Path) -> None:
     keep_tree(os_shop, tree_path)
     target = Path(os_shop.root) / "out"
     (target / "sub").mkdir(parents=True)
@@ -241,9 +239,7 @@ def test_what_comes_there_during_the_export_stays_and_the_rest_is_taken_back(
     assert sorted(os.listdir(target)) == ["a file with spaces", "sub"]
 
 
-def test_replaced_files_come_back_if_a_later_one_cannot_be_replaced(
-    os_shop: Shop, tree_path: Path
-) -> None:
+def test_rollback_restores_replaced_files(os_shop: Shop, tree_path: Path) -> None:
     keep_tree(os_shop, tree_path)
     target = Path(os_shop.root) / "out"
     (target / "sub").mkdir(parents=True)
@@ -262,8 +258,8 @@ def test_replaced_files_come_back_if_a_later_one_cannot_be_replaced(
     assert seen(target) == left | {first.name: ("file", b"mine", False)}
 
 
-def test_a_link_in_place_of_a_folder_leads_nothing_astray(os_shop: Shop, tree_path: Path) -> None:
-    """Another user who may write to the folder can do this at any time."""
+def test_symlink_swapped_for_directory_is_not_followed(os_shop: Shop, tree_path: Path) -> None:
+    """Any user with write access to the target directory can do this."""
     keep_tree(os_shop, tree_path)
     target, private = Path(os_shop.root) / "out", Path(os_shop.root) / "private"
     (target / "sub").mkdir(parents=True)
@@ -280,7 +276,7 @@ def test_a_link_in_place_of_a_folder_leads_nothing_astray(os_shop: Shop, tree_pa
     assert os.listdir(private) == []
 
 
-def test_two_exports_may_make_the_same_folder(os_shop: Shop, tree_path: Path) -> None:
+def test_concurrent_exports_can_create_same_directory(os_shop: Shop, tree_path: Path) -> None:
     keep_tree(os_shop, tree_path)
     target = Path(os_shop.root) / "out"
     target.mkdir()
@@ -293,7 +289,7 @@ def test_two_exports_may_make_the_same_folder(os_shop: Shop, tree_path: Path) ->
     assert seen(target) == seen(tree_path) | {"sub/theirs": ("file", b"theirs", False)}
 
 
-def test_a_rotten_tree_is_not_put_out(os_shop: Shop, tree_path: Path) -> None:
+def test_corrupt_directory_is_not_exported(os_shop: Shop, tree_path: Path) -> None:
     task_id, ingested = keep_tree(os_shop, tree_path)
     target = Path(os_shop.root) / "out"
     for offset in (ingested.size - 1, 3):
@@ -304,9 +300,7 @@ def test_a_rotten_tree_is_not_put_out(os_shop: Shop, tree_path: Path) -> None:
     assert sorted(os.listdir(os_shop.root)) == ["a tree", "store"]
 
 
-def test_a_tar_is_the_same_everywhere_and_unpacks_to_the_tree(
-    os_shop: Shop, tree_path: Path
-) -> None:
+def test_tar_is_reproducible_and_extracts_to_same_tree(os_shop: Shop, tree_path: Path) -> None:
     deep = tree_path / ("long name " * 12) / ("longer name " * 12)
     deep.mkdir(parents=True)
     (deep / "file").write_bytes(b"deep")
@@ -329,21 +323,21 @@ def test_a_tar_is_the_same_everywhere_and_unpacks_to_the_tree(
     target = Path(os_shop.root) / "unpacked"
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         assert all(member.mtime == 0 and member.uid == 0 for member in tar)
-        # Python 3.11 knows the filter from its fourth release on.
+        # Extraction filters were added in Python 3.11.4.
         safe: Any = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}
         tar.extractall(target, **safe)
     assert seen(target) == seen(tree_path)
 
 
 @pytest.mark.parametrize(("file_bytes", "tar_bytes"), [(8704, 10240), (8705, 20480)])
-def test_a_tar_ends_with_two_empty_blocks_in_a_whole_record(
+def test_tar_ends_with_two_zero_blocks_padded_to_record_size(
     file_bytes: int, tar_bytes: int
 ) -> None:
     entry = FileEntry(b"file", file_bytes, executable=False, digest=bytes(32))
     assert VirtualTar(build_listing([entry]), listing_size=0).size == tar_bytes
 
 
-def test_a_file_is_found_by_its_path_and_through_links() -> None:
+def test_find_file_resolves_paths_and_symlinks() -> None:
     file = FileEntry(b"data/v1/part", 7, executable=False, digest=bytes(32))
     links = {b"latest": b"data/v1", b"one": b"latest/part", b"loop": b"pool", b"pool": b"loop"}
     entries: list[TreeEntry] = [file, DirectoryEntry(b"empty")]

@@ -70,7 +70,7 @@ def parent(nursery: trio.Nursery) -> SwarmNode:
 async def serving(
     parent: SwarmNode, wire: Wire | None = None, *, child: NodeId = CHILD
 ) -> AsyncIterator[FakeChannel]:
-    """A channel that `parent` serves; the child's end."""
+    """Open a channel to `parent` and yield the child's end."""
     child_end, parent_end = channel_pair(child, parent.node_id, wire)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(parent.server.serve, parent_end)
@@ -92,7 +92,7 @@ async def opened(channel: FakeChannel, *, follow: bool = False) -> Any:
 
 
 async def piece_from(channel: FakeChannel) -> list[PieceQueued]:
-    """Receives until a piece is there; what was said of the line before it."""
+    """Wait for a piece and return the queue notices that preceded it."""
     said: list[PieceQueued] = []
     while isinstance(message := await channel.receive(), PieceQueued):
         said.append(message)
@@ -101,7 +101,7 @@ async def piece_from(channel: FakeChannel) -> list[PieceQueued]:
 
 
 async def is_cut_off(channel: FakeChannel) -> bool:
-    """Whether the parent ended the channel, after whatever it had still to say."""
+    """Drain the channel and return True once the parent has closed it."""
     with trio.fail_after(1000):
         try:
             while True:
@@ -110,7 +110,7 @@ async def is_cut_off(channel: FakeChannel) -> bool:
             return True
 
 
-async def test_serves_the_pieces_asked_for_in_order(parent: SwarmNode) -> None:
+async def test_server_sends_pieces_in_request_order(parent: SwarmNode) -> None:
     parent.shop.keep(CONTENT)
     async with serving(parent) as channel:
         assert await opened(channel) == OpenTaskResponse(complete=True)
@@ -125,7 +125,7 @@ async def test_serves_the_pieces_asked_for_in_order(parent: SwarmNode) -> None:
     assert parent.metrics.value("piece_sent_bytes") == PIECE + 1
 
 
-async def test_serves_the_pages_of_the_digest_tree(parent: SwarmNode) -> None:
+async def test_server_sends_digest_pages(parent: SwarmNode) -> None:
     parent.shop.keep(CONTENT)
     async with serving(parent) as channel:
         await opened(channel)
@@ -134,7 +134,7 @@ async def test_serves_the_pages_of_the_digest_tree(parent: SwarmNode) -> None:
         assert await channel.receive() == DigestPageResponse(level=0, index=0, data=page)
 
 
-async def test_a_child_may_ask_for_sixteen_pages_at_once(
+async def test_server_allows_sixteen_outstanding_digest_pages(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     tree = DigestTree(bytes(MAX_PAGES_PER_REQUEST * MAX_PAGE_BYTES))
@@ -155,7 +155,7 @@ async def test_a_child_may_ask_for_sixteen_pages_at_once(
     assert parent.metrics.value("piece_protocol_errors") == 1
 
 
-async def test_refuses_a_task_it_has_not_got_and_another_manifest_of_one_it_has(
+async def test_server_refuses_unknown_task_or_manifest(
     parent: SwarmNode,
 ) -> None:
     async with serving(parent) as channel:
@@ -168,7 +168,7 @@ async def test_refuses_a_task_it_has_not_got_and_another_manifest_of_one_it_has(
     assert parent.metrics.value("piece_tasks_refused") == 2
 
 
-async def test_a_partial_holder_tells_and_serves_what_it_gets_at_once(
+async def test_partial_holder_announces_and_serves_new_pieces_immediately(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
@@ -190,7 +190,7 @@ async def test_a_partial_holder_tells_and_serves_what_it_gets_at_once(
         assert await channel.receive() == PieceRefused(request_id=2)
 
 
-async def test_a_child_that_waits_for_nothing_hears_of_each_piece_at_once(
+async def test_idle_child_is_notified_of_each_piece_immediately(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
@@ -208,13 +208,13 @@ async def test_a_child_that_waits_for_nothing_hears_of_each_piece_at_once(
         assert trio.current_time() == started
 
 
-async def test_a_child_that_waits_for_a_piece_hears_of_several_others_together(
+async def test_have_messages_are_batched_while_request_is_pending(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
     arrivals = parent.downloader.live_pieces
     arrivals.register(TASK, parent.store.require(TASK).have)
-    parent.limits.slots.capacity = 0  # so the request stays open
+    parent.limits.slots.capacity = 0  # Keeps the request pending.
     async with serving(parent) as channel:
         await opened(channel, follow=True)
         await channel.send(request(1, 0))
@@ -228,7 +228,7 @@ async def test_a_child_that_waits_for_a_piece_hears_of_several_others_together(
         assert heard == [1 << 3, 0b1110000]
 
 
-async def test_a_child_hears_of_new_pieces_as_soon_as_its_last_request_is_answered(
+async def test_have_messages_are_flushed_after_last_response(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
@@ -250,8 +250,8 @@ async def test_a_child_hears_of_new_pieces_as_soon_as_its_last_request_is_answer
         assert trio.current_time() == began_at
 
 
-async def test_refuses_a_piece_it_has_not_got(parent: SwarmNode) -> None:
-    """A channel that does not follow hears of no pieces."""
+async def test_server_refuses_missing_piece(parent: SwarmNode) -> None:
+    """A channel opened without `follow` receives no `Have` messages."""
     parent.store.begin(SIGNED, tree_of(CONTENT))
     parent.shop.download(CONTENT, SIGNED, [0])
     async with serving(parent) as channel:
@@ -260,7 +260,7 @@ async def test_refuses_a_piece_it_has_not_got(parent: SwarmNode) -> None:
         assert await channel.receive() == PieceRefused(request_id=7)
 
 
-async def test_a_piece_that_waited_in_the_queue_is_given_although_the_download_ended_meanwhile(
+async def test_queued_request_is_served_after_parent_download_stops(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
@@ -279,7 +279,7 @@ async def test_a_piece_that_waited_in_the_queue_is_given_although_the_download_e
         assert await channel.receive() == PieceArrived(1, PIECE)
 
 
-async def test_a_task_that_is_deleted_while_a_request_waits_is_refused(
+async def test_queued_request_is_refused_when_task_is_deleted(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -295,7 +295,7 @@ async def test_a_task_that_is_deleted_while_a_request_waits_is_refused(
 
 @pytest.mark.parametrize("is_kept", [False, True], ids=["and is gone", "and is set aside"])
 @pytest.mark.parametrize("moment", ["before its tree is read", "before its file is opened"])
-async def test_a_task_that_is_replaced_while_it_is_opened_is_not_served_under_its_old_name(
+async def test_task_replaced_during_open_is_refused(
     parent: SwarmNode, monkeypatch: pytest.MonkeyPatch, moment: str, is_kept: bool
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -315,7 +315,7 @@ async def test_a_task_that_is_replaced_while_it_is_opened_is_not_served_under_it
         assert await opened(channel) == TaskRefused(code="not_found")
 
 
-async def test_a_deletion_ends_the_service_with_a_word(parent: SwarmNode) -> None:
+async def test_deletion_sends_refusal_and_closes_channel(parent: SwarmNode) -> None:
     parent.shop.keep(CONTENT)
     async with serving(parent) as channel:
         await opened(channel)
@@ -325,14 +325,14 @@ async def test_a_deletion_ends_the_service_with_a_word(parent: SwarmNode) -> Non
         assert await is_cut_off(channel)
 
 
-async def test_a_task_that_was_replaced_is_served_to_the_end(parent: SwarmNode) -> None:
+async def test_open_channel_keeps_serving_superseded_content(parent: SwarmNode) -> None:
     parent.shop.keep(CONTENT)
     async with serving(parent) as channel:
         await opened(channel)
         parent.shop.keep(content_of(5 * PIECE, seed=1), generation=2)
         parent.downloader.live_pieces.register(
             TASK, PieceSet.empty(5)
-        )  # Even later content comes in.
+        )  # An even newer version is being downloaded.
         buffer = bytearray(PIECE)
         channel.expect_piece(1, memoryview(buffer))
         await channel.send(request(1, 4))
@@ -340,8 +340,8 @@ async def test_a_task_that_was_replaced_is_served_to_the_end(parent: SwarmNode) 
     assert buffer == CONTENT[4 * PIECE : 5 * PIECE]
 
 
-async def test_a_linked_file_is_not_served_once_its_task_was_replaced(parent: SwarmNode) -> None:
-    """Nobody would notice any more that the user changes the file."""
+async def test_superseded_linked_file_is_not_served(parent: SwarmNode) -> None:
+    """The store no longer checks whether the user has modified the file."""
     parent.shop.keep_linked(parent.shop.write_source("mine", CONTENT))
     async with serving(parent) as channel:
         await opened_as(channel, parent.store.require(TASK).signed)
@@ -350,7 +350,7 @@ async def test_a_linked_file_is_not_served_once_its_task_was_replaced(parent: Sw
         assert await channel.receive() == TaskRefused(code="not_found")
 
 
-async def test_a_task_that_the_disk_cannot_read_is_refused_for_a_while(
+async def test_task_is_refused_during_cooldown_after_read_error(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -369,7 +369,7 @@ async def test_a_task_that_the_disk_cannot_read_is_refused_for_a_while(
             assert await opened(channel) == answer
 
 
-async def test_a_task_whose_file_cannot_be_opened_now_is_refused(
+async def test_task_is_refused_without_cooldown_when_open_fails(
     parent: SwarmNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(_signed: SignedManifest) -> DiskFile:
@@ -386,7 +386,7 @@ async def test_a_task_whose_file_cannot_be_opened_now_is_refused(
 
 
 @pytest.mark.parametrize("cause", ["damaged", "unreadable"])
-async def test_a_child_hears_why_a_task_cannot_be_opened(
+async def test_refusal_reports_why_task_cannot_be_opened(
     parent: SwarmNode, cause: TaskRefusalCode
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -399,7 +399,7 @@ async def test_a_child_hears_why_a_task_cannot_be_opened(
         assert await opened(channel) == TaskRefused(code=cause)
 
 
-async def test_a_cancelled_request_is_not_served(
+async def test_cancelled_request_is_not_served(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -414,7 +414,7 @@ async def test_a_cancelled_request_is_not_served(
         assert await channel.receive() == PieceArrived(3, PIECE)
 
 
-async def test_a_changed_linked_file_is_not_served(parent: SwarmNode) -> None:
+async def test_modified_linked_file_is_not_served(parent: SwarmNode) -> None:
     path = parent.shop.write_source("mine", CONTENT)
     parent.shop.keep_linked(path)
     stored = parent.store.find(TASK)
@@ -445,7 +445,7 @@ async def opened_as(channel: FakeChannel, signed: SignedManifest) -> Any:
     ],
     ids=lambda message: type(message).__name__,
 )
-async def test_a_child_outside_the_protocol_is_cut_off(parent: SwarmNode, message: Message) -> None:
+async def test_protocol_violation_closes_channel(parent: SwarmNode, message: Message) -> None:
     parent.shop.keep(CONTENT)
     async with serving(parent) as channel:
         await opened(channel)
@@ -454,14 +454,14 @@ async def test_a_child_outside_the_protocol_is_cut_off(parent: SwarmNode, messag
     assert parent.metrics.value("piece_protocol_errors") == 1
 
 
-async def test_a_channel_must_begin_with_open_task(parent: SwarmNode) -> None:
+async def test_first_message_must_be_open_task(parent: SwarmNode) -> None:
     async with serving(parent) as channel:
         await channel.send(request(1, 0))
         assert await is_cut_off(channel)
     assert parent.metrics.value("piece_protocol_errors") == 1
 
 
-async def test_too_many_requests_at_once_are_outside_the_protocol(
+async def test_too_many_outstanding_requests_is_protocol_error(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -478,7 +478,7 @@ async def test_too_many_requests_at_once_are_outside_the_protocol(
 @pytest.mark.parametrize(
     ("opens", "limit_s"), [(False, OPEN_TASK_TIMEOUT_S), (True, CHANNEL_IDLE_TIMEOUT_S)]
 )
-async def test_an_idle_channel_is_closed(
+async def test_idle_channel_is_closed(
     parent: SwarmNode, autojump_clock: MockClock, opens: bool, limit_s: float
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -490,9 +490,7 @@ async def test_an_idle_channel_is_closed(
         assert trio.current_time() - before == pytest.approx(limit_s)
 
 
-async def test_each_request_begins_the_idle_time_anew(
-    parent: SwarmNode, autojump_clock: MockClock
-) -> None:
+async def test_request_resets_idle_timeout(parent: SwarmNode, autojump_clock: MockClock) -> None:
     parent.shop.keep(CONTENT)
     async with serving(parent) as channel:
         await opened(channel)
@@ -506,7 +504,7 @@ async def test_each_request_begins_the_idle_time_anew(
         assert trio.current_time() - before == pytest.approx(CHANNEL_IDLE_TIMEOUT_S)
 
 
-async def test_a_child_that_waits_on_another_channel_is_not_idle(
+async def test_channel_is_not_idle_while_child_uses_another(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -525,7 +523,7 @@ async def test_a_child_that_waits_on_another_channel_is_not_idle(
         assert await idle.receive() == PieceArrived(1, PIECE)
 
 
-async def test_a_child_that_waits_for_its_turn_is_not_idle(
+async def test_channel_is_not_idle_while_request_is_queued(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -540,7 +538,9 @@ async def test_a_child_that_waits_for_its_turn_is_not_idle(
         await piece_from(channel)
 
 
-async def test_a_slow_piece_is_not_idleness(parent: SwarmNode, autojump_clock: MockClock) -> None:
+async def test_channel_is_not_idle_during_slow_upload(
+    parent: SwarmNode, autojump_clock: MockClock
+) -> None:
     parent.shop.keep(CONTENT)
     count = 20
     async with serving(parent, Wire(piece_s=CHANNEL_IDLE_TIMEOUT_S / (count - 1))) as channel:
@@ -552,7 +552,7 @@ async def test_a_slow_piece_is_not_idleness(parent: SwarmNode, autojump_clock: M
             assert await channel.receive() == PieceArrived(request_id, PIECE)
 
 
-async def test_a_child_that_reads_nothing_loses_its_channel(
+async def test_channel_is_closed_when_child_stops_reading(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -566,7 +566,7 @@ async def test_a_child_that_reads_nothing_loses_its_channel(
 
 
 @pytest.mark.parametrize("question", [DigestPageRequest(level=0, first=0, count=1), request(1, 4)])
-async def test_a_child_that_does_not_read_the_answer_holds_no_slot_and_no_channel(
+async def test_unread_response_releases_slot_and_channel(
     parent: SwarmNode, question: Message, autojump_clock: MockClock
 ) -> None:
     parent.store.begin(SIGNED, tree_of(CONTENT))
@@ -581,7 +581,7 @@ async def test_a_child_that_does_not_read_the_answer_holds_no_slot_and_no_channe
             assert await is_cut_off(channel)
 
 
-async def test_a_child_is_not_blamed_for_the_rate_limit_of_its_parent(
+async def test_upload_rate_limit_does_not_trigger_piece_timeout(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -596,7 +596,7 @@ async def test_a_child_is_not_blamed_for_the_rate_limit_of_its_parent(
         assert trio.current_time() - before == pytest.approx(takes_s, rel=0.02)
 
 
-async def test_a_higher_rate_limit_counts_for_the_piece_on_its_way(
+async def test_raising_rate_limit_applies_to_upload_in_progress(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -612,7 +612,7 @@ async def test_a_higher_rate_limit_counts_for_the_piece_on_its_way(
 
 
 @pytest.mark.parametrize(("limit", "at_once"), [(2, 2), (64, TARGET_CONCURRENT_UPLOADS)])
-async def test_uploads_beyond_the_limit_and_beyond_a_few_queue(
+async def test_uploads_queue_beyond_limit_or_target_concurrency(
     nursery: trio.Nursery, autojump_clock: MockClock, limit: int, at_once: int
 ) -> None:
     parent = SwarmNode(Switchboard(nursery), "p")
@@ -638,7 +638,7 @@ async def test_uploads_beyond_the_limit_and_beyond_a_few_queue(
     assert [round(at - before) for at in done] == [1] * at_once + [2]
 
 
-async def test_pieces_do_not_look_slow_beside_many_small_answers(
+async def test_small_responses_do_not_skew_slow_upload_threshold(
     parent: SwarmNode, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -664,7 +664,7 @@ async def test_pieces_do_not_look_slow_beside_many_small_answers(
     assert done == [1.0] + [1.0] * TARGET_CONCURRENT_UPLOADS + [2.0]
 
 
-async def test_children_take_turns_however_many_channels_they_open(
+async def test_upload_slots_are_fair_per_child_not_per_channel(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     parent = SwarmNode(Switchboard(nursery), "p")
@@ -691,7 +691,7 @@ async def test_children_take_turns_however_many_channels_they_open(
     assert done.index(modest) <= 2, "behind one that was under way, and one that had its turn"
 
 
-async def test_a_child_is_told_every_two_seconds_that_its_request_is_still_queued(
+async def test_queue_notice_is_sent_every_two_seconds(
     parent: SwarmNode, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -724,7 +724,7 @@ async def test_a_child_is_told_every_two_seconds_that_its_request_is_still_queue
     }
 
 
-async def test_who_cancels_a_request_keeps_its_place_for_another(
+async def test_replacing_cancelled_request_keeps_queue_position(
     parent: SwarmNode, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -752,7 +752,7 @@ async def test_who_cancels_a_request_keeps_its_place_for_another(
     assert arrived == ["a", "b", "c"]
 
 
-async def test_children_beyond_the_limit_of_channels_are_refused_until_one_is_free(
+async def test_server_reports_busy_at_channel_limit(
     parent: SwarmNode, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     monkeypatch.setattr(server, "MAX_CHANNELS", 1)
@@ -770,7 +770,7 @@ async def test_children_beyond_the_limit_of_channels_are_refused_until_one_is_fr
         assert await opened(third) == OpenTaskResponse(complete=True)
 
 
-async def test_children_with_many_channels_make_room_for_others(
+async def test_new_child_evicts_channel_of_child_with_many(
     parent: SwarmNode, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     monkeypatch.setattr(server, "MAX_CHANNELS", 4)
@@ -792,10 +792,10 @@ async def test_children_with_many_channels_make_room_for_others(
         assert await greedy[3].receive() == PieceArrived(1, PIECE)
 
 
-async def test_a_child_with_almost_as_many_channels_takes_no_place(
+async def test_no_channel_is_evicted_when_counts_are_nearly_equal(
     parent: SwarmNode, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
-    """Otherwise two children would cut each other off again and again."""
+    """Otherwise two children would keep evicting each other."""
     monkeypatch.setattr(server, "MAX_CHANNELS", 7)
     parent.shop.keep(CONTENT)
     other = NodeId(b"d" * 16)
@@ -806,7 +806,7 @@ async def test_a_child_with_almost_as_many_channels_takes_no_place(
         assert await opened(refused) == TaskRefused(code="busy")
 
 
-def test_a_bitmap_is_told_by_slices_without_the_empty_ends() -> None:
+def test_have_messages_omit_empty_bitmap_ranges() -> None:
     total = 8 * 70_000
     pieces = 1 << 9 | 1 << (total - 1)
     messages = list(make_have_messages(pieces, total))
@@ -818,7 +818,7 @@ def test_a_bitmap_is_told_by_slices_without_the_empty_ends() -> None:
     assert list(make_have_messages(0, total)) == []
 
 
-async def test_two_children_are_told_of_different_pieces_first(parent: SwarmNode) -> None:
+async def test_super_seeding_offers_disjoint_pieces_to_children(parent: SwarmNode) -> None:
     parent.shop.keep(CONTENT)
     other = NodeId(b"d" * 16)
     async with serving(parent) as first, serving(parent, child=other) as second:
@@ -840,7 +840,7 @@ async def test_two_children_are_told_of_different_pieces_first(parent: SwarmNode
 
 
 @pytest.mark.parametrize("is_on_its_way", [False, True])
-async def test_a_piece_that_was_lost_with_its_channel_is_offered_to_others(
+async def test_piece_lost_with_channel_is_offered_to_other_child(
     nursery: trio.Nursery, is_on_its_way: bool, autojump_clock: MockClock
 ) -> None:
     publisher = SwarmNode(Switchboard(nursery), "p", identity=PUBLISHER)
@@ -859,7 +859,7 @@ async def test_a_piece_that_was_lost_with_its_channel_is_offered_to_others(
             assert _pieces(await second.receive()) == 0b11110000
 
 
-async def test_who_comes_after_a_child_has_left_hears_of_what_the_others_have_not(
+async def test_offers_of_departed_child_go_to_next_child(
     nursery: trio.Nursery,
 ) -> None:
     publisher = SwarmNode(Switchboard(nursery), "p", identity=PUBLISHER)
@@ -874,9 +874,7 @@ async def test_who_comes_after_a_child_has_left_hears_of_what_the_others_have_no
 
 
 @pytest.mark.parametrize("pieces", [OFFER_BATCH_PIECES, OFFER_BATCH_PIECES + 1])
-async def test_all_pieces_of_a_small_task_are_offered_to_each_child(
-    parent: SwarmNode, pieces: int
-) -> None:
+async def test_small_task_is_not_super_seeded(parent: SwarmNode, pieces: int) -> None:
     parent.shop.keep(content_of(pieces * PIECE))
     async with serving(parent) as channel:
         await channel.send(open_task(manifest_for(content_of(pieces * PIECE)), follow=True))
@@ -886,7 +884,7 @@ async def test_all_pieces_of_a_small_task_are_offered_to_each_child(
         )
 
 
-async def test_a_child_with_other_givers_hears_of_what_these_have_not_given(
+async def test_offers_exclude_pieces_child_already_has(
     parent: SwarmNode,
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -901,7 +899,7 @@ async def test_a_child_with_other_givers_hears_of_what_these_have_not_given(
         assert not news & given
 
 
-async def test_a_child_that_uses_up_what_it_was_told_of_hears_of_more_at_once(
+async def test_child_gets_new_offer_immediately_after_exhausting_previous(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -920,7 +918,7 @@ async def test_a_child_that_uses_up_what_it_was_told_of_hears_of_more_at_once(
         assert trio.current_time() == before
 
 
-async def test_nothing_more_is_offered_of_a_deleted_task(
+async def test_offers_stop_when_task_is_deleted(
     parent: SwarmNode, autojump_clock: MockClock
 ) -> None:
     parent.shop.keep(CONTENT)
@@ -933,7 +931,9 @@ async def test_nothing_more_is_offered_of_a_deleted_task(
 
 
 @pytest.mark.parametrize("ending", ["is answered", "is taken back", "is lost"])
-async def test_a_request_is_owed_only_until_it_ends(parent: SwarmNode, ending: str) -> None:
+async def test_request_is_counted_as_finished_on_every_outcome(
+    parent: SwarmNode, ending: str
+) -> None:
     parent.shop.keep(CONTENT)
     parent.limits.slots.capacity = 1 if ending == "is answered" else 0
     async with serving(parent) as following, serving(parent) as channel:
@@ -953,14 +953,14 @@ async def test_a_request_is_owed_only_until_it_ends(parent: SwarmNode, ending: s
         )
 
 
-async def test_a_channel_that_breaks_leaves_nothing_open(parent: SwarmNode) -> None:
+async def test_broken_channel_releases_all_resources(parent: SwarmNode) -> None:
     parent.shop.keep(CONTENT)
     disk = cast(SimDisk, parent.shop.disk)
     open_before = disk.open_files
     for _ in range(2):
         async with serving(parent) as channel:
             await opened(channel, follow=True)
-            await channel.send(request(1, 4))  # and does not wait for it
+            await channel.send(request(1, 4))  # Close without waiting for the response.
             assert disk.open_files > open_before
             assert TASK in parent.store.files.in_use(), "it must not be evicted now"
         assert disk.open_files == open_before
@@ -971,7 +971,7 @@ async def test_a_channel_that_breaks_leaves_nothing_open(parent: SwarmNode) -> N
 
 
 @pytest.mark.parametrize("identity", [PUBLISHER, None])
-async def test_a_publisher_offers_the_first_pieces_first_and_other_parents_do_not(
+async def test_only_publisher_starts_offers_at_first_piece(
     nursery: trio.Nursery, identity: Identity | None
 ) -> None:
     node = SwarmNode(Switchboard(nursery), "p", identity=identity)

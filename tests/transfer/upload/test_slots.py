@@ -1,4 +1,4 @@
-"""Upload slots: children take turns, whatever they ask for."""
+"""Tests for fair allocation of upload slots among children."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gossipcache.transfer.upload.slots import (
 A, B, C, D, E = (NodeId(name * 16) for name in (b"a", b"b", b"c", b"d", b"e"))
 
 
-def test_as_many_as_there_are_slots_begin_and_the_next_when_one_ends() -> None:
+def test_waiting_upload_starts_when_slot_is_released() -> None:
     slots = UploadSlots[str](2)
     for upload, child in (("a1", A), ("b1", B), ("c1", C)):
         slots.request(child, upload)
@@ -28,7 +28,7 @@ def test_as_many_as_there_are_slots_begin_and_the_next_when_one_ends() -> None:
     assert slots.grant(0.0) == ["c1"]
 
 
-def test_a_child_with_many_channels_gets_no_more_than_its_turn() -> None:
+def test_slots_rotate_among_children_regardless_of_channel_count() -> None:
     slots, served = UploadSlots[str](1), ""
     for number in range(6):
         slots.request(A, f"a{number}")
@@ -41,7 +41,7 @@ def test_a_child_with_many_channels_gets_no_more_than_its_turn() -> None:
     assert served == "ababaaaa"
 
 
-def test_the_child_with_the_fewest_uploads_under_way_is_next() -> None:
+def test_child_with_fewest_running_uploads_goes_first() -> None:
     slots = UploadSlots[str](3)
     for upload in ("a1", "a2", "a3", "a4"):
         slots.request(A, upload)
@@ -51,7 +51,7 @@ def test_the_child_with_the_fewest_uploads_under_way_is_next() -> None:
     assert slots.grant(0.0) == ["b1"], "though a4 has waited longer"
 
 
-def test_a_slow_child_with_many_channels_leaves_slots_to_others() -> None:
+def test_uploads_per_child_are_limited() -> None:
     slots = UploadSlots[str](2 * MAX_UPLOADS_PER_CHILD)
     for number in range(3 * MAX_UPLOADS_PER_CHILD):
         slots.request(A, f"a{number}")
@@ -61,7 +61,7 @@ def test_a_slow_child_with_many_channels_leaves_slots_to_others() -> None:
     assert slots.grant(1000.0) == ["b1"]
 
 
-def test_a_child_whose_slow_uploads_are_usual_keeps_nobody_away() -> None:
+def test_consistently_slow_child_does_not_block_others() -> None:
     slots = UploadSlots[str](64)
     for number in range(2 * TARGET_CONCURRENT_UPLOADS):
         slots.request(A, f"a{number}")
@@ -75,7 +75,7 @@ def test_a_child_whose_slow_uploads_are_usual_keeps_nobody_away() -> None:
     assert slots.grant(301.0) == ["b1", "c1", "d1"], "pieces to four children are under way"
 
 
-def test_who_gives_up_waiting_is_forgotten() -> None:
+def test_cancelled_request_leaves_queue() -> None:
     slots = UploadSlots[str](1)
     slots.request(A, "a1")
     slots.grant(0.0)
@@ -85,7 +85,7 @@ def test_who_gives_up_waiting_is_forgotten() -> None:
     assert (slots.grant(0.0), slots.running, slots.waiting) == ([], 0, 0)
 
 
-def test_fewer_slots_stop_nothing_and_let_nothing_begin() -> None:
+def test_lowering_capacity_keeps_running_uploads_and_starts_none() -> None:
     slots = UploadSlots[str](2)
     for upload in ("a1", "a2", "a3"):
         slots.request(A, upload)
@@ -97,7 +97,7 @@ def test_fewer_slots_stop_nothing_and_let_nothing_begin() -> None:
     assert slots.grant(0.0) == ["a3"]
 
 
-def test_few_uploads_share_the_link_however_many_slots_there_are() -> None:
+def test_concurrency_stays_at_target_despite_high_capacity() -> None:
     slots = UploadSlots[int](64)
     for upload in range(2 * TARGET_CONCURRENT_UPLOADS):
         slots.request(A, upload)
@@ -106,7 +106,7 @@ def test_few_uploads_share_the_link_however_many_slots_there_are() -> None:
     assert slots.grant(0.5) == [TARGET_CONCURRENT_UPLOADS]
 
 
-def test_who_takes_several_times_as_long_as_is_usual_holds_up_nobody() -> None:
+def test_slow_upload_does_not_count_toward_target_concurrency() -> None:
     slots = UploadSlots[int](TARGET_CONCURRENT_UPLOADS + 1)
     for upload in range(TARGET_CONCURRENT_UPLOADS + 4):
         slots.request(A, upload)
@@ -126,14 +126,15 @@ moves = st.lists(
 
 
 class Hall:
-    """Children that ask for uploads, and how often each passes one that waits for its first."""
+    """A model of the upload queue that checks fairness toward children with no upload yet."""
 
     def __init__(self, total: int) -> None:
         self.slots = UploadSlots[str](total)
         self.running: list[str] = []
         self.waiting: list[str] = []
         self._passed: dict[str, Counter[str]] = {}
-        """By upload of a child that has none under way: the turns of others since it asked."""
+        """For each child's first upload, the slots granted to other children while it has
+        waited."""
         self._now = 0.0
 
     def ask(self, name: str) -> None:
@@ -168,7 +169,7 @@ def child_of(upload: str) -> NodeId:
 
 
 @given(total=st.integers(1, 5), moves=moves)
-def test_nobody_who_waits_for_a_first_piece_is_passed_by_another_twice(
+def test_first_request_is_overtaken_at_most_once_per_child(
     total: int, moves: list[tuple[str, int]]
 ) -> None:
     hall = Hall(total)
@@ -184,7 +185,7 @@ def test_nobody_who_waits_for_a_first_piece_is_passed_by_another_twice(
     assert (hall.waiting, hall.slots.waiting) == ([], 0), "nobody starves"
 
 
-def test_a_slot_is_given_on_after_a_multiple_of_the_usual_time() -> None:
+def test_slow_threshold_is_multiple_of_typical_duration() -> None:
     slots = UploadSlots[str](1)
     slots.request(A, "a1")
     assert slots.grant(100.0) == ["a1"]

@@ -1,4 +1,4 @@
-"""How a complete parent spreads its pieces over several children."""
+"""Tests for super-seeding, in which a complete parent offers each child different pieces."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def answer(made: SuperSeeder, child: NodeId, pieces: int) -> None:
         made.finish_request(child)
 
 
-def test_a_child_that_is_still_alone_when_it_has_the_first_pieces_hears_of_more_at_once() -> None:
+def test_sole_child_is_offered_everything_after_first_batch() -> None:
     made = seeding(ANNE)
     first = made.next_offer(ANNE)
     assert first.bit_count() == OFFER_BATCH_PIECES
@@ -44,7 +44,7 @@ def test_a_child_that_is_still_alone_when_it_has_the_first_pieces_hears_of_more_
     assert made.has_offered_all(ANNE)
 
 
-def test_who_comes_first_of_several_does_not_hear_of_everything() -> None:
+def test_first_child_gets_only_next_batch_when_second_joins() -> None:
     made = seeding(ANNE)
     first = made.next_offer(ANNE)
     made.add_child(BERT)
@@ -53,7 +53,7 @@ def test_who_comes_first_of_several_does_not_hear_of_everything() -> None:
     assert not made.has_offered_all(ANNE)
 
 
-def test_what_a_child_that_was_alone_asks_for_is_not_offered_to_others() -> None:
+def test_pieces_requested_by_formerly_sole_child_are_not_offered_again() -> None:
     made = seeding(ANNE)
     answer(made, ANNE, made.next_offer(ANNE))
     made.next_offer(ANNE)
@@ -62,11 +62,11 @@ def test_what_a_child_that_was_alone_asks_for_is_not_offered_to_others() -> None
     assert made.next_offer(BERT) == 0b111100000000
 
 
-def test_a_child_that_connects_anew_is_told_on_though_its_old_channel_ends_later() -> None:
+def test_reconnected_child_keeps_getting_offers_after_old_channel_closes() -> None:
     made = seeding(ANNE, BERT)
     first = made.next_offer(ANNE)
     ask_for_all(made, ANNE, first)
-    made.add_child(ANNE)  # The old channel is half-open, and ends now.
+    made.add_child(ANNE)  # The old, half-open channel closes only after the reconnect.
     made.finish_request(ANNE, lost=0)
     made.remove_child(ANNE)
     assert made.has_child(ANNE)
@@ -78,12 +78,12 @@ def test_a_child_that_connects_anew_is_told_on_though_its_old_channel_ends_later
     assert not made.has_child(ANNE)
 
 
-def test_several_children_hear_of_different_pieces() -> None:
+def test_children_are_offered_disjoint_pieces() -> None:
     made = seeding(ANNE, BERT, start=2)
     assert [made.next_offer(ANNE), made.next_offer(BERT)] == [0b111100, 0b1111000000]
 
 
-def test_who_has_asked_for_what_it_knows_hears_of_more() -> None:
+def test_child_gets_new_offer_after_requesting_previous_one() -> None:
     made = seeding(ANNE, BERT)
     first = made.next_offer(ANNE)
     assert [made.record_request(ANNE, index) for index in range(OFFER_BATCH_PIECES)] == [
@@ -95,7 +95,7 @@ def test_who_has_asked_for_what_it_knows_hears_of_more() -> None:
     assert made.next_offer(ANNE) == first << OFFER_BATCH_PIECES
 
 
-def test_who_asks_for_nothing_of_what_it_knows_is_left_to_that_for_a_while() -> None:
+def test_idle_child_gets_new_offer_only_after_several_polls() -> None:
     made = seeding(ANNE, BERT)
     first = made.next_offer(ANNE)
     told = [made.next_offer(ANNE) for _ in range(2 * MAX_IDLE_POLLS)]
@@ -108,7 +108,7 @@ def test_who_asks_for_nothing_of_what_it_knows_is_left_to_that_for_a_while() -> 
     ]
 
 
-def test_who_has_from_others_what_it_knows_hears_of_what_it_has_not() -> None:
+def test_offer_skips_pieces_child_obtained_elsewhere() -> None:
     made = seeding(ANNE, BERT)
     assert made.next_offer(ANNE) == 0b1111
     assert not made.record_have(ANNE, 0b11)
@@ -117,7 +117,7 @@ def test_who_has_from_others_what_it_knows_hears_of_what_it_has_not() -> None:
     assert made.next_offer(BERT) == 0b110000 | 0b11 << 10
 
 
-def test_what_a_child_has_from_others_it_does_not_give_back_when_it_is_gone() -> None:
+def test_removing_child_does_not_release_pieces_it_obtained_elsewhere() -> None:
     made = seeding(ANNE, BERT, CARL)
     told = made.next_offer(BERT)
     made.record_have(ANNE, EVERYTHING)
@@ -126,21 +126,21 @@ def test_what_a_child_has_from_others_it_does_not_give_back_when_it_is_gone() ->
     assert not made.next_offer(CARL) & told
 
 
-def test_who_has_all_from_others_is_told_of_nothing() -> None:
+def test_complete_child_gets_no_offers() -> None:
     made = seeding(ANNE)
     made.record_have(ANNE, EVERYTHING)
     assert made.has_offered_all(ANNE)
     assert not made.record_have(BERT, EVERYTHING), "it does not follow"
 
 
-def test_who_waits_for_what_it_asked_for_hears_of_nothing_new() -> None:
+def test_child_with_pending_request_gets_no_offers() -> None:
     made = seeding(ANNE, BERT)
     made.next_offer(ANNE)
     made.record_request(ANNE, 0)
     assert [made.next_offer(ANNE) for _ in range(2 * MAX_IDLE_POLLS)] == [0] * (2 * MAX_IDLE_POLLS)
 
 
-def test_what_was_offered_in_vain_is_offered_to_others() -> None:
+def test_unserved_offers_are_reassigned_when_child_leaves() -> None:
     made = seeding(ANNE, BERT, CARL)
     made.next_offer(ANNE)
     made.record_request(ANNE, 0)
@@ -148,7 +148,7 @@ def test_what_was_offered_in_vain_is_offered_to_others() -> None:
     assert made.next_offer(BERT) == 0b1111
 
 
-def test_once_each_piece_was_asked_for_several_children_are_left_to_each_other() -> None:
+def test_each_piece_is_offered_to_only_one_active_child() -> None:
     made = seeding(ANNE, BERT)
     told = {ANNE: 0, BERT: 0}
     for _ in range(PIECES):
@@ -159,7 +159,7 @@ def test_once_each_piece_was_asked_for_several_children_are_left_to_each_other()
     assert not told[ANNE] & told[BERT]
 
 
-def test_what_a_child_that_is_gone_got_last_is_offered_again() -> None:
+def test_recent_pieces_of_departed_child_are_offered_again() -> None:
     made = seeding(ANNE, BERT, CARL)
     answer(made, ANNE, EVERYTHING)
     assert made.next_offer(BERT) == 0
@@ -167,14 +167,14 @@ def test_what_a_child_that_is_gone_got_last_is_offered_again() -> None:
     assert made.next_offer(BERT) == 0b1111 << PIECES - RECENT_REQUESTS_TRACKED
 
 
-def test_what_was_lost_with_a_channel_is_offered_again() -> None:
+def test_lost_piece_is_offered_again() -> None:
     made = seeding(ANNE, BERT)
     answer(made, ANNE, EVERYTHING)
     made.finish_request(ANNE, lost=3)
     assert made.next_offer(BERT) == 0b1000
 
 
-def test_who_comes_when_each_piece_went_out_and_is_alone_hears_of_all() -> None:
+def test_last_remaining_child_is_offered_all_pieces() -> None:
     made = seeding(ANNE, BERT)
     answer(made, ANNE, EVERYTHING)
     made.remove_child(ANNE)
@@ -185,7 +185,7 @@ def test_who_comes_when_each_piece_went_out_and_is_alone_hears_of_all() -> None:
     assert made.has_offered_all(BERT)
 
 
-def test_a_child_whom_nobody_else_helps_gets_all_in_the_end() -> None:
+def test_child_without_other_sources_is_eventually_offered_all_pieces() -> None:
     made = seeding(ANNE, BERT)
     made.next_offer(BERT)
     heard = 0
@@ -198,7 +198,7 @@ def test_a_child_whom_nobody_else_helps_gets_all_in_the_end() -> None:
     assert heard == EVERYTHING
 
 
-def test_it_is_over_when_nobody_follows_any_more() -> None:
+def test_seeder_is_idle_after_last_child_leaves() -> None:
     made = seeding(ANNE)
     made.remove_child(ANNE)
     made.remove_child(ANNE)
@@ -207,7 +207,7 @@ def test_it_is_over_when_nobody_follows_any_more() -> None:
     assert made.next_offer(ANNE) == 0
 
 
-def test_what_a_slow_child_waits_for_is_offered_to_others_when_all_else_is_out() -> None:
+def test_pieces_pending_at_slow_child_are_offered_again_once() -> None:
     made = seeding(ANNE, BERT)
     slow = made.next_offer(ANNE)
     ask_for_all(made, ANNE, slow)
@@ -220,7 +220,7 @@ def test_what_a_slow_child_waits_for_is_offered_to_others_when_all_else_is_out()
     assert made.next_offer(CARL) == 0, "once is enough"
 
 
-def test_a_parent_that_is_always_a_moment_late_goes_on_elsewhere() -> None:
+def test_seeder_skips_ahead_when_child_already_has_its_offer() -> None:
     made = seeding(ANNE)
     late = made.next_offer(ANNE)
     made.record_have(ANNE, late)
