@@ -194,8 +194,7 @@ class RegistryFrontend(Frontend):
         await exchange.respond(201, b"", headers)
 
     async def _retain_blobs(self, digests: Sequence[str], manifest: str) -> None:
-        """Register `manifest` as a referrer of its blobs; raise `RegistryError` if one is
-        missing."""
+        """Protect the blobs that `manifest` uses; raise `RegistryError` if one is missing."""
         found = await self.blobs.find_all(map(_parse_digest, digests))
         missing = [digest for digest in digests if digest not in found]
         try:

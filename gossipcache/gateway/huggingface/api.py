@@ -486,8 +486,8 @@ class HubFrontend(Frontend):
         async with self._commit_locks.setdefault(repository.cid, trio.Lock()):
             commit_id = await self._add_commit(repository, revision, changes)
         link = f"{_get_base_url(exchange.request)}/{repository.path}/commit/{commit_id}"
-        told = {"success": True, "commitOid": commit_id, "commitUrl": link, "hookOutput": ""}
-        await _respond_json(exchange, told)
+        result = {"success": True, "commitOid": commit_id, "commitUrl": link, "hookOutput": ""}
+        await _respond_json(exchange, result)
 
     async def _store_inline_files(self, changes: _CommitChanges) -> None:
         small, changes.inline_files, changes.inline_bytes = changes.inline_files, {}, 0

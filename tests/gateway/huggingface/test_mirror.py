@@ -206,8 +206,8 @@ def write_policy() -> WritePolicy:
 @pytest.fixture
 def play(monkeypatch: pytest.MonkeyPatch, write_policy: WritePolicy) -> Play:
     origin = FakeOrigin()
-    monkeypatch.setattr(api, "Origin", lambda _address: origin)
-    monkeypatch.setattr(mirror, "ORIGIN_AGE_S", ORIGIN_AGE_S)
+    monkeypatch.setattr(api, "UpstreamHub", lambda _address: origin)
+    monkeypatch.setattr(mirror, "UPSTREAM_TTL_S", ORIGIN_AGE_S)
     monkeypatch.setattr(mirror, "PEER_DOWNLOAD_GRACE_S", 5.0)
 
     def run(test: Callable[[Scene], Awaitable[None]]) -> None:

@@ -302,8 +302,8 @@ async def download_by_itself(hub: CountingHub, path: str, size: int) -> bytes:
 async def test_a_download_goes_on_as_long_as_each_connection_brings_something(
     hub: CountingHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(origin_module, "RETRY_S", 0.0)
-    monkeypatch.setattr(origin_module, "PART_BYTES", 1000)
+    monkeypatch.setattr(origin_module, "INITIAL_BACKOFF_S", 0.0)
+    monkeypatch.setattr(origin_module, "CHUNK_BYTES", 1000)
     hub.breaks_after = 2**20 // 10
     whole = FILES["weights/0.bin"]
     assert await download_by_itself(hub, "weights/0.bin", len(whole)) == whole
@@ -313,7 +313,7 @@ async def test_a_download_goes_on_as_long_as_each_connection_brings_something(
 async def test_a_file_that_the_origin_lists_and_does_not_give_is_given_up(
     hub: CountingHub, monkeypatch: pytest.MonkeyPatch, said: bytes
 ) -> None:
-    monkeypatch.setattr(origin_module, "RETRY_S", 0.0)
+    monkeypatch.setattr(origin_module, "INITIAL_BACKOFF_S", 0.0)
     hub.says = said
     with trio.fail_after(10):
         assert await download_by_itself(hub, "weights/0.bin", 2**20) == MAX_DOWNLOAD_ATTEMPTS * said

@@ -235,8 +235,9 @@ def test_a_deletion_while_the_content_comes_wins() -> None:
                 true = await honest(peer, message)
                 for one in range(4):
                     await world.run_on(
-                        "n2", lambda node, one=one: node.delete(forget(f"task {one}"))
-                    )  # type: ignore[misc]
+                        "n2",
+                        lambda node, one=one: node.delete(forget(f"task {one}")),  # type: ignore[misc]
+                    )
                 return true
 
             return answer
