@@ -64,38 +64,39 @@ READ_BUFFER_BYTES = 128 * 1024
 READ_RETRIES = 20
 GET_RETRY_DELAY_S = 0.05
 REPLACE_PROPAGATION_TIMEOUT_S = 5.0
-"""So long after a task got other content, a node may still tell the old digest."""
+"""How long a node may keep reporting the old digest after a task is replaced."""
 R = TypeVar("R")
 ProgressCallback = Callable[[Progress], None]
 
 
 class Cache:
-    """Imports files and folders into the cache of a cluster, and gets them on any machine.
+    """A client for storing files and directories in a cluster and retrieving them on any machine.
 
         cache = Cache()
-        cache.import_file("model.pt", "model", "v1")   # on one machine
+        cache.import_file("model.pt", "model", "v1")    # on one machine
         weights = torch.load(cache.get("model", "v1"))  # on any other
 
-    A file or folder in the cache is a *task*. These arguments mean the same in all methods:
+    A file or directory in the cache is an *entry*; identifiers call it a *task*. A `Cache` is
+    thread-safe, fork-safe and picklable. Use `AsyncCache` in async programs. All exceptions are
+    defined in `gossipcache.errors`.
 
-    cid        The name of the task, as "model" or "team/data.parquet".
-    tag        A second part of the name, as for a version. Without it, the tag is empty.
-    digest     Accept only this content: "sha256:…", "blake3:…" or "tree:…", as `stat` shows it.
-    publisher  Accept only what this node has published. This is a node id in hex.
-    timeout_s  Raise `TimedOut` after so many seconds. None: wait for as long as it takes.
-    progress   A function that is called with a `Progress` from time to time; try `print`.
-
-    All errors are in `gossipcache.errors`. A cache can be used by several threads, pickled, and
-    used after a fork. In async programs use `AsyncCache`.
+    These arguments have the same meaning in every method:
+        cid: The entry's name, such as "model" or "team/data.parquet".
+        tag: A version tag, such as "v1". Each tag of a name is a separate entry.
+        digest: Accept only content with this digest: "sha256:…", "blake3:…" or "tree:…".
+        publisher: Accept only content published by the node with this id, in hex.
+        timeout_s: Raise `TimedOut` after this many seconds. None means no timeout.
+        progress: A callback that periodically receives a `Progress`.
     """
 
     def __init__(self, home: AnyPath | None = None, *, start: bool = True) -> None:
-        """Nothing is opened or started before the first call.
+        """Create a client. It does not connect to or start a node until it is first used.
 
-        home   The folder of the node. Without it: `GOSSIPCACHE_HOME`, the node of this user, or the
-               node of this machine.
-        start  Whether to start a node in the background if none runs, and if the home belongs to
-               no cluster. With False, calls raise `NodeUnreachable` instead.
+        Args:
+            home: The node's home directory. Defaults to `$GOSSIPCACHE_HOME`, then to the user's
+                node, then to the system-wide node.
+            start: Whether to start a standalone node in the background if none is running and
+                the home does not belong to a cluster. If false, calls raise `NodeUnreachable`.
         """
         self._home = resolve_home(None if home is None else os.fspath(home))
         self._checkout_root = find_checkout_root(self._home)
@@ -103,8 +104,7 @@ class Cache:
         self._use_pool(ConnectionPool(self._home))
 
     def close(self) -> None:
-        """Closes the connections to the node that are kept for later calls. A later call opens a
-        new one, so nobody has to call this."""
+        """Close idle connections to the node. This is optional, and later calls reconnect."""
         self._client.close()
 
     def __enter__(self) -> Self:
@@ -144,25 +144,34 @@ class Cache:
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
     ) -> ImportResult:
-        """Puts a file or folder into the cache. Any node of the cluster can get it on return.
+        """Add a file or directory to the cache, making it available to every node in the cluster.
 
-        path          The file or folder.
-        cid           Its name. Without one, the name is made of its content; see the result.
-        ttl_s         Delete the task after so many seconds.
-        copies        How many nodes should have all of it. With 2, any machine may die. The import
-                      waits for these copies. If other nodes cannot take them now, `warnings` of the
-                      result says why, and `copies` how many there are.
-        no_wait       Whether to return without waiting for the additional copies.
-        pin           Whether this node keeps its copy also if it needs room. See `pin`.
-        link          Whether the node may share the disk space of the file, by a link to it. The
-                      file must not change later.
-        follow_links  Whether links in a folder are replaced by what they point to.
-        replace       Whether to take the place of other content that has this name.
-        if_digest     Replace only content with this digest. "none": only if the name is free.
+        Args:
+            path: The file or directory to import.
+            cid: The name to store it under. Defaults to the content's digest.
+            ttl_s: Delete the entry from all nodes after this many seconds.
+            copies: The number of nodes that keep a complete copy. The call waits for these
+                copies. If too few nodes are available, the result's `copies` is lower and its
+                `warnings` explain why.
+            no_wait: Return before the other copies are complete.
+            pin: Protect this node's copy from eviction; see `pin`.
+            link: Allow the node to link to the file instead of copying it. The file must not be
+                modified afterwards.
+            follow_links: Import the targets of symlinks in a directory instead of the links.
+            replace: Replace the content if the name already exists.
+            if_digest: Replace only if the current content has this digest. "none" requires an
+                unused name.
 
-        Raises `Conflict` if there is other content with this name, `SourceChanged`, `NoSpace`,
-        `TimedOut`, `UsageError` if there is no such file, and `IntegrityError` if a `sha256:` cid
-        is not that of the content.
+        Returns:
+            The name, digest and size of the entry.
+
+        Raises:
+            Conflict: If the name already has different content, or `if_digest` does not match.
+            IntegrityError: If `cid` is a digest that does not match the content.
+            NoSpace: If the content does not fit in the cache.
+            SourceChanged: If the file is modified during the import.
+            TimedOut: If the import takes longer than `timeout_s`.
+            UsageError: If `path` does not exist.
         """
         request = ImportRequest(
             to_absolute_path(path),
@@ -196,15 +205,19 @@ class Cache:
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
     ) -> ImportResult:
-        """Puts content into the cache that is no file on disk.
+        """Add in-memory or streamed data to the cache.
 
-        content  `bytes` or any other buffer, such as an array; a file open in binary mode, which is
-                 read from its present place on; or an iterable of buffers. If reading it raises an
-                 error, nothing is imported.
+        The other arguments, the result and further exceptions are the same as for `import_file`.
 
-        All other arguments and errors are those of `import_file`. Also raises `WrongType`, which is
-        a `TypeError`, for text, and `UsageError` for a file that is not empty and is positioned at
-        its end, as after writing to it without `seek(0)`.
+        Args:
+            content: A buffer such as `bytes` or an array, a binary file object, or an iterable of
+                buffers. A file is read from its current position. If reading fails, nothing is
+                imported.
+
+        Raises:
+            WrongType: If `content` is text or another unsupported type. This is a `TypeError`.
+            UsageError: If a non-empty file is positioned at its end, typically because it was
+                written without a following `seek(0)`.
         """
         parts = iter_content_chunks(content)
         request = ImportRequest(
@@ -227,13 +240,16 @@ class Cache:
         return _convert(response, ImportResult)
 
     def import_files(self, files: Iterable[Importable]) -> Iterator[BatchResult[ImportResult]]:
-        """Imports many files. Small ones cost a fraction of what `import_file` costs.
+        """Import many files in batches, which is much faster than `import_file` for small files.
 
-        files  Paths, pairs of a path and a cid, or `gossipcache.requests.ImportRequest`s. They are
-               drawn as the work goes on.
+        This is a generator: files are imported only as you iterate over it.
 
-        Yields how each import ended, in the order of `files`: `get()` gives the result, or raises
-        the error. An error ends no other import. The work goes on as you draw the results.
+        Args:
+            files: Paths, (path, cid) pairs or `gossipcache.requests.ImportRequest` objects.
+
+        Yields:
+            A `BatchResult` for each file, in order. Its `get()` returns the result or raises the
+            error. One failure does not affect the other files.
         """
         for batch in split_into_batches(to_import_requests(files)):
             yield from import_files(self._clone()._ensure_node(), batch)
@@ -248,25 +264,31 @@ class Cache:
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
     ) -> Path:
-        """The path of a read-only file or folder with the content, for programs that take a path.
+        """Download an entry if necessary, and return the path of a read-only checkout.
 
-        The first call fetches the content. A later call, also by another process, gives the same
-        path at once, until the task gets other content. If possible, the file shares the disk space
-        of the node's own copy. To get a file that is yours to change, use `export`.
+        Later calls, from any process, return the same path immediately until the entry is replaced.
+        The checkout shares disk space with the node's copy where possible. Use `export` for a
+        writable copy.
 
-        The file is in `~/.cache/gossipcache`, or in `files` of the home if you chose one. The path
-        is valid while the node stores this content, and for an hour afterwards. It expires earlier
-        after `delete` or `gc`, once `get` has returned two newer versions, or if the outputs exceed
-        the node's quota; docs/how-to/python.md has the exact rules. You may delete it at any time.
+        Returns:
+            A path under `~/.cache/gossipcache`, or under `files` in an explicitly chosen home. It
+            is valid while the node stores the content, and for an hour afterwards. It expires
+            earlier after `delete` or `gc`, once `get` has returned two newer versions, or if
+            checkouts exceed the node's quota; see docs/how-to/python.md. You may delete it at any
+            time.
 
-        Raises `TaskNotFound`, `NodeUnreachable` if no node that has the content can be reached,
-        `IntegrityError`, `NoSpace`, `TimedOut`.
+        Raises:
+            TaskNotFound: If the entry does not exist.
+            NodeUnreachable: If no node with a copy is reachable.
+            IntegrityError: If the content fails verification.
+            NoSpace: If there is not enough disk space.
+            TimedOut: If the download takes longer than `timeout_s`.
         """
         task = TaskQuery(cid, tag, digest, publisher)
         client = self._ensure_node()
 
         def fetch_info() -> ContentInfo:
-            # A range after the end tells the digest, and nothing is fetched for it.
+            # A range past the end returns the digest without downloading anything.
             query = task_query_fields(task) | {"sparse": True, "timeout_s": timeout_s}
             return read_range(
                 client, lambda _part: None, cid, query, OFFSET_PAST_END, OFFSET_PAST_END + 1
@@ -290,7 +312,7 @@ class Cache:
             try:
                 return checkouts.get_or_create(wanted, info.size, write, look_up, timeout_s)
             except (Conflict, TaskNotFound):
-                # The task got other content meanwhile. Nodes hear of that one after the other.
+                # The task was replaced concurrently, and not every node knows that yet.
                 before, info = info, fetch_info()
                 if info == before and time.monotonic() > deadline:
                     raise
@@ -308,17 +330,23 @@ class Cache:
         digest: str | None = None,
         publisher: str | None = None,
     ) -> bytes:
-        """The content as bytes.
+        """Return the content of an entry, or a byte range of it.
 
-        path    One file of a folder, as "data/part-1". Without it, a folder is a tar archive.
-        offset  Where to begin.
-        count   How many bytes to read. The node then fetches only the pieces that have them. There
-                are fewer bytes at the end of the content. Without it, reads to the end.
+        Args:
+            path: A file within a directory entry, such as "data/part-1". If omitted, a directory
+                is read as a tar archive.
+            offset: The position of the first byte to read.
+            count: The maximum number of bytes to read. The node downloads only the pieces that
+                cover the range. Defaults to the rest of the content.
 
-        Raises `TaskNotFound`, `NodeUnreachable`, `IntegrityError`, `UsageError`.
+        Raises:
+            TaskNotFound: If the entry or `path` does not exist.
+            NodeUnreachable: If no node with a copy is reachable.
+            IntegrityError: If the content fails verification.
+            UsageError: If `offset` is negative.
         """
         if offset < 0:
-            raise UsageError(f"the offset is {offset}", "give a place from the start on")
+            raise UsageError(f"invalid offset: {offset}", "pass an offset of 0 or more")
         if count is not None and count <= 0:
             return b""
         query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
@@ -345,19 +373,23 @@ class Cache:
         digest: str | None = None,
         publisher: str | None = None,
     ) -> io.BufferedReader:
-        """A task as a seekable binary file. What you read is fetched before the rest, and verified.
+        """Open an entry as a seekable binary file, without waiting for it to download.
 
-        path   One file of a folder, as "data/part-1.parquet". Without it, a folder is read as a tar
-               archive, for `tarfile.open(fileobj=…)`. `get` and `export` unpack the folder.
-        whole  Whether the node also fetches the rest, so that later reads are quick. With False, it
-               fetches only the pieces (4 to 16 MiB) that you read. Choose this to read a little of
-               a large file, such as one column of a Parquet file.
+        Reads block until their data has been downloaded and verified, and take priority over the
+        rest of the download. Wrap the file in `io.TextIOWrapper` to read text.
 
-        Returns when the size is known; reads wait for the content. For text, wrap the file in
-        `io.TextIOWrapper`.
+        Args:
+            path: A file within a directory entry, such as "data/part-1.parquet". If omitted, a
+                directory is read as a tar archive, suitable for `tarfile.open(fileobj=…)`.
+            whole: Download the rest of the entry in the background. If false, only the pieces
+                (4 to 16 MiB) that you read are downloaded, which suits reading a small part of a
+                large file, such as one Parquet column.
 
-        Raises `TaskNotFound`, also if the folder has no file at `path`. If the task is replaced
-        after the first read, a later read raises `Conflict`.
+        Returns:
+            A file object. Its reads raise `Conflict` if the entry is replaced after the first one.
+
+        Raises:
+            TaskNotFound: If the entry or `path` does not exist.
         """
         task = TaskQuery(cid, tag, digest, publisher)
         raw = TaskFile(self._ensure_node, task, _normalize_member_path(path), whole=whole)
@@ -366,9 +398,15 @@ class Cache:
     def files(
         self, cid: str, tag: str = "", *, digest: str | None = None, publisher: str | None = None
     ) -> tuple[DirectoryFile, ...]:
-        """The paths and sizes of the files in a folder, for `open` and `read`. Empty for a file.
+        """List the files in a directory entry.
 
-        Raises `TaskNotFound`, `NodeUnreachable`.
+        Returns:
+            Each file's size and its path, which `open` and `read` accept. Empty if the entry is
+            a single file.
+
+        Raises:
+            TaskNotFound: If the entry does not exist.
+            NodeUnreachable: If no node with a copy is reachable.
         """
         query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
         response = self._ensure_node().call("GET", task_path(cid, "files"), query=query)
@@ -390,19 +428,28 @@ class Cache:
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
     ) -> ExportResult:
-        """Writes the content to a file or folder of yours, whole and verified, or not at all.
+        """Download an entry to `path`. The output is verified and appears atomically.
 
-        path       The new file or folder. A folder goes into the one at `path`, if there is one.
-                   Other files there stay as they are.
-        local      Whether to ask no other node.
-        overwrite  Whether to replace files that exist.
-        link       Whether the output may share the disk space of the node's copy. It is then
-                   read-only. `method` of the result says how the output was made.
-        sync       Whether to return only when the output would survive a power cut.
-        times      Whether to restore the files' original modification times.
+        Args:
+            path: The destination. A directory is merged into an existing one file by file, leaving
+                other files untouched.
+            local: Use only this node's cache.
+            overwrite: Overwrite existing files.
+            link: Link to the cached file if possible, which makes the output read-only.
+            sync: Flush the output to disk before returning.
+            times: Restore the files' original modification times.
 
-        Raises `TaskNotFound`, `Conflict` if files exist and not `overwrite`, `NodeUnreachable`,
-        `IntegrityError`, `NoSpace`, `NotPermitted`, `TimedOut`.
+        Returns:
+            The size and sources of the download, and the `method` used to create the output.
+
+        Raises:
+            TaskNotFound: If the entry does not exist.
+            Conflict: If the output exists and `overwrite` is false.
+            NodeUnreachable: If no node with a copy is reachable.
+            IntegrityError: If the content fails verification.
+            NoSpace: If there is not enough disk space.
+            NotPermitted: If the destination is not writable.
+            TimedOut: If the export takes longer than `timeout_s`.
         """
         task = TaskQuery(cid, tag, digest, publisher)
         request = build_export_request(
@@ -426,18 +473,28 @@ class Cache:
         sync: bool = False,
         times: bool = False,
     ) -> Iterator[BatchResult[ExportResult]]:
-        """Exports many tasks, as `import_files` imports many files.
+        """Export many entries in batches, which is much faster than `export` for small files.
 
-        tasks  Pairs of a cid and a path, or `gossipcache.requests.ExportRequest`s.
+        This is a generator: entries are exported only as you iterate over it. The other arguments
+        are the same as for `export`, and apply only to pairs.
 
-        All other arguments are those of `export`.
+        Args:
+            tasks: (cid, path) pairs or `gossipcache.requests.ExportRequest` objects.
+
+        Yields:
+            A `BatchResult` for each entry, in order; see `import_files`.
         """
         requests = to_export_requests(tasks, overwrite=overwrite, sync=sync, times=times)
         for batch in split_into_batches(requests):
             yield from export_files(self._clone()._ensure_node(), batch)
 
     def exists(self, cid: str, tag: str = "", *, timeout_s: float = 10.0) -> bool:
-        """Whether the task can be had now. Raises `TimedOut`."""
+        """Return whether `stat` finds the entry.
+
+        Raises:
+            NodeUnreachable: If the entry exists but no copy is reachable.
+            TimedOut: If the lookup takes longer than `timeout_s`.
+        """
         try:
             self.stat(cid, tag, timeout_s=timeout_s)
         except TaskNotFound:
@@ -454,11 +511,15 @@ class Cache:
         local: bool = False,
         timeout_s: float = 10.0,
     ) -> StatResult:
-        """The size, digest and publisher of a task, and the nodes that have it.
+        """Return an entry's size, digest and publisher, and the nodes that have it.
 
-        local  Whether to look only at what this node has.
+        Args:
+            local: Check only this node's cache.
 
-        Raises `TaskNotFound` unless the nodes that are alive together have all of it, `TimedOut`.
+        Raises:
+            TaskNotFound: If the entry does not exist.
+            NodeUnreachable: If no copy is reachable.
+            TimedOut: If the lookup takes longer than `timeout_s`.
         """
         query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
         query |= {"local": local, "timeout_s": timeout_s}
@@ -467,13 +528,13 @@ class Cache:
         return _convert(response, StatResult)
 
     def watch(self, cid: str, tag: str = "") -> Iterator[TaskVersion]:
-        """Yields the present version of a task, and each later one as soon as it is there.
+        """Yield the current version of an entry, then each new version as it is published.
 
             for version in cache.watch("policy", "latest"):
                 weights = cache.get("policy", "latest", digest=version.digest)
 
-        If the content changes quickly, some versions are left out. The last one always comes. The
-        task need not exist yet. If the node restarts, this goes on.
+        Versions that are replaced quickly may be skipped, but the latest is always yielded. The
+        entry does not have to exist yet, and the iterator survives node restarts.
         """
         after = 0
         while True:
@@ -495,7 +556,7 @@ class Cache:
         return _convert(response, HistoryResult)
 
     def _wait_for_version(self, task: TaskQuery, after: int) -> TaskVersion:
-        # Only the first call starts a node: a later one waits until the node is back.
+        # Only the first call may start a node. Later calls wait for it to come back.
         client = self._client if after else self._ensure_node()
         return _convert(client.wait_for_version(task, after), TaskVersion)
 
@@ -511,15 +572,19 @@ class Cache:
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
     ) -> PushResult:
-        """Copies a task to chosen nodes, so that users there have it at once.
+        """Copy an entry to selected nodes, so that it is already cached when they need it.
 
-        to         "all", the name or id of a node, "zone=ZONE", or several of these.
-        wait       Whether to return only when the copies are complete.
-        timeout_s  Copies that are not complete after so many seconds count as missing.
+        Args:
+            to: "all", a node name or id, "zone=ZONE", or an iterable of these.
+            wait: Wait until the copies are complete.
+            timeout_s: Report copies that are incomplete after this many seconds as missing.
 
-        `copies` of the result says which nodes have the content, and why others do not.
+        Returns:
+            A result whose `copies` lists the outcome on each node, with the cause of any failure.
 
-        Raises `TaskNotFound`, and `UsageError` if `to` names no node.
+        Raises:
+            TaskNotFound: If the entry does not exist.
+            UsageError: If `to` matches no node.
         """
         body = task_query_fields(TaskQuery(cid, tag, digest, publisher))
         names = (to,) if isinstance(to, str) else tuple(to)
@@ -528,20 +593,24 @@ class Cache:
         return _convert(self._ensure_node().run(path, body=body, on_progress=on_event), PushResult)
 
     def follow(self, cid: str, tag: str = "") -> FollowedTask:
-        """Has this node always keep the newest content of a task, so that `get` gives it at once.
+        """Keep the latest version of an entry cached on this node, until `unfollow` is called.
 
-        The node goes on with this after a restart, until `unfollow`. The task need not exist yet.
-        Until new content is complete here, the node keeps the content before it.
+        The setting persists across restarts, and the entry does not have to exist yet. The node
+        retains the previous version until the new one has downloaded.
         """
         response = self._ensure_node().call("PUT", task_path(cid, "follow"), query={"tag": tag})
         return _convert(response, FollowedTask)
 
     def unfollow(self, cid: str, tag: str = "") -> None:
-        """Takes back `follow`. Raises `TaskNotFound` if the node does not follow the task."""
+        """Stop following an entry.
+
+        Raises:
+            TaskNotFound: If this node does not follow the entry.
+        """
         self._ensure_node().call("DELETE", task_path(cid, "follow"), query={"tag": tag})
 
     def followed(self) -> tuple[FollowedTask, ...]:
-        """The tasks that this node follows, and whether their newest content is here."""
+        """Return the entries that this node follows, and whether each is up to date."""
         response = self._ensure_node().call("GET", "/v1/followed")
         return _convert(response["tasks"], tuple[FollowedTask, ...])
 
@@ -556,16 +625,23 @@ class Cache:
         force: bool = False,
         timeout_s: float = 10.0,
     ) -> DeleteResult:
-        """Delete the task on all nodes, and the outputs of `get`. Exported files stay.
+        """Delete an entry from all nodes, along with the checkouts returned by `get`.
 
-        local      Whether to drop only the copy of this node.
-        force      Whether `local` may drop the last complete copy of the cluster.
-        timeout_s  How long to wait for the other nodes.
+        Exported files are not affected.
 
-        `copies` of the result says which nodes have dropped their copy, and why others did not
-        confirm this in time. These drop their copy when they hear of the deletion.
+        Args:
+            local: Delete only this node's copy.
+            force: With `local`, delete even the last complete copy in the cluster.
+            timeout_s: How long to wait for other nodes to confirm.
 
-        Raises `TaskNotFound`, `NotPermitted`, `TimedOut`.
+        Returns:
+            A result whose `copies` lists the outcome on each node. A node that did not confirm in
+            time removes its copy when it learns of the deletion.
+
+        Raises:
+            TaskNotFound: If the entry does not exist.
+            NotPermitted: If the caller may not delete the entry.
+            TimedOut: If the deletion cannot be recorded in time.
         """
         query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
         query |= {"local": local, "force": force, "timeout_s": timeout_s}
@@ -576,41 +652,60 @@ class Cache:
         CheckoutCache(self._checkout_root).remove_task(TaskQuery(cid, tag))
         return _convert(response, DeleteResult)
 
-    def pin(self, cid: str, tag: str = "") -> None:
-        """Has this node keep its copy, also if it needs room. Raises `TaskNotFound` if the node has
-        no copy."""
-        self._ensure_node().call("PUT", task_path(cid, "pin"), query={"tag": tag})
+    def pin(
+        self, cid: str, tag: str = "", *, digest: str | None = None, publisher: str | None = None
+    ) -> None:
+        """Protect this node's copy of an entry from eviction.
 
-    def unpin(self, cid: str, tag: str = "") -> None:
-        """Takes back `pin`."""
-        self._ensure_node().call("DELETE", task_path(cid, "pin"), query={"tag": tag})
+        Raises:
+            TaskNotFound: If this node has no matching copy.
+        """
+        query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
+        self._ensure_node().call("PUT", task_path(cid, "pin"), query=query)
+
+    def unpin(
+        self, cid: str, tag: str = "", *, digest: str | None = None, publisher: str | None = None
+    ) -> None:
+        """Allow this node's copy of an entry to be evicted again.
+
+        Raises:
+            TaskNotFound: If this node has no matching copy.
+        """
+        query = task_query_fields(TaskQuery(cid, tag, digest, publisher))
+        self._ensure_node().call("DELETE", task_path(cid, "pin"), query=query)
 
     def tasks(self, prefix: str = "") -> tuple[LocalTask, ...]:
-        """The tasks that this node has.
+        """List the entries cached on this node.
 
-        prefix  Only those whose cid begins with this text.
+        Args:
+            prefix: List only names that start with this string.
         """
         response = self._ensure_node().call("GET", "/v1/tasks", query={"prefix": prefix})
         return _convert(response["tasks"], tuple[LocalTask, ...])
 
     def list_all(self, prefix: str = "") -> ClusterTasks:
-        """The tasks of the whole cluster, by cid and tag.
+        """List the entries of the whole cluster, sorted by name and tag.
 
-        prefix  Only those whose cid begins with this text.
+        Args:
+            prefix: List only names that start with this string.
 
-        If two or more schedulers do not answer, tasks can be missing. Then `silent` of the result
-        names these schedulers. Raises `TimedOut` if no scheduler answers.
+        Returns:
+            The listing. It may be incomplete if two or more schedulers do not respond, in which
+            case its `silent` attribute names them.
+
+        Raises:
+            TimedOut: If no scheduler responds.
         """
         return _convert(self._ensure_node().list_cluster(prefix), ClusterTasks)
 
     def members(self) -> tuple[MemberInfo, ...]:
-        """The members of the node's cluster."""
+        """List the members of the cluster."""
         return _convert(
             self._ensure_node().call("GET", "/v1/members")["members"], tuple[MemberInfo, ...]
         )
 
     def _ensure_node(self) -> ControlClient:
-        """The client of a node that runs. Starts one if that is necessary and allowed."""
+        """Return a client for the node, starting the node first if necessary and allowed."""
         if not self._client.is_connected():
             self._check_not_on_node_thread()
             announce = partial(print, file=sys.stderr)
@@ -618,15 +713,15 @@ class Cache:
         return self._client
 
     def _check_not_on_node_thread(self) -> None:
-        """Raises `UsageError` in the thread that runs the node: it would wait for itself."""
+        """Raise `UsageError` if this thread runs the node, because a call would deadlock."""
         trio = sys.modules.get("trio")
         if trio is None or not trio.lowlevel.in_trio_run():
             return
         holder = self._home.find_lock_holder()
         if holder is not None and holder.pid == os.getpid() and holder.is_alive_here():
             raise UsageError(
-                "this thread runs the node, so it cannot wait for an answer",
-                "await the methods of the cache that `open_node` gives",
+                "cannot make a blocking call from the thread that runs the node",
+                "use the AsyncCache that open_node() yields",
             )
 
     def _use_pool(self, pool: ConnectionPool) -> None:
@@ -634,13 +729,13 @@ class Cache:
         self._client = ControlClient(self._home, pool)
 
     def _clone(self) -> Self:
-        """The same cache over the same connections. `_abort` ends only its own calls."""
+        """Return a copy that shares the connection pool but can be aborted independently."""
         clone = copy(self)
         clone._use_pool(self._pool)
         return clone
 
     def _abort(self) -> None:
-        """Ends the calls of other threads, in the node too. Later calls fail."""
+        """Cancel calls in progress on other threads, and make later calls fail."""
         self._client.abort()
 
 
@@ -655,5 +750,5 @@ def _adapt_progress(progress: ProgressCallback | None) -> OnEvent | None:
 
 
 def _normalize_member_path(path: str | PurePath | None) -> str | None:
-    """The path of a file in a folder, as a node takes it."""
+    """Normalize a path within a directory entry to the POSIX form that the node expects."""
     return None if path is None else str(PurePosixPath(path))

@@ -1,4 +1,4 @@
-"""The library beside a node, against a served fake."""
+"""Tests for `Cache` and `AsyncCache`, against a fake node behind the real control API."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ from gossipcache.home.directory import Home
 from gossipcache.model.results import ExportResult, HolderStatus, ImportResult, Progress, StatResult
 from gossipcache.node.commands.export import Provided
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
+from gossipcache.testing import cluster
 from tests.fakes.node import NODE_ID, FakeReader
 from tests.fakes.served import Served, served
 
@@ -50,7 +51,7 @@ def cache(fake: Served) -> Cache:
     return Cache(fake.home.path)
 
 
-def test_the_verbs_give_typed_results(cache: Cache, tmp_path: Path) -> None:
+def test_methods_return_typed_results(cache: Cache, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"content")
     seen: list[Progress] = []
     imported = cache.import_file(tmp_path / "f", "x", "t", progress=seen.append)
@@ -70,7 +71,7 @@ def test_the_verbs_give_typed_results(cache: Cache, tmp_path: Path) -> None:
     assert cache.tasks() == ()
 
 
-def test_all_tasks_of_the_cluster_are_listed(fake: Served, cache: Cache) -> None:
+def test_list_all_returns_cluster_tasks(fake: Served, cache: Cache) -> None:
     for cid in ("b/2", "a", "b/1"):
         cache.import_bytes(b"content", cid)
     assert [task.cid for task in cache.list_all().tasks] == ["a", "b/1", "b/2"]
@@ -97,11 +98,11 @@ CONTENTS: dict[str, tuple[Callable[[], AnyContent], bytes]] = {
     "bytes": (lambda: b"abc", b"abc"),
     "bytearray": (lambda: bytearray(b"abc"), b"abc"),
     "numbers": (lambda: array("H", [1, 2]), array("H", [1, 2]).tobytes()),
-    "numbers of a fixed order": (lambda: (c_uint16 * 2)(1, 2), array("H", [1, 2]).tobytes()),
-    "a table": (lambda: GRID, bytes(range(24))),
-    "every second byte": (lambda: memoryview(b"a-b-c-")[::2], b"abc"),
-    "nothing": (lambda: b"", b""),
-    "an open file": (lambda: io.BytesIO(b"x\ny\n" * 700_000), b"x\ny\n" * 700_000),
+    "ctypes array": (lambda: (c_uint16 * 2)(1, 2), array("H", [1, 2]).tobytes()),
+    "2d buffer": (lambda: GRID, bytes(range(24))),
+    "strided buffer": (lambda: memoryview(b"a-b-c-")[::2], b"abc"),
+    "empty": (lambda: b"", b""),
+    "file object": (lambda: io.BytesIO(b"x\ny\n" * 700_000), b"x\ny\n" * 700_000),
     "lines": (lambda: (b"%d\n" % n for n in range(3)), b"0\n1\n2\n"),
     "parts": (lambda: [b"a", bytes(100_000), b"", memoryview(b"z")], b"a" + bytes(100_000) + b"z"),
     "no parts": (lambda: [], b""),
@@ -109,7 +110,7 @@ CONTENTS: dict[str, tuple[Callable[[], AnyContent], bytes]] = {
 
 
 @pytest.mark.parametrize("name", CONTENTS)
-async def test_content_may_be_any_buffer_file_or_iterable(
+async def test_import_bytes_accepts_buffers_files_and_iterables(
     fake: Served, tmp_path: Path, name: str
 ) -> None:
     make, expected = CONTENTS[name]
@@ -121,7 +122,7 @@ async def test_content_may_be_any_buffer_file_or_iterable(
 
 
 @pytest.mark.parametrize(
-    ("content", "why"),
+    ("content", "fragment"),
     [
         ("text", "not str"),
         (io.StringIO("text"), 'mode "rb"'),
@@ -133,84 +134,84 @@ async def test_content_may_be_any_buffer_file_or_iterable(
         (None, "not NoneType"),
     ],
 )
-def test_what_is_no_content_is_refused(
-    fake: Served, cache: Cache, content: object, why: str
+def test_import_bytes_rejects_unsupported_types(
+    fake: Served, cache: Cache, content: object, fragment: str
 ) -> None:
     with pytest.raises(TypeError) as caught:
         cache.import_bytes(content, "x")  # type: ignore[arg-type]
     assert isinstance(caught.value, UsageError)
-    assert why in f"{caught.value.message}: {caught.value.hint}"
+    assert fragment in f"{caught.value.message}: {caught.value.hint}"
     assert not fake.node.tasks
 
 
-def test_content_is_no_path(cache: Cache) -> None:
+def test_import_file_rejects_buffer_as_path(cache: Cache) -> None:
     for content in (b"data", GRID):
         with pytest.raises(TypeError, match="invalid path"):
             cache.import_file(content)  # type: ignore[arg-type]
 
 
-def test_a_cid_is_text(cache: Cache) -> None:
+def test_get_rejects_non_string_cid(cache: Cache) -> None:
     result = cache.import_bytes(b"data", "x")
     with pytest.raises(TypeError, match="the cid is of type ImportResult"):
         cache.get(result)  # type: ignore[arg-type]
 
 
-def test_hints_name_arguments_of_the_library(cache: Cache, tmp_path: Path) -> None:
+def test_hints_use_keyword_arguments_instead_of_flags(cache: Cache, tmp_path: Path) -> None:
     cache.import_bytes(b"data", "x")
     cache.export("x", tmp_path / "out")
     with pytest.raises(Conflict, match="add overwrite=True to replace"):
         cache.export("x", tmp_path / "out")
     with pytest.raises(Conflict, match=f"{tmp_path}/NAME"):
         cache.export("x", tmp_path)
-    assert "name the tag: tag=v1" in str(TaskNotFound("no task", "name the tag: -t v1"))
+    assert "specify tag=v1" in str(TaskNotFound("not found", "specify -t v1"))
 
 
-def test_an_error_in_the_middle_of_the_content_imports_nothing(fake: Served, cache: Cache) -> None:
+def test_import_bytes_stores_nothing_when_source_raises(fake: Served, cache: Cache) -> None:
     def parts() -> Iterator[bytes]:
         yield bytes(2_000_000)
         fake.wait_for(fake.node.importing)
-        raise ConnectionResetError("the source of the content has gone")
+        raise ConnectionResetError("source disconnected")
 
-    with pytest.raises(ConnectionResetError, match="source of the content"):
+    with pytest.raises(ConnectionResetError, match="source disconnected"):
         cache.import_bytes(parts(), "x")
     fake.wait_for(fake.node.cancelled)
     assert not fake.node.tasks
 
 
-@pytest.mark.parametrize("again", [copy.copy, copy.deepcopy, lambda it: loads(dumps(it))])
-async def test_a_cache_can_be_copied_at_any_time(
-    fake: Served, again: Callable[[Cache | AsyncCache], Any]
+@pytest.mark.parametrize("clone", [copy.copy, copy.deepcopy, lambda it: loads(dumps(it))])
+async def test_cache_can_be_copied_before_and_after_connecting(
+    fake: Served, clone: Callable[[Cache | AsyncCache], Any]
 ) -> None:
     fake.node.tasks["x", ""] = b"data"
 
     def use() -> None:
         with Cache(fake.home.path, start=False) as cache:
-            for each in (again(cache), cache, again(cache)):
-                assert each.stat("x").size == 4
+            for instance in (clone(cache), cache, clone(cache)):
+                assert instance.stat("x").size == 4
 
     await trio.to_thread.run_sync(use)
     connected = AsyncCache(fake.home.path)
-    for each in (again(connected), connected, again(connected)):
-        assert (await each.stat("x")).size == 4
+    for instance in (clone(connected), connected, clone(connected)):
+        assert (await instance.stat("x")).size == 4
 
 
-def test_a_closed_cache_can_be_used_again(cache: Cache) -> None:
+def test_cache_reconnects_after_close(cache: Cache) -> None:
     with cache:
         cache.import_bytes(b"data", "x")
     assert cache.stat("x").size == 4
     cache.close()
 
 
-def test_errors_say_what_to_do_next_and_go_to_other_processes(cache: Cache) -> None:
+def test_error_includes_hint_and_survives_pickling(cache: Cache) -> None:
     with pytest.raises(TaskNotFound) as caught:
         cache.stat("x")
     assert str(caught.value) == f"no task x\nhint: {TaskNotFound.default_hint}"
-    for again in (copy.copy(caught.value), loads(dumps(caught.value))):
-        assert isinstance(again, TaskNotFound)
-        assert (str(again), again.hint) == (str(caught.value), caught.value.hint)
+    for clone in (copy.copy(caught.value), loads(dumps(caught.value))):
+        assert isinstance(clone, TaskNotFound)
+        assert (str(clone), clone.hint) == (str(caught.value), caught.value.hint)
 
 
-def test_a_look_at_a_task(cache: Cache) -> None:
+def test_exists_pin_and_ranged_read(cache: Cache) -> None:
     cache.import_bytes(b"data", "x")
     assert (cache.exists("x"), cache.exists("y")) == (True, False)
     cache.pin("x")
@@ -221,30 +222,32 @@ def test_a_look_at_a_task(cache: Cache) -> None:
     assert cache.read("x") == b"data"
     assert (cache.read("x", offset=2), cache.read("x", offset=9)) == (b"ta", b"")
     assert (cache.read("x", count=2), cache.read("x", count=0)) == (b"da", b"")
-    with pytest.raises(UsageError, match="the offset is -1"):
+    with pytest.raises(UsageError, match="offset: -1"):
         cache.read("x", offset=-1)
 
 
-def test_each_new_content_of_a_task_is_told(cache: Cache) -> None:
+def test_watch_yields_current_version(cache: Cache) -> None:
     cache.import_bytes(b"a", "x")
     assert next(cache.watch("x")).digest == "blake3:00"
 
 
-def test_content_that_is_replaced_meanwhile_is_got_at_the_next_try(
+def test_get_retries_when_task_is_replaced_during_download(
     fake: Served, cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node tells the old digest for a moment longer than it gives the old content. This can
-    come out late, at the end of a long transfer."""
+    """The node briefly reports the old digest after it has stopped serving the old content.
+
+    The client may only find out at the end of a long transfer.
+    """
     monkeypatch.setattr("gossipcache.client.cache.REPLACE_PROPAGATION_TIMEOUT_S", 0.3)
-    provide, refusals = fake.node.open_export, [TaskNotFound("other content stands there")]
+    open_export, errors = fake.node.open_export, [TaskNotFound("digest mismatch")]
 
-    async def provide_later(*request: Any, **how: Any) -> Provided:
-        if refusals:
+    async def fail_once_slowly(*request: Any, **options: Any) -> Provided:
+        if errors:
             await trio.sleep(0.4)
-            raise refusals.pop()
-        return await provide(*request, **how)
+            raise errors.pop()
+        return await open_export(*request, **options)
 
-    monkeypatch.setattr(fake.node, "open_export", provide_later)
+    monkeypatch.setattr(fake.node, "open_export", fail_once_slowly)
     cache.import_bytes(b"data", "x")
     assert cache.get("x").read_bytes() == b"data"
 
@@ -265,7 +268,7 @@ def test_read_retries_when_task_is_replaced_during_read(
     assert not conflicts
 
 
-def test_like_cp_an_export_writes_no_file_to_a_new_folder(cache: Cache, tmp_path: Path) -> None:
+def test_export_rejects_trailing_slash_on_missing_directory(cache: Cache, tmp_path: Path) -> None:
     cache.import_bytes(b"data", "x")
     (many,) = cache.export_files([("x", f"{tmp_path}/new/")])
     assert isinstance(many.error, Conflict)
@@ -274,12 +277,12 @@ def test_like_cp_an_export_writes_no_file_to_a_new_folder(cache: Cache, tmp_path
     assert not (tmp_path / "new").exists()
 
 
-def test_a_cache_that_nobody_closes_causes_no_warnings(fake: Served) -> None:
+def test_unclosed_cache_emits_no_warnings(fake: Served) -> None:
     def use() -> None:
         cache = Cache(fake.home.path)
         cache.import_bytes(b"data", "x")
-        circle = [cache, cache.open("x")]
-        circle.append(circle)
+        cycle = [cache, cache.open("x")]
+        cycle.append(cycle)
 
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -288,12 +291,12 @@ def test_a_cache_that_nobody_closes_causes_no_warnings(fake: Served) -> None:
     assert not caught
 
 
-def test_without_a_node_it_says_so(tmp_path: Path) -> None:
+def test_call_raises_node_unreachable_when_no_node_runs(tmp_path: Path) -> None:
     with pytest.raises(NodeUnreachable, match="no node is running"):
         Cache(tmp_path / "nowhere", start=False).tasks()
 
 
-def test_open_is_a_seekable_file(cache: Cache) -> None:
+def test_open_returns_seekable_file(cache: Cache) -> None:
     data = os.urandom(3_000_000)
     cache.import_bytes(data, "x")
     with cache.open("x") as file:
@@ -337,7 +340,7 @@ def read_by(size: int) -> Callable[[io.BufferedReader], bytes]:
         read_by(2**20),
     ],
 )
-def test_any_way_to_read_takes_few_requests(
+def test_sequential_reads_make_few_requests(
     fake: Served, cache: Cache, read: Callable[[io.BufferedReader], bytes]
 ) -> None:
     data = os.urandom(3_000_000)
@@ -348,7 +351,7 @@ def test_any_way_to_read_takes_few_requests(
     assert len(fake.node.requests) <= 4
 
 
-def test_a_long_read_is_one_request(fake: Served, cache: Cache) -> None:
+def test_large_read_is_not_split_into_requests(fake: Served, cache: Cache) -> None:
     data = os.urandom(3_000_000)
     cache.import_bytes(data, "x")
     with cache.open("x") as file:
@@ -357,10 +360,10 @@ def test_a_long_read_is_one_request(fake: Served, cache: Cache) -> None:
         into = bytearray(1_900_000)
         assert file.readinto(into) == len(into)
         assert into == data[1_000_000:2_900_000]
-        assert len(fake.node.requests) <= 2, "the rest of a buffer may be a request of its own"
+        assert len(fake.node.requests) <= 2, "refilling the buffer may take one more request"
 
 
-def test_a_file_is_open_before_any_of_it_is_here(
+def test_open_returns_before_content_is_downloaded(
     fake: Served, cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cache.import_bytes(b"far away", "x")
@@ -372,7 +375,7 @@ def test_a_file_is_open_before_any_of_it_is_here(
         assert file.read() == b"away"
 
 
-def test_an_open_file_outlives_its_node(tmp_path: Path) -> None:
+def test_open_file_survives_node_restart(tmp_path: Path) -> None:
     home, data = Home(tmp_path / "home"), os.urandom(600_000)
     with served(home) as fake:
         fake.node.tasks["x", ""] = data
@@ -383,7 +386,7 @@ def test_an_open_file_outlives_its_node(tmp_path: Path) -> None:
         assert read + file.read() == data
 
 
-def test_a_bad_piece_is_an_error_not_a_short_read(fake: Served, cache: Cache) -> None:
+def test_corrupt_piece_raises_instead_of_short_read(fake: Served, cache: Cache) -> None:
     cache.import_bytes(bytes(500_000), "x")
     fake.node.fail_after = 300_000
     with cache.open("x") as file, pytest.raises(IntegrityError):
@@ -391,7 +394,7 @@ def test_a_bad_piece_is_an_error_not_a_short_read(fake: Served, cache: Cache) ->
 
 
 @pytest.mark.parametrize("runtime", ["asyncio", "trio"])
-def test_the_same_verbs_are_awaited(fake: Served, tmp_path: Path, runtime: str) -> None:
+def test_async_cache_works_on_each_backend(fake: Served, tmp_path: Path, runtime: str) -> None:
     async def use() -> None:
         cache = AsyncCache(fake.home.path)
         seen: list[Progress] = []
@@ -417,7 +420,7 @@ def test_the_same_verbs_are_awaited(fake: Served, tmp_path: Path, runtime: str) 
 
 @pytest.mark.parametrize("runtime", ["asyncio", "trio"])
 @pytest.mark.parametrize("verb", ["export", "export_files", "get"])
-def test_a_cancelled_call_ends_in_the_node(
+def test_cancelling_call_cancels_work_in_node(
     fake: Served, tmp_path: Path, runtime: str, verb: str
 ) -> None:
     async def export_files(cache: AsyncCache) -> None:
@@ -439,12 +442,12 @@ def test_a_cancelled_call_ends_in_the_node(
             group.cancel_scope.cancel()
         await anyio.to_thread.run_sync(fake.wait_for, fake.node.cancelled)
         fake.node.hang = False
-        assert await cache.read("x") == b"data", "other calls go on"
+        assert await cache.read("x") == b"data", "other calls are unaffected"
 
     anyio.run(use, backend=runtime)
 
 
-def test_a_cancelled_import_of_many_files_leaves_the_rest(fake: Served, tmp_path: Path) -> None:
+def test_batch_import_fails_when_client_is_aborted(fake: Served, tmp_path: Path) -> None:
     (tmp_path / "f").write_text("content")
     client = ControlClient(fake.home)
     client.abort()
@@ -452,7 +455,7 @@ def test_a_cancelled_import_of_many_files_leaves_the_rest(fake: Served, tmp_path
         import_files(client, [ImportRequest(tmp_path / "f")])
 
 
-def test_a_cancelled_asyncio_task_ends_in_the_node(fake: Served) -> None:
+def test_asyncio_timeout_cancels_work_in_node(fake: Served) -> None:
     async def use() -> None:
         fake.node.tasks["x", ""] = b"data"
         fake.node.hang = True
@@ -463,7 +466,7 @@ def test_a_cancelled_asyncio_task_ends_in_the_node(fake: Served) -> None:
     asyncio.run(use())
 
 
-def test_the_package_loads_lazily() -> None:
+def test_package_imports_lazily() -> None:
     for name, unneeded in (("Cache", {"trio", "anyio", "asyncio"}), ("AsyncCache", {"trio"})):
         code = f"import sys, gossipcache; gossipcache.{name}; print(*sys.modules)"
         done = subprocess.run(
@@ -472,7 +475,7 @@ def test_the_package_loads_lazily() -> None:
         assert not unneeded & set(done.stdout.split())
 
 
-def test_many_files_by_one_call(cache: Cache, tmp_path: Path) -> None:
+def test_batch_import_and_export_report_each_file(cache: Cache, tmp_path: Path) -> None:
     paths = [tmp_path / f"f{number}" for number in range(600)]
     for path in paths:
         path.write_text(path.name)
@@ -492,7 +495,7 @@ def test_many_files_by_one_call(cache: Cache, tmp_path: Path) -> None:
     assert (tmp_path / "out" / "f599").read_text() == "f599"
 
 
-def test_a_wrong_entry_spoils_no_other_one(cache: Cache, tmp_path: Path) -> None:
+def test_invalid_request_does_not_fail_rest_of_batch(cache: Cache, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("content")
     too_many = ImportRequest(tmp_path / "file", "b", copies=5000)
     imported = list(cache.import_files([(tmp_path / "file", "a"), too_many]))
@@ -545,3 +548,46 @@ def test_list_all_names_schedulers_when_silent_for_one_page_only(
     pages = [{"tasks": [], "silent": nodes} for nodes in ([], silent, [])]
     monkeypatch.setattr(ControlClient, "iter_cluster_pages", lambda *_: iter(pages))
     assert [node.name for node in cache.list_all().silent] == ["c", "d"]
+
+
+def test_import_forwards_no_wait(fake: Served, cache: Cache, tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("content")
+    cache.import_file(tmp_path / "file", "a", copies=2, no_wait=True)
+    cache.import_bytes(b"content", "b", copies=2, no_wait=True)
+    cache.import_bytes(b"content", "c", copies=2)
+    imports = [request for request in fake.node.requests if isinstance(request, ImportRequest)]
+    assert [request.no_wait for request in imports] == [True, True, False]
+
+
+def test_export_restores_mtime_only_when_times_is_set(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("content")
+    os.utime(tmp_path / "file", (1000, 1000))
+    with cluster(nodes=1) as (node,):
+        node.import_file(tmp_path / "file", "x")
+        node.export("x", tmp_path / "plain")
+        node.export("x", tmp_path / "single", times=True)
+        (result,) = node.export_files([("x", tmp_path / "batch")], times=True)
+        result.get()
+    assert (tmp_path / "plain").stat().st_mtime != 1000
+    assert [(tmp_path / name).stat().st_mtime for name in ("single", "batch")] == [1000, 1000]
+
+
+def test_history_returns_versions(cache: Cache) -> None:
+    cache.import_bytes(b"data", "x", "v1")
+    history = cache.history("x", "v1")
+    assert (history.cid, history.tag) == ("x", "v1")
+    assert [version.digest for version in history.versions] == ["blake3:00"]
+    with pytest.raises(TaskNotFound):
+        cache.history("x")
+
+
+def test_pin_and_unpin_check_digest_and_publisher() -> None:
+    with cluster(nodes=1) as (node,):
+        digest = node.import_bytes(b"data", "x").digest
+        for method, is_pinned in ((node.pin, True), (node.unpin, False)):
+            with pytest.raises(TaskNotFound):
+                method("x", digest="sha256:" + "0" * 64)
+            with pytest.raises(TaskNotFound):
+                method("x", publisher="0" * 32)
+            method("x", digest=digest, publisher=node.stat("x").publisher)
+            assert [task.pinned for task in node.tasks()] == [is_pinned]

@@ -1,4 +1,4 @@
-"""The documents for Python users: their programs run, and mypy accepts them."""
+"""Check that the library's documentation is complete, and that its examples run and type-check."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def run(folder: Path, *arguments: str) -> str:
     return done.stdout
 
 
-def test_the_steps_print_what_their_comments_say(tmp_path: Path) -> None:
+def test_guide_examples_print_documented_output(tmp_path: Path) -> None:
     (tmp_path / "weights.bin").write_bytes(b"weights")
     try:
         printed = run(tmp_path, "-W", "error", "-c", "\n".join(STEPS)).splitlines()
@@ -46,13 +46,13 @@ def test_the_steps_print_what_their_comments_say(tmp_path: Path) -> None:
         assert re.fullmatch(".*".join(map(re.escape, comment.split("…"))), line)
 
 
-def test_the_tests_of_a_user_pass(tmp_path: Path) -> None:
+def test_guide_example_test_passes(tmp_path: Path) -> None:
     (tmp_path / "test_example.py").write_text(TESTS)
     assert "1 passed" in run(tmp_path, "-m", "pytest", "-p", "no:cacheprovider")
 
 
-def test_mypy_in_strict_mode_accepts_programs_of_users(tmp_path: Path) -> None:
-    """With the options of this project, so that mypy knows most of the modules already."""
+def test_examples_pass_strict_mypy(tmp_path: Path) -> None:
+    """Use this project's configuration, so that mypy can reuse its cache."""
     pytest.importorskip("mypy")
     files = []
     for number, program in enumerate(["\n".join(STEPS), TESTS]):
@@ -63,17 +63,17 @@ def test_mypy_in_strict_mode_accepts_programs_of_users(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("method", [name for name in vars(Cache) if not name.startswith("_")])
-def test_help_explains_each_argument(method: str) -> None:
+def test_docstring_describes_every_argument(method: str) -> None:
     explained = f"{inspect.getdoc(Cache)}\n{inspect.getdoc(getattr(Cache, method))}"
-    if method == "import_bytes":  # refers to `import_file`
+    if method == "import_bytes":  # Its docstring refers to `import_file`.
         explained += str(inspect.getdoc(Cache.import_file))
     if method == "export_files":
         explained += str(inspect.getdoc(Cache.export))
     for name in list(inspect.signature(getattr(Cache, method)).parameters)[1:]:
-        assert re.search(rf"^ *{name}  +\S", explained, re.MULTILINE), name
+        assert re.search(rf"^ *{name}: \S", explained, re.MULTILINE), name
 
 
-def test_the_awaited_methods_are_those_of_the_cache() -> None:
+def test_async_cache_has_same_methods_as_cache() -> None:
     missing = {name for name in vars(Cache) if not name.startswith("_")} - set(vars(AsyncCache))
     assert missing == {"close", "open"}
     assert inspect.signature(AsyncCache.get) == inspect.signature(Cache.get)

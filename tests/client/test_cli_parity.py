@@ -1,0 +1,50 @@
+"""Check that the library offers every option of the CLI's file commands."""
+
+from __future__ import annotations
+
+import inspect
+
+import click
+import pytest
+
+from gossipcache import AsyncCache, Cache
+from gossipcache.cli.app import COMMAND_SECTIONS, load_command
+
+METHOD_BY_COMMAND = {"import": "import_file", "ls": "tasks"}
+"""Other commands have a method of the same name."""
+FILE_COMMANDS = [*COMMAND_SECTIONS["Files"], "push", "follow", "unfollow", "pin", "unpin"]
+
+PRESENTATION_OPTIONS = {"--format", "--json", "--quiet", "--no-progress", "--yes", "--exec"}
+"""Options that only control output, prompts or shell hooks."""
+CONSTRUCTOR_OPTIONS = {"--home": "home", "--no-start": "start"}
+METHOD_OPTIONS = {("ls", "--all"): "list_all", ("follow", "--list"): "followed"}
+"""Options that correspond to a separate method."""
+RENAMED_OPTIONS = {
+    ("import", "--input"): "path",
+    ("export", "--output"): "path",
+    ("push", "--to"): "to",
+    ("push", "--no-wait"): "wait",
+}
+
+
+def has_counterpart(cls: type, command: str, option: click.Option) -> bool:
+    flag = next(flag for flag in option.opts if flag.startswith("--"))
+    if flag in PRESENTATION_OPTIONS:
+        return True
+    if flag in CONSTRUCTOR_OPTIONS:
+        return CONSTRUCTOR_OPTIONS[flag] in inspect.signature(cls).parameters
+    if (command, flag) in METHOD_OPTIONS:
+        return hasattr(cls, METHOD_OPTIONS[command, flag])
+    method = getattr(cls, METHOD_BY_COMMAND.get(command, command))
+    return RENAMED_OPTIONS.get((command, flag), option.name) in inspect.signature(method).parameters
+
+
+@pytest.mark.parametrize("cls", [Cache, AsyncCache])
+@pytest.mark.parametrize("command", FILE_COMMANDS)
+def test_every_cli_option_has_library_counterpart(cls: type, command: str) -> None:
+    options = [param for param in load_command(command).params if isinstance(param, click.Option)]
+    assert [option.opts for option in options if not has_counterpart(cls, command, option)] == []
+
+
+def test_unknown_option_has_no_counterpart() -> None:
+    assert not has_counterpart(Cache, "pin", click.Option(["--new-option"]))
