@@ -1,7 +1,7 @@
-"""How evenly the ring spreads tasks, what a change of members moves, and what both cost.
+"""Measure the hash ring's load balance, key movement and lookup cost.
 
-No cluster is run: rings are made of random node ids. Times are processor time, so that they
-hold on a busy machine too.
+Rings are built from random node IDs without running a cluster. Timings use CPU time so that they
+are meaningful on a busy machine.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from gossipcache.dht.ring import Ring
 from gossipcache.model.ids import NODE_ID_BYTES, TASK_ID_BYTES, NodeId, TaskId
 
 MAX_PEAK_TO_MEAN = {10: 1.10, 100: 1.18, 500: 1.21}
-"""Schedulers → the largest arc share that is allowed, over the mean share."""
+"""Upper bound on the ratio of largest to mean ring ownership, by number of schedulers."""
 MAX_LOOKUP_US = 5.0
 MAX_CHANGE_MS = 5.0
 _REPLICAS = 3
@@ -25,21 +25,21 @@ _TASKS_PER_RING = 100
 
 @dataclass(frozen=True, slots=True)
 class RingBalance:
-    """What was measured over many rings of as many schedulers each."""
+    """Measurements aggregated over many rings of the same size."""
 
     schedulers: int
     rings: int
     peak_over_mean: float
-    """The mean, over the rings, of the largest share over the mean share."""
+    """Ratio of largest to mean ownership, averaged over all rings."""
     strayed: int
-    """Tasks, or arc shares, that a join or a leave moved between nodes that stayed."""
+    """Number of tasks or arcs that moved between nodes unaffected by a join or leave."""
     lookup_us: float
     change_ms: float
-    """One join or leave (median)."""
+    """Median time to rebuild the ring after a join or leave."""
 
     @property
     def exceeded_bounds(self) -> list[str]:
-        """Which bounds do not hold."""
+        """A message for each bound that was exceeded."""
         bound = MAX_PEAK_TO_MEAN.get(self.schedulers, float("inf"))
         found = {
             f"peak/mean {self.peak_over_mean:.3f} > {bound}": self.peak_over_mean > bound,
@@ -51,7 +51,7 @@ class RingBalance:
 
 
 def measure_balance(schedulers: int, rings: int, seed: int) -> RingBalance:
-    """Draws `rings` rings from `seed`; of each one node leaves, and comes back."""
+    """Measure `rings` random rings, removing one node from each and adding it back."""
     rng = random.Random(seed)
     peaks: list[float] = []
     changes_s: list[float] = []
@@ -85,15 +85,14 @@ def measure_balance(schedulers: int, rings: int, seed: int) -> RingBalance:
 
 
 def _build_ring(ring: Ring, members: Iterable[NodeId]) -> Ring:
-    """The ring after a change, its points placed, which the first look-up does."""
+    """Build a ring and perform one lookup, which forces its points to be computed."""
     changed = Ring(members)
     changed.replicas(TaskId(bytes(TASK_ID_BYTES)), _REPLICAS)
     return changed
 
 
 def _count_needless_moves(larger: Ring, smaller: Ring, node: NodeId, tasks: list[TaskId]) -> int:
-    """What differs between the two rings though `node`, the only one that is not on both, does
-    not explain it."""
+    """Count the ownership changes between two rings that removing `node` does not explain."""
     shares = larger.compute_ownership()
     shrunk = sum(share < shares[member] for member, share in smaller.compute_ownership().items())
     moved = 0

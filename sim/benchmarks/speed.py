@@ -1,8 +1,8 @@
-"""How fast the simulator is: virtual seconds for a second of processor time, on one core.
+"""Measure simulator speed in virtual seconds per CPU second on one core.
 
-Each case runs in a process of its own, so that its memory is its own too. A case is measured in
-stretches; beside all of them together the best one is told, since a machine that does other
-things at the same time makes any of them slower (processor time counts waiting for memory).
+Each case runs in its own process so that peak memory can be attributed to it. The fastest sample is
+reported along with the overall rate, because other load on the machine inflates even CPU time
+through memory stalls.
 """
 
 from __future__ import annotations
@@ -37,27 +37,26 @@ _PIECE_COUNT = 512
 
 @dataclass(frozen=True, slots=True)
 class SpeedResult:
-    """What one case came to."""
+    """The result of one benchmark case."""
 
     case: str
     nodes: int
     virtual_s: float
     times_real: float
-    """Virtual seconds a second of processor time, over all stretches."""
+    """Virtual seconds per CPU second, over all samples."""
     best_times_real: float
-    """The same in the fastest stretch."""
+    """Virtual seconds per CPU second in the fastest sample."""
     start_s: float
-    """Processor time until the case began."""
+    """CPU time spent on setup."""
     memory_mib: float
-    """The most that the process had in memory."""
+    """Peak resident set size."""
     pieces_per_s: float = 0.0
-    """Pieces of 64 KiB that went over websockets, verified and stored, a second of processor
-    time."""
+    """Number of 64 KiB pieces transferred, verified and stored per CPU second."""
 
 
 @dataclass(frozen=True, slots=True)
 class SpeedSample:
-    """One measured part of a run."""
+    """One timed interval of a benchmark."""
 
     virtual_s: float
     cpu_s: float
@@ -65,23 +64,25 @@ class SpeedSample:
 
 
 def bench_membership_only(nodes: int) -> Iterator[SpeedSample]:
-    """Nodes with nothing but membership know each other, and nothing happens."""
+    """Benchmark an idle cluster of nodes that run only the membership protocol."""
     return _sample_cluster(nodes, members_only=True)
 
 
 def bench_light_nodes(nodes: int) -> Iterator[SpeedSample]:
-    """The same for nodes with all services, over light connections."""
+    """Benchmark an idle cluster of full nodes on the light transport."""
     return _sample_cluster(nodes, light=True)
 
 
 def bench_full_nodes(nodes: int) -> Iterator[SpeedSample]:
-    """The same over websockets."""
+    """Benchmark an idle cluster of full nodes connected by WebSockets."""
     return _sample_cluster(nodes)
 
 
 def bench_churn(nodes: int) -> Iterator[SpeedSample]:
-    """Nodes with nothing but membership, of which one dies every five seconds and comes back 20 s
-    later, while 1.5 % of all packets are lost."""
+    """Benchmark membership-only nodes under churn and 1.5% packet loss.
+
+    One node is killed every 5 seconds and restarted 20 seconds later.
+    """
 
     async def step(cluster: SimCluster) -> None:
         rng = cluster.streams.get("scenario")
@@ -110,7 +111,7 @@ def _sample_cluster(
     light: bool = False,
     members_only: bool = False,
 ) -> Iterator[SpeedSample]:
-    """Repeats `live` in a cluster that has long been there."""
+    """Time repeated calls of `step` on a converged cluster."""
     samples: list[SpeedSample] = []
 
     async def main(clock: SimClock, streams: RandomStreams) -> None:
@@ -136,7 +137,7 @@ def _sample_cluster(
 
 
 def bench_piece_transfer(nodes: int) -> Iterator[SpeedSample]:
-    """Whole nodes export what one has: pieces of 64 KiB over websockets."""
+    """Benchmark exports that transfer 64 KiB pieces over WebSockets."""
     samples: list[SpeedSample] = []
 
     async def main(clock: SimClock, streams: RandomStreams) -> None:
@@ -167,7 +168,7 @@ CASES: tuple[tuple[str, int, Callable[[int], Iterator[SpeedSample]]], ...] = (
 def measure_speed(
     case: str, nodes: int, samples: Callable[[int], Iterator[SpeedSample]]
 ) -> SpeedResult:
-    """One case, in a process of its own."""
+    """Run one benchmark case in a fresh process."""
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         return pool.apply(_measure_in_process, (case, nodes, samples))
 

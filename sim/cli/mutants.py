@@ -1,4 +1,4 @@
-"""`mutants`: plants bugs one by one and shows what finds each."""
+"""The `mutants` command."""
 
 from __future__ import annotations
 
@@ -47,7 +47,11 @@ def mutants(
     jobs: int,
     as_json: bool,
 ) -> None:
-    """Plants bugs one by one, each until a seed finds it; exit 1 if one is not found."""
+    """Run mutation tests against the scenarios.
+
+    Applies each mutant in turn and tries seeds until a scenario detects it. Exits with status 1 if
+    a mutant survives or an unmutated control run fails.
+    """
     with exit_on_usage_error():
         chosen, wanted = _chosen(names), parse_seed_range(seeds)
         for name in scenarios:
@@ -90,7 +94,7 @@ def _show(hunt: Hunt) -> None:
 
 
 def _table(hunts: list[Hunt]) -> Iterator[str]:
-    """For `sim/RESULTS.md`."""
+    """Yield the lines of the Markdown table for `sim/RESULTS.md`."""
     yield "| mutant | what it breaks | found by | with the words | seeds | CPU s |"
     yield "|---|---|---|---|---|---|"
     for hunt in hunts:

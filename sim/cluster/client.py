@@ -1,6 +1,6 @@
-"""The caller's side of imports and exports, for simulated nodes.
+"""Client-side import and export logic for simulated nodes.
 
-The users of a real node do this in processes of their own; see `gossipcache.client`.
+In production, `gossipcache.client` does this work in the user's process.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ OutcomeCallback = Callable[[int, BatchItemResult], None]
 
 
 class SimNode(Node):
-    """A node with callers that see the same disk."""
+    """A node with a built-in client that shares its disk."""
 
     async def import_file(
         self,
@@ -41,7 +41,7 @@ class SimNode(Node):
         *,
         progress: ProgressCallback | None = None,
     ) -> ImportResult:
-        """Without `source`: imports the file or folder at the request's path."""
+        """Import `source`, or the file or directory at `request.path` if it is None."""
         if source is not None:
             return await super().import_file(request, source, progress=progress)
         disk, run = self.services.env.disk, self.services.env.workers.run
@@ -73,7 +73,7 @@ class SimNode(Node):
         on_outcome: OutcomeCallback,
         contents: Sequence[bytes] | None = None,
     ) -> None:
-        """Without `contents`: imports the files at the requests' paths, the small ones together."""
+        """Import `contents`, or the files at the requested paths. Small files are batched."""
         if contents is not None:
             await super().import_files(requests, on_outcome, contents)
             return
@@ -95,12 +95,12 @@ class SimNode(Node):
     async def export(
         self, request: ExportRequest, *, progress: ProgressCallback | None = None
     ) -> ExportResult:
-        """Writes a task to the request's path."""
+        """Export a task to `request.path`."""
         started, run = trio.current_time(), self.services.env.workers.run
         fetch_request = _to_fetch_request(request)
         try:
             handle = await self.open_export(fetch_request, progress=progress)
-        except NoSpace:  # of the node's store
+        except NoSpace:  # The cache is full, so download to the destination disk.
             token = self.services.env.entropy(8).hex()
             staging = await run(
                 lambda: open_scratch_output(self.services.env.disk, request.path, token)
@@ -138,7 +138,7 @@ class SimNode(Node):
     async def export_files(
         self, requests: Sequence[ExportRequest], on_outcome: OutcomeCallback
     ) -> None:
-        """Writes many tasks to the requests' paths, the small ones together."""
+        """Export several tasks to their requested paths. Small files are batched."""
         started = trio.current_time()
         small = await self.export_inline(
             [(index, _to_fetch_request(request)) for index, request in enumerate(requests)]
@@ -169,21 +169,20 @@ class SimNode(Node):
 
 
 def _to_fetch_request(request: ExportRequest) -> FetchRequest:
-    """What the node has to do for an export."""
     return FetchRequest(
         request.task, request.local, request.link, request.umask, request.timeout_s, request.sync
     )
 
 
 def _add_file_metadata(request: ImportRequest, stat: FileStat) -> ImportRequest:
-    """The request with what is kept of a file besides its content."""
+    """Return `request` with the file's executable bit and mtime filled in."""
     return request._replace(executable=bool(stat.mode & 0o100), times=pack_mtimes([stat.mtime_ns]))
 
 
 def _read_small_files(
     disk: Disk, requests: Sequence[ImportRequest]
 ) -> dict[int, tuple[ImportRequest, bytes]]:
-    """The contents of the small files, by the numbers of their requests."""
+    """Read the files that are small enough to batch, keyed by request index."""
     found = {}
     for index, request in enumerate(requests):
         assert request.path is not None

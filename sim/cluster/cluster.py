@@ -1,4 +1,4 @@
-"""A cluster of real nodes in a simulated world: its start, and the commands of its users."""
+"""The simulated cluster and the client operations that scenarios run on it."""
 
 from __future__ import annotations
 
@@ -38,14 +38,16 @@ EXPORT_TIMEOUT_S = 120.0
 
 
 class SimCluster(Fleet):
-    """Machines on one network, on one clock, from one seed, and the verbs on their nodes."""
+    """A `Fleet` with client operations whose results are checked by the oracle."""
 
     _exports = 0
     _imports = 0
 
     async def start_cluster(self, count: int, **overrides: object) -> None:
-        """`count` machines whose nodes run, all see each other and keep records; `changes` go
-        to the `NodeConfig` of each."""
+        """Start `count` nodes and wait until they have converged and all joined the ring.
+
+        `overrides` are applied to each node's `NodeConfig`.
+        """
         for _ in range(count):
             self.add_machine(**overrides)  # type: ignore[arg-type]
         await self.start_all(self.machines)
@@ -57,7 +59,7 @@ class SimCluster(Fleet):
         )
 
     async def start_all(self, names: Iterable[str]) -> None:
-        """Boots the nodes of these machines at once."""
+        """Start the named nodes concurrently."""
         async with trio.open_nursery() as nursery:
             for name in names:
                 nursery.start_soon(self.start, name)
@@ -70,9 +72,14 @@ class SimCluster(Fleet):
         zones: Sequence[str] = ("",),
         **overrides: object,
     ) -> None:
-        """`count` more machines whose nodes run and know each other, as if the cluster had long
-        been there. Only the first `schedulers` of them keep records; None: all. They stand in
-        `zones` in turn. `changes` go to the `NodeConfig` of each."""
+        """Add `count` running nodes with preloaded membership, skipping the join protocol.
+
+        Args:
+            count: Number of nodes to add.
+            schedulers: How many of them get the scheduler role. Defaults to all.
+            zones: Zones to assign in round-robin order.
+            **overrides: Fields to set in each node's `NodeConfig`.
+        """
         scheduler_count = count if schedulers is None else schedulers
         added = [
             self.add_machine(
@@ -86,7 +93,7 @@ class SimCluster(Fleet):
         for machine in added:
             machine.config = replace(machine.config, join=())
         await self.start_all(machine.name for machine in added)
-        await trio.sleep(0.01)  # until all are active
+        await trio.sleep(0.01)  # Let every node become active.
         services = [self.node(machine.name).services.membership for machine in added]
         members = [service.me for service in services]
         for machine, service, join in zip(added, services, seeds, strict=True):
@@ -95,10 +102,10 @@ class SimCluster(Fleet):
 
     @property
     def contents(self) -> dict[TaskKey, bytes]:
-        """What every task that was imported reads as."""
+        """The expected content of every imported task."""
         return self.oracle.model.contents
 
-    # Verbs.
+    # Client operations
 
     async def _run_operation(
         self, name: str, operation: str, cid: str, work: Callable[[SimNode], Awaitable[R]]
@@ -124,8 +131,10 @@ class SimCluster(Fleet):
         content: bytes | None = None,
         **options: object,
     ) -> ImportResult:
-        """Imports `size` random bytes (or `content`) as `cid`, the same at each call, and
-        remembers them."""
+        """Import `content` as `cid` and record it in the oracle.
+
+        The default content is `size` pseudorandom bytes derived from the seed, `cid` and `tag`.
+        """
         content = self._generate_content(cid, tag, size) if content is None else content
         self._imports += 1
         path = self.machines[name].put_file(f"import-{self._imports}", content)
@@ -140,7 +149,7 @@ class SimCluster(Fleet):
     async def import_stream(
         self, name: str, cid: str, size: int, *, chunk_bytes: int, interval_s: float
     ) -> ImportResult:
-        """The same from a stream, whose chunks come slowly."""
+        """Import pseudorandom content from a stream that yields a chunk every `interval_s`."""
         content = self._generate_content(cid, "", size)
 
         async def chunks() -> AsyncGenerator[bytes, None]:
@@ -158,7 +167,7 @@ class SimCluster(Fleet):
         return result
 
     async def import_tree(self, name: str, cid: str, tree: Tree) -> ImportResult:
-        """Imports a folder that holds `tree`."""
+        """Write `tree` to the node's disk and import it as a directory."""
         path = DATA_DIR / "import-tree"
         write_tree(self.machines[name].disk, path, tree)
         request = ImportRequest(path=path, cid=cid)
@@ -172,7 +181,7 @@ class SimCluster(Fleet):
         return result
 
     async def stat(self, name: str, cid: str, *, timeout_s: float = 10.0) -> StatResult:
-        """`stat` on a node."""
+        """Run `stat` on the named node."""
         query = TaskQuery(cid)
         return await self._run_operation(
             name, "stat", cid, lambda node: node.stat(query, timeout_s=timeout_s)
@@ -187,8 +196,11 @@ class SimCluster(Fleet):
         sync: bool = False,
         progress: Callable[[Progress], None] | None = None,
     ) -> ExportResult:
-        """`export` on a node: its output is what was imported, or if it fails not there. With
-        `sync` the node is a holder whom the replicas may count on."""
+        """Export `cid` on the named node and verify the output.
+
+        A successful export must produce the imported content, and a failed one must leave no
+        output. With `sync`, the node becomes a holder that the record replicas can rely on.
+        """
         self._exports += 1
         path = DATA_DIR / f"export-{self._exports}"
         machine = self.machines[name]
@@ -215,8 +227,10 @@ class SimCluster(Fleet):
     async def import_many(
         self, name: str, cids: Sequence[str], size: int
     ) -> dict[str, BatchItemResult]:
-        """Imports `size` random bytes each as `cids`, by one request, and remembers them; what
-        came of each before the request ended, or the node."""
+        """Import `size` pseudorandom bytes under each of `cids` in one batch request.
+
+        Returns the per-item results, keyed by cid.
+        """
         requests: list[ImportRequest] = []
         for cid in cids:
             content = self._generate_content(cid, "", size)
@@ -238,7 +252,7 @@ class SimCluster(Fleet):
         return outcomes
 
     async def export_many(self, name: str, cids: Sequence[str]) -> dict[str, BatchItemResult]:
-        """Exports tasks by one request: each output is what was imported, or not there."""
+        """Export `cids` in one batch request and check that each output is correct or absent."""
         machine = self.machines[name]
         with machine.disk.suspend_faults():
             machine.disk.make_dirs(DATA_DIR)
@@ -270,14 +284,14 @@ class SimCluster(Fleet):
         return outcomes
 
     async def delete(self, name: str, cid: str, **options: object) -> DeleteResult:
-        """`delete` on a node."""
+        """Run `delete` on the named node and record the outcome in the oracle."""
         request = DeleteRequest(task=TaskQuery(cid), **options)  # type: ignore[arg-type]
         if request.local:
             return await self._run_operation(name, "drop", cid, lambda node: node.delete(request))
         self.oracle.begin_delete((cid, ""))
         result = await self._run_operation(name, "delete", cid, lambda node: node.delete(request))
         keys = Counter(machine.identity.node_id.hex() for machine in self.machines.values())
-        # Of two machines with one key nobody knows which one has confirmed.
+        # If two machines share a key, we cannot tell which of them confirmed.
         confirmed = {self.name_of(node) for node in result.confirmed if keys[node] == 1}
         self.oracle.acknowledge_delete((cid, ""), confirmed)
         return result
@@ -286,8 +300,7 @@ class SimCluster(Fleet):
         return self.streams.create(f"content/{cid}/{tag}").randbytes(size)
 
     async def locate_record(self, name: str, cid: str) -> tuple[str, list[str], list[str]]:
-        """The machines of a task's owner and replicas, on one node's view, and all others that
-        run."""
+        """Return a task's owner, its replicas and the other running nodes, as seen by `name`."""
 
         async def query_ring(node: SimNode) -> tuple[str, list[str], list[str]]:
             found = node.ring(TaskQuery(cid))
@@ -300,12 +313,15 @@ class SimCluster(Fleet):
         return await self.run_on(name, query_ring)
 
     def alive_members(self, name: str) -> set[str]:
-        """The machines that a node sees alive."""
+        """Return the names of the members that the given node considers alive."""
         members = self.node(name).services.membership.members()
         return {self.name_of(other.node_id.hex()) for other in members if other.state == "alive"}
 
     def has_converged(self) -> bool:
-        """Whether all running nodes see exactly each other, and alike. Suspects count as alive."""
+        """Return whether all running nodes share one view that lists exactly those nodes.
+
+        Suspected members count as alive.
+        """
         up = self.running_names()
         if not all(self.machines[name].has_started for name in up):
             return False
@@ -316,7 +332,7 @@ class SimCluster(Fleet):
         return sorted(map(self.name_of, live)) == sorted(up)
 
     def nodes_not_seeing(self, name: str) -> list[str]:
-        """The running nodes in whose view a machine's node is neither alive nor suspect."""
+        """Return the running nodes that consider `name` neither alive nor suspect."""
         node = self.machines[name].identity.node_id
         return [
             viewer
@@ -325,7 +341,7 @@ class SimCluster(Fleet):
         ]
 
     def sum_metric(self, metric: str) -> float:
-        """The sum of a counter over all running nodes."""
+        """Sum a counter over all running nodes."""
         return sum(self.node(name).metrics.value(metric) for name in self.running_names())
 
     def _count_schedulers(self, name: str) -> int:
@@ -338,8 +354,10 @@ class SimCluster(Fleet):
         within_s: float,
         poll_interval_s: float = 0.05,
     ) -> float:
-        """Waits until `holds()`, and returns how long that took. Raises `AssertionError` if it does
-        not in time."""
+        """Poll until `predicate` is true and return the elapsed virtual time.
+
+        Raises `AssertionError` after `within_s` seconds.
+        """
         started = self.clock.now
         while not predicate():
             assert self.clock.now - started <= within_s, f"not within {within_s:g} s: {description}"
@@ -353,7 +371,11 @@ class SimCluster(Fleet):
         within_s: float,
         poll_interval_s: float = 0.1,
     ) -> bool:
-        """The same, but reports a violation and goes on; notes the time as a metric."""
+        """Wait for `predicate` and return whether it became true in time.
+
+        The elapsed time is recorded as a metric. A timeout is reported as a violation and does not
+        abort the scenario.
+        """
         try:
             self.metrics[f"{description} after s"] = await self.wait_for(
                 description, predicate, within_s, poll_interval_s
@@ -364,7 +386,7 @@ class SimCluster(Fleet):
         return True
 
     async def wait_converged(self, count: int, within_s: float = 60.0) -> bool:
-        """Waits until every running node sees exactly the running nodes alive."""
+        """Wait until every running node considers exactly the running nodes alive."""
         assert len(self.running_names()) == count, f"{self.running_names()} run, not {count}"
         return await self.expect_eventually(
             "all views agree",
@@ -377,7 +399,7 @@ class SimCluster(Fleet):
 
 
 async def _read_tree(cid: str, node: SimNode) -> tuple[bytes, bytes]:
-    """The tar of a tree, and what its pieces are cut from."""
+    """Return a directory task's tar archive and the stored bytes that its pieces cover."""
     async with node.open_reader(TaskQuery(cid), local=True) as reader:
         tar = b"".join([chunk async for chunk in reader.iter_chunks()])
     store = node.services.store

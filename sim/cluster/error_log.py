@@ -1,4 +1,4 @@
-"""Exceptions in nodes: what they log that nobody expected is a violation; how they are told."""
+"""Report unexpected errors logged by simulated nodes as violations."""
 
 from __future__ import annotations
 
@@ -18,18 +18,17 @@ EXPECTED_ERRORS: tuple[tuple[str, str], ...] = (
     (r"NoSpace", "a disk that is full"),
     (r"DiskCrashed", "a process that dies in the midst of its work"),
 )
-"""Exceptions (as a pattern) that a node may meet in a handler, and of what they come."""
+"""Patterns for the exceptions that injected faults can cause, each with its cause."""
 
 
 class ErrorLogHandler(logging.Handler):
-    """Reports each error that a simulated node logs, unless it is on the list."""
+    """A log handler that reports node errors not listed in `EXPECTED_ERRORS`."""
 
     def __init__(self, report: Callable[[str], None]) -> None:
         super().__init__(logging.ERROR)
         self._report = report
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Judges one record."""
         process = CURRENT_PROCESS.get()
         if process is None:
             return
@@ -43,12 +42,12 @@ class ErrorLogHandler(logging.Handler):
 
 @contextmanager
 def report_logged_errors(report: Callable[[str], None]) -> Iterator[None]:
-    """Meanwhile all that nodes log as errors is judged, whatever the level of logging."""
+    """Pass unexpected node errors to `report`, regardless of the configured log level."""
     logger, handler = logging.getLogger(LOGGER), ErrorLogHandler(report)
     level, propagate = logger.level, logger.propagate
     if logger.getEffectiveLevel() > logging.ERROR:
         logger.setLevel(logging.ERROR)
-        logger.propagate = False  # only judged, not shown
+        logger.propagate = False  # Check the records without printing them.
     logger.addHandler(handler)
     try:
         yield
@@ -59,14 +58,14 @@ def report_logged_errors(report: Callable[[str], None]) -> Iterator[None]:
 
 
 def is_disk_failure(error: BaseException) -> bool:
-    """Whether nothing but the system's errors made a node end: it may, when its disk fails."""
+    """Return whether `error` consists only of exceptions that a failing disk can cause."""
     if isinstance(error, BaseExceptionGroup):
         return all(is_disk_failure(child) for child in error.exceptions)
     return isinstance(error, OSError | NoSpace | trio.Cancelled)
 
 
 def format_error(error: BaseException) -> str:
-    """An exception, with those inside a group."""
+    """Format an exception on one line, flattening exception groups."""
     if isinstance(error, BaseExceptionGroup):
         return "; ".join(format_error(child) for child in error.exceptions)
     return f"{type(error).__name__}: {error}"

@@ -1,9 +1,8 @@
-"""What happened in a run, in words: what the page of a report is drawn from.
+"""A structured log of a run, used to render the HTML report.
 
-The witness of a run (`sim.kernel.trace`) knows bytes; this knows messages, views, lives and verbs. It is
-kept only when a report is made. Each driver feeds it what it has: whole nodes by
-`sim.cluster.wiretap`, which reads their wires. Nodes go by the names of their machines; instants are
-virtual seconds.
+Unlike `sim.kernel.trace`, which sees only bytes, it records decoded messages, membership changes,
+process starts and exits, and client operations. It is collected only when a report is requested.
+Nodes are identified by machine name, and times are in virtual seconds.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from typing import NamedTuple
 
 
 class MessageEvent(NamedTuple):
-    """Something that one node sent to another, and that arrived."""
+    """A message delivered from one node to another."""
 
     sent_s: float
     arrived_s: float
@@ -23,13 +22,13 @@ class MessageEvent(NamedTuple):
     size: int
     """Bytes on the wire."""
     detail: str = ""
-    """What it says, if that is worth a word."""
+    """A short summary of the payload, if any."""
     is_routine: bool = False
-    """Whether it says nothing new: a probe that carries no gossip, an empty answer."""
+    """True for background traffic, such as a probe with no piggybacked updates."""
 
 
 class ViewEvent(NamedTuple):
-    """From now on `viewer` sees `member` in `state`."""
+    """A change in the state of `member` as seen by `viewer`."""
 
     at_s: float
     viewer: str
@@ -38,7 +37,7 @@ class ViewEvent(NamedTuple):
 
 
 class ProcessEvent(NamedTuple):
-    """A node's process started or ended."""
+    """The start or exit of a node process."""
 
     at_s: float
     node: str
@@ -46,7 +45,7 @@ class ProcessEvent(NamedTuple):
 
 
 class OperationEvent(NamedTuple):
-    """What a user asked of a node, and what came of it ("" if all was well)."""
+    """A completed client operation. `failure` is empty on success."""
 
     node: str
     operation: str
@@ -58,7 +57,7 @@ class OperationEvent(NamedTuple):
 
 @dataclass(slots=True)
 class EventLog:
-    """All of a run, each list in the order in which it was told."""
+    """The events of one run, each list in recording order."""
 
     messages: list[MessageEvent] = field(default_factory=list)
     views: list[ViewEvent] = field(default_factory=list)
@@ -67,22 +66,20 @@ class EventLog:
     _last_state: dict[tuple[str, str], str] = field(default_factory=dict)
 
     def record_message(self, message: MessageEvent) -> None:
-        """A message arrived."""
         self.messages.append(message)
 
     def record_view(self, at_s: float, viewer: str, member: str, state: str) -> None:
-        """How a node sees a member now; told again and again, kept where it changed."""
+        """Record the state of `member` as seen by `viewer`, if it has changed."""
         if viewer != member and self._last_state.get((viewer, member)) != state:
             self._last_state[viewer, member] = state
             self.views.append(ViewEvent(at_s, viewer, member, state))
 
     def record_process(self, at_s: float, node: str, *, is_up: bool) -> None:
-        """A node's process started, knowing nothing, or ended."""
+        """Record a process start or exit. A start resets the node's last known view."""
         self.processes.append(ProcessEvent(at_s, node, is_up))
         if is_up:
             for viewer, member in [pair for pair in self._last_state if pair[0] == node]:
                 del self._last_state[viewer, member]
 
     def record_operation(self, operation: OperationEvent) -> None:
-        """A verb ended, well or not."""
         self.operations.append(operation)

@@ -1,4 +1,4 @@
-"""The machines of a simulated world, the nodes that run on them, and what goes wrong with them."""
+"""Manage simulated machines and the lifecycle of their nodes."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ R = TypeVar("R")
 PORT = 7100
 HOME = PurePath("/home/node")
 PIECE_BYTES = 64 * 1024
-"""Small pieces: as many steps of the protocol for less work."""
+"""Pieces are small so that little data is needed to exercise the transfer protocol."""
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A finding: what was violated, and when."""
+    """An invariant violation and the virtual time at which it was detected."""
 
     at_s: float
     message: str
@@ -49,7 +49,7 @@ class Violation:
 
 
 class Fleet:
-    """Machines on one network, on one clock, from one seed."""
+    """A set of simulated machines that share a network, a clock and a seed."""
 
     def __init__(
         self,
@@ -63,8 +63,11 @@ class Fleet:
         light: bool = False,
         members_only: bool = False,
     ) -> None:
-        """`light`: connections hand messages over, without encryption and frames. `members_only`:
-        the same, and nodes run nothing but membership."""
+        """Create an empty fleet.
+
+        With `light`, connections pass messages directly, without encryption or framing. With
+        `members_only`, which implies `light`, nodes run only the membership protocol.
+        """
         self.is_light = light = light or members_only
         self.members_only = members_only
         self.clock = clock
@@ -73,15 +76,15 @@ class Fleet:
         self.fabric = Fabric(clock, streams, trace, profile, rng_per_host=light)
         self.machines: dict[str, SimMachine] = {}
         self._names: dict[str, str] = {}
-        """The machine of each node by its id in hex."""
+        """Machine names by hex node ID."""
         self._background_scopes: list[trio.CancelScope] = []
         self.violations: list[Violation] = []
         self.on_violation: Callable[[str], None] = lambda what: None
-        """Told each violation as it is noted."""
+        """Called for each violation as it is reported."""
         self.on_start: Callable[[NodeInstance], None] = lambda life: None
-        """Told each process that serves from now on."""
+        """Called when a node process has finished starting."""
         self.view_listeners: list[Callable[[str, str, Member], None]] = []
-        """Told each change of a view: the machines of viewer and member, and the member."""
+        """Called with (viewer name, member name, member) on every membership change."""
         self.metrics: dict[str, float] = {}
         self.oracle = Oracle(self.report_violation)
         self._nursery = nursery
@@ -100,9 +103,14 @@ class Fleet:
         authority: SimAuthority | None = None,
         **overrides: object,
     ) -> SimMachine:
-        """One more machine, its node not yet started. It wants `roles` and is admitted with
-        `admitted` (None: not at all) by this cluster, or by another `authority`. `changes` go to
-        its `NodeConfig`."""
+        """Add a machine without starting its node.
+
+        Args:
+            roles: The roles that the node is configured with.
+            admitted: The roles that its admission grants, or None for no admission.
+            authority: The issuer of its credentials. Defaults to this cluster's authority.
+            **overrides: Fields to set in its `NodeConfig`.
+        """
         number = len(self.machines)
         name, ip = f"n{number}", f"10.0.{number // 250}.{number % 250 + 1}"
         config = NodeConfig(
@@ -132,7 +140,7 @@ class Fleet:
         return machine
 
     async def start(self, name: str) -> None:
-        """Boots the machine's node, unless it runs; returns when it serves."""
+        """Start the machine's node, if it is not running, and wait until it is serving."""
         machine = self.machines[name]
         if machine.is_up:
             return
@@ -150,8 +158,11 @@ class Fleet:
         self.oracle.check_served_bytes(name, self.node(name).services.store, file, offset, data)
 
     async def kill(self, name: str, *, power_loss: bool = False, lose_all: bool = False) -> None:
-        """SIGKILL, or the machine's power (with some of what is unsynced lost, or all); at an
-        instant at which no task runs."""
+        """Kill the node with SIGKILL or by cutting power, between two task steps.
+
+        A power loss discards a random subset of the unsynced writes, or all of them if `lose_all`
+        is set.
+        """
         killed = trio.Event()
 
         def kill_now() -> None:
@@ -165,7 +176,7 @@ class Fleet:
         await killed.wait()
 
     def lose_power(self, name: str, *, lose_all: bool = False) -> None:
-        """The machine goes off at this instant, in the midst of whatever its process does."""
+        """Cut the machine's power immediately, even in the middle of a task step."""
         rng = None if lose_all else self.streams.get(f"disk/{name}")
         if self._end_process(name, silent=True):
             self.machines[name].disk.lose_unsynced(rng)
@@ -183,7 +194,7 @@ class Fleet:
         return True
 
     def spawn(self, work: Callable[..., Awaitable[object]], *args: object) -> None:
-        """Runs `work` beside all else, until it ends or the world does."""
+        """Run `work` in the background until it returns or the fleet shuts down."""
         self._nursery.start_soon(self._run_background, work, *args)
 
     async def _run_background(self, work: Callable[..., Awaitable[object]], *args: object) -> None:
@@ -192,7 +203,7 @@ class Fleet:
             await work(*args)
 
     def change_address(self, name: str) -> None:
-        """A dead node's machine gets an address that nobody knows."""
+        """Move a stopped node's machine to a previously unused IP address."""
         machine = self.machines[name]
         self._moves += 1
         old, machine.ip = machine.ip, f"10.9.0.{self._moves}"
@@ -200,7 +211,7 @@ class Fleet:
         machine.config = replace(machine.config, listen=Address(machine.ip, PORT))
 
     async def stop(self, name: str) -> None:
-        """The node leaves in order and ends."""
+        """Make the node leave the cluster gracefully and wait for it to exit."""
         instance = self.machines[name].instance
         assert instance is not None
         await instance.call(lambda node: node.leave())
@@ -223,7 +234,7 @@ class Fleet:
             self.event_log.record_process(self.clock.now, name, is_up=is_up)
 
     def wipe_disk(self, name: str) -> None:
-        """Empties the disk of a dead node, which keeps its key."""
+        """Replace a stopped node's disk with an empty one. The node keeps its key."""
         defects = self.machines[name].disk.medium.defects
         self.machines[name].disk = self._create_disk(name)
         self.machines[name].disk.medium.defects = defects
@@ -237,17 +248,17 @@ class Fleet:
         return disk
 
     def running_names(self) -> list[str]:
-        """The names of the machines whose node runs."""
+        """Return the names of the machines whose nodes are running."""
         return [name for name, machine in self.machines.items() if machine.is_up]
 
     def node(self, name: str) -> SimNode:
-        """The running node of a machine."""
+        """Return the node on the named machine."""
         instance = self.machines[name].instance
         assert instance is not None
         return instance.node
 
     def name_of(self, node: str | None) -> str:
-        """The machine of a node, by its name, its id in hex or its host."""
+        """Return the machine name for a hex node ID, an IP address or a name."""
         if node in self._names:
             return self._names[node]
         for name, machine in self.machines.items():
@@ -256,20 +267,20 @@ class Fleet:
         raise KeyError(f"no machine has the node {node}")
 
     async def run_on(self, name: str, work: Callable[[SimNode], Awaitable[R]]) -> R:
-        """Runs `work` on a machine's node, as a task of its process."""
+        """Run `work` as a task inside the named node's process."""
         instance = self.machines[name].instance
         assert instance is not None, f"{name} was never started"
         return await instance.call(work)
 
-    # Findings and the end.
+    # Violations and shutdown
 
     def report_violation(self, message: str) -> None:
-        """Notes a violation."""
+        """Record an invariant violation at the current virtual time."""
         self.violations.append(Violation(self.clock.now, message))
         self.on_violation(message)
 
     def shutdown(self) -> str:
-        """Closes the trace, then lets the world fall apart; the run's digest."""
+        """Close the trace, tear down all nodes and return the run's digest."""
         digest = self.trace.close()
         for scope in self._background_scopes:
             scope.cancel()

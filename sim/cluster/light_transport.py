@@ -1,7 +1,7 @@
-"""Connections that hand messages over, in the place of encryption and websockets.
+"""A fast transport that passes messages directly, without encryption or WebSocket framing.
 
-All of the product above `gossipcache.net.connection` runs as it is: the pool of connections,
-requests and answers, piece channels. A message is one segment of the simulated stream.
+Everything above `gossipcache.net.connection` runs unmodified, including connection pooling, RPC and
+piece channels. Each message travels as one segment of a simulated stream.
 """
 
 from __future__ import annotations
@@ -25,42 +25,42 @@ from sim.network.pipe import SEGMENT_BYTES, WeightedSegment
 from sim.network.stream import SimStream
 
 WEIGHTED_SEGMENT_BYTES = 2**20
-"""Of a piece whose bytes stand for more: the size on the wire of what is sent at once."""
+"""Simulated wire size of one piece fragment when `LinkProfile.piece_weight` is above 1."""
 
 
 class ControlFrame(bytes):
-    """What the two ends say to each other, and nobody above them hears."""
+    """A transport-level frame that is not delivered to the application."""
 
 
 _PING, _PONG = ControlFrame(b"ping"), ControlFrame(b"pong")
 
 
 class CloseFrame(ControlFrame):
-    """Ends a connection in order."""
+    """A frame that closes the connection gracefully."""
 
     code = 0
 
 
 class PieceFragment(WeightedSegment):
-    """Bytes of a piece."""
+    """A segment that carries part of a piece."""
 
     request_id = 0
     piece_bytes = 0
-    """The size of the whole piece."""
+    """Total size of the piece."""
 
 
 @dataclass(slots=True)
 class _IncomingPiece:
-    """The piece that is being received."""
+    """The state of a partially received piece."""
 
     request_id: int
     destination: tuple[memoryview, PieceCallback] | None
-    """None: nobody waits for it any more."""
+    """None if the request was cancelled."""
     received_bytes: int = 0
 
 
 class MessageStream(WebSocketStream):
-    """Carries messages and pieces over a simulated stream, without frames."""
+    """A `WebSocketStream` replacement that sends each message as one stream segment."""
 
     received_bytes = 0
 
@@ -78,40 +78,41 @@ class MessageStream(WebSocketStream):
         self.ended = trio.Event()
         self.is_client = dialled
         self.closed: CloseFrame | None = None
-        """How the other side ended the connection, if in order."""
+        """The peer's close frame, if it closed the connection gracefully."""
         self._metrics = metrics
         self._segments = stream
         self._unsent: deque[bytes] = deque()
-        """What waits for room in the window."""
+        """Messages waiting for space in the send window."""
         self._pong = trio.Event()
         self._expected: dict[int, tuple[memoryview, PieceCallback]] = {}
         self._cancelled: OrderedDict[int, int] = OrderedDict()
         self._piece: _IncomingPiece | None = None
 
     async def open(self, _nursery: trio.Nursery, _opening: trio.CancelScope) -> Any:
-        """Gives this object, which also does the work of the websocket library."""
+        """Return `self`, which also stands in for the WebSocket library's connection object."""
         return self
 
     async def ping(self, _payload: bytes) -> None:
-        """Returns when the other side has answered."""
+        """Send a ping and wait for the pong."""
         self._pong = pong = trio.Event()
         await self.send_messages((_PING,), ())
         await pong.wait()
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Sends the bytes of a liar, which are no frame here. They arrive as a message that means
-        nothing."""
+        """Deliver raw bytes from a Byzantine node as a single malformed message."""
         await self.send_messages((bytes(data),), ())
 
     async def send_messages(self, messages: Sequence[bytes], _masks: Sequence[bytes]) -> None:
-        """Sends messages, after those posted."""
+        """Send `messages` after any that are already queued."""
         self._unsent += messages
         while not self._flush():
             await self._segments.wait_writable()
 
     def send_nowait(self, messages: Sequence[bytes], _masks: Sequence[bytes]) -> bool:
-        """Sends messages without waiting; False if some of them wait for room, or if the connection
-        has ended. The next `send_messages` then raises."""
+        """Queue `messages` and return whether all of them were sent without blocking.
+
+        Also returns False if the connection is closed; the next `send_messages` call then raises.
+        """
         self._unsent += messages
         try:
             return self._flush()
@@ -119,7 +120,7 @@ class MessageStream(WebSocketStream):
             return False
 
     def _flush(self) -> bool:
-        """Sends what there is room for; whether that was all."""
+        """Send as many queued messages as the window allows and return whether none remain."""
         if self.ended.is_set():
             raise trio.ClosedResourceError("the connection is closed")
         while self._unsent and self._segments.send_segment(self._unsent[0]):
@@ -127,7 +128,7 @@ class MessageStream(WebSocketStream):
         return not self._unsent
 
     async def receive_message(self) -> bytes:
-        """The next message. Raises `trio.EndOfChannel` when the connection has ended."""
+        """Return the next message, or raise `trio.EndOfChannel` if the connection is closed."""
         while not self.ended.is_set():
             try:
                 segment = await self._segments.receive_segment()
@@ -166,14 +167,14 @@ class MessageStream(WebSocketStream):
             piece.destination[1]()
 
     def cancel_piece(self, request_id: int) -> None:
-        """Withdraws `expect`."""
+        """Stop expecting a piece and discard any of its remaining fragments."""
         if self._piece is not None and self._piece.request_id == request_id:
             self._piece.destination = None
         else:
             super().cancel_piece(request_id)
 
     def cancel_all_pieces(self) -> None:
-        """Withdraws every `expect`."""
+        """Stop expecting all outstanding pieces."""
         self._expected.clear()
         if self._piece is not None:
             self._piece.destination = None
@@ -186,7 +187,7 @@ class MessageStream(WebSocketStream):
         count: int,
         throttle: Throttle | None = None,
     ) -> None:
-        """Sends a piece in parts."""
+        """Send a piece as a sequence of fragments."""
         weight = self._segments.piece_weight
         step = SEGMENT_BYTES if weight == 1 else max(1, WEIGHTED_SEGMENT_BYTES // weight)
         for start in range(offset, offset + count, step):
@@ -198,7 +199,7 @@ class MessageStream(WebSocketStream):
             await self.send_messages((part,), ())
 
     async def send_close(self, code: int) -> None:
-        """Ends the connection in order."""
+        """Close the connection gracefully."""
         if not self.ended.is_set():
             close_frame = CloseFrame(b"goodbye")
             close_frame.code = code
@@ -206,12 +207,12 @@ class MessageStream(WebSocketStream):
             self.ended.set()
 
     async def aclose(self) -> None:
-        """Closes the connection at once."""
+        """Close the connection without sending a close frame."""
         self.ended.set()
         await self._segments.aclose()
 
 
 class LightSecurity(PlainSecurity):
-    """The trust of `PlainSecurity`, over connections that hand messages over."""
+    """A `PlainSecurity` variant that uses `MessageStream` for its connections."""
 
     stream_class: type[WebSocketStream] = MessageStream

@@ -1,4 +1,4 @@
-"""One simulated machine: a node, and a disk that keeps its content when the node dies."""
+"""Simulated machines: a node process, a wall clock and a disk that survives restarts."""
 
 from __future__ import annotations
 
@@ -34,21 +34,21 @@ from sim.storage.disk import SimDisk
 R = TypeVar("R")
 
 DATA_DIR = PurePath("/data")
-"""Where users keep their files on every machine."""
+"""The directory for user files on every machine."""
 
 
 class NodeKilled(Exception):
-    """The node died while it worked on this call."""
+    """The node died before the call completed."""
 
 
 class SimWorkers:
-    """`gossipcache.system.env.WorkerPool`: runs work inline, then lets its virtual cost pass."""
+    """A `WorkerPool` that runs jobs inline and then sleeps for their simulated I/O time."""
 
     def __init__(self, disk: SimDisk) -> None:
         self._disk = disk
 
     async def run(self, work: Callable[[], R]) -> R:
-        """Runs `work`; it has taken effect even if the process dies before it returns."""
+        """Run `work`. Its effects persist even if the process dies before this call returns."""
         await trio.lowlevel.checkpoint()
         try:
             return work()
@@ -59,17 +59,17 @@ class SimWorkers:
     async def drain_queue(
         self, queue: deque[Callable[[], R]], on_result: Callable[[R], None]
     ) -> None:
-        """Runs all that stands in `queue`, each as `run` does."""
+        """Run the jobs in `queue` in order, passing each result to `on_result`."""
         while queue:
             on_result(await self.run(queue.popleft()))
 
     def serial_worker(self) -> AbstractContextManager[SerialWorker]:
-        """Nothing runs beside anything."""
+        """Return a worker that runs jobs inline."""
         return inline_worker()
 
 
 class NodeInstance:
-    """One process of a node, from its start to its death."""
+    """A single node process, from boot to exit."""
 
     def __init__(self, name: str, host: SimHost, disk: SimDisk, node: SimNode) -> None:
         self.host = host
@@ -77,19 +77,19 @@ class NodeInstance:
         self.node = node
         self.process = SimProcess(name)
         self.started = trio.Event()
-        """Set when its start came to an end, also by its death."""
+        """Set when startup finishes, whether or not it succeeded."""
         self.exited = trio.Event()
         self.is_stopping = False
-        """Whether the scenario ends the node. An error of the node is then no finding."""
+        """True once the scenario has stopped the node. Later errors are not violations."""
         self.has_served = False
-        """Whether its start succeeded: from then on no fault of a disk may end it."""
+        """True if startup succeeded. From then on, disk faults must not crash the node."""
         self.byzantine_handlers: list[ChannelHandler] = []
-        """A lying node gives false pieces by these handlers."""
+        """Handlers through which a Byzantine node serves bad pieces."""
         self._nursery: trio.Nursery | None = None
         self._calls: dict[_PendingCall, None] = {}
 
     async def run(self, on_failure: Callable[[BaseException], None]) -> None:
-        """Runs the node until it ends; `on_failure` is told if it does so by itself."""
+        """Run the node until it exits, calling `on_failure` if it crashes."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -97,7 +97,7 @@ class NodeInstance:
                 self.has_served = True
                 self.started.set()
         except BaseException as error:
-            # Swallowed whatever it is: this is where a process ends.
+            # This is the process boundary, so no exception may propagate.
             if not self.is_stopping:
                 on_failure(error)
         finally:
@@ -107,7 +107,7 @@ class NodeInstance:
             self.exited.set()
 
     async def call(self, work: Callable[[SimNode], Awaitable[R]]) -> R:
-        """Runs `work` as a task of this process. Raises `NodeKilled` if it dies meanwhile."""
+        """Run `work` as a task of this process. Raises `NodeKilled` if the process dies."""
         if self._nursery is None or self.is_stopping:
             raise NodeKilled(f"{self.process.name} is not running")
         call = _PendingCall()
@@ -128,28 +128,28 @@ class NodeInstance:
 
     @property
     def _is_cancelled(self) -> bool:
-        """Whether the node ended, so that what its verbs raise says no more than that."""
+        """Whether the node was cancelled, in which case errors from its calls are just fallout."""
         return self._nursery is None or self._nursery.cancel_scope.cancel_called
 
     def process_context(self) -> _ProcessContext:
-        """A context in which tasks that are started belong to this process."""
+        """Return a context manager that assigns newly spawned tasks to this process."""
         return _ProcessContext(self.process)
 
     def kill(self, *, silent: bool) -> None:
-        """The process is dead from this instant: nothing it does reaches anything."""
+        """Kill the process immediately, so that it has no further observable effects."""
         self.is_stopping = True
         self.process.suspend()
         self.host.kill(silent=silent)
         self.fail_calls()
-        self.started.set()  # Somebody may still wait for it.
+        self.started.set()  # Wake anyone waiting for startup.
 
     def fail_calls(self) -> None:
-        """Tells the waiting callers that no answer comes."""
+        """Fail all pending calls with `NodeKilled`."""
         for call in list(self._calls):
             call.fail(NodeKilled(f"{self.process.name} died"))
 
     def cancel(self) -> None:
-        """Ends the node's tasks: SIGTERM, or the burial of what a kill left."""
+        """Cancel the node's tasks, to simulate SIGTERM or to clean up after a kill."""
         self.is_stopping = True
         if self._nursery is not None:
             self._nursery.cancel_scope.cancel()
@@ -190,27 +190,26 @@ class _PendingCall:
 
 @dataclass(eq=False)
 class ClockError:
-    """Why a wall clock is wrong: it was put `ahead_s` ahead at `since_s`, and has gained `rate`
-    seconds a second since then."""
+    """A wall clock offset of `ahead_s` at `since_s`, drifting by `rate` seconds per second."""
 
     since_s: float
     ahead_s: float = 0.0
     rate: float = 0.0
     hits: int = 0
-    """How often somebody read the clock meanwhile."""
+    """Number of clock reads affected by this error."""
 
 
 @dataclass(eq=False)
 class WallClock:
-    """A machine's wall clock. Its deviations add up."""
+    """A machine's wall clock, offset by the sum of its active errors."""
 
     clock: SimClock
     ahead_s: float = 0.0
-    """As its user has set it."""
+    """A constant offset that is not caused by a fault."""
     errors: list[ClockError] = field(default_factory=list)
 
     def read(self) -> float:
-        """Seconds since 1970, by this clock."""
+        """Return the Unix time according to this clock."""
         now = self.clock.now
         reading = WALL_EPOCH_S + now + self.ahead_s
         for error in self.errors:
@@ -221,7 +220,7 @@ class WallClock:
 
 @dataclass(eq=False)
 class SimMachine:
-    """What a node needs to run again: its key, its address, its disk."""
+    """The state of a host that persists across node restarts, such as its key and disk."""
 
     name: str
     ip: str
@@ -233,30 +232,30 @@ class SimMachine:
     disk: SimDisk = field(default_factory=SimDisk)
     instance: NodeInstance | None = None
     security_factory: SecurityFactory | None = None
-    """Makes what encrypts its node's messages. None: the same as for all."""
+    """Overrides the default transport security for this node."""
     is_light: bool = False
-    """Whether its connections hand messages over, without encryption and frames."""
+    """Whether to use the light transport, which has no encryption or framing."""
     members_only: bool = False
-    """Whether its node runs nothing but membership."""
+    """Whether the node runs only the membership protocol."""
     step_delays_s: list[float] = field(default_factory=list)
-    """Why its processor is slow: so much longer does each step of a task take."""
+    """Extra time per task step, with one entry for each active slow-CPU fault."""
     outages: int = 0
-    """So many faults keep its node from running for now."""
+    """Number of active faults that keep the node down."""
     is_temporary: bool = False
-    """Whether it is here for a while only, by a fault, and need not be up at the end."""
+    """True if a fault added this machine, so it need not be running at the end."""
 
     @property
     def is_up(self) -> bool:
-        """Whether its node runs (paused ones do)."""
+        """Whether the node process exists. A paused process counts as up."""
         return self.instance is not None and not self.instance.is_stopping
 
     @property
     def has_started(self) -> bool:
-        """Whether its node runs and serves."""
+        """Whether the node is up and has finished starting."""
         return self.is_up and self.instance is not None and self.instance.has_served
 
     def boot(self, host: SimHost) -> NodeInstance:
-        """A new process of the node, not yet running."""
+        """Create a new node process without running it."""
         stream = random.Random(self.rng.getrandbits(128))
         env = Env(
             network=host,
@@ -276,31 +275,31 @@ class SimMachine:
         return self.instance
 
     def apply_cpu_slowdown(self) -> None:
-        """Lets the node's process run as fast as the processor is now."""
+        """Apply the current `step_delays_s` to the node process."""
         if self.instance is not None:
             self.instance.process.slow_down(self.wall_clock.clock, sum(self.step_delays_s))
 
     @property
     def security(self) -> PlainSecurity:
-        """Seals datagrams in its name."""
+        """A transport security object for forging datagrams with this node's identity."""
         return PlainSecurity(None, self.identity, self.credentials, TrustStore(self.cluster))
 
     @property
     def cluster(self) -> ClusterIdentity:
-        """The cluster that it belongs to."""
+        """The identity of the cluster that issued this machine's credentials."""
         return ClusterIdentity(self.credentials.cluster_id, self.credentials.root_key)
 
     def _load_credentials(self) -> Credentials:
-        """As its node left them on the disk."""
+        """Return the credentials saved on disk, falling back to the initial ones."""
         path = self.config.home / CREDENTIALS_FILE_NAME
         content = self.get_file(path)
         return decode_credentials(content, str(path)) if content else self.credentials
 
     def put_file(self, name: str, content: bytes) -> PurePath:
-        """A user's file on this machine, durable."""
+        """Durably create a file in `DATA_DIR` and return its path."""
         self.disk.put(DATA_DIR / name, content)
         return DATA_DIR / name
 
     def get_file(self, path: PurePath) -> bytes | None:
-        """The content of a user's file, or None if it is not there."""
+        """Return the content of the file at `path`, or None if it does not exist."""
         return self.disk.get(path)

@@ -1,4 +1,4 @@
-"""Nodes that only know each other, for clusters of up to thousands."""
+"""Membership-only nodes, for simulating clusters with thousands of members."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from gossipcache.system.env import BoundPort
 
 
 class MembershipOnlyServices(NodeServices):
-    """Runs the membership of a node and its connections, and no other service."""
+    """Node services reduced to networking and membership."""
 
     async def run(
         self, port: BoundPort | None, address: Address | None, task_status: trio.TaskStatus[None]
     ) -> None:
-        """Runs until cancelled. A scheduler is on the ring as soon as it is a member."""
+        """Run until cancelled. Schedulers join the ring immediately after joining the cluster."""
         async with trio.open_nursery() as nursery:
             await self.start_networking(nursery, port, address)
             task_status.started()

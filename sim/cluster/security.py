@@ -1,7 +1,7 @@
-"""The trust between simulated nodes: a signing key, and a stand-in for TLS.
+"""A deterministic replacement for TLS and the cluster's certificate authority.
 
-OpenSSL's random numbers cannot be seeded, and certificates cost time. So simulated nodes show each
-other their admissions in clear. Who is refused, and why, is decided by the product's own code.
+OpenSSL's random number generator cannot be seeded and certificates are slow to verify, so simulated
+nodes exchange their admissions in plaintext. Authorization still uses production code.
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ from gossipcache.system.env import ByteStream, Env
 
 _SIGNATURE_CACHE_SIZE = 1 << 16
 DATAGRAM_OVERHEAD_BYTES = 72
-"""As long as what `gossipcache.net.datagram_crypto` adds."""
+"""Matches the overhead of `gossipcache.net.datagram_crypto`."""
 
 
 @contextmanager
 def cache_signature_checks() -> Iterator[None]:
-    """What one node has found to be a valid signature, no other one computes again."""
+    """Memoize signature verification across all simulated nodes."""
     check = lru_cache(maxsize=_SIGNATURE_CACHE_SIZE)(signing._verify_signature)
     with mock.patch.object(signing, "_verify_signature", check):
         yield
 
 
 class SimAuthority:
-    """The root key and the signing key of a simulated cluster."""
+    """The issuer of credentials for a simulated cluster."""
 
     def __init__(self, rng: Random, write: WritePolicy = "anyone") -> None:
         self.root_key, self._signing_key = (Identity(rng.randbytes(SEED_BYTES)) for _ in range(2))
@@ -67,7 +67,7 @@ class SimAuthority:
         roles: Iterable[Role] | None = ALL_ROLES,
         invite: bytes = bytes(INVITE_ID_BYTES),
     ) -> Credentials:
-        """What a node needs to take part with `roles`. None: it was never admitted."""
+        """Issue credentials that grant `roles`, or that lack an admission if `roles` is None."""
         sorted_roles, admission = tuple(sorted(roles or ALL_ROLES)), b""
         if roles is not None:
             admitted = Admission(self.cluster.cluster_id, node.node_id, sorted_roles, invite)
@@ -86,7 +86,7 @@ class _Hello(MapRecord, frozen=True, kw_only=True):
 
 
 class PlainSecurity:
-    """Implements `gossipcache.net.interface.TransportSecurity` in clear."""
+    """An unencrypted implementation of `gossipcache.net.interface.TransportSecurity`."""
 
     stream_class: type[WebSocketStream] = WebSocketStream
 
@@ -101,12 +101,12 @@ class PlainSecurity:
         self._key, self._admission, self._trust = identity.public_key, credentials.admission, trust
 
     async def connect(self, raw: ByteStream, purpose: ConnectionPurpose) -> SecureSession:
-        """Shows this node's admission, and reads the other one's."""
+        """Perform the client side of the handshake."""
         await self._send_hello(raw, purpose)
         return self._authenticate(raw, await _receive_hello(raw))
 
     async def accept(self, raw: ByteStream) -> SecureSession:
-        """The same for the other side."""
+        """Perform the server side of the handshake."""
         hello = await _receive_hello(raw)
         await self._send_hello(raw, hello.purpose)
         return self._authenticate(raw, hello)
@@ -123,15 +123,15 @@ class PlainSecurity:
         return SecureSession(raw, hello.purpose, hello.key, admitted)
 
     def update_credentials(self, credentials: Credentials) -> None:
-        """Shows another admission from now on."""
+        """Use the admission from `credentials` in future handshakes."""
         self._admission = credentials.admission
 
     def encrypt_datagram(self, data: bytes, receiver: PublicKey) -> bytes:
-        """Names sender and receiver."""
+        """Prefix `data` with the sender's and receiver's public keys."""
         return (self._key + receiver).ljust(DATAGRAM_OVERHEAD_BYTES, b".") + data
 
     def decrypt_datagram(self, datagram: bytes) -> tuple[PublicKey, bytes]:
-        """Raises `IntegrityError` if this node is not the receiver."""
+        """Return the sender's key and the payload. Raises `IntegrityError` if misaddressed."""
         if datagram[32:64] != self._key:
             raise IntegrityError("a datagram for another node")
         return datagram[:32], datagram[DATAGRAM_OVERHEAD_BYTES:]

@@ -1,6 +1,6 @@
-"""Reads what whole nodes send: datagrams, and the messages in streams.
+"""Decode the traffic between simulated nodes for the event log.
 
-It only looks, and only when a report is made.
+The wiretap is passive and is installed only when a report is requested.
 """
 
 from __future__ import annotations
@@ -32,26 +32,29 @@ from sim.cluster.security import DATAGRAM_OVERHEAD_BYTES
 
 _DATAGRAM: Any = Datagram | DialBackDatagram
 _HTTP_HEAD_END = b"\r\n\r\n"
-"""What ends the HTTP head that opens a websocket."""
+"""Marks the end of the HTTP headers in the WebSocket handshake."""
 _OPCODE_BINARY = 2
 _ROUTINE_KINDS = ("link-ping", "link-pong", "heartbeat", "heartbeat_reply", "request_piece")
 
 
 class Wiretap:
-    """Tells a chronicle what travels between whole nodes."""
+    """A trace tap that records each delivered message in an `EventLog`."""
 
     def __init__(
         self, event_log: EventLog, name_of: Callable[[str], str], *, is_light: bool = False
     ) -> None:
-        """`name_of` gives the machine of a node's id in hex or of an address's host. On light
-        connections each segment is a message."""
+        """Create a wiretap.
+
+        `name_of` maps a hex node ID or an IP address to a machine name. If `is_light` is set, each
+        stream segment is decoded as one message.
+        """
         self._is_light = is_light
         self._event_log = event_log
         self._name_of = name_of
         self._streams: dict[str, _FrameParser] = {}
 
     def on_delivery(self, kind: str, where: str, data: bytes, sent_s: float, now: float) -> None:
-        """A datagram or a segment of a stream arrived; `where` is `source>target`."""
+        """Record a delivered datagram or stream segment. `where` has the form `source>target`."""
         source, _, target = where.partition(">")
         if kind == "datagram":
             messages = iter([self._describe_datagram(data)])
@@ -79,7 +82,7 @@ class Wiretap:
 
 
 def describe_gossip(message: Gossip, name_of: Callable[[NodeId], str]) -> tuple[str, str, bool]:
-    """A datagram in words: its kind, what it says, and whether that is nothing new."""
+    """Return a gossip message's kind, a summary of its updates, and whether it is routine."""
     kind = _format_kind(message)
     updates = [_describe_record(record) for record in message.records]
     updates += [
@@ -92,7 +95,7 @@ def describe_gossip(message: Gossip, name_of: Callable[[NodeId], str]) -> tuple[
 
 
 def _format_kind(message: Gossip) -> str:
-    """`IndirectPing` as "ping request"."""
+    """Convert the message's class name to lowercase words, such as "indirect ping"."""
     return re.sub(r"\B([A-Z])", r" \1", type(message).__name__).lower()
 
 
@@ -105,14 +108,14 @@ def _describe_record(record: Signed) -> str:
 
 
 class _FrameParser:
-    """The messages in one direction of a websocket connection (RFC 6455)."""
+    """An incremental parser for one direction of a WebSocket connection (RFC 6455)."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._is_open = False
 
     def feed(self, data: bytes) -> Iterator[tuple[str, int, str, bool]]:
-        """What was completed by `data`: kind, size, detail, whether it is routine."""
+        """Yield (kind, size, detail, is_routine) for each message that `data` completes."""
         self._buffer += data
         if not self._is_open:
             end = self._buffer.find(_HTTP_HEAD_END)
@@ -149,7 +152,7 @@ def _describe_segment(segment: bytes) -> tuple[str, int, str, bool]:
         return "piece", len(segment), "", True
     if isinstance(segment, ControlFrame):
         return segment.decode(), len(segment), "", True
-    if segment[:1] in (b"\0", b""):  # a length, which no message begins with
+    if segment[:1] in (b"\0", b""):  # No message starts with 0, but a hello's length does.
         return "greeting", len(segment), "", True
     return _describe_message(segment)
 

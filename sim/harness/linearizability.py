@@ -1,6 +1,6 @@
-"""A checker of what clients saw of records (linearizability: Herlihy and Wing, 1990).
+"""Check client histories of records for linearizability (Herlihy and Wing, 1990).
 
-The model of the records and the simulated clusters use it.
+Used by both the record model tests and the simulated clusters.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from gossipcache.model.ids import TaskId
 
 @dataclass(frozen=True)
 class HistoryEntry:
-    """What a client learned: the version of a record, its write, and the write before."""
+    """A completed read or write, with the record version that the client observed."""
 
     begin: float
     end: float
@@ -20,19 +20,19 @@ class HistoryEntry:
     client: str
     key: TaskId
     version: int
-    """0: there is no record."""
+    """Zero if the record does not exist."""
     write: bytes
     previous_write: bytes
-    """Empty if it is not known."""
+    """ID of the write that this one replaced, or empty if unknown."""
     is_deletion: bool = False
 
 
 def check_linearizable(history: list[HistoryEntry], *, may_be_deleted: bool = False) -> str | None:
-    """What is wrong with what the clients saw of one record, or None. `may_be_deleted`: some
-    deletions got no answer.
+    """Return a description of the first anomaly in one record's history, or None.
 
-    Each version names the write before it. So the order of all writes is known: it must be a single
-    chain, in which nobody goes back in time.
+    Each version identifies the write that it replaced, so no search is needed: the writes must form
+    a single chain that is consistent with real-time order. Set `may_be_deleted` if the outcome of
+    some deletions is unknown.
     """
     writes: dict[int, bytes] = {}
     deleted = {entry.version for entry in history if entry.is_deletion}
@@ -44,7 +44,7 @@ def check_linearizable(history: list[HistoryEntry], *, may_be_deleted: bool = Fa
         while cursor < len(ended) and ended[cursor].end < entry.begin:
             floor, cursor = max(floor, ended[cursor].version), cursor + 1
         if not entry.version and (floor in deleted or may_be_deleted):
-            continue  # The record was deleted and forgotten.
+            continue  # The record was deleted and its tombstone has expired.
         if writes.setdefault(entry.version, entry.write) != entry.write:
             return f"two writes have version {entry.version}"
         if versions.setdefault(entry.write, entry.version) != entry.version:

@@ -1,6 +1,6 @@
-"""The scenarios by name, what a run of one reports, and how one is run.
+"""Register scenarios, run them and collect their results.
 
-`sim.harness.scenario` builds the world in which a scenario plays.
+See `sim.harness.scenario` for how the cluster of a run is built.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ DEFAULT_LIMIT_S = 900.0
 
 @dataclass(slots=True)
 class RunReport:
-    """A run: the last line of `--json`. Fields are only ever added."""
+    """The result of a run, as printed by `--json`. Existing fields must stay compatible."""
 
     scenario: str
     seed: int
@@ -41,48 +41,49 @@ class RunReport:
 
 
 FaultPlan = Sequence[AnyFault | None]
-"""The faults of a run in the order in which the scenario asks for them. One that is None, and
-all that the scenario asks for beyond the last, are left out."""
+"""Faults to substitute, by position, for those that the scenario injects. Injections that map to
+None or lie past the end of the plan are skipped."""
 
 
 @dataclass(frozen=True, slots=True)
 class StopCondition:
-    """Where a run that is only played for one violation may end."""
+    """Criteria for ending a run early, used when reproducing a specific violation."""
 
     on_violation: Callable[[str], bool] = lambda violation: False
-    """Told each violation, without its instant; the run ends when this is true."""
+    """Called with each violation message, without its timestamp. Return True to end the run."""
     after_s: float = math.inf
-    """Virtual seconds after which it ends in any case, as at the scenario's own limit."""
+    """A virtual time limit that applies in addition to the scenario's own."""
 
 
 RUN_TO_COMPLETION = StopCondition()
-"""Not cut short."""
 
 
 @dataclass(slots=True)
 class RunContext:
-    """One run to be driven: its report to fill, where to log events, the faults to play instead
-    of the scenario's own (None: as the scenario says), and where to stop."""
+    """The inputs of one run and the report that it fills in.
+
+    `plan`, if given, replaces the scenario's own faults. `log` receives the trace.
+    """
 
     report: RunReport
     log: TextIO | None = None
     plan: FaultPlan | None = None
     stop: StopCondition = RUN_TO_COMPLETION
     event_log: EventLog | None = None
-    """Told what happens, if a report is made of the run."""
+    """Collects events for the HTML report, if one was requested."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A story with a name."""
+    """A named simulation test."""
 
     name: str
     summary: str
     nodes: int
     execute: Callable[[RunContext], None]
-    """Plays the story and fills the report in."""
+    """Runs the scenario and fills in the report."""
     topic: str = ""
-    """What the scenarios of its module have in common."""
+    """The first sentence of the defining module's docstring."""
 
 
 _log = logging.getLogger(__name__)
@@ -92,12 +93,15 @@ SCENARIOS: dict[str, Scenario] = {}
 def register(
     name: str, nodes: int, docstring: str | None, execute: Callable[[RunContext], None]
 ) -> Scenario:
-    """Adds a scenario. The first line of its `story` is the summary. Call this from the decorator
-    of its function. Raises `ValueError` if there is one of that name."""
+    """Register a scenario, using the first line of `docstring` as its summary.
+
+    Must be called directly from the decorator, because the topic is read from the caller's stack
+    frame. Raises `ValueError` if the name is already registered.
+    """
     if name in SCENARIOS:
         raise ValueError(f"two scenarios are called {name!r}")
     summary = (docstring or "").strip().splitlines()[0]
-    module = sys._getframe(2).f_globals  # where the decorator is used
+    module = sys._getframe(2).f_globals  # The module that applies the decorator.
     topic = " ".join((module["__doc__"] or "").split()).partition(". ")[0].removesuffix(".")
     SCENARIOS[name] = Scenario(name, summary, nodes, execute, topic)
     return SCENARIOS[name]
@@ -112,10 +116,10 @@ def run_scenario(
     stop: StopCondition = RUN_TO_COMPLETION,
     event_log: EventLog | None = None,
 ) -> RunReport:
-    """Runs a scenario from a seed; with a `plan` on its faults instead of the scenario's own.
+    """Run a scenario with the given seed, substituting the faults in `plan` if given.
 
-    An exception that ends the run is one more violation; its traceback is logged. Raises
-    `UsageError` if the plan has faults that the driver does not know.
+    An unexpected exception is logged and reported as a violation. Raises `UsageError` if the plan
+    contains an unsupported fault.
     """
     report = RunReport(scenario.name, seed, nodes or scenario.nodes)
     started = time.perf_counter()
@@ -127,6 +131,6 @@ def run_scenario(
         _log.exception("the run of %s from seed %d broke off", scenario.name, seed)
         report.violations.append(f"the run broke off: {format_error(error)}")
     finally:
-        gc.collect()  # a dead cluster is full of cycles, and slows down all that runs after it
+        gc.collect()  # Leftover reference cycles would slow down later runs.
     report.wall_s = round(time.perf_counter() - started, 3)
     return report

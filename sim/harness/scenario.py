@@ -1,4 +1,4 @@
-"""Scenarios of whole nodes: the production code on Trio and virtual time."""
+"""The `scenario` decorator, and the code that sets up and checks each run."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from sim.network.fabric import LinkProfile
 
 @dataclass(frozen=True, slots=True)
 class ScenarioContext:
-    """What a scenario plays on: the world, its faults, and the number of nodes asked for."""
+    """The cluster, fault injector and requested node count passed to a scenario."""
 
     cluster: SimCluster
     faults: FaultInjector
@@ -49,9 +49,16 @@ def scenario(
     members_only: bool = False,
     profile: LinkProfile | None = None,
 ) -> Callable[[ScenarioBody], ScenarioBody]:
-    """Registers the function below it; its docstring's first line is the summary. A run is cut
-    off after `limit_s` virtual seconds. `light` and `members_only`: see `Fleet`. `profile`:
-    what links are like."""
+    """Register the decorated function as a scenario.
+
+    Args:
+        name: The name used on the command line.
+        nodes: The default cluster size.
+        limit_s: Virtual seconds after which the run is aborted.
+        light: Use the light transport; see `Fleet`.
+        members_only: Run only the membership protocol; see `Fleet`.
+        profile: Baseline latency and bandwidth of all links.
+    """
 
     def execute(run: RunContext, body: ScenarioBody) -> None:
         run_body(body, run, limit_s, light=light, members_only=members_only, profile=profile)
@@ -72,7 +79,7 @@ def run_body(
     members_only: bool = False,
     profile: LinkProfile | None = None,
 ) -> None:
-    """Plays `body` in a world of its own and fills in the report."""
+    """Run `body` in a fresh simulation and fill in `run.report`."""
     report, guard = run.report, LeakGuard()
 
     async def main(clock: SimClock, streams: RandomStreams) -> None:
@@ -100,7 +107,6 @@ def run_body(
 
     limit_s = min(limit_s, run.stop.after_s)
     try:
-        # Only so many rings need it. Else each node makes its own, so that they are compared.
         with cache_signature_checks():
             engine.run(main, seed=report.seed, limit_s=limit_s, guard=guard)
     except engine.SimulationAborted as stopped:

@@ -1,9 +1,8 @@
-"""Virtual time: a Trio clock that carries the event heap.
+"""A virtual Trio clock that drives the simulation's event queue.
 
-Trio asks a clock how long to sleep only when no task can run. `SimClock` answers by taking
-the next step of the simulated world instead: it runs the earliest event, or jumps to the
-earliest deadline, and says "do not sleep". No pump task is needed, one pass of Trio's loop
-is one step, and only the `Clock` interface is used.
+Trio asks its clock how long to sleep only when no task is runnable. `SimClock` uses that call to
+run the earliest event or jump to the earliest deadline, and then returns zero. This advances the
+simulation through the `Clock` interface, with no separate driver task.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from sim.kernel.event_heap import EventHeap, Timer
 
 
 class TrioRunner(Protocol):
-    """What the clock looks at in Trio's run loop; `sim.kernel.engine` asserts that it is there."""
+    """The internals of Trio's runner that the clock reads. `sim.kernel.engine` verifies them."""
 
     runq: Any
     entry_queue: Any
@@ -26,7 +25,7 @@ class TrioRunner(Protocol):
 
 
 class SimClock(trio.abc.Clock):
-    """Seconds of virtual time from 0."""
+    """A discrete-event clock that starts at zero."""
 
     def __init__(self, limit_s: float = math.inf) -> None:
         self._limit_s = limit_s
@@ -36,29 +35,30 @@ class SimClock(trio.abc.Clock):
         self._root: trio.CancelScope | None = None
         self._on_stop: Callable[[], None] = lambda: None
         self.stopped_by: str | None = None
-        """Why the run was cut short: "deadlock" or "time limit"; None if it was not."""
+        """"deadlock" or "time limit" if the run was aborted, otherwise None."""
 
     def attach(
         self, runner: TrioRunner, root: trio.CancelScope, on_stop: Callable[[], None]
     ) -> None:
-        """Begins to step the world. At a deadlock or the time limit `on_stop` is called and
-        `root` cancelled."""
+        """Start processing events. On deadlock or timeout, call `on_stop` and cancel `root`."""
         self._on_stop = on_stop
         self._runner = runner
         self._root = root
 
     def detach(self) -> None:
-        """The main task has returned: events happen no more, deadlines are still met."""
+        """Discard pending events after the main task returns. Trio deadlines still fire."""
         self._heap.clear()
         self._runner = None
 
     def call_at(self, when: float, callback: Callable[..., None], *args: Any) -> Timer:
-        """Calls `work` at virtual time `when`, outside any task; events of one instant in the
-        order in which they were made."""
+        """Schedule `callback` to run outside any task at virtual time `when`.
+
+        Callbacks scheduled for the same time run in FIFO order.
+        """
         return self._heap.push_timer(max(when, self._now), callback, *args)
 
     def call_later(self, delay_s: float, callback: Callable[..., None], *args: Any) -> Timer:
-        """Calls `work` in `delay_s` seconds."""
+        """Schedule `callback` to run after `delay_s` virtual seconds."""
         return self.call_at(self._now + delay_s, callback, *args)
 
     @property
@@ -67,20 +67,19 @@ class SimClock(trio.abc.Clock):
         return self._now
 
     def start_clock(self) -> None:
-        """Nothing to start."""
+        """Do nothing, because virtual time needs no setup."""
 
     def current_time(self) -> float:
-        """`trio.current_time()`."""
         return self._now
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        """Takes one step of the world. Called by Trio when no task can run."""
+        """Advance the simulation by one step. Trio calls this when no task is runnable."""
         runner = self._runner
         if runner is None:
             self._now = max(self._now, deadline) if deadline < math.inf else self._now
             return 0.0 if deadline < math.inf else math.inf
-        # The shutdown of a run and async generators come through the entry queue by a real
-        # wake-up: a world that always has another event would starve them.
+        # Run shutdown and async generator finalization arrive through Trio's entry queue. Yield to
+        # it, or an endless stream of events would starve them.
         if runner.entry_queue.size():
             return 0.0
         while self._heap.has_event(deadline):

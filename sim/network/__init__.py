@@ -1,1 +1,5 @@
-"""The simulated network: hosts, streams, datagrams, and what goes wrong with them."""
+"""The simulated network.
+
+Start with `fabric`, which connects hosts. `stream` and `pipe` model TCP, `datagrams` models UDP,
+and `impairment` describes link faults.
+"""

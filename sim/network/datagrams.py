@@ -1,4 +1,4 @@
-"""Datagrams of a simulated host: lost, delayed, doubled, spoilt and overtaken."""
+"""Simulated UDP, with loss, delay, duplication, corruption and reordering."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _INBOX_SIZE = 4096
 
 
 class SimDatagramSocket(DatagramSocket):
-    """`gossipcache.system.env.DatagramSocket` of a simulated host."""
+    """A UDP socket on a simulated host."""
 
     def __init__(self, host: SimHost, address: Address) -> None:
         self._host = host
@@ -35,7 +35,6 @@ class SimDatagramSocket(DatagramSocket):
         self._closed = False
 
     def send_to(self, data: bytes, address: Address) -> None:
-        """Sends one datagram."""
         if self._closed or self._host.is_dead:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))
         if len(data) > MAX_DATAGRAM_BYTES:
@@ -53,7 +52,7 @@ class SimDatagramSocket(DatagramSocket):
                 fabric.clock.call_at(arrives, self._deliver, arrived, address, fabric.clock.now)
 
     async def receive(self) -> tuple[bytes, Address]:
-        """The next datagram and its source. Raises `DatagramRefused`."""
+        """Return the next datagram and its source address. Raises `DatagramRefused`."""
         if self._arrived or self._closed:
             await trio.lowlevel.checkpoint()
         while not self._arrived:
@@ -68,16 +67,15 @@ class SimDatagramSocket(DatagramSocket):
 
     @property
     def queued(self) -> int:
-        """How many datagrams wait to be read."""
+        """Number of unread datagrams."""
         return len(self._arrived)
 
     def close(self) -> None:
-        """Releases the socket."""
         self._closed = True
         self._wake()
 
     def offer(self, arrived: tuple[bytes, Address] | DatagramRefused) -> bool:
-        """Something for whoever receives here; whether there is room for it."""
+        """Queue a datagram or ICMP error. Return False if the socket is full or closed."""
         if self._closed or len(self._arrived) >= _INBOX_SIZE:
             return False
         self._arrived.append(arrived)

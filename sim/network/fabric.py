@@ -1,13 +1,12 @@
-"""A network in memory: `gossipcache.system.env.Network` with latency, bandwidth, loss and cuts.
+"""An in-memory `gossipcache.system.env.Network` with latency, bandwidth, loss and partitions.
 
-It stands at the level of the seam (streams and datagrams), not of sockets: the seam is small
-and one contract suite holds both sides to it, while everything above it (link, websocket,
-handshake) runs unmodified.
+The simulation replaces streams and datagrams rather than sockets. That interface is small, one
+contract test suite covers both implementations, and everything above it runs unmodified.
 
-`Fabric` joins hosts. A stream is two `Pipe`s; a segment leaves when the sender's uplink is
-free, arrives after the latency, and passes the receiver's downlink. Lost segments come late
-(a retransmission), never out of order; segments into a cut wait for its end. Datagrams are
-lost, delayed and overtaken.
+A stream consists of two `Pipe` objects. A segment waits for the sender's uplink, travels for the
+link latency and then passes through the receiver's downlink. Lost segments are retransmitted in
+order, and segments that hit a partition stall until it heals. Datagrams can be lost, delayed or
+reordered.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from sim.network.stream import SimStream
 
 _CONTROL_PACKET_BYTES = 64
 _BULK_PACKET_BYTES = 2**17
-"""A larger packet stands for many, between which others pass."""
+"""Larger packets represent a burst and use a separate queue, so small packets can interleave."""
 _BACKLOG = 1024
 _FIRST_EPHEMERAL_PORT = 32_768
 _SYN_RETRY_S = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0)
@@ -41,8 +40,11 @@ _SYN_RETRY_S = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0)
 
 @dataclass(frozen=True, slots=True)
 class LinkProfile:
-    """What all links are like where no impairment says otherwise: one data centre, with hosts
-    slow enough for a fault to strike in the midst of a small transfer."""
+    """Baseline link characteristics, before impairments.
+
+    The defaults model a single data center, with hosts slow enough that a fault can occur in the
+    middle of a small transfer.
+    """
 
     latency_s: float = 0.0005
     jitter_s: float = 0.0001
@@ -50,11 +52,11 @@ class LinkProfile:
     """Capacity of a host's uplink, and of its downlink (200 Mbit/s)."""
     retransmission_s: float = 0.2
     piece_weight: int = 1
-    """On light connections each byte of a piece takes as long as so many."""
+    """On the light transport, each byte of a piece counts as this many bytes on the wire."""
 
 
 class Fabric:
-    """All hosts and the links between them."""
+    """The network that connects all simulated hosts."""
 
     def __init__(
         self,
@@ -65,7 +67,11 @@ class Fabric:
         *,
         rng_per_host: bool = False,
     ) -> None:
-        """`has_many` hosts: chance has one stream for each of them, not for each two."""
+        """Create an empty network.
+
+        `rng_per_host` uses one random stream per sender instead of one per link, which scales to
+        large clusters.
+        """
         self._rng_per_host = rng_per_host
         self.clock = clock
         self.trace = trace
@@ -73,31 +79,30 @@ class Fabric:
         self.hosts: dict[str, SimHost] = {}
         self._streams = streams
         self.sent_bytes = 0
-        """All that was ever sent, headers included."""
+        """Total bytes sent, including headers."""
         self.datagrams = 0
-        """How many datagrams were ever sent."""
+        """Total number of datagrams sent."""
         self._impairments: list[Impairment] = []
         self._stalled: dict[Pipe, None] = {}
         self._link_rngs: dict[tuple[str, str], random.Random] = {}
 
     def add_host(self, ip: str) -> SimHost:
-        """A new host (or a new life of one) at `ip`."""
+        """Attach a host at `ip`, replacing any previous host with that address."""
         host = SimHost(self, ip)
         self.hosts[ip] = host
         self.retry_stalled()
         return host
 
     def add_impairment(self, impairment: Impairment) -> None:
-        """Applies an impairment from now on."""
         self._impairments.append(impairment)
 
     def remove_impairment(self, impairment: Impairment) -> None:
-        """Ends an impairment; held segments are sent again."""
+        """Remove an impairment and retransmit stalled segments."""
         self._impairments.remove(impairment)
         self.retry_stalled()
 
     def readdress(self, old: str, new: str) -> None:
-        """A host moves from one address to another. Its impairments go with it."""
+        """Extend the impairments that match address `old` to address `new`."""
         for impairment in self._impairments:
             if impairment.sources is not None and old in impairment.sources:
                 impairment.sources |= {new}
@@ -105,7 +110,7 @@ class Fabric:
                 impairment.targets |= {new}
 
     def should_drop_syn(self, source: str, target: str) -> bool:
-        """Whether a dial finds the backlog of its target full."""
+        """Return whether a full-backlog impairment drops a SYN from `source` to `target`."""
         full = [impairment for impairment in self._impairments if impairment.full_backlog]
         matching = [impairment for impairment in full if impairment.covers(source, target)]
         for impairment in matching:
@@ -113,7 +118,7 @@ class Fabric:
         return bool(matching)
 
     def should_reset(self, source: str, target: str) -> bool:
-        """Whether the connection breaks in the midst of this message."""
+        """Return whether to reset the connection during the current send."""
         for impairment in self._impairments:
             if impairment.resets and impairment.covers(source, target):
                 impairment.resets -= 1
@@ -122,7 +127,7 @@ class Fabric:
         return False
 
     def is_blocked(self, packet: Packet) -> bool:
-        """Whether nothing like `packet` passes at the moment."""
+        """Return whether an impairment currently blocks all packets like `packet`."""
         for impairment in self._impairments:
             if impairment.applies_to(packet) and impairment.blocks(packet):
                 impairment.hits += 1
@@ -130,7 +135,7 @@ class Fabric:
         return False
 
     def is_connected(self, one: str, other: str) -> bool:
-        """Whether full segments pass between two hosts at the moment, in both directions."""
+        """Return whether full-size segments can currently pass in both directions."""
         segments = [Packet(*way, SEGMENT_BYTES, "stream") for way in ((one, other), (other, one))]
         return not any(
             impairment.applies_to(segment) and impairment.blocks(segment)
@@ -139,7 +144,7 @@ class Fabric:
         )
 
     def is_lost(self, packet: Packet) -> bool:
-        """Whether this segment or datagram is lost by chance. Asked once of each."""
+        """Decide whether to drop `packet` at random. Call only once per packet."""
         for impairment in self._impairments:
             if impairment.applies_to(packet) and impairment.should_drop(
                 packet, self._sampler(packet), self.clock.now
@@ -149,7 +154,7 @@ class Fabric:
         return False
 
     def duplicate_delays(self, packet: Packet) -> list[float]:
-        """How much later than this datagram further copies of it arrive."""
+        """Return the extra delay of each duplicate of a datagram."""
         found: list[float] = []
         for impairment in self._impairments:
             applies = impairment.duplication > 0.0 and impairment.applies_to(packet)
@@ -159,7 +164,7 @@ class Fabric:
         return found
 
     def maybe_corrupt(self, packet: Packet, data: bytes) -> bytes:
-        """`data` of this datagram as it arrives, perhaps with a bit flipped."""
+        """Return `data`, with a bit flipped if a corruption impairment triggers."""
         for impairment in self._impairments:
             applies = impairment.corruption > 0.0 and impairment.applies_to(packet)
             if applies and data and self._sampler(packet)() < impairment.corruption:
@@ -169,7 +174,7 @@ class Fabric:
         return data
 
     def reserve_transmission(self, source: SimHost, packet: Packet) -> float:
-        """When what is sent now arrives; books the uplink and the downlink."""
+        """Reserve uplink and downlink capacity for `packet` and return its arrival time."""
         draw = self._sampler(packet)
         source.sent_bytes[packet.carrier] += packet.size
         self.sent_bytes += packet.size
@@ -189,8 +194,9 @@ class Fabric:
         arrives = sent_at + delay_s
         target = self.hosts.get(packet.target)
         if target is not None:
-            # Booked from now, not from the arrival: what is held back on its way delays nobody
-            # else. The first byte is not held up by its own size: cut-through, as in a switch.
+            # Reserve the downlink from now rather than from the arrival time, so that a delayed
+            # packet doesn't hold up others. Forwarding is cut-through, so the uplink and downlink
+            # serialization delays overlap.
             busy_until = max(self.clock.now, target.downlink_free_at[lane])
             busy_until += packet.size / target.down_bytes_per_s
             target.downlink_free_at[lane] = busy_until
@@ -204,13 +210,13 @@ class Fabric:
         work: Callable[[], None],
         carrier: Carrier = "stream",
     ) -> None:
-        """Sends a packet without payload (SYN, RST, ICMP); a cut swallows it."""
+        """Send a SYN, RST or ICMP packet and call `work` if it arrives."""
         packet = Packet(source.ip, target_ip, _CONTROL_PACKET_BYTES, carrier)
         if not self.is_blocked(packet) and not self.is_lost(packet):
             self.clock.call_at(self.reserve_transmission(source, packet), work)
 
     def find_reachable_host(self, ip: str) -> SimHost | None:
-        """The host whose kernel answers at `ip`; None if the machine is off."""
+        """Return the host at `ip`, or None if there is none or it is powered off."""
         host = self.hosts.get(ip)
         if host is not None and host.is_powered_off:
             host.missed_packets += 1
@@ -218,11 +224,11 @@ class Fabric:
         return host
 
     def mark_stalled(self, pipe: Pipe) -> None:
-        """`pipe` has segments that cannot arrive for now."""
+        """Register `pipe` for retransmission when connectivity changes."""
         self._stalled[pipe] = None
 
     def retry_stalled(self) -> None:
-        """Lets what was stalled try again, as retransmission would, within a second."""
+        """Schedule a retransmission on each stalled pipe after a randomized timeout."""
         pipes, self._stalled = list(self._stalled), {}
         for pipe in pipes:
             delay_s = self.profile.retransmission_s
@@ -243,7 +249,7 @@ class Fabric:
 
 
 class SimHost:
-    """One host's network stack: `gossipcache.system.env.Network`."""
+    """A host's network stack, implementing `gossipcache.system.env.Network`."""
 
     def __init__(self, fabric: Fabric, ip: str) -> None:
         self.fabric = fabric
@@ -252,23 +258,26 @@ class SimHost:
         self.streams: dict[SimStream, None] = {}
         self.up_bytes_per_s = self.down_bytes_per_s = fabric.profile.host_bytes_per_s
         self.uplink_free_at = [0.0, 0.0]
-        """When the last packet will have been sent, and the last one that stands for many."""
+        """When the uplink becomes idle, for regular and for bulk packets."""
         self.downlink_free_at = [0.0, 0.0]
         self.is_dead = False
         self.is_powered_off = False
         self.missed_packets = 0
-        """What was sent to it in vain after its death: lost, refused or reset."""
+        """Number of packets dropped, refused or reset because the process was dead."""
         self.on_serve: Callable[[DiskFile, int, bytes], None] = lambda file, offset, data: None
-        """Sees (file, offset, bytes) of what leaves straight from a file."""
+        """Called with (file, offset, data) for bytes sent directly from a file."""
         self.tamperers: list[Callable[[bytes], bytes]] = []
-        """What a liar makes of these bytes, one lie after the other."""
+        """Transformations that a Byzantine node applies, in order, to the file data it serves."""
         self.sent_bytes: dict[Carrier, int] = {"datagram": 0, "stream": 0}
-        """All that it ever sent, headers included."""
+        """Total bytes sent by this host, including headers."""
         self._next_port = _FIRST_EPHEMERAL_PORT
 
     def kill(self, *, silent: bool) -> None:
-        """The process dies. With `silent` the machine is off and nothing answers; else its
-        kernel closes the streams (a reset where data was unread) and refuses new ones."""
+        """Simulate the death of the host's process.
+
+        If `silent` is set, the machine is powered off and stops responding. Otherwise its kernel
+        closes all streams, resetting those with unread data, and refuses new connections.
+        """
         self.is_dead = True
         self.is_powered_off = silent
         for stream in list(self.streams):
@@ -276,12 +285,12 @@ class SimHost:
         self.ports.clear()
 
     def check_alive(self) -> None:
-        """Raises `BrokenResourceError` if the process is dead."""
+        """Raise `BrokenResourceError` if the process is dead."""
         if self.is_dead:
             raise trio.BrokenResourceError("the simulated process is dead")
 
     async def bind(self, address: Address) -> SimPort:
-        """Listens on this host's address; port 0 picks a free one."""
+        """Listen on `address`. Port 0 selects an ephemeral port."""
         await trio.lowlevel.checkpoint()
         self.check_alive()
         if address.host not in (self.ip, "0.0.0.0"):
@@ -293,7 +302,11 @@ class SimHost:
         return port
 
     async def dial(self, address: Address) -> SimStream:
-        """Connects; refused where no process listens, timed out where nothing answers."""
+        """Open a stream to `address`.
+
+        Raises `ConnectionRefusedError` if nothing is listening, and `TimeoutError` if the host does
+        not respond.
+        """
         await trio.lowlevel.checkpoint()
         self.check_alive()
         local = Address(self.ip, self.allocate_port())
@@ -310,12 +323,12 @@ class SimHost:
         raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT), str(address))
 
     async def resolve(self, address: Address) -> list[Address]:
-        """There are no names here."""
+        """Return `address` unchanged, because the simulation has no DNS."""
         await trio.lowlevel.checkpoint()
         return [address]
 
     def allocate_port(self) -> int:
-        """A free ephemeral port number."""
+        """Return an unused ephemeral port number."""
         while True:
             self._next_port += 1
             if self._next_port > 65_535:
@@ -325,7 +338,7 @@ class SimHost:
 
 
 class _ConnectAttempt:
-    """One dial: SYN, and what comes back."""
+    """The state of one TCP handshake."""
 
     def __init__(self, source: SimHost, local: Address, remote: Address) -> None:
         self._source = source
@@ -375,7 +388,7 @@ class _ConnectAttempt:
 
 
 class SimPort:
-    """`gossipcache.system.env.BoundPort` of a simulated host."""
+    """A simulated `gossipcache.system.env.BoundPort`."""
 
     def __init__(self, host: SimHost, address: Address) -> None:
         self._host = host
@@ -386,19 +399,19 @@ class SimPort:
 
     @property
     def has_backlog_space(self) -> bool:
-        """Whether the backlog takes one more stream."""
+        """Whether the accept queue can hold another connection."""
         return self._offered.statistics().current_buffer_used < _BACKLOG
 
     def offer(self, stream: SimStream) -> None:
-        """Queues an inbound stream."""
+        """Add an inbound stream to the accept queue."""
         self._offered.send_nowait(stream)
 
     async def accept(self) -> ByteStream:
-        """The next inbound stream. Raises `ClosedResourceError` after `aclose`."""
+        """Return the next inbound stream. Raises `ClosedResourceError` after `aclose`."""
         return await self._accepted.receive()
 
     async def aclose(self) -> None:
-        """Stops listening; streams not yet accepted are reset."""
+        """Stop listening and reset the streams in the accept queue."""
         if self._host.ports.get(self.address.port) is self:
             del self._host.ports[self.address.port]
         while self._accepted.statistics().current_buffer_used:

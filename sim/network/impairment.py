@@ -1,4 +1,4 @@
-"""What makes links worse, in the terms of Linux's netem: loss, delay, rate, duplication, …"""
+"""Link impairments modeled on Linux netem: loss, delay, rate limits and duplication."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Literal, NamedTuple
 
 Carrier = Literal["datagram", "stream"]
 Sampler = Callable[[], float]
-"""A random number from 0 to 1, of the link's own stream."""
+"""Returns a random number in [0, 1) from the link's random stream."""
 
 
 class Packet(NamedTuple):
-    """A datagram or a segment of a stream, and the direction it goes."""
+    """The metadata of a datagram or stream segment."""
 
     source: str
     target: str
@@ -21,14 +21,17 @@ class Packet(NamedTuple):
 
     @property
     def link(self) -> tuple[str, str]:
-        """The direction as a key."""
+        """The (source, target) pair."""
         return self.source, self.target
 
 
 @dataclass(frozen=True, slots=True)
 class BurstLossModel:
-    """Loss by the model of Gilbert (1960) and Elliott (1963): a link is good or bad; a packet
-    makes it bad with `enter`, good with `exit`, and is lost with `loss` while it is bad."""
+    """The Gilbert-Elliott model of bursty loss (Gilbert 1960, Elliott 1963).
+
+    On each packet, the link enters the bad state with probability `enter` or leaves it with
+    probability `exit`. In the bad state, packets are dropped with probability `loss`.
+    """
 
     enter: float
     exit: float
@@ -37,7 +40,10 @@ class BurstLossModel:
 
 @dataclass(slots=True, eq=False)
 class Impairment:
-    """Makes some links worse. `loss` 1.0 cuts them. None stands for every host or carrier."""
+    """A degradation applied to a set of links.
+
+    None in `sources`, `targets` or `carrier` matches everything. A `loss` of 1.0 is a partition.
+    """
 
     sources: frozenset[str] | None = None
     targets: frozenset[str] | None = None
@@ -47,49 +53,49 @@ class Impairment:
     carrier: Carrier | None = None
     burst: BurstLossModel | None = None
     jitter_s: float = 0.0
-    """Up to this much more delay for each packet."""
+    """Maximum random delay added to a packet."""
     duplicate_delay_s: float = 0.0
-    """How much later the second copy of a duplicated datagram comes."""
+    """Delay between a datagram and its duplicate."""
     corruption: float = 0.0
-    """The share of datagrams that arrive with a bit flipped."""
+    """Fraction of datagrams delivered with a flipped bit."""
     reordering: float = 1.0
-    """The share of packets that `jitter_s` holds back."""
+    """Fraction of packets to which `jitter_s` applies."""
     bytes_per_s: float = 0.0
-    """All that it covers is shaped to this rate; 0: it is not."""
+    """Rate limit shared by all matching links, or 0 for none."""
     queue_s: float | None = None
-    """A datagram that would wait longer than this for the rate is lost, and streams do not make
-    datagrams wait; None: one endless queue for both."""
+    """Maximum queueing delay before a datagram is dropped. If set, datagrams and streams have
+    separate queues. If None, they share one unbounded queue."""
     mtu_bytes: int = 0
-    """Larger packets vanish; 0: none do."""
+    """Larger packets are silently dropped. 0 means no limit."""
     full_backlog: bool = False
-    """Whether dials are not answered."""
+    """Whether to drop SYNs, as if the listen backlog were full."""
     resets: int = 0
-    """So many connections break in the midst of their next message."""
+    """Number of connections to reset partway through their next send."""
     is_active: bool = True
-    """Whether a `loss` of 1.0 stands at the moment (a flapping one comes and goes)."""
+    """Whether the partition is in effect. Flapping partitions toggle this."""
     hits: int = 0
-    """How many segments and datagrams it changed."""
+    """Number of packets affected so far."""
     _in_bad_state: dict[tuple[str, str], bool] = field(default_factory=dict)
     _free_at: dict[Carrier, float] = field(default_factory=dict)
 
     def covers(self, source: str, target: str) -> bool:
-        """Whether it applies to the direction `source` → `target`."""
+        """Return whether the impairment matches traffic from `source` to `target`."""
         return (self.sources is None or source in self.sources) and (
             self.targets is None or target in self.targets
         )
 
     def applies_to(self, packet: Packet) -> bool:
-        """Whether it applies to this packet."""
+        """Return whether the impairment matches the packet's link and carrier."""
         return self.carrier in (None, packet.carrier) and self.covers(packet.source, packet.target)
 
     def blocks(self, packet: Packet) -> bool:
-        """Whether such a packet never passes while this stands, however often it is sent."""
+        """Return whether the packet is always dropped, so that retransmitting cannot help."""
         if self.loss >= 1.0:
             return self.is_active
         return 0 < self.mtu_bytes < packet.size
 
     def should_drop(self, packet: Packet, draw: Sampler, now: float) -> bool:
-        """Whether this one is lost by chance, or for want of room in a queue."""
+        """Decide whether to drop the packet because of random loss or queue overflow."""
         if 0.0 < self.loss < 1.0 and draw() < self.loss:
             return True
         if self.queue_s is not None and packet.carrier == "datagram":
@@ -97,7 +103,7 @@ class Impairment:
         return self.burst is not None and self._should_drop_in_burst(self.burst, packet, draw)
 
     def sample_delay_s(self, packet: Packet, draw: Sampler, now: float) -> float:
-        """How much later it arrives; books its place in the queue."""
+        """Return the packet's extra delay, and reserve its slot in the rate limiter's queue."""
         delay_s = self.delay_s
         if self.jitter_s and (self.reordering >= 1.0 or draw() < self.reordering):
             delay_s += self.jitter_s * draw()

@@ -1,4 +1,4 @@
-"""One direction of a simulated stream: segments in flight, then bytes to read."""
+"""One direction of a simulated TCP connection."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ if TYPE_CHECKING:
 _HEADER_BYTES = 40
 SEGMENT_BYTES = 64 * 1024
 WINDOW_BYTES = 1 << 20
-"""The most that is sent and not yet read: the two kernels' buffers together."""
+"""Maximum bytes sent but not yet read, modeling the send and receive buffers combined."""
 
 
 class WeightedSegment(bytes):
-    """Takes as long as more bytes than it has."""
+    """A segment that occupies `size` bytes on the wire, regardless of its length."""
 
     size = 0
 
 
 def wire_size(segment: bytes) -> int:
-    """The bytes that a segment takes on the wire, without headers."""
+    """Return the simulated size of a segment, excluding headers."""
     return segment.size if isinstance(segment, WeightedSegment) else len(segment)
 
 
 class Pipe:
-    """Bytes from one host to another: in order, late at worst, never wrong."""
+    """A reliable, ordered, one-way byte stream between two hosts."""
 
     def __init__(self, fabric: Fabric, source: SimHost, target: SimHost, label: str) -> None:
         self.source = source
@@ -47,56 +47,54 @@ class Pipe:
         self._ended = False
         self.is_reset = False
         self.is_reader_closed = False
-        """The receiving end is closed: what still arrives is answered by a reset."""
+        """If set, arriving segments trigger a reset."""
         self.is_writer_closed = False
-        """The sending end is closed; what was sent still arrives."""
+        """If set, nothing more can be sent, but segments in flight are still delivered."""
         self.is_blackholed = False
-        """Something on the path dropped the connection: nothing passes, nobody is told."""
+        """If set, a middlebox silently drops all segments."""
         self.blackholed_segments = 0
-        """How many segments were lost for that."""
         self.on_reset_needed: Callable[[], None] = self.reset
         self._readable = trio.lowlevel.ParkingLot()
         self._writable = trio.lowlevel.ParkingLot()
 
     @property
     def has_unread(self) -> bool:
-        """Whether bytes arrived that nobody has read."""
+        """Whether the receive buffer is non-empty."""
         return bool(self._arrived)
 
     async def wait_writable(self) -> None:
-        """Returns when the window has room, or there is no use in waiting."""
+        """Wait until the window has space, or the pipe is reset or closed."""
         while self._outstanding_bytes >= WINDOW_BYTES and not (
             self.is_reset or self.is_writer_closed
         ):
             await self._writable.park()
 
     def free_window_bytes(self) -> int:
-        """How much the window takes now."""
         return WINDOW_BYTES - self._outstanding_bytes
 
     def push(self, data: bytes) -> None:
-        """Sends one segment."""
+        """Send one segment."""
         self._outstanding_bytes += wire_size(data)
         self._transmit(data)
 
     def push_end(self) -> None:
-        """Sends the end of the stream."""
+        """Send a FIN."""
         self._transmit(None)
 
     def push_reset(self, work: Callable[[], None]) -> None:
-        """Sends a reset behind the bytes on their way; `work` runs where it arrives."""
+        """Send a RST after the segments in flight, and call `work` when it arrives."""
         packet = self._make_packet(b"")
         if not self.is_blackholed and not self._fabric.is_blocked(packet):
             arrives = self._fabric.reserve_transmission(self.source, packet)
             self._fabric.clock.call_at(max(arrives, self._last_arrival), work)
 
     async def wait_readable(self) -> None:
-        """Returns when there is something to `pull`, or there is no use in waiting."""
+        """Wait until data or EOF arrives, or the pipe is reset or closed."""
         while not (self._arrived or self._ended or self.is_reset or self.is_reader_closed):
             await self._readable.park()
 
     def pull(self, count: int) -> bytes:
-        """Up to `count` of the bytes that arrived; b"" at the end."""
+        """Read up to `count` buffered bytes. Returns b"" at EOF."""
         if not self._arrived:
             return b""
         parts: list[bytes | memoryview] = []
@@ -114,7 +112,7 @@ class Pipe:
         return data
 
     def pull_segment(self) -> bytes:
-        """The next segment, the very object that was sent; b"" at the end."""
+        """Return the next segment as the same object that was sent, or b"" at EOF."""
         if not self._arrived:
             return b""
         segment = self._arrived.popleft()
@@ -124,17 +122,17 @@ class Pipe:
         return segment
 
     def reset(self) -> None:
-        """Breaks the pipe at both ends; what arrived before can still be read."""
+        """Mark the pipe as reset. Data that has already arrived remains readable."""
         self.is_reset = True
         self.wake()
 
     def wake(self) -> None:
-        """Lets both ends look again."""
+        """Wake all blocked readers and writers."""
         self._readable.unpark_all()
         self._writable.unpark_all()
 
     def retry(self) -> None:
-        """Sends the stalled segments again."""
+        """Retransmit the stalled segments."""
         segments, self._stalled = self._stalled, deque()
         for segment in segments:
             self._on_arrival(segment)

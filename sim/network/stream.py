@@ -1,4 +1,4 @@
-"""A simulated stream: `gossipcache.system.env.ByteStream` over two pipes."""
+"""A simulated `gossipcache.system.env.ByteStream`, built from two pipes."""
 
 from __future__ import annotations
 
@@ -43,20 +43,19 @@ class SimStream(ByteStream):
     def pair(
         cls, fabric: Fabric, source: SimHost, local: Address, target: SimHost, remote: Address
     ) -> tuple[SimStream, SimStream]:
-        """The two ends of a new connection, the dialling one first."""
+        """Create a connection and return its (client, server) ends."""
         forward = Pipe(fabric, source, target, f"{local}>{remote}")
         back = Pipe(fabric, target, source, f"{remote}>{local}")
         return cls(source, local, remote, forward, back), cls(target, remote, local, back, forward)
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Sends all of `data`."""
         with self._sending:
             await trio.lowlevel.checkpoint()
             self._check_sendable()
             await self._send(memoryview(data).cast("B"))
 
     async def wait_send_all_might_not_block(self) -> None:
-        """Returns when the window has room."""
+        """Wait until the send window has space."""
         with self._sending:
             await trio.lowlevel.checkpoint()
             self._check_open()
@@ -64,7 +63,7 @@ class SimStream(ByteStream):
             self._check_open()
 
     async def send_eof(self) -> None:
-        """Ends this direction of the stream."""
+        """Half-close the stream."""
         with self._sending:
             await trio.lowlevel.checkpoint()
             self._check_open()
@@ -73,7 +72,7 @@ class SimStream(ByteStream):
                 self._outbound.push_end()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        """At least one byte, at most `max_bytes`; b"" at the end."""
+        """Receive up to `max_bytes` bytes. Returns b"" at EOF."""
         limit = _RECEIVE_BYTES if max_bytes is None else operator.index(max_bytes)
         if limit < 1:
             raise ValueError("max_bytes must be at least 1")
@@ -89,11 +88,11 @@ class SimStream(ByteStream):
 
     @property
     def piece_weight(self) -> int:
-        """See `LinkProfile`."""
+        """The network's `LinkProfile.piece_weight`."""
         return self._host.fabric.profile.piece_weight
 
     def read_file(self, file: DiskFile, offset: int, count: int) -> bytes:
-        """What is sent of a file. Raises `OSError` if the file ends before `count` bytes."""
+        """Read file data for sending and apply any tampering. Raises `OSError` on a short read."""
         data = file.read_at(offset, count)
         if len(data) < count:
             raise OSError(errno.EIO, f"the file ends {count - len(data)} bytes early")
@@ -103,7 +102,7 @@ class SimStream(ByteStream):
         return data
 
     def send_segment(self, segment: bytes) -> bool:
-        """Sends `segment` as it is, of any size, without waiting; False if the window is full."""
+        """Send `segment` unsplit and without blocking. Return False if the window is full."""
         self._check_sendable()
         if self._outbound.free_window_bytes() <= 0:
             return False
@@ -111,11 +110,11 @@ class SimStream(ByteStream):
         return True
 
     async def wait_writable(self) -> None:
-        """Returns when the window may have room for a segment. Several tasks may wait."""
+        """Wait until the send window may have space. Safe to call from several tasks."""
         await self._outbound.wait_writable()
 
     async def receive_segment(self) -> bytes:
-        """The next segment, the very object that was sent; b"" at the end."""
+        """Return the next segment as the same object that was sent, or b"" at EOF."""
         await self._inbound.wait_readable()
         self._check_open()
         segment = self._inbound.pull_segment()
@@ -124,13 +123,13 @@ class SimStream(ByteStream):
         return segment
 
     async def receive_into(self, buffer: memoryview, spare: memoryview = EMPTY_BUFFER) -> int:
-        """Receives at least one byte straight into `buffer`; 0 at the end of the stream."""
+        """Receive into `buffer` and return the number of bytes, or 0 at EOF."""
         data = await self.receive_some(len(buffer))
         buffer[: len(data)] = data
         return len(data)
 
     async def send_file(self, file: DiskFile, offset: int, count: int, head: bytes = b"") -> None:
-        """Sends `head`, and `count` bytes of `file` from `offset`."""
+        """Send `head` followed by `count` bytes of `file`, starting at `offset`."""
         with self._sending:
             await trio.lowlevel.checkpoint()
             self._check_sendable()
@@ -143,7 +142,7 @@ class SimStream(ByteStream):
                 count -= len(data)
 
     async def aclose(self) -> None:
-        """Closes both directions; a second call does nothing."""
+        """Close the stream. Idempotent."""
         if not self._closed:
             self._closed = self._outbound.is_writer_closed = True
             self._hang_up()
@@ -152,7 +151,7 @@ class SimStream(ByteStream):
         await trio.lowlevel.checkpoint()
 
     def abort(self) -> None:
-        """Closes with a reset."""
+        """Close the stream with a RST."""
         self._closed = True
         self._host.streams.pop(self, None)
         self._inbound.is_reader_closed = True
@@ -160,14 +159,14 @@ class SimStream(ByteStream):
         self._outbound.push_reset(self._on_reset)
 
     def on_process_killed(self, *, silent: bool) -> None:
-        """Its process was killed: the kernel hangs up, or nothing ever comes again."""
+        """Close the stream as the kernel would, or just abandon it if `silent` is set."""
         if silent:
             self._host.streams.pop(self, None)
         else:
             self._hang_up()
 
     def _hang_up(self) -> None:
-        if self._inbound.has_unread:  # what close(2) does with bytes nobody has read
+        if self._inbound.has_unread:  # close(2) sends a RST if there is unread data.
             self.abort()
             return
         self._host.streams.pop(self, None)
@@ -187,14 +186,14 @@ class SimStream(ByteStream):
             view = view[size:]
 
     def _send_then_reset(self, data: bytes) -> None:
-        """The connection breaks in the midst of a message; only `data` of it gets through."""
+        """Send the partial message `data`, then reset the connection."""
         self._outbound.push(data)
         self._ended = True
         self._outbound.push_reset(self._on_reset)
         raise trio.BrokenResourceError("the simulated connection was reset")
 
     def blackhole(self) -> Callable[[], int]:
-        """A firewall on the path forgets the connection; gives how many segments it dropped."""
+        """Silently drop all further segments, and return a function that counts the drops."""
         pipes = self._outbound, self._inbound
         for pipe in pipes:
             pipe.is_blackholed = True
@@ -202,7 +201,7 @@ class SimStream(ByteStream):
 
     @property
     def is_blackholed(self) -> bool:
-        """Whether `forget` was called at one of its ends."""
+        """Whether `blackhole` was called on either end."""
         return self._outbound.is_blackholed
 
     def _on_reset(self) -> None:

@@ -1,6 +1,6 @@
-"""What must hold at the end of every world, whatever happened in it, and of some exports.
+"""Invariants checked at the end of every run, and optional checks on export results.
 
-`sim.cluster.invariants.monitor` and `sim.cluster.invariants.oracle` see to what must hold all the time.
+See `monitor` and `oracle` for the invariants that are checked continuously.
 """
 
 from __future__ import annotations
@@ -22,8 +22,11 @@ FINAL_EXPORT_TIMEOUT_S = 60.0
 
 
 async def check_final_state(cluster: SimCluster) -> None:
-    """What is complete reads as what was imported; what was acknowledged can be had while its
-    pieces are there; what was deleted is found nowhere."""
+    """Check integrity, durability and deletion at the end of a run.
+
+    Complete tasks must match what was imported, acknowledged tasks must be retrievable as long as
+    all their pieces survive, and deleted tasks must not be found on any node.
+    """
     for name in cluster.running_names():
         await check_store(cluster, name)
     for task in list(cluster.oracle.model.acknowledged):
@@ -34,8 +37,10 @@ async def check_final_state(cluster: SimCluster) -> None:
 
 
 async def check_store(cluster: SimCluster, name: str) -> None:
-    """No piece that a node says it has is wrong, unless its disk spoilt it, and no task that it
-    shows as complete reads as anything but what was imported."""
+    """Check that a node's pieces and complete tasks match what was imported.
+
+    Pieces damaged by an injected disk fault are exempt.
+    """
     disk = cluster.machines[name].disk
     with disk.suspend_faults():
         _check_pieces(cluster, name)
@@ -64,7 +69,7 @@ def _check_pieces(cluster: SimCluster, name: str) -> None:
         path = store.data_path(stored.task_id)
         stat = disk.stat(path)
         if stat is None or (stored.linked is not None and LinkStamp.of(stat) != stored.linked):
-            continue  # gone, or edited: it is not served either
+            continue  # A missing or modified file is never served.
         file = disk.open(path, "read")
         for index in stored.have if expected is not None else ():
             start, size = index * manifest.piece_size, manifest.piece_length(index)
@@ -83,12 +88,12 @@ async def _check_retrievable(cluster: SimCluster, task: TaskKey) -> None:
     held = [
         (name, cluster.node(name).services.store.find(task_id)) for name in cluster.running_names()
     ]
-    # What an unsound disk is said to hold may be lost.
+    # Pieces on a faulty disk may have been lost, so don't count them.
     on_intact_disks = [stored for name, stored in held if cluster.machines[name].disk.is_intact]
     available = {index for stored in on_intact_disks if stored is not None for index in stored.have}
     counts = {stored.have.total for _, stored in held if stored is not None}
     if not counts or len(available) < max(counts):
-        return  # its pieces died with their holders
+        return  # Some pieces were lost along with their holders.
     lacking = [name for name, stored in held if stored is None or not stored.complete]
     name = lacking[0] if lacking else held[0][0]
     try:
@@ -108,7 +113,7 @@ async def _check_not_found(cluster: SimCluster, name: str, task: TaskQuery) -> N
 
 
 def check_no_duplicate_fetch(cluster: SimCluster, result: ExportResult, size: int) -> None:
-    """No piece of an export was fetched twice, and none came from nowhere."""
+    """Check that the fetched and resumed bytes of an export add up to exactly `size`."""
     fetched = sum(result.bytes_by_source.values())
     if fetched + result.resumed_bytes != size:
         cluster.report_violation(
@@ -117,7 +122,7 @@ def check_no_duplicate_fetch(cluster: SimCluster, result: ExportResult, size: in
 
 
 def check_sources(cluster: SimCluster, result: ExportResult, allowed: Iterable[str]) -> None:
-    """The bytes came from the machines that had them."""
+    """Check that an export downloaded only from the `allowed` machines."""
     sources = {cluster.name_of(node) for node in result.bytes_by_source}
     if not sources <= set(allowed):
         cluster.report_violation(f"bytes came from {sorted(sources)}, not from {sorted(allowed)}")

@@ -1,5 +1,7 @@
-"""Safety: what is looked at while a world lives, at each change of a view and ten times a
-virtual second. `witness` sees what is done to disks and sent; here the nodes are looked at.
+"""Safety invariants that are checked while a scenario runs.
+
+The monitor inspects node state on every membership change and at a fixed interval. Disk writes and
+served bytes are checked by `oracle`.
 """
 
 from __future__ import annotations
@@ -19,22 +21,21 @@ from sim.cluster.machine import NodeInstance
 CHECK_INTERVAL_S = 0.1
 LARGE_CLUSTER_CHECK_INTERVAL_S = 1.0
 SAMPLE_TASK_IDS = tuple(derive_task_id(f"sample {number}", "") for number in range(64))
-"""Tasks whose replicas are compared between nodes."""
+"""Task IDs used to compare replica placement between nodes."""
 MAX_STREAMS_BASE, MAX_STREAMS_PER_MACHINE = 128, 16
-"""Strangers, who are let in up to a number; and with each other machine the control connections
-and the piece channels of a few downloads."""
+"""The base allows for unauthenticated connections. The per-machine allowance covers control
+connections and the piece channels of a few downloads."""
 MAX_QUEUED_DATAGRAMS = 512
-"""Datagrams that wait to be read."""
 _STATE_ORDER = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
-"""Of one incarnation a member's state only rises."""
+"""Within one incarnation, a member's state may only advance in this order."""
 GOSSIP_WINDOW_S = 10.0
 MAX_GOSSIP_BYTES_PER_S = 40_000
-"""Of one node, over the window; a quiet one sends some hundred, a joining one some thousand."""
+"""Per-node limit. An idle node sends hundreds of bytes per second, a joining node thousands."""
 
 
 @dataclass(eq=False)
 class _MonitoredNode:
-    """One process, and what was seen of it."""
+    """The monitor's observations of one node process."""
 
     instance: NodeInstance
     complete: dict[TaskKey, None] = field(default_factory=dict)
@@ -45,8 +46,11 @@ class _MonitoredNode:
 
 
 async def monitor_invariants(cluster: SimCluster) -> None:
-    """Until cancelled: views only go forward and claim nothing that was not claimed; a deleted
-    task stays away; the last complete copy stays; queues, streams and gossip are bounded."""
+    """Check safety invariants until cancelled.
+
+    Membership state is monotonic, incarnations originate from their member, deleted tasks stay
+    deleted, the last complete copy is never dropped, and resource usage stays bounded.
+    """
     nodes: dict[NodeInstance, _MonitoredNode] = {}
     interval_s = LARGE_CLUSTER_CHECK_INTERVAL_S if cluster.members_only else CHECK_INTERVAL_S
     async with trio.open_nursery() as nursery:
@@ -73,7 +77,7 @@ def _running_instances(cluster: SimCluster) -> list[NodeInstance]:
     ]
 
 
-# Views.
+# Membership
 
 
 async def _watch_view(cluster: SimCluster, instance: NodeInstance) -> None:
@@ -88,7 +92,7 @@ async def _watch_view(cluster: SimCluster, instance: NodeInstance) -> None:
         _check_view_change(cluster, instance, before, now)
         before = now
         if cluster.members_only:
-            continue  # The rings of so many are compared at the end.
+            continue  # In large clusters, rings are compared only at the end.
         ring = membership.ring()
         if ring.epoch != epoch:
             epoch = ring.epoch
@@ -99,7 +103,7 @@ async def _watch_view(cluster: SimCluster, instance: NodeInstance) -> None:
 def _check_view_change(
     cluster: SimCluster, instance: NodeInstance, before: tuple[Member, ...], now: tuple[Member, ...]
 ) -> None:
-    """A view changed: the (incarnation, state) of a member does not go back."""
+    """Check that no member's (incarnation, state) pair has regressed."""
     same = set(map(id, before))
     changed = [member for member in now if id(member) not in same]
     old = {member.node_id: member for member in before} if changed else {}
@@ -125,12 +129,12 @@ def _precedence(member: Member) -> tuple[int, int]:
 def _check_incarnation_was_claimed(
     cluster: SimCluster, viewer: str, name: str, member: Member
 ) -> None:
-    """No incarnation is one that the member never claimed."""
+    """Check that the member itself has announced the incarnation that `viewer` sees."""
     oracle, node_id = cluster.oracle, member.node_id.hex()
     if member.incarnation <= oracle.record_incarnation(node_id, 0):
         return
     instances = _instances_with_id(cluster, node_id)
-    # One that is dead by now may have claimed more than was ever looked at.
+    # A dead process may have reached an incarnation that we never observed.
     if all(monitored.started.is_set() and not monitored.is_stopping for monitored in instances):
         own_incarnation = max((_own_incarnation(monitored) for monitored in instances), default=0)
         if member.incarnation > oracle.record_incarnation(node_id, own_incarnation):
@@ -138,7 +142,7 @@ def _check_incarnation_was_claimed(
 
 
 def _instances_with_id(cluster: SimCluster, node_id: str) -> list[NodeInstance]:
-    """The last processes with this key: one, unless the key was copied."""
+    """Return the latest process of each machine with this ID (several if the key was cloned)."""
     machines = [m for m in cluster.machines.values() if m.identity.node_id.hex() == node_id]
     return [machine.instance for machine in machines if machine.instance is not None]
 
@@ -148,16 +152,16 @@ def _own_incarnation(instance: NodeInstance) -> int:
     return me.incarnation if me is not None else 0
 
 
-# Tasks.
+# Tasks
 
 
 def _check_deleted(cluster: SimCluster) -> None:
-    """A node that confirmed a deletion does not show the task again."""
+    """Check that no task reappears on a node that confirmed its deletion."""
     deleted = cluster.oracle.model.deleted
     for instance in _running_instances(cluster):
         name = instance.process.name
         if instance.disk.has_failed:
-            continue  # It may have refused to note the deletion, which schedulers tell again.
+            continue  # The disk may have rejected the deletion. Schedulers will resend it.
         confirmed = [task for task, nodes in deleted.items() if name in nodes]
         shown = {(task.cid, task.tag) for task in instance.node.list_tasks()} if confirmed else ()
         for task in confirmed:
@@ -167,8 +171,10 @@ def _check_deleted(cluster: SimCluster) -> None:
 
 
 def _check_last_copy_kept(cluster: SimCluster, nodes: Iterable[_MonitoredNode]) -> None:
-    """Of an acknowledged task the last complete copy is not dropped by the node that has it.
-    What stands on the disk of a node that is down counts as a copy."""
+    """Check that no node drops the last complete copy of an acknowledged task.
+
+    Copies on the disks of stopped nodes still count.
+    """
     last = {monitored.instance.process.name: monitored for monitored in nodes}
     dropped: list[tuple[str, TaskKey]] = []
     for name, monitored in last.items():
@@ -190,7 +196,7 @@ def _complete_tasks(node: SimNode) -> dict[TaskKey, None]:
     }
 
 
-# Bounds.
+# Resource bounds
 
 
 def _check_resource_bounds(cluster: SimCluster, monitored: _MonitoredNode) -> None:
@@ -212,7 +218,7 @@ def _check_resource_bounds(cluster: SimCluster, monitored: _MonitoredNode) -> No
 
 
 def _measure_gossip_rate(cluster: SimCluster, monitored: _MonitoredNode) -> float:
-    """What a node sent in datagrams, on the average of the last window that is over."""
+    """Return the node's average datagram send rate over the last complete window."""
     elapsed_s = cluster.clock.now - monitored.gossip_since
     if elapsed_s >= GOSSIP_WINDOW_S:
         sent = int(monitored.instance.node.metrics.value("datagram_sent_bytes"))

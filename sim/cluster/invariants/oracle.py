@@ -1,8 +1,7 @@
-"""What users were promised, and every event at which a promise can be seen broken.
+"""A reference model of the guarantees that the cluster has given its clients.
 
-The witness keeps a model (what was imported, acknowledged, deleted) and looks on at each
-change of a disk, each byte that is served and each change of a node's view. It only looks: no
-event of a run depends on it.
+The oracle tracks imports, acknowledgements and deletions, and checks disk writes, served bytes and
+ring changes against them. It is a passive observer and never influences the run.
 """
 
 from __future__ import annotations
@@ -21,18 +20,18 @@ from gossipcache.transfer.store.store import Store
 from sim.storage.disk import SimDisk, SimFile
 
 TaskKey = tuple[str, str]
-"""cid and tag."""
+"""A (cid, tag) pair."""
 Tree = dict[str, bytes | str | None]
-"""A folder: file contents, link targets (str) and empty folders (None) by relative path. Files
-whose name ends in `.sh` are executable."""
+"""A directory tree, keyed by relative path. Values are file contents (bytes), symlink targets (str)
+or None for an empty directory. Files ending in `.sh` are executable."""
 Content = bytes | Tree
 Replicas = tuple[tuple[bytes, ...], ...]
-"""Of some tasks, owner first."""
+"""The replica set of each sampled task, owner first."""
 
 
 @dataclass(eq=False)
 class ExportOutput:
-    """A path that an export writes to: nothing stands there, or all of the content."""
+    """The destination of an export, which must always be either absent or complete."""
 
     machine: str
     path: PurePath
@@ -43,49 +42,49 @@ class ExportOutput:
 
 @dataclass
 class ExpectedState:
-    """What the cluster owes its users."""
+    """The state that clients are entitled to observe."""
 
     contents: dict[TaskKey, bytes] = field(default_factory=dict)
-    """What every imported task reads as; for a tree its tar."""
+    """The content of each imported task. Directories are represented as tar archives."""
     trees: dict[TaskKey, Tree] = field(default_factory=dict)
     stored: dict[str, bytes] = field(default_factory=dict)
-    """What pieces are cut from, by task id in hex."""
+    """The stored bytes that each task's pieces cover, by hex task ID."""
     acknowledged: dict[TaskKey, None] = field(default_factory=dict)
-    """Imports that returned, and that no delete was asked of since."""
+    """Tasks whose import succeeded, with no deletion requested since."""
     deleted: dict[TaskKey, set[str]] = field(default_factory=dict)
-    """Deletions that returned, and the machines that were said to have dropped their copy."""
+    """Successfully deleted tasks, each with the machines that confirmed the deletion."""
 
 
 class Oracle:
-    """Looks on; tells `report` what it sees broken."""
+    """A checker that compares observed behavior with the model and reports violations."""
 
     def __init__(self, report: Callable[[str], None]) -> None:
         self.model = ExpectedState()
         self._rolled_back: dict[TaskKey, set[str]] = {}
-        """By task that is being deleted: machines whose disk became an old one meanwhile."""
+        """For each deletion in progress, the machines whose disks have since been rolled back."""
         self._report = report
         self._outputs: list[ExportOutput] = []
         self._entries_created: dict[str, int] = {}
-        """By machine: how many names its disk had made when its outputs were looked at."""
+        """Each disk's `entries_created` counter at the time its outputs were last checked."""
         self._replicas: dict[str, Replicas] = {}
         self.claimed: dict[str, int] = {}
-        """The highest incarnation that each member is known to have claimed, by its id in hex."""
+        """The highest incarnation that each member has announced, by hex node ID."""
 
-    # Promises.
+    # Model updates
 
     def begin_import(self, task: TaskKey, content: bytes) -> None:
-        """`content` is about to be imported as a file: where it was deleted it may be shown."""
+        """Record the start of a file import, which allows a deleted task to reappear."""
         self.model.deleted.get(task, set()).clear()
         self.model.contents[task] = content
         self.model.stored[derive_task_id(*task).hex()] = content
 
     def acknowledge_import(self, task: TaskKey) -> None:
-        """An import returned."""
+        """Record that an import succeeded."""
         self.model.acknowledged[task] = None
         self.model.deleted.pop(task, None)
 
     def record_tree_import(self, task: TaskKey, tree: Tree, tar: bytes, stored: bytes) -> None:
-        """A folder was imported; `tar` is what it reads as on the node that has it."""
+        """Record a directory import and check that the importer's `tar` matches `tree`."""
         if _tar_to_tree(tar) != tree:
             self._report(f"the tree {task[0]!r} does not read as what was imported")
         self.model.trees[task] = tree
@@ -93,31 +92,31 @@ class Oracle:
         self.model.stored[derive_task_id(*task).hex()] = stored
 
     def begin_delete(self, task: TaskKey) -> None:
-        """A delete begins: until it returns nothing is promised."""
+        """Record the start of a deletion. The task's state is indeterminate until it returns."""
         self.model.acknowledged.pop(task, None)
         self._rolled_back[task] = set()
 
     def acknowledge_delete(self, task: TaskKey, confirmed: set[str]) -> None:
-        """A delete returned."""
+        """Record that a deletion succeeded and which machines confirmed it."""
         self.model.deleted[task] = confirmed - self._rolled_back.pop(task, set())
 
     def mark_contested(self, task: TaskKey) -> None:
-        """Rival manifests stand: until its users name one, the task is promised to nobody."""
+        """Stop requiring a task to be retrievable, because it has conflicting manifests."""
         self.model.acknowledged.pop(task, None)
 
     def record_disk_rollback(self, name: str) -> None:
-        """A machine's disk is an old one again: what it had dropped may be there, for a while."""
+        """Record a disk rollback, which may temporarily resurrect deleted tasks on the machine."""
         for confirmed in self.model.deleted.values():
             confirmed.discard(name)
         for names in self._rolled_back.values():
             names.add(name)
 
-    # Events.
+    # Checks
 
     def check_served_bytes(
         self, name: str, store: Store, file: DiskFile, offset: int, data: bytes
     ) -> None:
-        """Bytes leave the `store` of `name` straight from a file: they are what was imported."""
+        """Check that bytes served directly from a file match the imported content."""
         start = 0
         if isinstance(file, PackedContent):
             start, file = file.start, file.file
@@ -127,33 +126,33 @@ class Oracle:
             if (store.files.path(task.place.file), task.start) == (file.path, start):
                 stored = self.model.stored.get(task.task_id.hex())
                 if stored is not None and len(stored) != task.size:
-                    stored = None  # New content is on its way, and the node still gives the old.
+                    stored = None  # The node serves the old version until the new import commits.
         matches = stored is None or data == stored[offset : offset + len(data)]
         if not matches and not file.is_corrupt(start + offset, len(data)):
             self._report(f"{name} serves wrong bytes at {offset} of {file.path}")
 
     def check_outputs(self, name: str, disk: SimDisk) -> None:
-        """Something changed on a disk: no output is there in part."""
+        """Check that no partial export is visible after a disk mutation."""
         if self._entries_created.get(name) == disk.medium.entries_created:
-            return  # nothing new can stand there
+            return  # No directory entry was created since the last check.
         self._entries_created[name] = disk.medium.entries_created
         for output in self._outputs:
             if output.machine == name and not output.seen:
                 self._check_output(output, disk)
 
     def check_ring_agreement(self, viewer: str, epoch: str, replicas: Replicas) -> None:
-        """Whom a node names as replicas of some tasks: all that see this ring name the same."""
+        """Check that all nodes with the same ring epoch compute the same replicas."""
         if self._replicas.setdefault(epoch, replicas) != replicas:
             self._report(f"{viewer} names other replicas than another node on the same ring")
 
     def record_incarnation(self, member: str, incarnation: int) -> int:
-        """A member claims an incarnation; the highest that it ever did."""
+        """Record an incarnation announced by `member` and return its highest so far."""
         self.claimed[member] = max(self.claimed.get(member, 0), incarnation)
         return self.claimed[member]
 
     @contextmanager
     def track_output(self, name: str, path: PurePath, task: TaskKey) -> Iterator[ExportOutput]:
-        """An export to `path` of a machine is under way."""
+        """Monitor `path` for partial output while an export is in progress."""
         output = ExportOutput(name, path, task)
         self._outputs.append(output)
         try:
@@ -162,12 +161,12 @@ class Oracle:
             self._outputs.remove(output)
 
     def verify_output(self, output: ExportOutput, disk: SimDisk) -> bool:
-        """Whether all of the content stands at the output; reports what is there in part."""
+        """Return whether the output exists, reporting a violation if its content is wrong."""
         output.seen = False
         return self._check_output(output, disk, is_new=True)
 
     def _check_output(self, output: ExportOutput, disk: SimDisk, *, is_new: bool = False) -> bool:
-        """Whether something stands there. What is new was verified; later it may rot."""
+        """Check the output and return whether it exists. Disk corruption is exempt unless new."""
         if disk.stat(output.path) is None:
             return False
         output.seen = True
@@ -184,7 +183,7 @@ class Oracle:
 
 
 def write_tree(disk: SimDisk, path: PurePath, tree: Tree) -> None:
-    """Writes a folder."""
+    """Create the directory described by `tree` at `path`."""
     disk.make_dirs(path)
     for name, content in tree.items():
         entry_path = path / name
@@ -201,7 +200,7 @@ def write_tree(disk: SimDisk, path: PurePath, tree: Tree) -> None:
 
 
 def read_content(disk: SimDisk, path: PurePath) -> Content:
-    """The file or folder at `path`."""
+    """Read the file or directory tree at `path`."""
     stat = disk.stat(path)
     assert stat is not None
     if stat.kind == "file":
@@ -229,7 +228,7 @@ def read_content(disk: SimDisk, path: PurePath) -> Content:
 
 
 def _tar_to_tree(tar: bytes) -> Tree:
-    """A tar as a tree; folders that are not empty are named by what is in them."""
+    """Convert a tar archive to a `Tree`, in which non-empty directories are implicit."""
     found: Tree = {}
     with tarfile.open(fileobj=io.BytesIO(tar)) as archive:
         for member in archive:

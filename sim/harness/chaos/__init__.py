@@ -1,1 +1,5 @@
-"""Schedules of faults drawn from the seed, over nodes at work."""
+"""Randomized fault injection under a client workload.
+
+Start with `nemesis`, which drives a chaos run. `generators` and `picker` choose the faults and
+their targets, and `workload` simulates the clients.
+"""

@@ -1,4 +1,4 @@
-"""One draw a kind: what a fault of it looks like when the seed makes it up."""
+"""Random generators for each fault type."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ FaultGenerator = Callable[[FaultPicker], AnyFault]
 def generate_fault(
     kind: type[Fault], fallbacks: Sequence[type[Fault]], pick: FaultPicker
 ) -> AnyFault:
-    """A fault of `kind`; of one of `others` if there is nobody whom one could strike now; a
-    little loss if there is nobody for any."""
+    """Generate a random fault of type `kind`.
+
+    If `kind` has no eligible target, tries `fallbacks` in random order and finally falls back to
+    mild packet loss.
+    """
     for candidate in (kind, *pick.shuffled(fallbacks)):
         try:
             return GENERATORS[candidate](pick)
@@ -26,14 +29,14 @@ def generate_fault(
 
 
 def _resolve_fields(fields: dict[str, Any], pick: FaultPicker) -> dict[str, Any]:
-    """The fields of a fault, those drawn that are to be."""
+    """Replace each callable in `fields` with the value that it draws from `pick`."""
     return {name: value(pick) if callable(value) else value for name, value in fields.items()}
 
 
 def _node_fault(
     kind: Callable[..., Any], min_s: float, max_s: float, **fields: Any
 ) -> FaultGenerator:
-    """A fault that holds one node for some seconds; `fields` are values or draws."""
+    """Return a generator of timed single-node faults. `fields` may be values or callables."""
 
     def generate(pick: FaultPicker) -> AnyFault:
         for_s = pick.seconds(min_s, max_s)
@@ -45,7 +48,7 @@ def _node_fault(
 
 
 def _network_fault(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
-    """A fault of all links."""
+    """Return a generator of faults that affect every link."""
 
     def generate(pick: FaultPicker) -> AnyFault:
         values = _resolve_fields(fields, pick)
@@ -56,7 +59,7 @@ def _network_fault(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
 
 
 def _disk_fault(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
-    """A fault of the one bad disk, that waits for an operation."""
+    """Return a generator of one-shot faults on the run's designated bad disk."""
 
     def generate(pick: FaultPicker) -> AnyFault:
         fault: AnyFault = kind(node=pick.bad_disk_node(), for_s=20.0, **fields)
@@ -66,7 +69,7 @@ def _disk_fault(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
 
 
 def _byzantine_fault(kind: Callable[..., Any]) -> FaultGenerator:
-    """A lie that the liar tells for a while."""
+    """Return a generator of timed misbehavior by the run's Byzantine node."""
 
     def generate(pick: FaultPicker) -> AnyFault:
         fault: AnyFault = kind(node=pick.byzantine_node(), for_s=pick.seconds(8, 15))
@@ -76,7 +79,7 @@ def _byzantine_fault(kind: Callable[..., Any]) -> FaultGenerator:
 
 
 def _targeted_attack(kind: Callable[..., Any], **fields: Any) -> FaultGenerator:
-    """A lie that is aimed at another node."""
+    """Return a generator of attacks by the Byzantine node on another node."""
 
     def generate(pick: FaultPicker) -> AnyFault:
         attacker = pick.byzantine_node()
@@ -107,7 +110,7 @@ def _generate_old_snapshot(pick: FaultPicker) -> AnyFault:
 
 
 GENERATORS: dict[type[Fault], FaultGenerator] = {
-    # Nodes.
+    # Process faults
     faults.Kill: lambda pick: faults.Kill(node=pick.killable_node()),
     faults.PowerLoss: lambda pick: faults.PowerLoss(
         node=pick.killable_node(), lost="all" if pick.integer(0, 1) else "some"
@@ -131,7 +134,7 @@ GENERATORS: dict[type[Fault], FaultGenerator] = {
         count=pick.integer(1, 4), for_s=pick.seconds(2, 10)
     ),
     faults.ClonedKey: lambda pick: faults.ClonedKey(node=pick.node(), for_s=10.0),
-    # The network.
+    # Network faults
     faults.Partition: lambda pick: faults.Partition(
         island=pick.minority(), for_s=pick.seconds(2, 30), one_way=bool(pick.integer(0, 1))
     ),
@@ -162,7 +165,7 @@ GENERATORS: dict[type[Fault], FaultGenerator] = {
     faults.SlowLoris: _node_fault(faults.SlowLoris, 15, 20, connections=40),
     faults.FullBacklog: _node_fault(faults.FullBacklog, 10, 20),
     faults.AddressChange: lambda pick: faults.AddressChange(node=pick.killable_node()),
-    # Time.
+    # Clock faults
     faults.ClockSkew: _node_fault(
         faults.ClockSkew, 10, 20, by_s=lambda pick: pick.seconds(-200, 200)
     ),
@@ -175,7 +178,7 @@ GENERATORS: dict[type[Fault], FaultGenerator] = {
     faults.ClockStepForward: _node_fault(
         faults.ClockStepForward, 10, 20, by_s=lambda pick: pick.seconds(3700, 7200)
     ),
-    # Disks.
+    # Disk faults
     faults.DiskFull: _node_fault(faults.DiskFull, 10, 20),
     faults.ReadError: _node_fault(faults.ReadError, 10, 20, count=lambda pick: pick.integer(1, 3)),
     faults.WriteError: _node_fault(
@@ -191,7 +194,7 @@ GENERATORS: dict[type[Fault], FaultGenerator] = {
     ),
     faults.ReadOnlyDisk: _node_fault(faults.ReadOnlyDisk, 10, 20),
     faults.VanishedFile: _generate_vanished_file,
-    # Liars.
+    # Byzantine faults
     faults.LyingParent: _byzantine_fault(faults.LyingParent),
     faults.TruncatedPiece: _byzantine_fault(faults.TruncatedPiece),
     faults.WrongLength: _byzantine_fault(faults.WrongLength),

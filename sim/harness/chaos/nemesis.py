@@ -1,4 +1,4 @@
-"""A storm: faults of some kinds strike nodes at work, everything is healed, and all is well."""
+"""The nemesis: inject random faults under load, heal the cluster and check that it recovers."""
 
 from __future__ import annotations
 
@@ -26,9 +26,12 @@ async def run_chaos(
     cooldown_s: float,
     repeat_probability: float = 0.5,
 ) -> None:
-    """One fault after the other of `kinds`, on the average one in `gap_s` seconds, while users
-    work on every node, and then a new task of each goes to everybody at once; `calm_s` later
-    comes the healing, and what must hold after it. `again`: see `FaultPicker`."""
+    """Inject one fault of each of `kinds` while clients run on every node.
+
+    Faults arrive `mean_interval_s` apart on average and are followed by a burst of client
+    operations. After another `cooldown_s`, the cluster is healed and checked for liveness. See
+    `FaultPicker` for `repeat_probability`.
+    """
     cluster = ctx.cluster
     rng = cluster.streams.get("chaos")
     pick = FaultPicker(cluster, rng, repeat_probability)
@@ -40,7 +43,8 @@ async def run_chaos(
         async with trio.open_nursery() as injections:
             for kind in kinds:
                 await trio.sleep(max(0.1, rng.expovariate(1 / mean_interval_s)))
-                # One a strike, whatever can be struck: a plan replaces them in their order.
+                # Always inject exactly one fault per iteration, because a replayed plan substitutes
+                # faults by position.
                 injections.start_soon(ctx.faults.inject, generate_fault(kind, kinds, pick))
             await workload.run_burst()
         await trio.sleep(cooldown_s)
@@ -53,7 +57,7 @@ async def run_chaos(
 
 
 def _max_concurrent_faults(schedule: Sequence[Fault | None]) -> int:
-    """How many faults that last ever stood on one machine at the same time."""
+    """Return the largest number of timed faults that overlapped on one machine."""
     spans = [
         (getattr(fault, "node", ""), fault.at_s, fault.at_s + getattr(fault, "for_s", 0.0))
         for fault in schedule
@@ -67,7 +71,7 @@ def _max_concurrent_faults(schedule: Sequence[Fault | None]) -> int:
 
 
 async def heal_cluster(ctx: ScenarioContext) -> None:
-    """Ends all faults and visits; starts what is down."""
+    """Clear all faults, kill the temporary nodes and restart the permanent ones."""
     cluster = ctx.cluster
     ctx.faults.heal()
     for name, machine in cluster.machines.items():
@@ -80,7 +84,7 @@ async def heal_cluster(ctx: ScenarioContext) -> None:
 
 
 async def check_liveness(cluster: SimCluster) -> None:
-    """Liveness: one view, one ring, every record on all of its replicas, deletions everywhere."""
+    """Check that membership converges, records are fully replicated and deletions propagate."""
     permanent = [name for name, machine in cluster.machines.items() if not machine.is_temporary]
     if cluster.running_names() != permanent:
         cluster.report_violation(
@@ -105,7 +109,7 @@ async def check_liveness(cluster: SimCluster) -> None:
 
 
 def _is_fully_replicated(cluster: SimCluster, cid: str) -> bool:
-    """Whether all replicas of a task, on everybody's ring, hold its record."""
+    """Return whether every replica in every node's ring holds the task's record."""
     task_id = derive_task_id(cid, "")
     for name in cluster.running_names():
         node = cluster.node(name)

@@ -1,4 +1,4 @@
-"""Whom the next fault strikes, for how long, and how hard."""
+"""Choose random targets and parameters for faults."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ T = TypeVar("T")
 
 _MAX_DOWN_FRACTION = 1 / 3
 _BUSY_NODE_PROBABILITY = 0.7
-"""How often a fault strikes where something is going on, rather than anywhere."""
+"""Probability of preferring a node that stores tasks over an arbitrary node."""
 
 
 class NoTarget(Exception):
-    """Nobody is there whom this kind of fault could strike now."""
+    """No node is currently eligible for this type of fault."""
 
 
 class FaultPicker:
-    """Draws targets at the instant of a strike, so that it strikes where it bites.
+    """A source of random fault targets, biased toward nodes where a fault will have an effect.
 
-    One machine of a run has the bad disk, and one is the liar: more than one at once is more
-    than three copies of a record are made for.
+    Each run has at most one bad disk and one Byzantine node, because three record replicas are not
+    designed to tolerate more.
     """
 
     def __init__(
         self, cluster: SimCluster, rng: random.Random, repeat_probability: float = 0.5
     ) -> None:
-        """`again`: how often a fault strikes a node that was struck before."""
+        """Create a picker that retargets an earlier victim with `repeat_probability`."""
         self._cluster = cluster
         self._repeat_probability = repeat_probability
         self._rng = rng
@@ -38,24 +38,23 @@ class FaultPicker:
         self._byzantine_node: str | None = None
 
     def seconds(self, low: float, high: float) -> float:
-        """A duration, to a tenth of a second."""
+        """Return a random duration, rounded to 0.1 s."""
         return round(self._rng.uniform(low, high), 1)
 
     def fraction(self, low: float, high: float) -> float:
-        """A probability, or a short time in seconds, to a thousandth."""
+        """Return a random probability or short duration, rounded to three decimals."""
         return round(self._rng.uniform(low, high), 3)
 
     def integer(self, low: int, high: int) -> int:
-        """A whole number."""
+        """Return a random integer between `low` and `high`, inclusive."""
         return self._rng.randint(low, high)
 
     def shuffled(self, items: Sequence[T]) -> list[T]:
-        """`things` in another order."""
+        """Return a shuffled copy of `items`."""
         return self._rng.sample(items, len(items))
 
     def node(self) -> str:
-        """A node that runs. Often one that was struck already, so that faults overlap; else mostly
-        one that has tasks."""
+        """Pick a running node, favoring earlier victims (so faults overlap), then busy nodes."""
         running = self._eligible_nodes()
         targeted = [name for name in running if name in self._targeted]
         busy = [name for name in running if self._cluster.node(name).list_tasks()]
@@ -66,7 +65,7 @@ class FaultPicker:
         return self._choose_target(running)
 
     def killable_node(self) -> str:
-        """A node that may end now: not so many are down."""
+        """Pick a node to kill, or raise `NoTarget` if too many are already down."""
         residents = [m for m in self._cluster.machines.values() if not m.is_temporary]
         down = sum(not machine.is_up for machine in residents)
         if down + 1 > len(residents) * _MAX_DOWN_FRACTION:
@@ -74,30 +73,30 @@ class FaultPicker:
         return self.node()
 
     def dead_node(self) -> str:
-        """A node that is down."""
+        """Pick a node that is down."""
         machines = self._cluster.machines.values()
         return self._choose([m.name for m in machines if not (m.is_up or m.is_temporary)])
 
     def bad_disk_node(self) -> str:
-        """The node with the bad disk."""
+        """Return the node designated to have the bad disk, choosing it on first use."""
         self._bad_disk_node = self._bad_disk_node or self.node()
         return self._choose_target(
             [name for name in self._eligible_nodes() if name == self._bad_disk_node]
         )
 
     def byzantine_node(self) -> str:
-        """The node that lies."""
+        """Return the designated Byzantine node, choosing it on first use."""
         self._byzantine_node = self._byzantine_node or self.node()
         return self._choose_target(
             [name for name in self._eligible_nodes() if name == self._byzantine_node]
         )
 
     def other_node(self, name: str) -> str:
-        """A node that runs, and is not `name`."""
+        """Pick a running node other than `name`."""
         return self._choose([other for other in self._eligible_nodes() if other != name])
 
     def minority(self) -> tuple[str, ...]:
-        """A minority of the nodes."""
+        """Pick a random minority of the running nodes."""
         everybody = self._eligible_nodes()
         if not everybody:
             raise NoTarget
@@ -105,15 +104,15 @@ class FaultPicker:
         return tuple(sorted(self._rng.sample(everybody, size)))
 
     def all_nodes(self) -> tuple[str, ...]:
-        """All nodes that run."""
+        """Return all running permanent nodes."""
         return tuple(self._eligible_nodes())
 
     def cid(self) -> str:
-        """A task whose import was acknowledged."""
+        """Pick a task whose import was acknowledged."""
         return self._choose([cid for cid, _ in self._cluster.oracle.model.acknowledged])
 
     def data_path(self, name: str) -> str:
-        """The path of a file that a node's store keeps content in."""
+        """Pick a data file from the named node's store."""
         store = self._cluster.node(name).services.store
         paths = [
             str(store.data_path(task.task_id)) for task in store.tasks() if task.linked is None
@@ -121,7 +120,7 @@ class FaultPicker:
         return self._choose(paths)
 
     def offset(self) -> int:
-        """A place in every file that is not tiny."""
+        """Pick an offset that is within all but the smallest files."""
         return self._rng.randrange(1000)
 
     def _eligible_nodes(self) -> list[str]:

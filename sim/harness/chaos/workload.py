@@ -1,4 +1,4 @@
-"""Users at work on every node: they import, stat, export and delete, whatever strikes."""
+"""A random client workload of imports, stats, exports and deletes."""
 
 from __future__ import annotations
 
@@ -13,18 +13,20 @@ from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.machine import NodeKilled
 
 OPERATION_TIMEOUT_S = 20.0
-"""How long a user waits for an export."""
 _MEAN_THINK_TIME_S = 4.0
 _DEFAULT_FANOUT = 3
-"""How many nodes export a new task at the same time."""
+"""Number of nodes that export a new task concurrently."""
 _UNLIMITED_FANOUT = 1000
 _MIN_TASKS = 4
-"""So many tasks are left when users delete."""
+"""Clients stop deleting when only this many tasks remain."""
 
 
 class Workload:
-    """One user a node. What fails is tried no further: a user of a struck node has no better
-    luck; what is said to have worked is what the witness holds the cluster to."""
+    """One simulated client per node.
+
+    Failed operations are counted but not retried, since failures are expected on faulty nodes. The
+    oracle holds the cluster only to operations that succeeded.
+    """
 
     def __init__(self, cluster: SimCluster, rng: random.Random) -> None:
         self._cluster = cluster
@@ -35,26 +37,25 @@ class Workload:
         self._stopped = trio.Event()
 
     async def run(self) -> None:
-        """Works until `stop`, and until all that was begun has ended."""
+        """Run the clients until `stop` is called and their pending operations finish."""
         async with trio.open_nursery() as nursery:
             for name, machine in list(self._cluster.machines.items()):
                 if not machine.is_temporary:
                     nursery.start_soon(self._run_client, name)
 
     def stop(self) -> None:
-        """Nothing more is begun."""
+        """Stop starting new operations."""
         self._stopped.set()
 
     async def populate(self, names: list[str]) -> None:
-        """A task on each of some nodes, before anything strikes; one more copy of each."""
+        """Import one task on each named node and copy it to the next node."""
         for name, second in zip(names, [*names[1:], names[0]], strict=True):
             cid = self._new_cid()
             await self._cluster.import_content(name, cid, self._choose_size())
             await self._cluster.export(second, cid)
 
     async def run_burst(self) -> None:
-        """Each running node imports a task that all others want at once, and everybody looks at
-        everything."""
+        """Have every node stat all tasks and import a new one that all other nodes export."""
         known = [cid for cid, _ in self._cluster.oracle.model.acknowledged]
         async with trio.open_nursery() as nursery:
             residents = [
@@ -102,7 +103,7 @@ class Workload:
             await self._cluster.import_content(name, self._new_cid(), self._choose_size())
 
     async def _import_and_fan_out(self, name: str, count: int = _DEFAULT_FANOUT) -> None:
-        """A larger task that several nodes want at once, so that they give it to each other."""
+        """Import a multi-piece task and export it concurrently, so that peers exchange pieces."""
         cid = self._new_cid()
         await self._cluster.import_content(name, cid, 8 * PIECE_BYTES)
         up = [other for other in self._cluster.running_names() if other != name]
