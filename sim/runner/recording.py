@@ -1,12 +1,14 @@
-"""A run as a file: enough to play it again, or to play it with other faults.
+"""Save runs as JSON files that can be replayed or edited.
+
+Example:
 
     {"version": 1, "scenario": "owner-death", "seed": 7, "nodes": 5, "digest": "…",
      "violations": ["…"], "faults": [{"kind": "kill", "at_s": 0.54, "node": "n1"}]}
 
-The faults stand in the order in which the scenario asks for them. One can be changed, moved to
-another instant (`at_s`; it strikes then, or when it is asked for if that is later), or left out
-(`null` in its place; what is asked for beyond the last is left out too). Without `faults` the
-scenario plays its own.
+Faults are listed in the order in which the scenario injects them. Each one can be modified,
+rescheduled or skipped. A fault fires at `at_s` or when the scenario injects it, whichever is later.
+`null` entries and injections past the end of the list are skipped. If `faults` is absent, the
+scenario uses its own.
 """
 
 from __future__ import annotations
@@ -23,11 +25,10 @@ from sim.harness.registry import RunReport, run_scenario
 from sim.runner.discovery import find_scenario
 
 DEFAULT_FAILURES_DIR = "sim-failures"
-"""Where runs that fail are recorded, unless told otherwise."""
 
 
 class Recording(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What one run was."""
+    """The inputs needed to reproduce a run, along with its outcome."""
 
     version: Literal[1] = 1
     scenario: str
@@ -39,7 +40,7 @@ class Recording(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 def record_run(report: RunReport, directory: Path) -> Path:
-    """Writes a run's file into `folder`."""
+    """Save a run in `directory` and return the path of the recording."""
     recording = Recording(
         scenario=report.scenario,
         seed=report.seed,
@@ -55,12 +56,12 @@ def record_run(report: RunReport, directory: Path) -> Path:
 
 
 def write_recording(recording: Recording, path: Path) -> None:
-    """Writes a run's file."""
+    """Write a recording to `path` as indented JSON."""
     path.write_bytes(msgspec.json.format(msgspec.json.encode(recording), indent=2) + b"\n")
 
 
 def read_recording(path: Path) -> Recording:
-    """The run in a file. Raises `UsageError` that names what is wrong with it."""
+    """Load a recording. Raises `UsageError` if the file is unreadable or invalid."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=Recording)
     except OSError as error:
@@ -72,7 +73,7 @@ def read_recording(path: Path) -> Recording:
 
 
 def replay(recording: Recording, event_log: EventLog | None = None) -> RunReport:
-    """Plays a run again on the faults of its file."""
+    """Rerun a scenario with the recorded seed and faults."""
     return run_scenario(
         find_scenario(recording.scenario),
         recording.seed,
@@ -83,15 +84,15 @@ def replay(recording: Recording, event_log: EventLog | None = None) -> RunReport
 
 
 def replay_command(path: Path) -> str:
-    """The line that replays a run's file."""
+    """Return the shell command that replays a recording."""
     return f"python -m sim replay {path}"
 
 
 def shrink_command(path: Path) -> str:
-    """The line that makes a failing run smaller."""
+    """Return the shell command that minimizes a recording."""
     return f"python -m sim shrink {path}"
 
 
 def report_command(path: Path) -> str:
-    """The line that draws a run on a page."""
+    """Return the shell command that renders a recording as HTML."""
     return f"python -m sim report {path}"

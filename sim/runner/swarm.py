@@ -1,4 +1,4 @@
-"""Many runs in several processes, and what they come to."""
+"""Run many simulations in worker processes and summarize the results."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from sim.harness.registry import RunReport, run_scenario
 from sim.runner.discovery import find_scenario
 
 RUNS_PER_PROCESS = 50
-"""A process is replaced after as many runs: each leaves the litter of a torn-down world."""
+"""Workers are recycled after this many runs, because each run leaves garbage behind."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunSpec:
-    """One run to be made."""
+    """The parameters of one run."""
 
     scenario: str
     seed: int
@@ -26,21 +26,20 @@ class RunSpec:
 
 @dataclass(slots=True)
 class ScenarioSummary:
-    """What the runs of one scenario came to."""
+    """Aggregated results for one scenario."""
 
     scenario: str
     runs: int = 0
     failed: list[int] = field(default_factory=list)
-    """The seeds whose run violated an invariant."""
+    """Seeds that violated an invariant."""
     vacuous: list[int] = field(default_factory=list)
-    """The seeds in whose run a fault never took effect."""
+    """Seeds for which some fault never took effect."""
     virtual_s: float = 0.0
     wall_s: float = 0.0
     metrics: dict[str, list[float]] = field(default_factory=dict)
-    """All values of each metric."""
+    """The values of each metric, one per run."""
 
     def add(self, report: RunReport) -> None:
-        """Counts a run in."""
         self.runs += 1
         if report.violations:
             self.failed.append(report.seed)
@@ -52,7 +51,7 @@ class ScenarioSummary:
             self.metrics.setdefault(name, []).append(value)
 
     def summarize_metrics(self) -> dict[str, dict[str, float]]:
-        """Median and maximum of each metric."""
+        """Return the median and maximum of each metric."""
         return {
             name: {"median": statistics.median(values), "max": max(values)}
             for name, values in sorted(self.metrics.items())
@@ -60,8 +59,8 @@ class ScenarioSummary:
 
 
 def run_in_parallel(runs: Iterable[RunSpec], jobs: int) -> Iterator[RunReport]:
-    """The reports of `runs`, in their order, from `jobs` processes."""
-    # Spawned, not forked: each process begins like `python -m sim run`.
+    """Execute `runs` in `jobs` processes and yield their reports in order."""
+    # Spawn rather than fork, so that workers start in the same state as `python -m sim run`.
     context = multiprocessing.get_context("spawn")
     with context.Pool(
         jobs, initializer=_silence_logging, maxtasksperchild=RUNS_PER_PROCESS

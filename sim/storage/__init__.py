@@ -1,1 +1,5 @@
-"""The simulated disk: what is written, what is durable, and what goes wrong with it."""
+"""A simulated file system with crash semantics and fault injection.
+
+Start with `disk`. `inodes` tracks which changes are durable, and `defects` implements torn, lost
+and misdirected writes.
+"""

@@ -1,8 +1,7 @@
-"""What a bad disk does instead of a write. Each defect does so once, to the first write that fits.
+"""Torn, lost and misdirected writes. Each defect triggers once, on the first eligible write.
 
-The page cache hides a lost or misdirected write until the machine loses power or drops the cache.
-Bytes that are not where they were written are marked as rotten: the disk is to blame for them,
-not the node that later reads them.
+The page cache masks a lost or misdirected write until power is lost or the cache is dropped.
+Affected ranges are marked corrupt so that the invariants blame the disk rather than the node.
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ _SHIFT_BYTES = 8 * SECTOR_BYTES
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class TornWriteDefect(Defect):
-    """The machine loses power when half of the write's sectors are there."""
+    """A power loss after half of a write's sectors have been persisted."""
 
     lose_power: Callable[[], None]
 
     def intercept_write(self, root: DirInode, inode: FileInode, offset: int, data: bytes) -> bool:
-        """Whether the write has more than a sector to be torn at."""
+        """Tear the write if it spans more than one sector."""
         if self.hits or len(data) <= SECTOR_BYTES:
             return False
         self.hits += 1
@@ -35,12 +34,12 @@ class TornWriteDefect(Defect):
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class LostWriteDefect(Defect):
-    """The write is acknowledged and does not happen."""
+    """A write that is acknowledged but never reaches the medium."""
 
     min_bytes: int
 
     def intercept_write(self, root: DirInode, inode: FileInode, offset: int, data: bytes) -> bool:
-        """Whether the write is large enough."""
+        """Drop the write if it is at least `min_bytes` long."""
         if self.hits or len(data) < self.min_bytes:
             return False
         self.hits += 1
@@ -50,12 +49,12 @@ class LostWriteDefect(Defect):
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class MisdirectedWriteDefect(Defect):
-    """The write lands a few sectors off in the same file, or in an older file if it has no room."""
+    """A write that lands a few sectors off, or in an older file if this one is too short."""
 
     min_bytes: int
 
     def intercept_write(self, root: DirInode, inode: FileInode, offset: int, data: bytes) -> bool:
-        """Whether the write is large enough, and there is another place for it."""
+        """Redirect the write if it is at least `min_bytes` long and another location exists."""
         if self.hits or len(data) < self.min_bytes:
             return False
         location = _find_wrong_location(root, inode, offset, len(data))

@@ -1,4 +1,4 @@
-"""An open folder of a simulated disk: `gossipcache.system.filesystem.DirHandle`."""
+"""A simulated `gossipcache.system.filesystem.DirHandle`."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 
 class SimDirHandle:
-    """An open folder of a `SimDisk`."""
+    """An open directory on a `SimDisk`."""
 
     def __init__(self, disk: SimDisk, inode: DirInode, path: PurePath) -> None:
-        """`path` is for messages only."""
+        """Open `inode`. `path` is used only in error messages."""
         self._disk = disk
         self._inode = inode
         self._path = path
@@ -27,38 +27,38 @@ class SimDirHandle:
         disk.open_files += 1
 
     def open(self, name: str, mode: OpenMode) -> SimFile:
-        """Opens a regular file."""
+        """Open a regular file in this directory."""
         return self._disk.open_in(self._require_open(), name, self._path / name, mode)
 
     def open_dir(self, name: str) -> SimDirHandle:
-        """Opens a folder in this one."""
+        """Open a subdirectory."""
         inode = self._lookup(name)
         if not isinstance(inode, DirInode):
             raise paths.os_error(errno.ENOTDIR, self._path / name)
         return SimDirHandle(self._disk, inode, self._path / name)
 
     def make_dir(self, name: str) -> SimDirHandle:
-        """Makes and opens a folder."""
+        """Create and open a subdirectory."""
         if name in self._require_open().entries:
             raise paths.os_error(errno.EEXIST, self._path / name)
         self._disk.mkdir_in(self._require_open(), name)
         return self.open_dir(name)
 
     def stat(self, name: str = ".") -> FileStat | None:
-        """The stamp of what stands at `name`."""
+        """Return the metadata of `name`, or None if it does not exist."""
         inode = self._require_open() if name == "." else self._require_open().entries.get(name)
         return None if inode is None else self._disk.stat_inode(inode)
 
     def list_names(self) -> list[str]:
-        """The names in the folder, sorted."""
+        """Return the sorted entry names."""
         return sorted(self._require_open().entries)
 
     def is_owned_by_user(self) -> bool:
-        """A simulated machine has one user."""
+        """Return True, because simulated machines have a single user."""
         return True
 
     def rename(self, name: str, target_dir: DirHandle, new: str, mode: RenameMode) -> None:
-        """Moves a file, link or folder."""
+        """Move the entry `name` to `new` in `target_dir`."""
         assert isinstance(target_dir, SimDirHandle)
         self._lookup(name)
         target, path = target_dir._require_open(), target_dir._path / new
@@ -69,54 +69,54 @@ class SimDirHandle:
         self._disk.rename_in(self._require_open(), name, target, new, path, swap=mode == "exchange")
 
     def link(self, existing: DiskFile, name: str) -> None:
-        """Another name for an open file."""
+        """Create a hard link to an open file."""
         self._disk.link_in(existing, self._require_open(), name, self._path / name)
 
     def clone(self, source: DiskFile, name: str) -> bool:
-        """A copy made at once, as by reflink."""
+        """Create a reflink copy of `source` and return whether that was possible."""
         return self._disk.clone_in(source, self._require_open(), name, self._path / name)
 
     def symlink(self, target: str, name: str) -> None:
-        """Makes a symbolic link."""
+        """Create a symbolic link to `target`."""
         if name in self._require_open().entries:
             raise paths.os_error(errno.EEXIST, self._path / name)
         self._disk.symlink_in(target, self._require_open(), name)
 
     def creation_mode(self, mode: int, umask: int) -> int:
-        """A simulated disk has no ACLs."""
+        """Apply `umask` to `mode`. Default ACLs are not simulated."""
         return mode & ~umask
 
     def set_mode(self, name: str, mode: int) -> None:
-        """chmod(2)."""
+        """Set an entry's permission bits, like chmod(2)."""
         inode = self._lookup(name)
         if isinstance(inode, SymlinkInode):
             raise paths.os_error(errno.ELOOP, self._path / name)
         self._disk.set_inode_mode(inode, mode)
 
     def set_mtime(self, name: str, mtime_ns: int) -> None:
-        """utimensat(2)."""
+        """Set an entry's modification time, like utimensat(2)."""
         self._disk.set_inode_mtime(self._lookup(name), mtime_ns)
 
     def remove(self, name: str) -> None:
-        """Removes a file, a link or an empty folder."""
+        """Remove a file, a symlink or an empty directory."""
         inode = self._lookup(name)
         if isinstance(inode, DirInode) and inode.entries:
             raise paths.os_error(errno.ENOTEMPTY, self._path / name)
         self._disk.remove_in(self._require_open(), name)
 
     def clear(self) -> None:
-        """Removes all that is in the folder."""
+        """Recursively remove the directory's contents."""
         for name in self.list_names():
             if isinstance(self._lookup(name), DirInode):
                 self.open_dir(name).clear()
             self.remove(name)
 
     def sync(self) -> None:
-        """Returns when the names in the folder are durable."""
+        """Make the directory's entries durable."""
         self._disk.sync(self._require_open())
 
     def close(self) -> None:
-        """Releases the folder; a second call does nothing."""
+        """Close the handle. Idempotent."""
         if not self._closed:
             self._closed = True
             self._disk.open_files -= 1

@@ -1,11 +1,13 @@
-"""A disk in memory: `Disk` with unsynced writes, power loss and faults.
+"""An in-memory `Disk` that simulates unsynced writes, power loss and faults.
+
+Example:
 
     disk = SimDisk()
-    ...                       # write, sync some of it
-    disk = disk.crash()       # the machine lost power: what was not synced is gone
-    disk = disk.crash(power_loss=False)   # only the process died: all writes are still there
+    ...
+    disk = disk.crash()                  # Power loss: unsynced changes are discarded.
+    disk = disk.crash(power_loss=False)  # Process crash: all writes survive.
 
-The old `SimDisk` is then as dead as its process: each call on it raises `DiskCrashed`.
+After `crash`, every call on the old `SimDisk` raises `DiskCrashed`.
 """
 
 from __future__ import annotations
@@ -44,7 +46,10 @@ DIR_MODE = 0o700
 
 
 class DiskCrashed(BaseException):
-    """The process that uses this disk is dead. No `except Exception` outlives a `kill -9`."""
+    """The process using this disk has been killed.
+
+    Derives from `BaseException` because `except Exception` must not survive a SIGKILL.
+    """
 
 
 class SimDisk(DiskFaultState):
@@ -61,18 +66,19 @@ class SimDisk(DiskFaultState):
         super().__init__(medium or Medium(root, capacity_bytes, timing or DiskTiming()))
         self.open_files = 0
         self.operations = 0
-        """Changes of the medium so far; `crash_at` counts by it."""
+        """Number of mutations so far, as counted by `crash_at`."""
         self.used_bytes = used_bytes(self.medium.root)
-        """The room that all files take."""
+        """Total bytes allocated to files."""
         self._crash_at: int | None = None
         self._dead = False
 
-    # Its life.
+    # Crashes
 
     def crash(self, *, power_loss: bool = True, rng: random.Random | None = None) -> SimDisk:
-        """Ends this process's use; the disk as its next process finds it.
+        """Invalidate this handle and return the disk as the next process will find it.
 
-        With `power_loss` unsynced changes are lost: all of them, or with `rng` some.
+        With `power_loss`, unsynced changes are discarded: a random subset if `rng` is given,
+        otherwise all of them.
         """
         self._dead = True
         survivor = SimDisk(medium=self.medium)
@@ -82,28 +88,28 @@ class SimDisk(DiskFaultState):
         return survivor
 
     def lose_unsynced(self, rng: random.Random | None = None) -> None:
-        """Loses what is not synced: all of it, or with `rng` some."""
+        """Discard all unsynced changes, or a random subset if `rng` is given."""
         self.record_hit("power_loss", lose_unsynced(self.medium.root, rng))
         self.used_bytes = used_bytes(self.medium.root)
 
     def crash_at(self, operation: int) -> None:
-        """The process dies *instead of* making its change number `operation` (from 1)."""
+        """Crash just before mutation number `operation`, counting from 1."""
         self._crash_at = operation
 
     def take_cost_s(self) -> float:
-        """The virtual time that the operations since the last call took."""
+        """Return and reset the virtual time accumulated by disk operations."""
         cost_s, self._cost_s = self._cost_s, 0.0
         return cost_s
 
     def check_alive(self) -> None:
-        """Raises `DiskCrashed` if the process is dead."""
+        """Raise `DiskCrashed` if the process is dead."""
         if self._dead:
             raise DiskCrashed("the simulated process is dead")
 
-    # What the simulation does to it, and no process.
+    # Test helpers that bypass faults
 
     def put(self, path: PurePath, content: bytes) -> None:
-        """Makes a file at `path` that has always been there: all of it is durable."""
+        """Durably create or replace the file at `path`."""
         with self.suspend_faults():
             self.make_dirs(path.parent)
             self.remove(path)
@@ -115,7 +121,7 @@ class SimDisk(DiskFaultState):
                 self.sync_dir(directory)
 
     def get(self, path: PurePath) -> bytes | None:
-        """The content of the file at `path`, or None if there is none."""
+        """Return the content of the file at `path`, or None if it does not exist."""
         with self.suspend_faults():
             stat = self.stat(path)
             if stat is None:
@@ -125,17 +131,16 @@ class SimDisk(DiskFaultState):
             file.close()
             return content
 
-    # Files, by inode.
+    # Inode operations
 
     def read(self, inode: FileInode, offset: int, count: int) -> bytes:
-        """The bytes of a file."""
         self._charge("read", count)
         if inode.is_corrupt(offset, count):
             self.record_hit("rot")
         return bytes(inode.data[offset : offset + count])
 
     def write(self, inode: FileInode, path: PurePath, offset: int, data: bytes) -> None:
-        """Writes bytes of a file."""
+        """Write `data` at `offset`, unless a defect intercepts the write."""
         self._begin_mutation("write", inode.number, offset, data)
         self._reserve(path, max(0, offset + len(data) - len(inode.data)), inode)
         root = self.medium.root
@@ -143,25 +148,25 @@ class SimDisk(DiskFaultState):
             self.record_hit("diverted")
         else:
             inode.write(offset, data)
-        self.check_alive()  # a machine that lost power in this write
+        self.check_alive()  # A torn write cuts the power.
         self._touch(inode)
 
     def resize(self, inode: FileInode, path: PurePath, size: int) -> None:
-        """Sets a file's length."""
+        """Truncate or extend a file to `size` bytes."""
         self._begin_mutation("resize", inode.number, size)
         self._reserve(path, size - len(inode.data), inode)
         inode.resize(size)
         self._touch(inode)
 
     def punch(self, inode: FileInode, offset: int, count: int) -> None:
-        """Gives back the room of some bytes of a file."""
+        """Deallocate a byte range of a file."""
         self._begin_mutation("punch", inode.number, offset)
         before = inode.allocated_bytes
         inode.punch(offset, count)
         self.used_bytes -= before - inode.allocated_bytes if inode.link_count else 0
 
     def sync(self, inode: FileInode | DirInode) -> None:
-        """Makes the changes of one file or folder durable."""
+        """Make the pending changes to a file or directory durable."""
         try:
             self._begin_mutation("sync", inode.number)
         except OSError:
@@ -174,10 +179,10 @@ class SimDisk(DiskFaultState):
             defect.hits += defect.sync_delay_s > 0.0
         inode.sync()
 
-    # `gossipcache.system.filesystem.Disk`.
+    # The `gossipcache.system.filesystem.Disk` interface
 
     def open(self, path: PurePath, mode: OpenMode) -> SimFile:
-        """Opens a regular file; never follows a link in the last part."""
+        """Open a regular file without following a symlink in the last component."""
         self.check_alive()
         if mode != "create":
             self._count_vanished_access(path)
@@ -185,7 +190,7 @@ class SimDisk(DiskFaultState):
         return self.open_in(directory, name, path, mode)
 
     def open_in(self, directory: DirInode, name: str, path: PurePath, mode: OpenMode) -> SimFile:
-        """Opens a regular file of a folder."""
+        """Open a regular file in `directory`."""
         if mode != "create":
             return SimFile(
                 self, paths.require_file(directory.entries.get(name), path), path, mode == "write"
@@ -199,11 +204,11 @@ class SimDisk(DiskFaultState):
         return SimFile(self, inode, path, True)
 
     def open_dir(self, path: PurePath) -> SimDirHandle:
-        """Opens the folder that `path` leads to; links are followed."""
+        """Open the directory at `path`, following symlinks."""
         return SimDirHandle(self, self._lookup_dir(path), path)
 
     def stat(self, path: PurePath) -> FileStat | None:
-        """The stamp of `path` itself, or None."""
+        """Return the metadata of `path` like lstat(2), or None if it does not exist."""
         self.check_alive()
         try:
             return self.stat_inode(self._lookup(path))
@@ -211,7 +216,6 @@ class SimDisk(DiskFaultState):
             return None
 
     def stat_inode(self, inode: Inode) -> FileStat:
-        """The stamp of a file, folder or link."""
         kind: Literal["file", "directory", "link"] = "directory"
         size, links = 0, 1
         if isinstance(inode, FileInode):
@@ -230,7 +234,7 @@ class SimDisk(DiskFaultState):
         )
 
     def make_dirs(self, path: PurePath) -> None:
-        """Makes `path` and its missing parents; an existing folder is fine."""
+        """Create a directory and any missing parents, like `mkdir -p`."""
         self.check_alive()
         if path == path.parent:
             return
@@ -245,18 +249,18 @@ class SimDisk(DiskFaultState):
         self.mkdir_in(directory, name)
 
     def mkdir_in(self, directory: DirInode, name: str) -> None:
-        """Makes a folder in another one."""
+        """Create a subdirectory in `directory`."""
         self._begin_mutation("make_folder", directory.number, 0, name.encode())
         number, now_ns = self._new_inode()
         self._add_entry(directory, name, DirInode(number, DIR_MODE, now_ns, now_ns))
 
     def list_dir(self, path: PurePath) -> list[str]:
-        """The names in `path`, sorted."""
+        """Return the sorted entry names of the directory at `path`."""
         self.check_alive()
         return sorted(self._lookup_dir(path).entries)
 
     def rename(self, old: PurePath, new: PurePath) -> None:
-        """Atomically puts `old` in the place of `new`."""
+        """Atomically rename `old` to `new`, replacing any existing entry."""
         self._lookup(old)
         self.rename_in(*self._parent(old), *self._parent(new), new)
 
@@ -270,7 +274,7 @@ class SimDisk(DiskFaultState):
         *,
         swap: bool = False,
     ) -> None:
-        """Atomically moves `name` of a folder to `new` in another one, or swaps the two."""
+        """Atomically move `name` in `directory` to `new` in `other`, or swap the two entries."""
         moved, replaced = directory.entries[name], other.entries.get(new)
         if replaced is moved:
             return
@@ -285,11 +289,11 @@ class SimDisk(DiskFaultState):
         moved.ctime_ns = self._now_ns()
 
     def link(self, existing: DiskFile, new: PurePath) -> None:
-        """Another name for an open file."""
+        """Create a hard link to an open file."""
         self.link_in(existing, *self._parent(new), new)
 
     def link_in(self, existing: DiskFile, directory: DirInode, name: str, path: PurePath) -> None:
-        """Another name for an open file, in an open folder."""
+        """Create a hard link to an open file in `directory`."""
         assert isinstance(existing, SimFile)
         inode = existing.inode
         if not inode.link_count:
@@ -301,24 +305,24 @@ class SimDisk(DiskFaultState):
         inode.ctime_ns = self._now_ns()
 
     def symlink_in(self, target: str, directory: DirInode, name: str) -> None:
-        """Makes a symbolic link whose text is `target`."""
+        """Create a symbolic link to `target` in `directory`."""
         self._begin_mutation("symlink", directory.number, 0, f"{name}\0{target}".encode())
         number, now_ns = self._new_inode()
         self._add_entry(directory, name, SymlinkInode(number, 0o777, now_ns, now_ns, target))
 
     def read_symlink(self, path: PurePath) -> str:
-        """The text of a symbolic link."""
+        """Return the target of a symbolic link."""
         inode = self._lookup(path)
         if not isinstance(inode, SymlinkInode):
             raise paths.os_error(errno.EINVAL, path)
         return inode.target
 
     def clone(self, source: DiskFile, new: PurePath) -> bool:
-        """A copy made at once, as by reflink."""
+        """Create a reflink copy of `source` and return whether that was possible."""
         return self.clone_in(source, *self._parent(new), new)
 
     def clone_in(self, source: DiskFile, directory: DirInode, name: str, path: PurePath) -> bool:
-        """A copy made at once, in an open folder."""
+        """Create a reflink copy of `source` in `directory`."""
         if not isinstance(source, SimFile):
             return False
         origin = source.inode
@@ -326,29 +330,27 @@ class SimDisk(DiskFaultState):
         copy = paths.require_file(directory.entries[name], path)
         self._begin_mutation("write", copy.number, 0, bytes(origin.data))
         self._reserve(path, len(origin.data), copy)
-        copy.write(0, bytes(origin.data))  # no bytes move: no bad write can hit them
+        copy.write(0, bytes(origin.data))  # A reflink moves no data, so write defects don't apply.
         copy.corrupt_ranges = list(origin.corrupt_ranges)
         self._touch(copy)
         return True
 
     def set_mode(self, path: PurePath, mode: int) -> None:
-        """chmod(2)."""
+        """Set the permission bits of `path`, like chmod(2)."""
         self.set_inode_mode(self._lookup(path), mode)
 
     def set_inode_mode(self, inode: Inode, mode: int) -> None:
-        """Sets the mode of a file or folder."""
         self._begin_mutation("set_mode", inode.number, mode)
         inode.mode = mode
         inode.ctime_ns = self._now_ns()
 
     def set_inode_mtime(self, inode: Inode, mtime_ns: int) -> None:
-        """Sets when a file was changed last."""
         self._begin_mutation("set_mtime", inode.number, mtime_ns)
         inode.mtime_ns = mtime_ns
         inode.ctime_ns = self._now_ns()
 
     def remove(self, path: PurePath) -> None:
-        """Removes a file, a link, or a folder with all that is in it; absence is fine."""
+        """Remove `path` recursively, if it exists."""
         self.check_alive()
         try:
             inode = self._lookup(path)
@@ -360,7 +362,7 @@ class SimDisk(DiskFaultState):
         self.remove_in(*self._parent(path))
 
     def remove_in(self, directory: DirInode, name: str) -> None:
-        """Removes a file, a link or an empty folder."""
+        """Remove a file, a symlink or an empty directory from `directory`."""
         inode = directory.entries[name]
         self._begin_mutation("remove", inode.number, 0, name.encode())
         directory.update_entries((name, None))
@@ -368,22 +370,22 @@ class SimDisk(DiskFaultState):
         self._drop_link(inode)
 
     def sync_dir(self, path: PurePath) -> None:
-        """Returns when the names in `path` are durable."""
+        """Make the entries of the directory at `path` durable."""
         self.sync(self._lookup_dir(path))
 
     def sync_all(self, paths: Iterable[PurePath]) -> None:
-        """Makes what stands at these paths durable, one after the other."""
+        """Sync each of `paths` in turn."""
         for path in paths:
             inode = self._lookup(path)
             assert isinstance(inode, FileInode | DirInode)
             self.sync(inode)
 
     def room(self, path: PurePath) -> int:
-        """What a file takes of the medium, in bytes."""
+        """Return the number of bytes allocated to the file at `path`."""
         return self._lookup_file(path).allocated_bytes
 
     def free_bytes(self, path: PurePath) -> int:
-        """Room left, in bytes."""
+        """Return the free space on the file system."""
         self._lookup_dir(path)
         return max(0, self._capacity_bytes - self.used_bytes)
 
@@ -407,7 +409,7 @@ class SimDisk(DiskFaultState):
         return paths.lookup_parent(self.medium.root, path)
 
     def _count_vanished_access(self, path: PurePath) -> None:
-        """Counts a look for a file that has vanished."""
+        """Record a fault hit if `path` was removed by a vanished-file fault."""
         if path in self.medium.vanished:
             self.record_hit("vanished")
 
@@ -420,7 +422,7 @@ class SimDisk(DiskFaultState):
         self.check_alive()
         return paths.lookup_dir(self.medium.root, path)
 
-    # Accounts.
+    # Accounting
 
     def _begin_mutation(self, kind: str, inode: int, offset: int = 0, data: bytes = b"") -> None:
         self.check_alive()
@@ -447,7 +449,7 @@ class SimDisk(DiskFaultState):
                 raise OSError(defect.code, os.strerror(defect.code))
 
     def _hit_defects(self, predicate: Callable[[Defect], bool]) -> bool:
-        """Whether an operation meets defects for which `stands` is true. It counts for each."""
+        """Record a hit on each defect that matches `predicate`, and return whether any did."""
         matching = [defect for defect in self.medium.defects if predicate(defect)]
         for defect in matching:
             defect.hits += 1
@@ -500,7 +502,7 @@ class SimDisk(DiskFaultState):
         return self.medium.next_inode, self._now_ns()
 
     def _now_ns(self) -> int:
-        # Each change has an instant of its own, so that a stamp tells every change.
+        # Give every change a distinct timestamp, so that stat() can detect it.
         self.medium.now_ns += 1000
         return self.medium.now_ns
 

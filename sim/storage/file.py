@@ -1,4 +1,4 @@
-"""An open file of a simulated disk: `gossipcache.system.filesystem.DiskFile`."""
+"""A simulated `gossipcache.system.filesystem.DiskFile`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class SimFile:
-    """An open file of a `SimDisk`."""
+    """An open file on a `SimDisk`."""
 
     def __init__(self, disk: SimDisk, inode: FileInode, path: PurePath, writable: bool) -> None:
         self._disk = disk
@@ -27,66 +27,64 @@ class SimFile:
         disk.open_files += 1
 
     def read_at(self, offset: int, count: int) -> bytes:
-        """Up to `count` bytes from `offset`; fewer only at the end of the file."""
+        """Read `count` bytes at `offset`, or fewer at EOF."""
         self._check_open()
         return self._disk.read(self.inode, offset, count)
 
     def read_into(self, offset: int, buffer: memoryview) -> int:
-        """Fills `buffer` from `offset`; returns the number of bytes, short only at the end."""
+        """Read into `buffer` at `offset` and return the byte count, which is short only at EOF."""
         data = self.read_at(offset, len(buffer))
         buffer[: len(data)] = data
         return len(data)
 
     def write_at(self, offset: int, data: Buffer) -> None:
-        """Writes all of `data` at `offset`. Raises `NoSpace`."""
+        """Write all of `data` at `offset`. Raises `NoSpace` if the disk is full."""
         self._check_open(write=True)
         self._disk.write(self.inode, self.path, offset, bytes(data))
 
     def copy_from(self, source: DiskFile, start: int, count: int, at: int) -> None:
-        """Copies a part of `source` here."""
+        """Copy `count` bytes from offset `start` in `source` to offset `at` in this file."""
         if source.size() < start + count:
             raise IntegrityError("a file is shorter than it was")
         self.write_at(at, source.read_at(start, count))
 
     def allocate(self, size: int) -> None:
-        """Makes the file `size` bytes long. Raises `NoSpace`."""
+        """Preallocate the file to `size` bytes. Raises `NoSpace` if the disk is full."""
         self.truncate(size)
 
     def truncate(self, size: int) -> None:
-        """Makes the file exactly `size` bytes long."""
+        """Truncate or extend the file to `size` bytes."""
         self._check_open(write=True)
         self._disk.resize(self.inode, self.path, size)
 
     def punch_hole(self, offset: int, count: int) -> bool:
-        """Gives back the room of these bytes, which read as zeros then."""
+        """Deallocate a byte range, which then reads as zeros."""
         self._check_open(write=True)
         self._disk.punch(self.inode, offset, count)
         return True
 
     def size(self) -> int:
-        """The file's length in bytes."""
         self._check_open()
         return len(self.inode.data)
 
     def stat(self) -> FileStat:
-        """As `Disk.stat`."""
         self._check_open()
         return self._disk.stat_inode(self.inode)
 
     def sync(self) -> None:
-        """Returns when all writes are durable."""
+        """Make all writes durable, like fsync(2)."""
         self._check_open()
         self._disk.sync(self.inode)
 
     def is_corrupt(self, offset: int, count: int) -> bool:
-        """Whether one of `count` bytes from `offset` decayed on the medium."""
+        """Return whether a disk fault has corrupted any byte in the range."""
         return self.inode.is_corrupt(offset, count)
 
     def fileno(self) -> None:
-        """There is no descriptor."""
+        """Return None, because simulated files have no descriptor."""
 
     def close(self) -> None:
-        """Releases the file; a second call does nothing."""
+        """Close the file. Idempotent."""
         if not self._closed:
             self._closed = True
             self._disk.open_files -= 1

@@ -1,11 +1,11 @@
-"""What lies on a simulated disk: files, folders and links, each with what of it is durable.
+"""Inodes of the simulated file system, with separate cached and durable state.
 
-A change is *pending* until its file or folder is synced. A power loss keeps, of each file, the
-synced bytes plus an arbitrary choice of the pending writes, the last of them perhaps torn at a
-sector; and of each folder the synced names plus the first few pending changes, in order. That
-is what POSIX promises, no more: a new file's name needs a sync of its folder. One promise more
-is kept, for every journaling file system does: a rename from folder to folder happens in both
-or in neither.
+A change is *pending* until its file or directory is synced. After a power loss, a file keeps its
+synced data plus an arbitrary subset of its pending writes, possibly torn at a sector boundary. A
+directory keeps its synced entries plus a prefix of its pending changes.
+
+This is no more than POSIX guarantees, so a new file survives only if its directory is synced. The
+one exception is that renames across directories are atomic, as on every journaling file system.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ SECTOR_BYTES = 512
 INITIAL_TIME_NS = 1_700_000_000 * 10**9
 
 WriteObserver = Callable[[str, int, int, bytes], None]
-"""Called with (kind of change, inode number, offset, bytes) for each change of the medium."""
+"""Called with (operation, inode number, offset, data) for each mutation."""
 
 
 @dataclass(slots=True, eq=False)
 class Inode:
-    """What files, folders and links have in common."""
+    """Metadata common to files, directories and symlinks."""
 
     number: int
     mode: int
@@ -37,7 +37,7 @@ class Inode:
 
 @dataclass(frozen=True, slots=True)
 class PendingWrite:
-    """Bytes written at an offset, not synced."""
+    """An unsynced write."""
 
     offset: int
     data: bytes
@@ -45,26 +45,26 @@ class PendingWrite:
 
 @dataclass(frozen=True, slots=True)
 class PendingResize:
-    """A new length, not synced."""
+    """An unsynced change of file size."""
 
     size: int
 
 
 @dataclass(slots=True, eq=False)
 class FileInode(Inode):
-    """A regular file; it lives while a name or an open file refers to it."""
+    """A regular file, which exists as long as it is linked or open."""
 
     data: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
     pending: list[PendingWrite | PendingResize] = field(default_factory=list)
     link_count: int = 0
     corrupt_ranges: list[range] = field(default_factory=list)
-    """Offsets whose bytes are not what was written there, and were not overwritten since."""
+    """Byte ranges that a fault has corrupted and that have not been overwritten since."""
     holes: list[range] = field(default_factory=list)
-    """Whose room was given back."""
+    """Byte ranges deallocated by `punch`."""
 
     def write(self, offset: int, data: bytes) -> None:
-        """Puts `data` at `offset`."""
+        """Write `data` at `offset` as a pending change."""
         if self.holes:
             self.holes = _subtract_range(self.holes, range(offset, offset + len(data)))
         change = PendingWrite(offset, data)
@@ -76,7 +76,7 @@ class FileInode(Inode):
             )
 
     def punch(self, offset: int, count: int) -> None:
-        """Zeros these bytes and frees their room."""
+        """Zero and deallocate a byte range."""
         removed = range(offset, min(offset + count, len(self.data)))
         self.write(offset, bytes(len(removed)))
         if removed:
@@ -84,60 +84,58 @@ class FileInode(Inode):
 
     @property
     def allocated_bytes(self) -> int:
-        """What it takes of the medium."""
+        """The file size minus its holes."""
         return len(self.data) - sum(map(len, self.holes))
 
     def write_to_cache(self, offset: int, data: bytes) -> None:
-        """Puts `data` at `offset` of the page cache, where it is read. The medium never gets it."""
+        """Write to the page cache only, so that the data never becomes durable."""
         end = offset + len(data)
         if end > len(self.data):
-            self.resize(end)  # The length is metadata, and the medium gets that.
+            self.resize(end)  # The size is metadata, which still reaches the medium.
         _apply(self.data, PendingWrite(offset, data))
         self.mark_corrupt(range(offset, end))
 
     def write_bypassing_cache(self, offset: int, data: bytes) -> None:
-        """Puts `data` at `offset` of the medium. It is not read before the page cache is gone."""
+        """Write to the medium only, so that the data is hidden until the cache is dropped."""
         end = min(offset + len(data), len(self.durable))
         if offset < end:
             self.durable[offset:end] = data[: end - offset]
         self.mark_corrupt(range(offset, offset + len(data)))
 
     def drop_cache(self) -> None:
-        """From now on, what went astray is read as it is on the medium. Unsynced files stay in the
-        cache."""
+        """Reload corrupt ranges from the medium. Files with unsynced changes stay cached."""
         for span in [] if self.pending else self.corrupt_ranges:
             found = self.durable[span.start : span.stop]
             self.data[span.start : span.stop] = found.ljust(len(span), b"\0")
 
     def mark_corrupt(self, span: range) -> None:
-        """The bytes at `place` are no longer what was written there."""
         if span:
             self.corrupt_ranges.append(span)
 
     def is_corrupt(self, offset: int, count: int) -> bool:
-        """Whether one of `count` bytes from `offset` is not what was written there."""
+        """Return whether the byte range overlaps a corrupt range."""
         return any(
             item.start < offset + count and offset < item.stop for item in self.corrupt_ranges
         )
 
     def resize(self, size: int) -> None:
-        """Cuts or zero-fills to `size` bytes."""
+        """Truncate or zero-extend the file to `size` bytes."""
         change = PendingResize(size)
         _apply(self.data, change)
         self.pending.append(change)
 
     def sync(self) -> None:
-        """Makes all changes durable."""
+        """Make all pending changes durable."""
         for change in self.pending:
             _apply(self.durable, change)
         self.pending.clear()
 
     def fail_sync(self) -> None:
-        """The sync failed: the changes are still seen, but nothing will ever make them durable."""
+        """Simulate a failed fsync: pending changes stay visible but never become durable."""
         self.pending.clear()
 
     def lose_unsynced(self, rng: random.Random | None) -> int:
-        """Power loss; the number of changes lost. Without `rng`, all of the pending ones."""
+        """Simulate a power loss and return the number of changes lost (all, if `rng` is None)."""
         lost = 0
         for change in self.pending:
             if rng is None or rng.random() < 0.5:
@@ -153,41 +151,41 @@ class FileInode(Inode):
 
 @dataclass(slots=True, eq=False)
 class SymlinkInode(Inode):
-    """A symbolic link; durable with its name."""
+    """A symbolic link, which becomes durable together with its directory entry."""
 
     target: str = ""
 
 
 @dataclass(slots=True, eq=False)
 class PendingDirChange:
-    """Names set or (None) removed in a folder at once, not synced."""
+    """An unsynced atomic update of directory entries. None marks a removal."""
 
     names: tuple[tuple[str, Inode | None], ...]
     counterpart: tuple[DirInode, PendingDirChange] | None = None
-    """What the same rename changes in the other folder."""
+    """For a rename across directories, the matching change in the other directory."""
 
 
 @dataclass(slots=True, eq=False)
 class DirInode(Inode):
-    """A folder: names, and the changes to them that are not synced."""
+    """A directory, with its current entries, durable entries and pending changes."""
 
     entries: dict[str, Inode] = field(default_factory=dict)
     durable: dict[str, Inode] = field(default_factory=dict)
     pending: list[PendingDirChange] = field(default_factory=list)
 
     def update_entries(self, *names: tuple[str, Inode | None]) -> PendingDirChange:
-        """Sets or removes names, atomically."""
+        """Atomically set entries, or remove those whose inode is None."""
         _set_entries(self.entries, names)
         change = PendingDirChange(names)
         self.pending.append(change)
         return change
 
     def sync(self) -> None:
-        """Makes the names durable."""
+        """Make all pending changes durable."""
         self.commit(len(self.pending))
 
     def commit(self, count: int) -> None:
-        """Makes the first `count` pending changes durable, and the other halves of renames."""
+        """Make the first `count` pending changes durable, along with their rename counterparts."""
         done, self.pending = self.pending[:count], self.pending[count:]
         for change in done:
             _set_entries(self.durable, change.names)
@@ -198,7 +196,7 @@ class DirInode(Inode):
                     directory.commit(directory.pending.index(twin) + 1)
 
     def lose_unsynced(self) -> int:
-        """Power loss in this folder alone; the number of changes lost."""
+        """Discard this directory's pending changes and return how many there were."""
         lost = len(self.pending)
         self.pending.clear()
         self.entries = dict(self.durable)
@@ -207,7 +205,7 @@ class DirInode(Inode):
 
 @dataclass(frozen=True, slots=True)
 class DiskTiming:
-    """How long operations take in virtual time."""
+    """The cost of disk operations in virtual time."""
 
     operation_s: float = 20e-6
     sync_s: float = 1e-3
@@ -216,29 +214,29 @@ class DiskTiming:
 
 @dataclass(slots=True, eq=False)
 class Defect:
-    """What is wrong with a disk, for one reason. Of several defects at once all count."""
+    """A single disk fault. Multiple defects on one disk all apply."""
 
     capacity_bytes: float = math.inf
-    """The disk holds no more than this."""
+    """Reduced capacity of the disk."""
     sync_delay_s: float = 0.0
-    """Each sync takes so much longer."""
+    """Extra latency added to each sync."""
     read_only: bool = False
     failing_operation: str = ""
-    """The next `count` operations of this kind (read, write, sync, rename, …) fail with `code`.
-    ENOSPC is raised as `NoSpace`, as by any `Disk`."""
+    """The operation (such as "read" or "sync") whose next `count` calls fail with `code`. As on a
+    real `Disk`, ENOSPC is raised as `NoSpace`."""
     code: int = errno.EIO
     count: int = 0
     hits: int = 0
-    """How many operations met it."""
+    """Number of operations affected so far."""
 
     def intercept_write(self, root: DirInode, inode: FileInode, offset: int, data: bytes) -> bool:
-        """Whether something else happened instead of this write, on the disk with this `root`."""
+        """Optionally handle a write in place of the disk, and return True if it was handled."""
         return False
 
 
 @dataclass(slots=True)
 class Medium:
-    """What outlives the process: the tree, its size limit, and what is wrong with the disk."""
+    """The disk state that outlives a process: its inodes, capacity and defects."""
 
     root: DirInode
     capacity_bytes: int
@@ -248,24 +246,24 @@ class Medium:
     observer: WriteObserver | None = None
     defects: list[Defect] = field(default_factory=list)
     vanished: dict[PurePath, None] = field(default_factory=dict)
-    """Files that are gone without anybody having removed them."""
+    """Paths of the files removed by a vanished-file fault."""
     entries_created: int = 0
-    """How often something came to stand under a name."""
+    """Number of directory entries created or replaced so far."""
 
     def drop_cache(self) -> None:
-        """The machine needs the memory of its page cache."""
+        """Evict all clean files from the page cache."""
         for file in find_files(self.root).values():
             file.drop_cache()
 
     def snapshot(self) -> Medium:
-        """What is durable now, to be written to the same disk later."""
+        """Return a copy of the durable state, for rolling the disk back later."""
         root = copy.deepcopy(self.root)
         lose_unsynced(root, None)
         return replace(self, root=root, vanished={}, entries_created=0)
 
 
 def lose_unsynced(root: DirInode, rng: random.Random | None) -> int:
-    """Power loss of the tree under `root`; the number of changes lost."""
+    """Simulate a power loss for the tree under `root` and return the number of changes lost."""
     if rng is not None:
         for directory in _walk_dirs(root):
             directory.commit(rng.randint(0, len(directory.pending)))
@@ -288,7 +286,7 @@ def lose_unsynced(root: DirInode, rng: random.Random | None) -> int:
 
 
 def used_bytes(root: DirInode) -> int:
-    """Bytes of all files under `root`, hard links counted once."""
+    """Return the bytes allocated under `root`, counting hard-linked files once."""
     return sum(inode.allocated_bytes for inode in find_files(root).values())
 
 
@@ -304,13 +302,13 @@ def _recount_links(root: DirInode) -> None:
 
 def _walk_dirs(root: DirInode) -> list[DirInode]:
     found = [root]
-    for directory in found:  # grows while it is walked
+    for directory in found:  # The list grows as we iterate.
         found.extend(item for item in directory.entries.values() if isinstance(item, DirInode))
     return found
 
 
 def find_files(root: DirInode) -> dict[int, FileInode]:
-    """All files under `root` by inode number."""
+    """Return all files under `root`, keyed by inode number."""
     return {
         inode.number: inode
         for directory in _walk_dirs(root)
@@ -338,7 +336,7 @@ def _apply(content: bytearray, change: PendingWrite | PendingResize) -> None:
 
 
 def _subtract_range(spans: list[range], removed: range) -> list[range]:
-    """`places` less what lies in `gone`."""
+    """Return `spans` with the offsets in `removed` cut out."""
     left: list[range] = []
     for item in spans:
         parts = (
@@ -352,7 +350,7 @@ def _subtract_range(spans: list[range], removed: range) -> list[range]:
 def _maybe_tear(
     change: PendingWrite | PendingResize, rng: random.Random
 ) -> PendingWrite | PendingResize:
-    """A write may reach the medium only up to some sector."""
+    """Truncate a write at a random sector boundary, with probability 0.5."""
     if isinstance(change, PendingResize) or rng.random() < 0.5:
         return change
     sectors = len(change.data) // SECTOR_BYTES

@@ -1,4 +1,4 @@
-"""Finds paths in the tree of a simulated disk, with the errors of the real calls."""
+"""Path resolution for the simulated disk, with the same errno values as the real system calls."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _MAX_LINKS_FOLLOWED = 16
 
 
 def lookup(root: DirInode, path: PurePath) -> Inode:
-    """What stands at `path`; a link in its last part is not followed."""
+    """Return the inode at `path` without following a symlink in the last component."""
     if path == path.parent:
         return root
     directory, name = lookup_parent(root, path)
@@ -22,7 +22,7 @@ def lookup(root: DirInode, path: PurePath) -> Inode:
 
 
 def lookup_parent(root: DirInode, path: PurePath, followed: int = 0) -> tuple[DirInode, str]:
-    """The folder that holds, or would hold, `path`, and the name in it; follows links."""
+    """Return the parent directory of `path` and its last component, following symlinks."""
     inode: Inode = root
     parts = path.parts
     for depth in range(1, len(parts) - 1):
@@ -43,12 +43,12 @@ def lookup_parent(root: DirInode, path: PurePath, followed: int = 0) -> tuple[Di
 
 
 def lookup_file(root: DirInode, path: PurePath) -> FileInode:
-    """The regular file at `path`."""
+    """Return the regular file at `path`."""
     return require_file(lookup(root, path), path)
 
 
 def require_file(inode: Inode | None, path: PurePath) -> FileInode:
-    """`inode`, found at `path`, if it is a regular file."""
+    """Return `inode` if it is a regular file, or raise the matching `OSError` for `path`."""
     if inode is None:
         raise os_error(errno.ENOENT, path)
     if isinstance(inode, SymlinkInode):
@@ -59,7 +59,7 @@ def require_file(inode: Inode | None, path: PurePath) -> FileInode:
 
 
 def lookup_dir(root: DirInode, path: PurePath) -> DirInode:
-    """The folder at `path`; a link to one is followed."""
+    """Return the directory at `path`, following symlinks."""
     inode = lookup(root, path)
     if isinstance(inode, SymlinkInode):
         inode, _ = lookup_parent(root, path / "-")
@@ -69,7 +69,7 @@ def lookup_dir(root: DirInode, path: PurePath) -> DirInode:
 
 
 def check_replaceable(moved: Inode, replaced: Inode | None, path: PurePath) -> None:
-    """Raises what rename(2) does if `moved` cannot take the place of `replaced` at `path`."""
+    """Raise the same error as rename(2) if `moved` cannot replace `replaced`."""
     if isinstance(replaced, DirInode):
         if not isinstance(moved, DirInode):
             raise os_error(errno.EISDIR, path)
@@ -80,5 +80,5 @@ def check_replaceable(moved: Inode, replaced: Inode | None, path: PurePath) -> N
 
 
 def os_error(code: int, path: PurePath) -> OSError:
-    """The system's error `code` about `path`."""
+    """Build an `OSError` for errno `code` and `path`."""
     return OSError(code, os.strerror(code), str(path))

@@ -1,7 +1,7 @@
-"""The space-time diagram of a run as SVG: nodes are lines, time goes to the right.
+"""Draw a run as an SVG space-time diagram, with one horizontal line per node.
 
-One unit of its width is a virtual millisecond, so that zooming is a change of its `viewBox`; its
-height is in pixels. Words stand beside it, in HTML, placed by their instant.
+The x unit is one virtual millisecond, so zooming only changes the `viewBox`. The y unit is one
+pixel. Labels are HTML elements positioned over the SVG by timestamp.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ _STOP_FAULT_KINDS = {"kill", "power-loss", "leave"}
 
 @dataclass(frozen=True, slots=True)
 class DiagramLabel:
-    """A word beside the drawing."""
+    """A text label positioned over the diagram."""
 
     at_s: float
     y_px: float
     text: str
     kind: str
     end_s: float
-    """When what it stands for is over."""
+    """End time of the labeled event."""
 
 
 class Diagram:
-    """Draws what was selected of a chronicle, of a run of `ended_s` virtual seconds."""
+    """A space-time diagram of the selected events in a run that lasted `ended_s` seconds."""
 
     def __init__(
         self,
@@ -69,11 +69,11 @@ class Diagram:
 
     @property
     def rows(self) -> dict[str, float]:
-        """Where each node's line is, pixels from the top."""
+        """The y coordinate of each node's line, in pixels."""
         return self._rows
 
     def shapes(self) -> Iterator[str]:
-        """The drawing, what lies below first."""
+        """Yield the SVG elements from back to front."""
         yield from self._fault_shapes()
         yield from self._lifelines()
         yield from (self._message_shape(message) for message in self._selection.messages)
@@ -85,7 +85,7 @@ class Diagram:
             )
 
     def labels(self) -> Iterator[DiagramLabel]:
-        """The words: violations, faults, verbs."""
+        """Yield labels for the first violation, the faults and the client operations."""
         for at_s, text in self._violations[:1]:
             yield DiagramLabel(at_s, 2, text, "wrong", at_s)
         for lane, fault in enumerate(self._faults):

@@ -1,4 +1,4 @@
-"""The page around the diagram: what failed, how to play it again, faults, counts."""
+"""Assemble the HTML report: violations, replay commands, diagram and summary tables."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _ASSETS_DIR = Path(__file__).parent
 _TIMESTAMPED = re.compile(r"^(\d+\.\d+) s: (.*)$", re.DOTALL)
 _ZOOM_PRESETS = (("10 s", 10.0), ("3 s", 3.0), ("1 s", 1.0), ("0.3 s", 0.3), ("0.1 s", 0.1))
 _LEAD_S = 6.0
-"""How long before the violation the drawing of a run without faults begins."""
+"""Time shown before the violation when no fault precedes it."""
 _LAST_EVENT_COUNT = 30
 _LEGEND = (
     ("g", "gossip", "gossip"),
@@ -35,7 +35,7 @@ _LEGEND = (
 
 
 def render_report(report: RunReport, event_log: EventLog, file: Path) -> str:
-    """The page of a run that was recorded in `file`."""
+    """Return the HTML report for the run recorded in `file`."""
     faults = [fault for fault in _parse_schedule(report) if fault is not None]
     violations = [_split_timestamp(item, report.virtual_s) for item in report.violations]
     focus_s = violations[0][0] if violations else report.virtual_s
@@ -71,7 +71,7 @@ def _split_timestamp(violation: str, ended_s: float) -> tuple[float, str]:
 
 
 def _initial_view_start_s(faults: list[AnyFault], focus_s: float) -> float:
-    """Where the first look begins: at the first fault before the violation."""
+    """Return the start of the initial viewport: the first fault before the violation."""
     before = [fault.at_s for fault in faults if fault.at_s < focus_s]
     return min(before, default=max(0.0, focus_s - _LEAD_S))
 

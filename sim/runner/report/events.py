@@ -1,4 +1,4 @@
-"""What happened in a run, in words."""
+"""Format the events of a run as text."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ from sim.cluster.event_log import EventLog, MessageEvent, OperationEvent, ViewEv
 from sim.faults import AnyFault, fault_kind
 
 TIMESTAMP_TOLERANCE_S = 0.0005
-"""A violation names its instant in milliseconds."""
+"""Violation timestamps are rounded to milliseconds."""
 
 
 def last_events(
     event_log: EventLog, faults: Iterable[AnyFault], until_s: float, count: int
 ) -> list[tuple[float, str]]:
-    """The last events up to `until_s`, each with its instant. Messages without news are left
-    out."""
+    """Return the last `count` events up to `until_s` as (time, text), minus routine messages."""
     events = [(fault.at_s, f"fault: {format_fault(fault)}") for fault in faults]
     events += [
         (event.at_s, f"{event.node} {'starts' if event.is_up else 'ends'}")
@@ -37,7 +36,7 @@ def last_events(
 
 
 def format_fault(fault: AnyFault) -> str:
-    """A fault: its kind and what sets it apart."""
+    """Format a fault as its kind followed by its parameters."""
     plain: dict[str, Any] = msgspec.to_builtins(fault)
     parts = [
         _format_parameter(name, value)
@@ -48,23 +47,21 @@ def format_fault(fault: AnyFault) -> str:
 
 
 def format_message(message: MessageEvent) -> str:
-    """A message: who sent what to whom."""
+    """Format a message with its sender, receiver, kind and size."""
     detail = f": {message.detail}" if message.detail else ""
     return f"{message.source} → {message.target} {message.kind}, {message.size} B{detail}"
 
 
 def format_view_change(view: ViewEvent) -> str:
-    """A change of a view."""
     return f"{view.viewer} sees {view.member} {view.state}"
 
 
 def format_operation(operation: OperationEvent) -> str:
-    """What a user asked of a node."""
     return f"{operation.operation} {operation.cid} on {operation.node}"
 
 
 def format_outcome(operation: OperationEvent) -> str:
-    """The same with its result."""
+    """Format a client operation together with its result."""
     return f"{format_operation(operation)}: {operation.failure or 'done'}"
 
 

@@ -1,4 +1,4 @@
-"""What of a long or crowded run is drawn: the nodes that matter, the messages that say most."""
+"""Choose which nodes and events to draw when a run is too large to show in full."""
 
 from __future__ import annotations
 
@@ -13,31 +13,33 @@ from sim.runner.shrinking.candidates import referenced_nodes
 
 MAX_NODES = 40
 MAX_MESSAGES = 6000
-"""Some 150 bytes each on the page."""
+"""Each message adds about 150 bytes to the report."""
 MAX_VIEWS = 3000
 _NODE_NAME = re.compile(r"\bn(\d+)\b")
 
 
 @dataclass(frozen=True, slots=True)
 class DiagramSelection:
-    """What is drawn, and how much is not."""
+    """The events to draw, and counts of those omitted."""
 
     nodes: list[str]
-    """In the order of their rows."""
+    """Node names in row order."""
     omitted_nodes: int
     messages: list[MessageEvent]
     views: list[ViewEvent]
     omitted_messages: dict[str, int]
-    """Messages that are not drawn, by kind."""
+    """Number of omitted messages by kind."""
     omitted_views: int
 
 
 def select_events(
     event_log: EventLog, faults: Iterable[AnyFault], violations: list[str], focus_s: float
 ) -> DiagramSelection:
-    """Of many nodes those that faults, violations and verbs name, then the others by number. Of
-    many messages those that say something new, then the routine, the nearest to `focus_s`
-    first."""
+    """Select the most relevant nodes and events, up to the size limits.
+
+    Nodes involved in a fault, violation or client operation take priority. Messages are ranked with
+    routine traffic last, then by distance from `focus_s`.
+    """
     all_nodes = sorted({event.node for event in event_log.processes}, key=_node_sort_key)
     named = {f"n{number}" for fault in faults for number in referenced_nodes(fault)}
     named |= {f"n{number}" for item in violations for number in _NODE_NAME.findall(item)}

@@ -1,1 +1,5 @@
-"""Making a failing run small: the search, its steps, and what counts as the same failure."""
+"""Minimize failing runs.
+
+Start with `search`, which runs the cases that `shrinker` proposes. `candidates` simplifies
+individual faults, and `signature` decides whether two runs failed in the same way.
+"""

@@ -1,4 +1,4 @@
-"""Simpler variants of a fault, whatever its kind: its fields are looked at by type and unit."""
+"""Generate simpler variants of any fault, based on the types and names of its fields."""
 
 from __future__ import annotations
 
@@ -12,31 +12,33 @@ from sim.faults import AnyFault
 
 _NODE_NAME = re.compile(r"n(\d+)")
 _MAGNITUDE_SUFFIXES = ("_s", "seconds", "_bytes", "offset", "count", "times")
-"""How the fields are called of which less is simpler; other numbers are only rounded."""
+"""Suffixes of fields for which a smaller value is simpler. Other numbers are only rounded."""
 _MIN_MAGNITUDE = 0.05
 
 
 def simplify_fault(fault: AnyFault) -> Iterator[AnyFault]:
-    """Variants of `fault` with one field simpler, the most daring of each field first. Taking
-    one again and again comes to an end."""
+    """Yield variants of `fault` with one field simplified, most aggressive first.
+
+    Repeated simplification is guaranteed to terminate.
+    """
     fields: dict[str, Any] = msgspec.to_builtins(fault)
     for name, value in fields.items():
         for candidate in _simplify_value(name, value):
             try:
                 yield msgspec.convert({**fields, name: candidate}, AnyFault)
             except msgspec.ValidationError:
-                continue  # this kind of fault does not take such a value
+                continue  # The value is out of range for this fault type.
 
 
 def referenced_nodes(fault: AnyFault) -> list[int]:
-    """The numbers of the nodes that a fault names."""
+    """Return the sorted indexes of the nodes that `fault` refers to."""
     fields: dict[str, Any] = msgspec.to_builtins(fault)
     texts = [text for value in fields.values() for text in _strings_in(value)]
     return sorted({int(found[1]) for text in texts if (found := _NODE_NAME.fullmatch(text))})
 
 
 def renumber_nodes(fault: AnyFault, numbers: Mapping[int, int]) -> AnyFault:
-    """The fault with other nodes."""
+    """Return a copy of `fault` with its node indexes mapped through `numbers`."""
     fields: dict[str, Any] = msgspec.to_builtins(fault)
     changed: AnyFault = msgspec.convert(
         {name: _renumber_value(value, numbers) for name, value in fields.items()},
@@ -72,7 +74,7 @@ def _simplify_number(name: str, value: float) -> Iterator[float]:
 
 
 def _round_to_one_digit(value: float) -> float:
-    """To one digit that counts."""
+    """Round to one significant digit."""
     return type(value)(f"{value:.1g}") if isinstance(value, float) else int(float(f"{value:.1g}"))
 
 

@@ -1,4 +1,4 @@
-"""Plays the cases of a search for a smaller failing run."""
+"""Drive the shrinker by running the cases that it proposes."""
 
 from __future__ import annotations
 
@@ -17,13 +17,12 @@ from sim.runner.shrinking.signature import violation_signature
 
 _TIME_LIMIT_FACTOR = 1.5
 _TIME_LIMIT_SLACK_S = 10.0
-"""A case that has not failed after this many times the virtual time that the failure took, and
-as many seconds more, passes."""
+"""A case passes once it outlasts the last failure's virtual time, times the factor, plus this."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShrinkBudget:
-    """What a search may cost. Only a number of runs gives the same result everywhere."""
+    """Limits on a search. Only the limit on runs gives reproducible results."""
 
     seconds: float = 60.0
     runs: int = 10_000
@@ -31,37 +30,39 @@ class ShrinkBudget:
 
 @dataclass(frozen=True, slots=True)
 class ShrinkResult:
-    """What a search came to."""
+    """The outcome of a search."""
 
     recording: Recording
     invariant: str
-    """The kind of the violation that was kept."""
+    """Signature of the violation that was preserved."""
     before: int
-    """Faults in the run that was given; those after the violation not counted."""
+    """Number of faults injected before the violation in the original run."""
     after: int
     runs: int
     seconds: float
     is_finished: bool
-    """Whether nothing smaller was left to try when the search ended."""
+    """True if the search ran out of candidates rather than out of budget."""
 
 
 class CaseRunner:
-    """Whether a scenario, played with other faults and nodes, breaks the same invariant."""
+    """A runner that tests whether a case still violates the original invariant."""
 
     def __init__(self, recording: Recording, any_of: int = 1) -> None:
         self.seed = recording.seed
-        """That of the last run that failed."""
+        """Seed of the most recent failing run."""
         self.runs = 0
         self.invariant = ""
-        """The kind of the violation that is looked for; known once `start` has found it."""
+        """Signature of the target violation, set by `reproduce`."""
         self._scenario = find_scenario(recording.scenario)
         self._seeds = range(recording.seed, recording.seed + any_of)
         self._recording = recording
         self._stop = StopCondition(lambda violation: True)
 
     def reproduce(self) -> ShrinkCase | None:
-        """Plays the recorded run up to its first violation, which is the one to be kept, and
-        gives what was asked for until then. None if it does not fail."""
+        """Replay the recording up to its first violation, which becomes the target.
+
+        Returns a case with the faults injected up to that point, or None if the run passes.
+        """
         recording = self._recording
         self.runs += 1
         report = run_scenario(
@@ -76,8 +77,7 @@ class CaseRunner:
         return ShrinkCase(recording.nodes, tuple(faults))
 
     def run_case(self, case: ShrinkCase) -> int | None:
-        """How many faults were asked for until the invariant broke; None if it held, with each
-        of the seeds."""
+        """Return the number of faults injected before the violation, or None if all seeds pass."""
         for seed in sorted(self._seeds, key=lambda seed: seed != self.seed):
             report = self._run(case, seed)
             if report is not None and any(
@@ -89,7 +89,7 @@ class CaseRunner:
         return None
 
     def record(self, case: ShrinkCase) -> Recording:
-        """The whole run of a case that fails."""
+        """Run a failing case to completion and return its recording."""
         self.runs += 1
         report = run_scenario(self._scenario, self.seed, case.nodes, plan=case.faults)
         return Recording(
@@ -106,12 +106,11 @@ class CaseRunner:
         try:
             return run_scenario(self._scenario, seed, case.nodes, plan=case.faults, stop=self._stop)
         except Exception:
-            # The scenario cannot be played so: a node that it needs is gone, say.
+            # The case is invalid, for example because the scenario needs a removed node.
             return None
 
     def _set_time_limit(self, virtual_s: float) -> None:
-        """A run that takes much longer than one that failed passes; unless what is looked for
-        is a run that does not end."""
+        """Cut off runs that far outlast the last failure, unless the target is itself a timeout."""
         if not self.invariant.startswith("time limit"):
             self._stop = StopCondition(
                 self._stop.on_violation, virtual_s * _TIME_LIMIT_FACTOR + _TIME_LIMIT_SLACK_S
@@ -125,8 +124,11 @@ def shrink_recording(
     on_progress: Callable[[str], None] = lambda line: None,
     clock: Callable[[], float] = time.monotonic,
 ) -> ShrinkResult | None:
-    """The smallest run found that breaks the invariant which the recorded one breaks first;
-    None if it breaks none. `tell` is told of progress; `clock` measures the budget's seconds."""
+    """Search for the smallest run that reproduces the recording's first violation.
+
+    Returns None if the recording does not fail. `on_progress` receives status lines, and `clock`
+    measures the time budget.
+    """
     started = clock()
     runner = CaseRunner(recording, any_of)
     case = runner.reproduce()

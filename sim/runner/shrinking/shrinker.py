@@ -1,10 +1,8 @@
-"""Finds a smaller schedule that still fails: delta debugging over its faults, then over their
-parameters and the number of nodes.
+"""Minimize a failing schedule: remove faults, simplify their parameters, then remove nodes.
 
-The search is pure: `Shrinker` proposes cases and is told whether each failed; `trial` plays them.
-The faults are minimised by ddmin (Zeller and Hildebrandt, "Simplifying and Isolating
-Failure-Inducing Input", 2002). A fault that is left out is None, so that the later ones keep
-their place.
+`Shrinker` does no I/O. It proposes cases, and `search` runs them and reports the results. Faults
+are removed with ddmin (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input",
+2002). A removed fault is replaced by None so that later faults keep their positions.
 """
 
 from __future__ import annotations
@@ -21,34 +19,36 @@ MIN_NODES = 3
 
 @dataclass(frozen=True, slots=True)
 class ShrinkCase:
-    """What a scenario is played with."""
+    """A cluster size and fault plan to run a scenario with."""
 
     nodes: int
     faults: tuple[AnyFault | None, ...]
 
     @property
     def fault_indexes(self) -> list[int]:
-        """Where in `faults` there is one."""
+        """Indexes of the faults that have not been removed."""
         return [index for index, fault in enumerate(self.faults) if fault is not None]
 
     def keep_only(self, indexes: Iterable[int]) -> ShrinkCase:
-        """Without the faults at other places."""
+        """Return a copy with only the faults at `indexes`."""
         kept = set(indexes)
         faults = [fault if index in kept else None for index, fault in enumerate(self.faults)]
         return replace(self, faults=tuple(faults)).truncate(len(faults))
 
     def truncate(self, count: int) -> ShrinkCase:
-        """With the first `count` faults only, and without None behind the last."""
+        """Return a copy with only the first `count` entries, minus trailing Nones."""
         last = max((index + 1 for index in self.fault_indexes if index < count), default=0)
         return replace(self, faults=self.faults[:last])
 
     def with_fault(self, index: int, fault: AnyFault) -> ShrinkCase:
-        """With another fault at `place`."""
+        """Return a copy with the fault at `index` replaced."""
         return replace(self, faults=(*self.faults[:index], fault, *self.faults[index + 1 :]))
 
     def with_nodes(self, nodes: int) -> ShrinkCase | None:
-        """On fewer nodes: those that the faults name and that are gone become others. None if
-        the faults name more than `nodes`."""
+        """Return a copy for a smaller cluster, retargeting faults on removed nodes.
+
+        Returns None if the faults refer to more than `nodes` distinct nodes.
+        """
         named = sorted(
             {number for fault in self.faults if fault for number in referenced_nodes(fault)}
         )
@@ -65,8 +65,11 @@ _Search = Generator[ShrinkCase, bool, None]
 
 
 class Shrinker:
-    """The search from a case that fails: `propose`, play it, `judge`, until nothing is proposed
-    or the time is up. `best` is the smallest case that was seen to fail."""
+    """A delta-debugging search that starts from a failing case.
+
+    Alternate between `propose` and `report_result` until `propose` returns None. `best` is always
+    the smallest case known to fail.
+    """
 
     def __init__(self, failing: ShrinkCase) -> None:
         self.best = failing.truncate(len(failing.faults))
@@ -75,12 +78,15 @@ class Shrinker:
         self._proposed = next(self._search, None)
 
     def propose(self) -> ShrinkCase | None:
-        """The case to be played next; None at the end."""
+        """Return the next case to run, or None if the search is finished."""
         return self._proposed
 
     def report_result(self, fault_count: int | None) -> None:
-        """What became of the proposed case: None if it did not fail, else for how many faults
-        the scenario had asked until it did. Those beyond had no part in it."""
+        """Report the result of the proposed case.
+
+        `fault_count` is the number of faults injected before the failure, or None if the case
+        passed. Later faults cannot have contributed and are discarded.
+        """
         assert self._proposed is not None, "nothing was proposed"
         self._tried.add(self._proposed)
         if fault_count is not None:
@@ -100,11 +106,11 @@ class Shrinker:
             yield from self._remove_nodes()
 
     def _remove_faults(self) -> _Search:
-        """ddmin; when it ends, no single fault that is left can be left out."""
+        """Run ddmin until the schedule is 1-minimal."""
         parts = 2
         yield from self._try_cases([self.best.keep_only([])])
         while len(indexes := self.best.fault_indexes) > 1:
-            # Later faults first: they are nearer to what they break.
+            # Try later faults first, because they are closer to the violation.
             chunks = list(reversed(_split(indexes, parts)))
             if (yield from self._try_cases(self.best.keep_only(chunk) for chunk in chunks)):
                 parts = 2
@@ -142,7 +148,7 @@ class Shrinker:
             found = yield from self._try_cases([case for case in cases if case is not None])
 
     def _try_cases(self, cases: Iterable[ShrinkCase]) -> Generator[ShrinkCase, bool, bool]:
-        """Whether one of the cases fails; it is `best` then. A case is played only once."""
+        """Propose each untried case until one fails and becomes `best`. Return whether one did."""
         for case in list(cases):
             if case not in self._tried and (yield case):
                 return True
@@ -150,6 +156,6 @@ class Shrinker:
 
 
 def _split(indexes: list[int], parts: int) -> list[list[int]]:
-    """Into `parts` runs of about the same length."""
+    """Split `indexes` into `parts` contiguous chunks of nearly equal length."""
     ends = [len(indexes) * part // parts for part in range(parts + 1)]
     return [indexes[start:end] for start, end in pairwise(ends)]

@@ -1,4 +1,4 @@
-"""What makes two violations the same one."""
+"""Normalize violation messages so that failures can be compared across runs."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ _NUMBER = re.compile(r"\d+(\.\d+)?")
 
 
 def violation_signature(violation: str) -> str:
-    """The violation without its instant, names, lists and numbers: equal for two runs exactly
-    if the same invariant broke in them.
+    """Strip the timestamp, names, lists and numbers from a violation message.
 
-    >>> kind_of("12.500 s: n3 shows 'report.csv' again, which it had dropped")
-    'n shows … again, which it had dropped'
+    Two violations have the same signature if and only if they concern the same invariant.
+
+    >>> violation_signature("12.500 s: deleted task 'report.csv' reappeared on n3")
+    'deleted task … reappeared on n'
     """
     text = _WAITING.sub("", _TIMESTAMP.sub("", violation))
     text = _QUOTED.sub("…", text)

@@ -1,4 +1,4 @@
-"""The ring spreads tasks evenly, and a change of members moves no more than it must."""
+"""Tests for hash ring balance and minimal key movement."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`python -m sim bench` measures what it says."""
+"""Tests for the simulator speed benchmarks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where one seed gave two runs, the event at which they part is named."""
+"""Tests for the `check-determinism` command."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from sim.cli.determinism import find_first_difference
 EVENT = '{"t": 0.5, "kind": "datagram", "where": "a>b", "size": 3, "bytes": "0102"}\n'
 OTHER_EVENT = EVENT.replace("0102", "0304")
 
-# A scenario that depends on the order of a set of strings; a process of the simulator finds it
-# there before it runs anything.
+# A scenario that depends on set iteration order. The test loads it into each simulator process
+# through sitecustomize.
 NONDETERMINISTIC_SCENARIO = '''
 from sim.harness.scenario import ScenarioContext, scenario
 

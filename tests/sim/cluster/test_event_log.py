@@ -1,4 +1,4 @@
-"""A chronicle says what happened in a run, and changes nothing in it."""
+"""Tests for the event log and the wiretap that feeds it."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_record_view_skips_unchanged_state() -> None:
         ViewEvent(2, "n0", "n1", "dead"),
         ViewEvent(4, "n0", "n1", "alive"),
     ]
-    event_log.record_process(5.0, "n0", is_up=True)  # a new process has seen nobody
+    event_log.record_process(5.0, "n0", is_up=True)  # A restart resets the node's view.
     event_log.record_view(6, "n0", "n1", "alive")
     assert len(event_log.views) == 4
 

@@ -1,4 +1,4 @@
-"""The harness finds what is wrong: planted failures are reported, idle faults told."""
+"""Tests that the invariant checkers detect deliberately introduced failures."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_serving_corrupt_data_is_reported() -> None:
         await cluster.import_content("n0", "a", 1000)
         data = cluster.node("n0").services.store.data_path(derive_task_id("a", ""))
         inode = paths.lookup_file(cluster.machines["n0"].disk.medium.root, data)
-        inode.data[500] ^= 1  # a fault that no injector knows of
+        inode.data[500] ^= 1  # Corrupt the file without marking it as a disk fault.
         with suppress(GossipcacheError):
             await cluster.export("n1", "a", timeout_s=20)
 
@@ -91,11 +91,11 @@ def test_unretrievable_acknowledged_task_is_reported() -> None:
     async def body(ctx: ScenarioContext) -> None:
         cluster = ctx.cluster
         await cluster.start_cluster(ctx.nodes)
-        # Too large to be had of a replica that holds it.
+        # Large enough that record replicas don't store it inline.
         await cluster.import_content("n0", "a", 70_000)
         cluster.node("n0").services.announcer.withdraw(
             derive_task_id("a", "")
-        )  # it no longer says so
+        )  # Stop announcing the only copy.
         for name in ("n1", "n2"):
             await ctx.faults.inject(Kill(node=name))
             cluster.wipe_disk(name)
@@ -111,7 +111,7 @@ def test_resurrected_task_is_reported() -> None:
         await cluster.start_cluster(ctx.nodes)
         await cluster.import_content("n0", "a", 1000)
         cluster.oracle.begin_delete(("a", ""))
-        cluster.oracle.acknowledge_delete(("a", ""), {"n0"})  # as if it had been; it has not
+        cluster.oracle.acknowledge_delete(("a", ""), {"n0"})  # Only the model sees a deletion.
         await trio.sleep(1)
 
     violations = run_test_scenario(body).violations
@@ -129,7 +129,7 @@ def test_wrong_directory_content_is_reported() -> None:
         await cluster.export("n2", "t")
 
     violations = run_test_scenario(body).violations
-    assert len(violations) == 2  # one export is the check at the end
+    assert len(violations) == 2  # The second comes from the final check's export.
     assert all("wrong or missing bytes" in violation for violation in violations)
 
 

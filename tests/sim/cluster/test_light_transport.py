@@ -1,4 +1,4 @@
-"""A light cluster runs the same services over connections that hand messages over."""
+"""Tests for clusters that use the light transport."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hostile nodes change any field of any message, and sign what they say."""
+"""Tests for the fuzzer that mutates and re-signs message fields."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults of one machine stand side by side: each ends by itself, and ends no other."""
+"""Tests that overlapping faults on one machine combine and expire independently."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from sim.kernel.entropy import WALL_EPOCH_S
 from tests.node.harness import in_cluster
 
 STATELESS_FAULTS = {ClonedKey, ExtremeValues, FlashJoin, SlowLoris, Stall}
-"""They bring somebody who goes again, or stop a process for moments."""
+"""Faults that only add temporary nodes or connections, or briefly pause a process."""
 TIMED_FAULTS = [
     kind
     for kind in FAULT_TYPES.values()
@@ -49,13 +49,13 @@ FIELD_VALUES: dict[str, Any] = {
 
 
 def make_fault(kind: type[Fault], for_s: float) -> Any:
-    """A fault of `kind` on n0."""
+    """Build a fault of type `kind` that targets n0."""
     fields = {name: FIELD_VALUES[name] for name in kind.__struct_fields__ if name in FIELD_VALUES}
     return kind(**fields | {"for_s": for_s})
 
 
 def active_conditions(cluster: SimCluster) -> list[object]:
-    """All that is wrong with n0 and its links."""
+    """Return every fault condition currently applied to n0 or the network."""
     machine, instance = cluster.machines["n0"], cluster.machines["n0"].instance
     assert instance is not None
     return [
@@ -156,7 +156,7 @@ def test_victim_is_not_blamed_when_its_disconnect_is_blackholed() -> None:
         await faults.inject(Delay(node="n0", seconds=0.5, for_s=60.0))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(faults.inject, CborBomb(node="n0", victim="n1"))
-            await trio.sleep(3.75)  # The nonsense is sent, and the answer is on its way.
+            await trio.sleep(3.75)  # The bomb has been sent and the disconnect is in flight.
             await faults.inject(HalfOpen(node="n0"))
         assert cluster.violations == []
 

@@ -1,4 +1,4 @@
-"""Fault schedules are data."""
+"""Tests for the JSON encoding of fault schedules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Storms are drawn from the seed, are plans that can be replayed, and know every kind."""
+"""Tests for the fault generators and for replaying chaos runs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from sim.harness.registry import run_scenario
 from sim.runner.discovery import find_scenario
 
 STRICT_POLICY_FAULTS = {ForgedPolicy, ForgedDeletion, MintedKeys, RivalManifest}
-"""They say nothing where anyone may delete; `malicious-member` plays them."""
+"""These are meaningful only under a strict write policy. `malicious-member` covers them."""
 
 
 def test_every_fault_type_has_generator() -> None:

@@ -1,4 +1,4 @@
-"""The scenarios have each a name of its own."""
+"""Tests for scenario registration."""
 
 from __future__ import annotations
 

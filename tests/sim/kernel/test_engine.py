@@ -1,4 +1,4 @@
-"""The engine: virtual time, repeatable order, and processes that stop and die."""
+"""Tests for virtual time, deterministic scheduling and process suspension."""
 
 from __future__ import annotations
 
@@ -191,7 +191,7 @@ def test_killed_process_skips_finally_blocks() -> None:
             process.suspend()
             await trio.sleep(10)
             observed = list(cleanups)
-            process.resume()  # only now, when the world is torn down, it is let go
+            process.resume()  # Let the task exit during teardown.
         return observed
 
     assert engine.run(main, seed=0) == []

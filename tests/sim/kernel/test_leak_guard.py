@@ -1,4 +1,4 @@
-"""Project code in a simulated node that reaches past its seams is found out."""
+"""Tests that the leak guard catches nodes that use real time, randomness or I/O."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ LEAKING_CALLS = [
 def compile_in_module(
     code: str, module: str = "gossipcache.planted"
 ) -> Callable[[], Awaitable[Any]]:
-    """An async function that evaluates `code` as a line of `module`."""
+    """Return an async function that evaluates `code` as if it were defined in `module`."""
     names: dict[str, Any] = {"__name__": module}
     imports = "import os, pathlib, random, secrets, socket, tempfile, threading, time, trio, uuid"
     exec(f"{imports}\nasync def work():\n    return {code}", names)
@@ -54,7 +54,7 @@ def compile_in_module(
 
 
 def collect_leaks(work: Callable[[], Awaitable[Any]], process: SimProcess | None) -> list[str]:
-    """What the guard notes while `work` runs in `process`."""
+    """Run `work` in `process` and return the leaks that the guard recorded."""
     guard = LeakGuard()
 
     async def main(_clock: SimClock, _streams: RandomStreams) -> None:

@@ -1,4 +1,4 @@
-"""Mutants fit the code as it is, and planted ones are found."""
+"""Tests that mutants apply to the current source and that scenarios detect them."""
 
 from __future__ import annotations
 

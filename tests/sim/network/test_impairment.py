@@ -1,4 +1,4 @@
-"""Each way in which links get worse, on two hosts."""
+"""Tests for each link impairment, using a pair of hosts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DATAGRAM_COUNT = 400
 async def _send_datagrams(
     pair: HostPair, impairment: Impairment, size: int = 8
 ) -> list[tuple[float, bytes]]:
-    """What arrives, and when, of COUNT numbered datagrams, one a millisecond."""
+    """Send a numbered datagram every millisecond and return (time, data) for each arrival."""
     sender, receiver = await pair.bind_ports()
     pair.fabric.add_impairment(impairment)
     seen: list[tuple[float, bytes]] = []
@@ -88,7 +88,7 @@ def test_corruption_alters_datagrams_without_loss() -> None:
 
 
 def test_short_queue_drops_and_unbounded_queue_delays() -> None:
-    rate = 10_000.0  # half of what is sent
+    rate = 10_000.0  # Well below the send rate.
 
     async def capped(pair: HostPair) -> None:
         seen = await _send_datagrams(pair, Impairment(bytes_per_s=rate, queue_s=0.05))

@@ -1,4 +1,4 @@
-"""What the simulated network does beyond the contract: it is slow, loses, splits and dies."""
+"""Tests for simulated latency, loss, partitions and host failures."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PROFILE = LinkProfile(latency_s=0.01, jitter_s=0.0, host_bytes_per_s=1e6)
 
 
 class HostPair:
-    """Two hosts and a port on the second."""
+    """Two hosts on one network, with `b` acting as the server."""
 
     def __init__(self, fabric: Fabric) -> None:
         self.fabric = fabric
@@ -38,7 +38,7 @@ class HostPair:
 
 
 def run_with_hosts(body: Callable[[HostPair], Awaitable[None]], seed: int = 1) -> str:
-    """Runs `body` in a world of two hosts; the trace's digest."""
+    """Run `body` in a two-host simulation and return the trace digest."""
 
     async def main(clock: SimClock, streams: RandomStreams) -> str:
         trace = Trace(clock)

@@ -1,4 +1,4 @@
-"""What bad disks do: to the next write that fits, or to whatever comes."""
+"""Tests for torn, lost and misdirected writes and other disk defects."""
 
 from __future__ import annotations
 

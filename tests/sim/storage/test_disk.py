@@ -1,4 +1,4 @@
-"""What the simulated disk does beyond the contract: it loses, tears, fills up and rots."""
+"""Tests for the simulated disk's crash semantics, capacity limit and bit rot."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real failing run is made smaller: a task's only holder dies among harmless faults."""
+"""Tests that shrink a real failing run, in which one fault among several is the cause."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LATE_FAULT = Partition(island=("n1",), for_s=1.0)
 
 
 async def kill_only_holder(ctx: ScenarioContext) -> None:
-    """The only holder of a task dies in the midst of other faults."""
+    """Kill the only holder of a task between harmless faults."""
     await ctx.cluster.start_cluster(ctx.nodes)
     await ctx.cluster.import_content("n0", "a", 1000)
     for fault in [*HARMLESS_FAULTS, Kill(node="n0"), *HARMLESS_FAULTS]:

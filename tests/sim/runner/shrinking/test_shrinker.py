@@ -1,4 +1,4 @@
-"""A failing schedule becomes smaller and goes on failing; played by predicates, not by runs."""
+"""Tests for the shrinking algorithm, using predicates in place of simulation runs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FailurePredicate = Callable[[ShrinkCase], bool]
 
 
 def shrink(case: ShrinkCase, fails: FailurePredicate) -> tuple[ShrinkCase, int]:
-    """The smallest case found, and how many were played."""
+    """Return the smallest failing case and the number of runs it took to find."""
     search, runs = Shrinker(case), 0
     while (proposed := search.propose()) is not None:
         runs += 1
@@ -26,7 +26,7 @@ def shrink(case: ShrinkCase, fails: FailurePredicate) -> tuple[ShrinkCase, int]:
 
 
 def make_kill_case(count: int) -> ShrinkCase:
-    """A case whose faults are told apart by their node."""
+    """Build a case with `count` faults that each kill a different node."""
     return ShrinkCase(3, tuple(Kill(node=f"m{number}") for number in range(count)))
 
 
